@@ -1,4 +1,7 @@
-"""Builds the native kernels when it can. Otherwise the package installs, numpy does their work, and programs say why."""
+"""Builds the native kernels when it can.
+
+Otherwise the package installs, numpy does their work, and programs say why.
+"""
 
 import contextlib
 import os
@@ -13,7 +16,10 @@ from scikit_build_core.setuptools.build_cmake import BuildCMake
 from setuptools import setup
 from setuptools.command.build_py import build_py
 
-NEEDED = "GCC 9 or clang 14 or later (CXX chooses the compiler), CMake, and Python's headers (python3-dev)"
+NEEDED = (
+    "GCC 9 or clang 14 or later (CXX chooses the compiler), CMake, and Python's headers "
+    "(python3-dev)"
+)
 
 
 @contextlib.contextmanager
@@ -35,21 +41,29 @@ def recorded(output: list[str]) -> Iterator[None]:
 
 
 def first_error(output: str, error: BaseException) -> str:
-    """Return the first error of the compiler or else of CMake in one line, with the compiler's version."""
-    line = re.search(r"^(.*\berror: .*)", output, re.M) or re.search(r"^CMake Error[^\n]*?:\s((?:  .*\n|\n)+|.*)", output, re.M)
+    """Return the first error of the compiler or else of CMake in one line, with the compiler's
+    version.
+    """
+    line = re.search(r"^(.*\berror: .*)", output, re.M) or re.search(
+        r"^CMake Error[^\n]*?:\s((?:  .*\n|\n)+|.*)", output, re.M
+    )
     compiler = re.search(r"CXX compiler identification is (.*\d)", output)
     text = line[1].replace(f"{Path.cwd()}/", "") if line else f"{type(error).__name__}: {error}"
     return " ".join((f"{compiler[1]}: {text}" if compiler else text).split())[:400]
 
 
 class BuildNative(BuildCMake):
-    """The CMake build, made optional. The reason of a failure goes into the package, where hpcai.ops.native.remedy reads it."""
+    """The CMake build, made optional. The reason of a failure goes into the package, where
+    hpcai.ops.native.remedy reads it.
+    """
 
     def run(self):
         required = os.environ.get("HPCAI_KERNELS")
         if required not in (None, "required"):
             sys.exit(f"hpcai: HPCAI_KERNELS is required or not set, got {required!r}")
-        package = Path("." if self.editable_mode else self.get_finalized_command("build_py").build_lib, "hpcai")
+        package = Path(
+            "." if self.editable_mode else self.get_finalized_command("build_py").build_lib, "hpcai"
+        )
         note = package / "build_error.txt"
         output = [""]
         note.unlink(missing_ok=True)
@@ -59,12 +73,18 @@ class BuildNative(BuildCMake):
         except (Exception, SystemExit) as error:
             why = first_error(output[-1], error)
             if required:
-                sys.exit(f"hpcai: HPCAI_KERNELS=required, but the native kernels could not be built ({why}). They need {NEEDED}")
+                sys.exit(
+                    "hpcai: HPCAI_KERNELS=required, but the native kernels could not be built "
+                    f"({why}). They need {NEEDED}"
+                )
             package.mkdir(parents=True, exist_ok=True)
             for outdated in package.glob(f"_native.{sys.implementation.cache_tag}*.so"):
                 outdated.unlink()
             note.write_text(why, encoding="utf-8")
-            warn(f"hpcai: installing without native kernels: numpy does their work, slower ({why}). They need {NEEDED}")
+            warn(
+                "hpcai: installing without native kernels: numpy does their work, slower "
+                f"({why}). They need {NEEDED}"
+            )
 
 
 def warn(message: str) -> None:
@@ -76,13 +96,19 @@ def warn(message: str) -> None:
 
 
 class BuildText(build_py):
-    """Puts the text of the CUDA kernels into the package, since cupy compiles it where the package runs."""
+    """Puts the text of the CUDA kernels into the package, since cupy compiles it where the package
+    runs.
+    """
 
     def run(self):
         super().run()
         if not self.editable_mode:
             for folder in ("cuda", "include"):
-                shutil.copytree(f"kernels/{folder}", f"{self.build_lib}/hpcai/kernels/{folder}", dirs_exist_ok=True)
+                shutil.copytree(
+                    f"kernels/{folder}",
+                    f"{self.build_lib}/hpcai/kernels/{folder}",
+                    dirs_exist_ok=True,
+                )
 
 
 setup(cmake_source_dir=".", cmdclass={"build_cmake": BuildNative, "build_py": BuildText})

@@ -1,6 +1,9 @@
-"""Benchmarks: `python -m bench.NAME` under a launcher. Results and their commands are in bench/results/.
+"""Benchmarks: `python -m bench.NAME` under a launcher.
 
-All of them let OpenBLAS choose the kernel for the processor: OPENBLAS_CORETYPE is removed before numpy is loaded.
+Results and their commands are in bench/results/.
+
+All of them let OpenBLAS choose the kernel for the processor: OPENBLAS_CORETYPE is removed before
+numpy is loaded.
 """
 
 import os

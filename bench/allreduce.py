@@ -1,11 +1,13 @@
-"""All-reduce beyond `python -m hpcai.bench`: each of hpcai's paths, all dtypes and operations, Gloo, and the memory's roofline.
+"""All-reduce beyond `python -m hpcai.bench`: each of hpcai's paths, all dtypes and operations,
+Gloo, and the memory's roofline.
 
     mpirun -n 2 python -m bench.allreduce -b 4 -e 256M --against mpi,gloo --plot allreduce.png
     python -m bench.allreduce --against best --ranks 2    # all MPIs that are installed, see bench/rivals.py
 
-Neighboring elements and all ranks differ, and results are checked against an exact sum before anything is timed. Candidates take
-turns, A B A B; a time is the slowest rank's; medians are reported. algbw = bytes / time, busbw = algbw * 2(P-1)/P. The
-roofline is the same work without any synchronization: every element read from and written to all P arrays.
+Neighboring elements and all ranks differ, and results are checked against an exact sum before
+anything is timed. Candidates take turns, A B A B; a time is the slowest rank's; medians are
+reported. algbw = bytes / time, busbw = algbw * 2(P-1)/P. The roofline is the same work without any
+synchronization: every element read from and written to all P arrays.
 """
 
 from __future__ import annotations
@@ -69,19 +71,40 @@ ALLREDUCE = KINDS["allreduce"]
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="bench.allreduce", description=__doc__.splitlines()[0])
-    parser.add_argument("-b", "--begin", type=size_of, default=4, help="smallest size in bytes (K, M, G)")
+    parser.add_argument(
+        "-b", "--begin", type=size_of, default=4, help="smallest size in bytes (K, M, G)"
+    )
     parser.add_argument("-e", "--end", type=size_of, default=size_of("256M"), help="largest size")
     parser.add_argument("-f", "--factor", type=int, default=2, help="factor between sizes")
     parser.add_argument("-n", "--rounds", type=int, default=20, help="turns of each candidate")
     parser.add_argument("-w", "--warmup", type=int, default=2, help="turns before timing")
-    parser.add_argument("-c", "--check", type=int, default=1, help="compare with the exact sum first")
-    parser.add_argument("-d", "--dtype", default="f32", choices=list(DTYPES))
-    parser.add_argument("--beside", default="", type=some_of(*DTYPES), help="other dtypes to time in turn, with as many elements")
-    parser.add_argument("-o", "--op", default="sum", choices=["sum", "mean", "max", "min"])
-    parser.add_argument("--of", default="symmetric,ordinary", type=some_of(*OURS), help=f"hpcai's candidates: {', '.join(OURS)}")
-    parser.add_argument("--rewrite", action="store_true", help="write the array anew before each call, as a training step does")
     parser.add_argument(
-        "--against", default="mpi", type=some_of("mpi", "gloo", "best"), help="mpi, gloo; or best, without a launcher"
+        "-c", "--check", type=int, default=1, help="compare with the exact sum first"
+    )
+    parser.add_argument("-d", "--dtype", default="f32", choices=list(DTYPES))
+    parser.add_argument(
+        "--beside",
+        default="",
+        type=some_of(*DTYPES),
+        help="other dtypes to time in turn, with as many elements",
+    )
+    parser.add_argument("-o", "--op", default="sum", choices=["sum", "mean", "max", "min"])
+    parser.add_argument(
+        "--of",
+        default="symmetric,ordinary",
+        type=some_of(*OURS),
+        help=f"hpcai's candidates: {', '.join(OURS)}",
+    )
+    parser.add_argument(
+        "--rewrite",
+        action="store_true",
+        help="write the array anew before each call, as a training step does",
+    )
+    parser.add_argument(
+        "--against",
+        default="mpi",
+        type=some_of("mpi", "gloo", "best"),
+        help="mpi, gloo; or best, without a launcher",
     )
     parser.add_argument("--ranks", type=int, default=2, help="with --against best")
     parser.add_argument("--json", type=Path, help="file for the numbers")
@@ -96,8 +119,15 @@ def main() -> None:
 def run(arguments: argparse.Namespace) -> None:
     """Measure all candidates at all sizes on the ranks of this job."""
     comm = hpcai.init()
-    beside = [f"{name}:{dtype}" for dtype in arguments.beside.split(",") if dtype for name in arguments.of.split(",")]
-    names = [name for name in [*arguments.of.split(","), *beside, *arguments.against.split(",")] if name]
+    beside = [
+        f"{name}:{dtype}"
+        for dtype in arguments.beside.split(",")
+        if dtype
+        for name in arguments.of.split(",")
+    ]
+    names = [
+        name for name in [*arguments.of.split(","), *beside, *arguments.against.split(",")] if name
+    ]
     torch = start_gloo(comm) if "gloo" in names else None
     if "gloo" in names and torch is None:
         raise SystemExit("--against gloo needs torch: pip install torch")
@@ -111,7 +141,9 @@ def run(arguments: argparse.Namespace) -> None:
         summary(results)
         if arguments.json:
             arguments.json.write_text(
-                strict_json.dumps({"machine": machine(comm), "ranks": comm.size, "results": results}, indent=1)
+                strict_json.dumps(
+                    {"machine": machine(comm), "ranks": comm.size, "results": results}, indent=1
+                )
             )
         if arguments.plot:
             plot(results, arguments, comm)
@@ -119,13 +151,34 @@ def run(arguments: argparse.Namespace) -> None:
 
 def against_best(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> None:
     """Run bench.rivals with the options that both commands have."""
-    if launch().name or arguments.against != "best" or (arguments.dtype, arguments.op) != ("f32", "sum"):
-        parser.error("--against best starts its own jobs, of f32 sums: leave out mpirun, other rivals, --dtype and --op")
-    sizes = [f"-b={arguments.begin}", f"-e={arguments.end}", f"-f={arguments.factor}", f"-n={arguments.rounds}"]
-    rivals.main(["allreduce", f"--ranks={arguments.ranks}", *sizes, *([f"--json={arguments.json}"] if arguments.json else [])])
+    if (
+        launch().name
+        or arguments.against != "best"
+        or (arguments.dtype, arguments.op) != ("f32", "sum")
+    ):
+        parser.error(
+            "--against best starts its own jobs, of f32 sums: leave out mpirun, other rivals, "
+            "--dtype and --op"
+        )
+    sizes = [
+        f"-b={arguments.begin}",
+        f"-e={arguments.end}",
+        f"-f={arguments.factor}",
+        f"-n={arguments.rounds}",
+    ]
+    rivals.main(
+        [
+            "allreduce",
+            f"--ranks={arguments.ranks}",
+            *sizes,
+            *([f"--json={arguments.json}"] if arguments.json else []),
+        ]
+    )
 
 
-def measure(comm: Communicator, arguments: Any, names: list[str], size: int, torch: Any) -> list[dict[str, Any]]:
+def measure(
+    comm: Communicator, arguments: Any, names: list[str], size: int, torch: Any
+) -> list[dict[str, Any]]:
     """Measure all candidates at one size and return a record for each."""
     n = max(1, size // DTYPES[arguments.dtype].itemsize)
     sides: dict[str, Callable[[], Any]] = {}
@@ -142,7 +195,9 @@ def measure(comm: Communicator, arguments: Any, names: list[str], size: int, tor
         if name == "symmetric" and (floor := roofline(comm, x, arguments.op)) is not None:
             sides["roofline"] = floor
             wrong["roofline"] = 0
-    arrays = {name: np.zeros(n, x.dtype) for name, x in reduced.items()} if arguments.rewrite else {}
+    arrays = (
+        {name: np.zeros(n, x.dtype) for name, x in reduced.items()} if arguments.rewrite else {}
+    )
     prepare: dict[str, Callable[[], Any]] | None = {
         name: partial(np.copyto, reduced[name], arrays[name]) for name in arrays
     } or None
@@ -167,7 +222,10 @@ def measure(comm: Communicator, arguments: Any, names: list[str], size: int, tor
         }
         records.append(record)
         if comm.rank == 0:
-            print("  " + " ".join(f"{record[key]:>{form}}" for key, (_, form) in COLUMNS.items()), flush=True)
+            print(
+                "  " + " ".join(f"{record[key]:>{form}}" for key, (_, form) in COLUMNS.items()),
+                flush=True,
+            )
     return records
 
 
@@ -200,7 +258,9 @@ def candidate(comm: Communicator, name: str, x: Array, op: str, torch: Any) -> C
 
 @functools.cache
 def way(comm: Communicator, name: str) -> Communicator:
-    """Return a communicator of the same ranks that uses the named method for ordinary arrays of every size."""
+    """Return a communicator of the same ranks that uses the named method for ordinary arrays of
+    every size.
+    """
     group = comm.split(0)
     assert group is not None
     group.staged_up_to(1 << 40 if name == "segments" else 0).__enter__()
@@ -216,7 +276,9 @@ def check(comm: Communicator, x: Array, call: Callable[[], Any], op: str) -> int
 
 
 def roofline(comm: Communicator, x: Array, op: str) -> Callable[[], Any] | None:
-    """Return a call that makes the node all-reduce's memory accesses without synchronization; None if `x` is not symmetric."""
+    """Return a call that makes the node all-reduce's memory accesses without synchronization; None
+    if `x` is not symmetric.
+    """
     where = comm.addresses(x)
     if where is None:
         return None
@@ -226,14 +288,31 @@ def roofline(comm: Communicator, x: Array, op: str) -> Callable[[], Any] | None:
 
 
 def summary(results: list[dict[str, Any]]) -> None:
-    """Print the ratios of the rivals' times to hpcai's: the smallest, and the geometric mean from 16 KiB up."""
+    """Print the ratios of the rivals' times to hpcai's: the smallest, and the geometric mean from
+    16 KiB up.
+    """
     count_of = {r["size"]: r["count"] for r in results if ":" not in r["candidate"]}
-    times = {(r["candidate"], size): r["time_us"] for size, n in count_of.items() for r in results if r["count"] == n}
+    times = {
+        (r["candidate"], size): r["time_us"]
+        for size, n in count_of.items()
+        for r in results
+        if r["count"] == n
+    }
     sizes = sorted(count_of)
-    heads = ("", "against", "smallest ratio (at)", "geometric mean from 16 KiB", "share of the roofline from 64 MiB")
+    heads = (
+        "",
+        "against",
+        "smallest ratio (at)",
+        "geometric mean from 16 KiB",
+        "share of the roofline from 64 MiB",
+    )
     print(f"\n| {' | '.join(heads)} |\n|---|---|---|---|---|")
     for ours in [name for name in OURS if (name, sizes[0]) in times]:
-        large = [times["roofline", s] / times[ours, s] for s in sizes if s >= 64 << 20 and ("roofline", s) in times]
+        large = [
+            times["roofline", s] / times[ours, s]
+            for s in sizes
+            if s >= 64 << 20 and ("roofline", s) in times
+        ]
         share = f"{min(large):.2f}" if large and ours == "symmetric" else ""
         others = [name for name, size in times if size == sizes[0] and name.startswith(f"{ours}:")]
         for theirs in [*others, *(name for name in ("mpi", "gloo") if (name, sizes[0]) in times)]:
@@ -253,14 +332,33 @@ def plot(results: list[dict[str, Any]], arguments: Any, comm: Communicator) -> N
     from matplotlib import pyplot
 
     figure, axes = pyplot.subplots(figsize=(7, 4.5), layout="constrained")
-    styles = {"symmetric": "o-", "ordinary": "s-", "auto": "s-", "ring": "v-", "segments": "<-", "attach": ">-", "copies": "+-"}
+    styles = {
+        "symmetric": "o-",
+        "ordinary": "s-",
+        "auto": "s-",
+        "ring": "v-",
+        "segments": "<-",
+        "attach": ">-",
+        "copies": "+-",
+    }
     styles |= {"mpi": "^--", "gloo": "x--", "roofline": ":"}
     for name in dict.fromkeys(r["candidate"] for r in results):
         own = [r for r in results if r["candidate"] == name]
         label = comm.transport.describe() if name == "mpi" else LABELS[name]
         color = "0.4" if name == "roofline" else None
-        axes.loglog([r["size"] for r in own], [r["algbw_GBs"] for r in own], styles[name], markersize=3, label=label, color=color)
-    axes.set(xlabel="bytes", ylabel="algorithm bandwidth, GB/s", title=f"all-reduce, {comm.size} ranks, {arguments.dtype}")
+        axes.loglog(
+            [r["size"] for r in own],
+            [r["algbw_GBs"] for r in own],
+            styles[name],
+            markersize=3,
+            label=label,
+            color=color,
+        )
+    axes.set(
+        xlabel="bytes",
+        ylabel="algorithm bandwidth, GB/s",
+        title=f"all-reduce, {comm.size} ranks, {arguments.dtype}",
+    )
     axes.set_xscale("log", base=2)
     axes.grid(alpha=0.3, which="both")
     axes.legend()

@@ -2,8 +2,9 @@
 
     mpirun -n 2 python -m bench.checkpoint      # MLP 784-1024-1024-10, batch 128 a rank, SGD with momentum, f32, one thread
 
-Blocks of steps with and without a checkpoint alternate. A block with one takes the copy before its first step, writes while the
-steps go on, and ends when the checkpoint is durable; a block's time is the slowest rank's.
+Blocks of steps with and without a checkpoint alternate. A block with one takes the copy before its
+first step, writes while the steps go on, and ends when the checkpoint is durable; a block's time is
+the slowest rank's.
 """
 
 from __future__ import annotations
@@ -41,7 +42,9 @@ def main() -> None:
     parser.add_argument("--batch", type=int, default=128, help="samples a rank")
     parser.add_argument("--steps", type=int, default=20, help="steps in a block")
     parser.add_argument("--blocks", type=int, default=60, help="blocks of each side")
-    parser.add_argument("--folder", help="where checkpoints go: a folder or a URL (a new folder here)")
+    parser.add_argument(
+        "--folder", help="where checkpoints go: a folder or a URL (a new folder here)"
+    )
     arguments = parser.parse_args()
     comm = hpcai.init()
     with tempfile.TemporaryDirectory(prefix=".bench-", dir=".") as temporary:
@@ -53,10 +56,21 @@ def main() -> None:
 
 
 def measure(arguments: argparse.Namespace, comm: Communicator, folder: str) -> tuple[Any, ...]:
-    """Return the seconds of each side's blocks, the seconds of this rank's copies, the writer thread's share of a core during a
-    block (the maximum over ranks), and a checkpoint's bytes.
+    """Return the seconds of each side's blocks, the seconds of this rank's copies, the writer
+    thread's share of a core during a block (the maximum over ranks), and a checkpoint's bytes.
     """
-    options = parse(["--hidden", arguments.hidden, "--optimizer", "momentum", "--lr", "0.01", "--momentum", "0.9"])
+    options = parse(
+        [
+            "--hidden",
+            arguments.hidden,
+            "--optimizer",
+            "momentum",
+            "--lr",
+            "0.01",
+            "--momentum",
+            "0.9",
+        ]
+    )
     x, y, dataset = random_batch(comm, arguments.batch)
     replica = new_replica(from_options.plan_of(options, dataset, comm.size), dataset, comm)
     store = storage.open_store(Path(folder).absolute() if "://" not in folder else folder)
@@ -103,18 +117,40 @@ def report(
     written: int,
 ) -> None:
     """Print a table in Markdown."""
-    steps = {name: [1e3 * seconds / arguments.steps for seconds in values] for name, values in times.items()}
+    steps = {
+        name: [1e3 * seconds / arguments.steps for seconds in values]
+        for name, values in times.items()
+    }
     pairs = zip(times["without"], times["with one checkpoint"], strict=True)
-    print(f"MLP 784-{arguments.hidden.replace(',', '-')}-10, batch {arguments.batch} a rank, {comm.size} ranks, SGD with")
-    print(f"momentum, f32, one thread a rank, {arguments.blocks} interleaved blocks of {arguments.steps} steps; a checkpoint has")
+    print(
+        f"MLP 784-{arguments.hidden.replace(',', '-')}-10, batch {arguments.batch} a rank, "
+        f"{comm.size} ranks, SGD with"
+    )
+    print(
+        f"momentum, f32, one thread a rank, {arguments.blocks} interleaved blocks of "
+        f"{arguments.steps} steps; a checkpoint has"
+    )
     print(f"{written / 1e6:.1f} MB. {machine(comm)}.\n")
     print("| a block of steps | median step | fastest block | slowest block |\n|---|---|---|---|")
     for name, values in steps.items():
-        print(f"| {name} | " + " | ".join(f"{f(values):.2f} ms" for f in (statistics.median, min, max)) + " |")
-    medians = statistics.median(times["with one checkpoint"]) / statistics.median(times["without"]) - 1
+        print(
+            f"| {name} | "
+            + " | ".join(f"{f(values):.2f} ms" for f in (statistics.median, min, max))
+            + " |"
+        )
+    medians = (
+        statistics.median(times["with one checkpoint"]) / statistics.median(times["without"]) - 1
+    )
     paired = statistics.median(b / a for a, b in pairs) - 1
-    print(f"\nOverhead: {medians:.1%} by medians, {paired:.1%} by neighboring blocks. The copy, before which a step waits, takes")
-    print(f"{1e3 * statistics.median(copies[1:]):.2f} ms; the thread that writes has a core for {share:.2%} of a block's time.")
+    print(
+        "\n"
+        f"Overhead: {medians:.1%} by medians, {paired:.1%} by neighboring blocks. The copy, "
+        "before which a step waits, takes"
+    )
+    print(
+        f"{1e3 * statistics.median(copies[1:]):.2f} ms; the thread that writes has a core for "
+        f"{share:.2%} of a block's time."
+    )
 
 
 if __name__ == "__main__":

@@ -1,9 +1,12 @@
-"""Codecs on one core: the memory bandwidth of each operation, as a share of a plain copy's bandwidth.
+"""Codecs on one core: the memory bandwidth of each operation, as a share of a plain copy's
+bandwidth.
 
     python -m bench.codecs            # 64 MiB of f32
 
-Arrays are cut as reducers cut them: 1 MiB at a time, or whole for codecs that select from the whole array.
-Copy and operation take turns; a share is the median over the turns. ratio: bytes of the array over bytes of the payload.
+Arrays are cut as reducers cut them: 1 MiB at a time, or whole for codecs that select from the whole
+array.
+Copy and operation take turns; a share is the median over the turns. ratio: bytes of the array over
+bytes of the payload.
 Error: root mean square of (decoded - x) over that of x, for normally distributed x.
 """
 
@@ -40,25 +43,42 @@ CODECS = {
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="bench.codecs", description=__doc__.splitlines()[0])
-    parser.add_argument("--bytes", type=size_of, default=size_of("64M"), help="size of the array (K, M, G)")
+    parser.add_argument(
+        "--bytes", type=size_of, default=size_of("64M"), help="size of the array (K, M, G)"
+    )
     parser.add_argument("--rounds", type=int, default=15)
     arguments = parser.parse_args()
     x = np.random.default_rng(0).normal(size=arguments.bytes // 4).astype(np.float32)
     print(f"{arguments.bytes} bytes of f32, one core. {processor()}\n")
-    print("| codec | ratio | error | encode | encode with memory | decode and add |\n|---|---|---|---|---|---|")
+    print(
+        "| codec | ratio | error | encode | encode with memory | decode and add |\n"
+        "|---|---|---|---|---|---|"
+    )
     for name, codec in CODECS.items():
         print(f"| {name} | {' | '.join(row(codec, x, arguments.rounds))} |", flush=True)
-    print(f"\ntop-k 1 % against numpy's argpartition of the magnitudes: {against_argpartition(x):.1f}x")
+    print(
+        "\n"
+        f"top-k 1 % against numpy's argpartition of the magnitudes: {against_argpartition(x):.1f}x"
+    )
 
 
 def row(codec: Codec, x: Any, rounds: int) -> list[str]:
-    """Return the cells of a row: ratio, error, and each operation's share of a copy's bandwidth with its time."""
+    """Return the cells of a row: ratio, error, and each operation's share of a copy's bandwidth
+    with its time.
+    """
     memory = np.zeros_like(x)
     acc = np.zeros_like(x)
     cuts = combine.gather_parts(x.size, codec.cut)
     payloads = [codec.encode(x[cut], codec.init(x))[0] for cut in cuts]
-    decoded = np.concatenate([codec.decode(payload, cut.stop - cut.start) for payload, cut in zip(payloads, cuts, strict=True)])
-    error = np.sqrt(np.mean(np.square(decoded - x, dtype=np.float64)) / np.mean(np.square(x, dtype=np.float64)))
+    decoded = np.concatenate(
+        [
+            codec.decode(payload, cut.stop - cut.start)
+            for payload, cut in zip(payloads, cuts, strict=True)
+        ]
+    )
+    error = np.sqrt(
+        np.mean(np.square(decoded - x, dtype=np.float64)) / np.mean(np.square(x, dtype=np.float64))
+    )
     sent = sum(map(payload_bytes, payloads))
 
     def encode() -> None:
@@ -86,7 +106,9 @@ def row(codec: Codec, x: Any, rounds: int) -> list[str]:
 
 
 def beside_copy(x: Any, call: Callable[[], Any], nbytes: int, rounds: int) -> tuple[float, float]:
-    """Return the bandwidth of `call` relative to a copy of x, and its seconds; both are medians over turns."""
+    """Return the bandwidth of `call` relative to a copy of x, and its seconds; both are medians
+    over turns.
+    """
     y = np.empty_like(x)
     shares = []
     times = []
@@ -109,7 +131,10 @@ def timed(call: Callable[[], Any]) -> float:
 def against_argpartition(x: Any) -> float:
     """Return the median ratio of argpartition's time to top-k's."""
     k = x.size // 100
-    turns = [timed(lambda: np.argpartition(np.abs(x), x.size - k)) / timed(lambda: top_k.largest(x, k)) for _ in range(5)]
+    turns = [
+        timed(lambda: np.argpartition(np.abs(x), x.size - k)) / timed(lambda: top_k.largest(x, k))
+        for _ in range(5)
+    ]
     return statistics.median(turns)
 
 

@@ -1,9 +1,11 @@
-"""Compression beyond `python -m hpcai.bench`: every --compress against its predicted time, torch's hooks and MPI_Allreduce.
+"""Compression beyond `python -m hpcai.bench`: every --compress against its predicted time, torch's
+hooks and MPI_Allreduce.
 
     bench/two_hosts.sh 1gbit 1 python -m bench.compressed_step --torch    # 64 MiB: matrices of 2048 x 2048
 
-Times include encoding, transfer and decoding, with error feedback. predicted: the estimate of hpcai.reduce.advice, which
-`python -m hpcai.doctor --compress` and `--compress auto` use. error: of the sum of several means, against the exact sum.
+Times include encoding, transfer and decoding, with error feedback. predicted: the estimate of
+hpcai.reduce.advice, which `python -m hpcai.doctor --compress` and `--compress auto` use. error: of
+the sum of several means, against the exact sum.
 """
 
 from __future__ import annotations
@@ -32,11 +34,17 @@ LIBRARY = "MPI_Allreduce, f32"
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="bench.compressed_step", description=__doc__.splitlines()[0])
-    parser.add_argument("--bytes", type=size_of, default=size_of("64M"), help="size of the gradient (K, M, G)")
+    parser = argparse.ArgumentParser(
+        prog="bench.compressed_step", description=__doc__.splitlines()[0]
+    )
+    parser.add_argument(
+        "--bytes", type=size_of, default=size_of("64M"), help="size of the gradient (K, M, G)"
+    )
     parser.add_argument("--choices", default=CHOICES)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--sums", type=int, default=3, help="reductions whose sum is compared with the exact one")
+    parser.add_argument(
+        "--sums", type=int, default=3, help="reductions whose sum is compared with the exact one"
+    )
     parser.add_argument("--torch", action="store_true", help="also torch's hooks over Gloo")
     arguments = parser.parse_args()
     comm = hpcai.init()
@@ -44,18 +52,29 @@ def main() -> None:
     gradient = random_gradient(comm.rank, n)
     mean = comm.allreduce(gradient.copy(), "mean")
 
-    reducers = {name: by_name(name, comm.size, matrices(n)) for name in arguments.choices.split(",")}
+    reducers = {
+        name: by_name(name, comm.size, matrices(n)) for name in arguments.choices.split(",")
+    }
     link = advice.measure_link(comm, gradient.nbytes)
-    predicted = {name: advice.predict([(n, reducer)], comm, link).seconds for name, reducer in reducers.items()}
+    predicted = {
+        name: advice.predict([(n, reducer)], comm, link).seconds
+        for name, reducer in reducers.items()
+    }
     sides: dict[str, Callable[[], Any]] = {LIBRARY: library(comm, gradient.copy())}
-    sides |= {name: RepeatedMean(comm, reducer, comm.adopt(gradient)) for name, reducer in reducers.items()}
+    sides |= {
+        name: RepeatedMean(comm, reducer, comm.adopt(gradient))
+        for name, reducer in reducers.items()
+    }
     torch = start_gloo(comm) if arguments.torch else None
     if torch is not None:
         sides |= torch_hooks.calls(torch, gradient, MATRIX_SIDE, 4)
         interleaved(comm, sides, 2, 1, uncounted=0)  # PowerSGD's hook begins after two plain steps
     first = interleaved(comm, sides, 1, 1, uncounted=0)
     times = interleaved(comm, sides, arguments.rounds, 1, uncounted=int(first[LIBRARY][0] < 1))
-    errors = {name: error(comm, reducer, gradient, mean, arguments.sums) for name, reducer in reducers.items()}
+    errors = {
+        name: error(comm, reducer, gradient, mean, arguments.sums)
+        for name, reducer in reducers.items()
+    }
     if comm.rank == 0:
         report(comm, arguments, times, predicted, errors)
 
@@ -85,13 +104,20 @@ def report(
 ) -> None:
     """Print a table in Markdown."""
     print(f"{arguments.bytes} bytes of f32, {comm.size} ranks. {machine(comm)}\n")
-    print(f"| | median | MPI f32 takes | bf16 takes | predicted | error of the sum of {arguments.sums} |")
+    print(
+        "| | median | MPI f32 takes | bf16 takes | predicted | error of the sum of "
+        f"{arguments.sums} |"
+    )
     print("|---|---|---|---|---|---|")
     for name, values in times.items():
         cells = [f"{1e3 * statistics.median(values):.1f} ms"]
         for other in (LIBRARY, "bf16"):
             against = times.get(other)
-            cells.append(f"{statistics.median(b / a for a, b in zip(values, against, strict=True)):.2f}x" if against else "")
+            cells.append(
+                f"{statistics.median(b / a for a, b in zip(values, against, strict=True)):.2f}x"
+                if against
+                else ""
+            )
         if name in predicted:
             off = predicted[name] / statistics.median(values) - 1
             cells += [f"{1e3 * predicted[name]:.1f} ms ({off:+.0%})", f"{errors[name]:.4f}"]

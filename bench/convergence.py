@@ -1,9 +1,11 @@
-"""What compression does to accuracy: trainings that differ in --compress alone, with and without error feedback.
+"""What compression does to accuracy: trainings that differ in --compress alone, with and without
+error feedback.
 
     mpirun -n 4 python -m bench.convergence --out runs/convergence.jsonl       # goes on where an earlier call stopped
     python -m bench.convergence --report runs/convergence.jsonl --plot bench/results/convergence.png
 
-Fashion-MNIST, `cnn` and an `mlp` of three layers, three seeds. Every run is what `python -m hpcai.train` does with these options.
+Fashion-MNIST, `cnn` and an `mlp` of three layers, three seeds. Every run is what `python -m
+hpcai.train` does with these options.
 """
 
 from __future__ import annotations
@@ -23,13 +25,25 @@ from typing import Any
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
-CHOICES = ("none", "bf16", "fp16", "fp8", "int8", "int8sum", "int4", "powersgd:4", "sign", "topk:0.01")
+CHOICES = (
+    "none",
+    "bf16",
+    "fp16",
+    "fp8",
+    "int8",
+    "int8sum",
+    "int4",
+    "powersgd:4",
+    "sign",
+    "topk:0.01",
+)
 MODELS = {
     "mlp": "--model mlp --hidden 256,128 --epochs 8",
     "cnn": "--model cnn --channels 8,16 --epochs 3",
 }
 COMMON = (
-    "--data fashion-mnist --batch 256 --optimizer sgd --lr 0.2 --lr-schedule cosine --lr-warmup-steps 100 --checkpoint-steps 0"
+    "--data fashion-mnist --batch 256 --optimizer sgd --lr 0.2 --lr-schedule cosine "
+    "--lr-warmup-steps 100 --checkpoint-steps 0"
 )
 SEEDS = (0, 1, 2)
 
@@ -59,12 +73,22 @@ def run(out: Path, minutes: float) -> None:
         with tempfile.TemporaryDirectory() as folder:
             flags = f"{COMMON} {MODELS[model]} --seed {seed} --compress {choice} --run-dir {folder}/run".split()
             options = parse(flags + ["--no-error-feedback"] * (not feedback))
-            with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
+            with (
+                contextlib.redirect_stdout(io.StringIO()),
+                contextlib.redirect_stderr(io.StringIO()),
+            ):
                 summary = fit(options, comm)
         if comm.rank == 0:
             record = dict(zip(("seed", "model", "choice", "feedback"), cell, strict=True))
             record |= {
-                name: summary[name] for name in ("epoch_losses", "epoch_test_accuracies", "test_accuracy", "wall_s", "ranks")
+                name: summary[name]
+                for name in (
+                    "epoch_losses",
+                    "epoch_test_accuracies",
+                    "test_accuracy",
+                    "wall_s",
+                    "ranks",
+                )
             }
             with out.open("a") as file:
                 file.write(json.dumps(record, allow_nan=False) + "\n")
@@ -82,10 +106,15 @@ def key(record: dict[str, Any]) -> list[Any]:
 
 
 def report(records: list[dict[str, Any]]) -> None:
-    """Tables in Markdown: mean accuracy over the seeds, in points of per cent, and its distance to no compression."""
+    """Tables in Markdown: mean accuracy over the seeds, in points of per cent, and its distance to
+    no compression.
+    """
     for model in MODELS:
         print(f"\n`{MODELS[model]}`, {len(SEEDS)} seeds\n")
-        print("| --compress | accuracy | against none | without error feedback | against none |\n|---|---|---|---|---|")
+        print(
+            "| --compress | accuracy | against none | without error feedback | against none |\n"
+            "|---|---|---|---|---|"
+        )
         plain = accuracy(records, model, "none", True)
         for choice in CHOICES:
             cells = []
@@ -100,7 +129,11 @@ def report(records: list[dict[str, Any]]) -> None:
 
 def accuracy(records: list[dict[str, Any]], model: str, choice: str, feedback: bool) -> list[float]:
     """Return the final test accuracies of the seeds, in per cent."""
-    return [100 * r["test_accuracy"] for r in records if (r["model"], r["choice"], r["feedback"]) == (model, choice, feedback)]
+    return [
+        100 * r["test_accuracy"]
+        for r in records
+        if (r["model"], r["choice"], r["feedback"]) == (model, choice, feedback)
+    ]
 
 
 def plot(records: list[dict[str, Any]], path: Path) -> None:
@@ -120,9 +153,18 @@ def plot(records: list[dict[str, Any]], path: Path) -> None:
             ]
             if curves:
                 means = [100 * statistics.mean(values) for values in zip(*curves, strict=True)]
-                style = {"color": f"C{number // 2}", "marker": "o", "markersize": 3, "linestyle": "-" if feedback else "--"}
-                axes.plot(range(1, len(means) + 1), means, label=choice if feedback else None, **style)
-        axes.set(title=f"Fashion-MNIST, {model}, 4 ranks", xlabel="epoch", ylabel="test accuracy, %")
+                style = {
+                    "color": f"C{number // 2}",
+                    "marker": "o",
+                    "markersize": 3,
+                    "linestyle": "-" if feedback else "--",
+                }
+                axes.plot(
+                    range(1, len(means) + 1), means, label=choice if feedback else None, **style
+                )
+        axes.set(
+            title=f"Fashion-MNIST, {model}, 4 ranks", xlabel="epoch", ylabel="test accuracy, %"
+        )
         axes.xaxis.get_major_locator().set_params(integer=True)
         axes.grid(alpha=0.3)
     rows[0].legend(title="dashed: without\nerror feedback", fontsize=8, title_fontsize=8)

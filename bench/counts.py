@@ -1,4 +1,6 @@
-"""What an all-reduce sends on clusters of up to 1,000 nodes, counted in its schedules. Nothing is run or timed.
+"""What an all-reduce sends on clusters of up to 1,000 nodes, counted in its schedules.
+
+Nothing is run or timed.
 
 python -m bench.counts
 """
@@ -41,13 +43,21 @@ def schedule_of(layout: NodeLayout, call: Call, rank: int) -> Schedule:
 
 
 def most_bytes_leaving(layout: NodeLayout, call: Call) -> int:
-    """Return the bytes that leave the busiest node. Nodes differ only in their size and in their part in the opening."""
+    """Return the bytes that leave the busiest node.
+
+    Nodes differ only in their size and in their part in the opening.
+    """
     classes = {0, 1, len(layout.nodes) - 1}
-    return max(counter.bytes_leaving(layout, node, partial(schedule_of, layout, call)) for node in classes)
+    return max(
+        counter.bytes_leaving(layout, node, partial(schedule_of, layout, call)) for node in classes
+    )
 
 
 def chain(layout: NodeLayout, call: Call) -> int:
-    """Return the longest chain of messages. Only leaders take part in the opening, so no rail has a longer one than theirs."""
+    """Return the longest chain of messages.
+
+    Only leaders take part in the opening, so no rail has a longer one than theirs.
+    """
     ranks = range(layout.size) if layout.size < 100 else [node[0] for node in layout.nodes]
     return counter.longest_chain({rank: schedule_of(layout, call, rank) for rank in ranks})
 
@@ -55,7 +65,10 @@ def chain(layout: NodeLayout, call: Call) -> int:
 def main() -> None:
     f32 = Call("allreduce", BUCKET_BYTES // 4, 4)
     half = Call("allreduce", BUCKET_BYTES // 2, 2, widens=True)
-    print("| nodes x ranks | placement | algorithm | rails | f32 | 16 bits | int8 | bf16 codec | chain of 8 B | 2 log2 N + 2 |")
+    print(
+        "| nodes x ranks | placement | algorithm | rails | f32 | 16 bits | int8 | bf16 codec | "
+        "chain of 8 B | 2 log2 N + 2 |"
+    )
     print("|---" * 10 + "|")
     for nodes, per_node in SIZES:
         for placement in PLACEMENTS:
@@ -68,7 +81,10 @@ def main() -> None:
                 table.rails(layout, f32, choice(layout, f32)),
                 f"{plain / BUCKET_BYTES:.3f} n",
                 f"{most_bytes_leaving(layout, half) / BUCKET_BYTES:.3f} n",
-                *(f"{bytes_between_nodes(layout, codec, f32.length) / plain:.3f}" for codec in ("int8", "bf16")),
+                *(
+                    f"{bytes_between_nodes(layout, codec, f32.length) / plain:.3f}"
+                    for codec in ("int8", "bf16")
+                ),
                 chain(layout, Call("allreduce", 2, 4)),
                 f"{2 * math.log2(nodes) + 2:.1f}",
             ]

@@ -1,4 +1,5 @@
-"""The channel to solvers: the cost of a step, how busy the learner stays, and training while solver ranks are killed.
+"""The channel to solvers: the cost of a step, how busy the learner stays, and training while solver
+ranks are killed.
 
 python -m bench.coupling step|busy
 python -m bench.coupling kills [--kills 100]      # needs Open MPI
@@ -69,9 +70,15 @@ def step_learner() -> None:
         "`MPI_Send` of the interior, by a vector type": lambda reads: by_messages(reads, 1),
         "`MPI_Send` of contiguous bytes, without a halo": lambda reads: by_messages(reads, -1),
     }
-    rounds = np.array([[[side(False), side(True)] for side in sides.values()] for _ in range(ROUNDS)]) / STEPS * 1e6
+    rounds = (
+        np.array([[[side(False), side(True)] for side in sides.values()] for _ in range(ROUNDS)])
+        / STEPS
+        * 1e6
+    )
     print("| 1 MiB of observations | us a step | and the learner reads all once |\n|---|---|---|")
-    for name, columns in zip(sides, np.percentile(rounds, (50, 25, 75), axis=0).transpose(1, 2, 0), strict=True):
+    for name, columns in zip(
+        sides, np.percentile(rounds, (50, 25, 75), axis=0).transpose(1, 2, 0), strict=True
+    ):
         print(f"| {name} |", *("{:.0f} ({:.0f} to {:.0f}) |".format(*column) for column in columns))
 
 
@@ -99,7 +106,10 @@ def busy_learner() -> None:
             channel.send(group, {"action": np.zeros(2)})
         return busy
 
-    sides = {"each group at its own pace": lambda: learn([channel.receive().group]), "learner and groups in turn": in_turn}
+    sides = {
+        "each group at its own pace": lambda: learn([channel.receive().group]),
+        "learner and groups in turn": in_turn,
+    }
     shares: dict[str, list[float]] = {name: [] for name in sides}
     for _ in range(5):
         for name, side in sides.items():
@@ -109,7 +119,9 @@ def busy_learner() -> None:
                 busy += side()
             shares[name].append(busy / (perf_counter() - began))
     for name, values in shares.items():
-        print(f"| {name} | {statistics.median(values):.1%} | {min(values):.1%} to {max(values):.1%} |")
+        print(
+            f"| {name} | {statistics.median(values):.1%} | {min(values):.1%} to {max(values):.1%} |"
+        )
 
 
 def kills_learner(solver: str, kills: int) -> None:
@@ -124,10 +136,20 @@ def kills_learner(solver: str, kills: int) -> None:
         last[0] = agent.steps if channel.dropped < kills else last[0]
         return agent.steps > last[0] + 2000
 
-    agent = rl.ppo(rl.Environments(channel), 10**9, gamma=0.8, lr=1e-3, overlap=True, after_iteration=enough, quiet=True)
+    agent = rl.ppo(
+        rl.Environments(channel),
+        10**9,
+        gamma=0.8,
+        lr=1e-3,
+        overlap=True,
+        after_iteration=enough,
+        quiet=True,
+    )
     returns = [record["return"] for record in agent.history if record["episodes"]]
     assert sum(record["dropped"] for record in agent.history) <= channel.dropped
-    print(f"| {channel.dropped} | {agent.steps:,} | {returns[0]:.1f} | {np.mean(returns[-5:]):.1f} |")
+    print(
+        f"| {channel.dropped} | {agent.steps:,} | {returns[0]:.1f} | {np.mean(returns[-5:]):.1f} |"
+    )
 
 
 def connected_solvers(solver: Path) -> list[int]:
@@ -135,14 +157,29 @@ def connected_solvers(solver: Path) -> list[int]:
     pids = []
     for folder in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
-            if (folder / "exe").readlink() == solver and "hpcai-coupling" in (folder / "maps").read_text():
+            if (folder / "exe").readlink() == solver and "hpcai-coupling" in (
+                folder / "maps"
+            ).read_text():
                 pids.append(int(folder.name))
     return pids
 
 
 def kill(solver: Path, kills: int) -> int:
-    """Run a learner, and kill a random solver rank soon after each recovery and a further iteration. Return the exit code."""
-    command = [str(BIN / "mpirun"), "--with-ft", "ulfm", "--prtemca", "state_base_recoverable", "1", "--map-by", ":OVERSUBSCRIBE"]
+    """Run a learner, and kill a random solver rank soon after each recovery and a further
+    iteration.
+
+    Return the exit code.
+    """
+    command = [
+        str(BIN / "mpirun"),
+        "--with-ft",
+        "ulfm",
+        "--prtemca",
+        "state_base_recoverable",
+        "1",
+        "--map-by",
+        ":OVERSUBSCRIBE",
+    ]
     command += [
         "--bind-to",
         "none",
@@ -159,13 +196,19 @@ def kill(solver: Path, kills: int) -> int:
     ]
     command += [f"--learner={solver}", ":", "-n", "6", str(solver)]
     rng = random.Random(0)
-    with tempfile.TemporaryFile("a+") as log, subprocess.Popen(command, stderr=log, cwd=ROOT) as job:
+    with (
+        tempfile.TemporaryFile("a+") as log,
+        subprocess.Popen(command, stderr=log, cwd=ROOT) as job,
+    ):
 
         def dropped() -> int:
             return os.pread(log.fileno(), 1 << 24, 0).count(b"is dropped")
 
         def has_recovered() -> bool:
-            return ITERATION.encode() in os.pread(log.fileno(), 1 << 24, 0).rpartition(b"is dropped")[2]
+            return (
+                ITERATION.encode()
+                in os.pread(log.fileno(), 1 << 24, 0).rpartition(b"is dropped")[2]
+            )
 
         while job.poll() is None and (before := dropped()) < kills:
             while job.poll() is None and not has_recovered():
@@ -178,7 +221,9 @@ def kill(solver: Path, kills: int) -> int:
                 time.sleep(0.02)
         job.wait()
         log.seek(0)
-        sys.stderr.writelines(line for line in log if "is dropped" not in line and ITERATION not in line)
+        sys.stderr.writelines(
+            line for line in log if "is dropped" not in line and ITERATION not in line
+        )
     return job.returncode
 
 
@@ -189,20 +234,46 @@ def main() -> None:
     parser.add_argument("--learner", metavar="SOLVER", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.learner:
-        {"step": step_learner, "busy": busy_learner, "kills": lambda: kills_learner(options.learner, options.kills)}[
-            options.what
-        ]()
+        {
+            "step": step_learner,
+            "busy": busy_learner,
+            "kills": lambda: kills_learner(options.learner, options.kills),
+        }[options.what]()
         return
     with tempfile.TemporaryDirectory() as folder:
         solver = Path(folder, "solver").resolve()
-        source = ROOT / ("examples/burgers/solver.c" if options.what == "kills" else "bench/coupling_solver.c")
-        subprocess.run([BIN / "mpicc", "-O3", f"-I{Path(coupling.__file__).parent}", source, "-o", solver, "-lm"], check=True)
+        source = ROOT / (
+            "examples/burgers/solver.c" if options.what == "kills" else "bench/coupling_solver.c"
+        )
+        subprocess.run(
+            [
+                BIN / "mpicc",
+                "-O3",
+                f"-I{Path(coupling.__file__).parent}",
+                source,
+                "-o",
+                solver,
+                "-lm",
+            ],
+            check=True,
+        )
         if options.what == "kills":
             sys.exit(kill(solver, options.kills))
         ranks, sleep_us = ("1", "0") if options.what == "step" else ("8", "3000")
-        learner = ["taskset", "-c", "0", sys.executable, "-m", "bench.coupling", options.what, f"--learner={solver}"]
+        learner = [
+            "taskset",
+            "-c",
+            "0",
+            sys.executable,
+            "-m",
+            "bench.coupling",
+            options.what,
+            f"--learner={solver}",
+        ]
         solvers = ["taskset", "-c", "1", str(solver), str(MEGABYTE_ROWS), sleep_us]
-        subprocess.run([BIN / "mpirun", "-n", "1", *learner, ":", "-n", ranks, *solvers], check=True, cwd=ROOT)
+        subprocess.run(
+            [BIN / "mpirun", "-n", "1", *learner, ":", "-n", ranks, *solvers], check=True, cwd=ROOT
+        )
 
 
 if __name__ == "__main__":

@@ -1,10 +1,13 @@
-"""A public model in f32, bf16, int8 and int4, against llama.cpp, CTranslate2, transformers and the memory's speed.
+"""A public model in f32, bf16, int8 and int4, against llama.cpp, CTranslate2, transformers and the
+memory's speed.
 
     python -m bench.decoding_rivals convert MODEL FOLDER
-    mpirun -n 2 -bind-to core python -m bench.decoding --folder FOLDER --llama-cpp llama-batched-bench [--part speed|perplexity]
+    mpirun -n 2 -bind-to core python -m bench.decoding --folder FOLDER --llama-cpp
+    llama-batched-bench [--part speed|perplexity]
 
-Without --folder only hpcai runs. Rivals have a thread on each core; hpcai has a rank on each. Sides take turns. Prompts have 64
-random tokens, and 32 greedy steps follow. llama.cpp's times include no sampling.
+Without --folder only hpcai runs. Rivals have a thread on each core; hpcai has a rank on each. Sides
+take turns. Prompts have 64 random tokens, and 32 greedy steps follow. llama.cpp's times include no
+sampling.
 Build llama.cpp for your processor: packaged builds may lack AVX.
 """
 
@@ -47,9 +50,15 @@ Side = Callable[[list[list[int]]], Any]
 
 def _start(command: list[str]) -> subprocess.Popen[str]:
     """Start a rival on all cores, without this rank's limit of threads."""
-    environment = {name: value for name, value in os.environ.items() if not name.endswith("_NUM_THREADS")}
+    environment = {
+        name: value for name, value in os.environ.items() if not name.endswith("_NUM_THREADS")
+    }
     cores = ["taskset", "-c", f"0-{(os.cpu_count() or 1) - 1}"]
-    pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
+    pipes: dict[str, Any] = {
+        "stdin": subprocess.PIPE,
+        "stdout": subprocess.PIPE,
+        "stderr": subprocess.DEVNULL,
+    }
     return subprocess.Popen([*cores, *command], env=environment, text=True, **pipes)
 
 
@@ -58,21 +67,36 @@ _worker = cache(lambda *command: _start(list(command)))
 
 def ask(options: argparse.Namespace, rival: str, *request: Any) -> Any:
     """Return a rival's answer; see decoding_rivals.py."""
-    worker = _worker(options.python, "-m", "bench.decoding_rivals", rival, options.model, options.folder)
+    worker = _worker(
+        options.python, "-m", "bench.decoding_rivals", rival, options.model, options.folder
+    )
     assert worker.stdout is not None
     print(json.dumps(request), file=worker.stdin, flush=True)
     return json.loads(worker.stdout.readline())
 
 
-def llama_cpp(options: argparse.Namespace, form: str, prompts: list[list[int]]) -> tuple[float, float]:
+def llama_cpp(
+    options: argparse.Namespace, form: str, prompts: list[list[int]]
+) -> tuple[float, float]:
     """Return llama.cpp's best seconds. With many requests flash attention is faster."""
-    times = [_llama_cpp(options, form, flash, prompts) for flash in (["on", "off"] if len(prompts) == 1 else ["on"])]
+    times = [
+        _llama_cpp(options, form, flash, prompts)
+        for flash in (["on", "off"] if len(prompts) == 1 else ["on"])
+    ]
     return min(times, key=lambda pair: pair[1])
 
 
-def _llama_cpp(options: argparse.Namespace, form: str, flash: str, prompts: list[list[int]]) -> tuple[float, float]:
-    sizes = f"-c {SLOTS * 256} -npp {PROMPT} -ntg {STEPS} -npl {len(prompts)} -t {os.cpu_count()} -fa {flash}"
-    command = f"{options.llama_cpp} -m {options.folder}/{form}.gguf {sizes} --no-mmap --output-format jsonl"
+def _llama_cpp(
+    options: argparse.Namespace, form: str, flash: str, prompts: list[list[int]]
+) -> tuple[float, float]:
+    sizes = (
+        f"-c {SLOTS * 256} -npp {PROMPT} -ntg {STEPS} -npl {len(prompts)} -t {os.cpu_count()} -fa "
+        f"{flash}"
+    )
+    command = (
+        f"{options.llama_cpp} -m {options.folder}/{form}.gguf {sizes} --no-mmap --output-format "
+        "jsonl"
+    )
     lines = _start(shlex.split(command)).communicate()[0].splitlines()
     result = json.loads(next(line for line in lines if line.startswith("{")))
     return result["t_pp"], result["t_tg"] / STEPS
@@ -110,7 +134,9 @@ def rivals(options: argparse.Namespace, form: str) -> dict[str, Side]:
     if options.folder and form in ("f32", "int8"):
         sides["CTranslate2"] = lambda prompts: ask(options, "ctranslate2", form, prompts, STEPS)
     if options.folder and form in ("f32", "bf16"):
-        sides["transformers"] = lambda prompts: ask(options, "transformers", form, prompts, STEPS // 4)
+        sides["transformers"] = lambda prompts: ask(
+            options, "transformers", form, prompts, STEPS // 4
+        )
     return sides
 
 
@@ -123,10 +149,15 @@ def speed(comm: Communicator, options: argparse.Namespace) -> None:
     whole = restore(options.model, meshes.mesh(single, meshes.Sizes())) if comm.rank == 0 else None
     prompts = np.random.default_rng(0).integers(100, 10_000, (SLOTS, PROMPT)).tolist()
     for form in options.formats.split(","):
-        build = partial(Engine, slots=SLOTS, cache_tokens=SLOTS * 256, quantize="" if form == "f32" else form)
+        build = partial(
+            Engine, slots=SLOTS, cache_tokens=SLOTS * 256, quantize="" if form == "f32" else form
+        )
         engine = build(shared)
         alone: Any = build(whole) if whole else None
-        together = {f"hpcai, {comm.size} ranks": partial(generate, engine), "memory": partial(read_memory, comm, array)}
+        together = {
+            f"hpcai, {comm.size} ranks": partial(generate, engine),
+            "memory": partial(read_memory, comm, array),
+        }
         sides = together | {"hpcai, 1 rank": partial(generate, alone)} | rivals(options, form)
         sides["memory, 1 core"] = partial(read_memory, single, array)
         turns = [(name, count) for name in sides for count in (1, SLOTS)]
@@ -141,30 +172,55 @@ def speed(comm: Communicator, options: argparse.Namespace) -> None:
         weights = comm.allreduce(np.array([engine.weight_bytes]))[0]
         if comm.rank == 0:
             median = {turn: np.median(values, 0) for turn, values in times.items()}
-            bandwidth = comm.size * array.nbytes / np.median(times["memory", 1] + times["memory", SLOTS])
+            bandwidth = (
+                comm.size * array.nbytes / np.median(times["memory", 1] + times["memory", SLOTS])
+            )
             share = weights / median[next(iter(together)), 1][1] / bandwidth
-            one_core = array.nbytes / np.median(times["memory, 1 core", 1] + times["memory, 1 core", SLOTS])
+            one_core = array.nbytes / np.median(
+                times["memory, 1 core", 1] + times["memory, 1 core", SLOTS]
+            )
             print(
-                f"{form}: {weights / 1e6:.0f} MB at {share:.0%} of {bandwidth / 1e9:.1f} GB/s; 1 core: {one_core / 1e9:.1f} GB/s"
+                f"{form}: {weights / 1e6:.0f} MB at {share:.0%} of {bandwidth / 1e9:.1f} GB/s; 1 "
+                f"core: {one_core / 1e9:.1f} GB/s"
             )
             for name in (name for name in sides if not name.startswith("memory")):
-                rates = 1 / median[name, 1][1], SLOTS / median[name, SLOTS][1], SLOTS * PROMPT / median[name, SLOTS][0]
-                print(f"| {form} | {name} | " + " | ".join(f"{rate:,.0f}" for rate in rates) + " |", flush=True)
+                rates = (
+                    1 / median[name, 1][1],
+                    SLOTS / median[name, SLOTS][1],
+                    SLOTS * PROMPT / median[name, SLOTS][0],
+                )
+                print(
+                    f"| {form} | {name} | " + " | ".join(f"{rate:,.0f}" for rate in rates) + " |",
+                    flush=True,
+                )
 
 
 def _loss(runner: ModelRunner, window: list[int]) -> float:
     positions = np.arange(len(window) - 1)
-    rows = TokenBatch(np.array(window[:-1]), 0 * positions, positions, positions, np.arange(WINDOW // PAGE, dtype=np.int32)[None])
+    rows = TokenBatch(
+        np.array(window[:-1]),
+        0 * positions,
+        positions,
+        positions,
+        np.arange(WINDOW // PAGE, dtype=np.int32)[None],
+    )
     scores = runner.score(runner.run(runner.embed(rows), rows), rows)
     scores = scores - scores.max(1, keepdims=True)
     return float((np.log(np.exp(scores).sum(1)) - scores[positions, window[1:]]).mean())
 
 
 def perplexity(comm: Communicator, options: argparse.Namespace) -> None:
-    """Print the perplexity of a text in windows of 512 tokens. llama.cpp's weights are computed in f32, by transformers."""
+    """Print the perplexity of a text in windows of 512 tokens.
+
+    llama.cpp's weights are computed in f32, by transformers.
+    """
     restored = restore(options.model, meshes.mesh(comm, meshes.Sizes(tp=comm.size)))
-    tokens = load_tokenizer(restored.path, restored.encoding["classes"]).prompt(Path(options.text).read_text())
-    windows = [list(tokens[i : i + WINDOW]) for i in range(0, len(tokens) - WINDOW + 1, WINDOW)][: options.windows]
+    tokens = load_tokenizer(restored.path, restored.encoding["classes"]).prompt(
+        Path(options.text).read_text()
+    )
+    windows = [list(tokens[i : i + WINDOW]) for i in range(0, len(tokens) - WINDOW + 1, WINDOW)][
+        : options.windows
+    ]
     for form in options.formats.split(","):
         runner = ModelRunner(restored, WINDOW // PAGE, "" if form == "f32" else form)
         losses = {"hpcai": np.mean([_loss(runner, window) for window in windows])}
@@ -173,12 +229,18 @@ def perplexity(comm: Communicator, options: argparse.Namespace) -> None:
                 losses["CTranslate2"] = ask(options, "ctranslate2", form, windows)
             if options.folder and form in ("int8", "int4"):
                 losses["llama.cpp's weights"] = ask(options, "transformers", form, windows)
-            print(form, ", ".join(f"{name} {np.exp(loss):.3f}" for name, loss in losses.items()), flush=True)
+            print(
+                form,
+                ", ".join(f"{name} {np.exp(loss):.3f}" for name, loss in losses.items()),
+                flush=True,
+            )
         comm.barrier()
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     parser.add_argument("--part", choices=["speed", "perplexity"], default="speed")
     parser.add_argument("--formats", type=some_of(*FORMATS), default=",".join(FORMATS))

@@ -1,10 +1,12 @@
-"""The rivals of bench/decoding.py, each in a process of its own. Needs transformers, torch, ctranslate2 and gguf.
+"""The rivals of bench/decoding.py, each in a process of its own.
+
+Needs transformers, torch, ctranslate2 and gguf.
 
     python -m bench.decoding_rivals convert MODEL FOLDER    # writes the rivals' files
     python -m bench.decoding_rivals transformers|ctranslate2 MODEL FOLDER
 
-A rival reads lines of JSON, and answers each with a line: for [format, prompts, steps] the seconds of the prompts and of a later
-step; for [format, windows] the mean loss.
+A rival reads lines of JSON, and answers each with a line: for [format, prompts, steps] the seconds
+of the prompts and of a later step; for [format, windows] the mean loss.
 """
 
 from __future__ import annotations
@@ -25,26 +27,36 @@ CORES = os.cpu_count() or 1
 
 @cache
 def torch_model(model: str, form: str) -> Any:
-    """Return transformers' model in f32 or bf16, or in f32 with the weights that llama.cpp has for int8 or int4."""
+    """Return transformers' model in f32 or bf16, or in f32 with the weights that llama.cpp has for
+    int8 or int4.
+    """
     import torch
     from transformers import AutoModelForCausalLM
 
     torch.set_num_threads(CORES)
-    loaded = AutoModelForCausalLM.from_pretrained(model, dtype=torch.bfloat16 if form == "bf16" else torch.float32).eval()
+    loaded = AutoModelForCausalLM.from_pretrained(
+        model, dtype=torch.bfloat16 if form == "bf16" else torch.float32
+    ).eval()
     if form in ("int8", "int4"):
         import gguf
 
         for name, weight in loaded.named_parameters():
             if weight.ndim == 2:
-                weight.data = torch.from_numpy(gguf.dequantize(*_quantised(name, weight.detach().numpy(), form)))
+                weight.data = torch.from_numpy(
+                    gguf.dequantize(*_quantised(name, weight.detach().numpy(), form))
+                )
     return loaded
 
 
 def _quantised(name: str, weight: np.ndarray, form: str) -> tuple[np.ndarray, Any]:
-    """Return a matrix and its type as llama-quantize writes them; the embedding of int4 has 8 bits there too."""
+    """Return a matrix and its type as llama-quantize writes them; the embedding of int4 has 8 bits
+    there too.
+    """
     import gguf
 
-    kind = gguf.GGMLQuantizationType[GGUF_TYPES["int8" if form == "int4" and "embed" in name else form]]
+    kind = gguf.GGMLQuantizationType[
+        GGUF_TYPES["int8" if form == "int4" and "embed" in name else form]
+    ]
     return gguf.quantize(weight, kind), kind
 
 
@@ -53,7 +65,9 @@ def convert(model: str, folder: Path) -> None:
     import ctranslate2
     import gguf
 
-    ctranslate2.converters.TransformersConverter(model).convert(str(folder / "ctranslate2"), force=True)
+    ctranslate2.converters.TransformersConverter(model).convert(
+        str(folder / "ctranslate2"), force=True
+    )
     loaded = torch_model(model, "f32")
     config = loaded.config
     names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, loaded.config.num_hidden_layers)
@@ -71,8 +85,13 @@ def convert(model: str, folder: Path) -> None:
         writer.add_tokenizer_model("none")
         for name, parameter in loaded.named_parameters():
             weight = parameter.detach().numpy()
-            if name.endswith(("q_proj.weight", "k_proj.weight")):  # llama.cpp turns neighboring elements
-                weight = weight.reshape(-1, 2, config.head_dim // 2, weight.shape[1]).swapaxes(1, 2).reshape(weight.shape)
+            if name.endswith(("q_proj.weight", "k_proj.weight")):
+                # llama.cpp turns neighboring elements
+                weight = (
+                    weight.reshape(-1, 2, config.head_dim // 2, weight.shape[1])
+                    .swapaxes(1, 2)
+                    .reshape(weight.shape)
+                )
             data, kind = _quantised(name, weight, form) if weight.ndim == 2 else (weight, None)
             writer.add_tensor(names.get_name(name, try_suffixes=(".weight",)), data, raw_dtype=kind)
         writer.write_header_to_file()
@@ -81,7 +100,9 @@ def convert(model: str, folder: Path) -> None:
         writer.close()
 
 
-def run_transformers(model: str, folder: Path, form: str, prompts: list[list[int]], steps: int = 0) -> Any:
+def run_transformers(
+    model: str, folder: Path, form: str, prompts: list[list[int]], steps: int = 0
+) -> Any:
     import torch
 
     loaded = torch_model(model, form)
@@ -90,7 +111,11 @@ def run_transformers(model: str, folder: Path, form: str, prompts: list[list[int
     times = [perf_counter()]
     with torch.inference_mode():
         if not steps:
-            return float(np.mean([loaded(window[None], labels=window[None]).loss.item() for window in tokens]))
+            return float(
+                np.mean(
+                    [loaded(window[None], labels=window[None]).loss.item() for window in tokens]
+                )
+            )
         for _ in range(steps + 1):
             output = loaded(tokens, past_key_values=past, use_cache=True, logits_to_keep=1)
             tokens = output.logits.argmax(-1)
@@ -109,18 +134,24 @@ def _generator(folder: Path, form: str) -> tuple[Any, list[str]]:
     return generator, json.loads((path / "vocabulary.json").read_text())
 
 
-def run_ctranslate2(model: str, folder: Path, form: str, prompts: list[list[int]], steps: int = 0) -> Any:
+def run_ctranslate2(
+    model: str, folder: Path, form: str, prompts: list[list[int]], steps: int = 0
+) -> Any:
     generator, vocabulary = _generator(folder, form)
     texts = [[vocabulary[token] for token in prompt] for prompt in prompts]
     if not steps:
-        return -float(np.mean([result.log_probs for result in generator.score_batch(texts, max_batch_size=1)]))
+        return -float(
+            np.mean([result.log_probs for result in generator.score_batch(texts, max_batch_size=1)])
+        )
     times = [perf_counter()]
 
     def note(result: Any) -> None:
         if result.batch_id == 0:
             times.append(perf_counter())
 
-    generator.generate_batch(texts, max_length=steps + 1, end_token=[], include_prompt_in_result=False, callback=note)
+    generator.generate_batch(
+        texts, max_length=steps + 1, end_token=[], include_prompt_in_result=False, callback=note
+    )
     return times[1] - times[0], (times[-1] - times[1]) / (len(times) - 2)
 
 

@@ -1,11 +1,13 @@
-"""The cost of detecting stalls and mismatches, with detection on and off in turn in the same processes, on the node path.
+"""The cost of detecting stalls and mismatches, with detection on and off in turn in the same
+processes, on the node path.
 
     mpirun -n 2 python -m bench.detectors
 
-Off means that calls are not compared and waits are not timed. The sides alternate every few calls, hundreds of times, without a
-pause. A round's time is the slowest rank's. On a shared machine the mean and even the median mostly show the other load, so the
-figure is the difference between the 10 % quantiles of both sides, with a 95 % bootstrap interval; medians are shown too.
-The watchdog thread, which wakes every few seconds, is timed separately.
+Off means that calls are not compared and waits are not timed. The sides alternate every few calls,
+hundreds of times, without a pause. A round's time is the slowest rank's. On a shared machine the
+mean and even the median mostly show the other load, so the figure is the difference between the 10
+% quantiles of both sides, with a 95 % bootstrap interval; medians are shown too. The watchdog
+thread, which wakes every few seconds, is timed separately.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from __future__ import annotations
 import argparse
 import os
 from collections.abc import Callable
+from functools import partial
 from time import perf_counter
 from typing import Any
 
@@ -46,7 +49,8 @@ def main() -> None:
             n = nbytes // 4
             x = comm.symmetric_empty(n) if kind == "symmetric" else np.empty(n, np.float32)
             x[:] = 0
-            off, on = alternating(comm, lambda x=x: comm.allreduce(x), arguments.rounds, arguments.calls)  # type: ignore[misc]
+            call = partial(comm.allreduce, x)
+            off, on = alternating(comm, call, arguments.rounds, arguments.calls)
             size = f"{nbytes} B" if nbytes < 1024 else f"{nbytes >> 10} KiB"
             say(comm, f"| {size} | {kind} | {row(1e6 * off, 1e6 * on, 'us')} |")
     options = step.chosen(argparse.Namespace(model="mlp", hidden="1024,1024"))
@@ -59,10 +63,17 @@ def main() -> None:
     begin = perf_counter()
     pauses = [watch.watch.look() for _ in range(1000)]
     share = (perf_counter() - begin) / sum(pauses)
-    say(comm, f"\nThe watch's thread wakes every {pauses[0]:g} s; what it then does takes {share:.1e} of the time.")
+    say(
+        comm,
+        "\n"
+        f"The watch's thread wakes every {pauses[0]:g} s; what it then does takes {share:.1e} of "
+        "the time.",
+    )
 
 
-def alternating(comm: Communicator, call: Callable[[], Any], rounds: int, inner: int) -> tuple[Any, Any]:
+def alternating(
+    comm: Communicator, call: Callable[[], Any], rounds: int, inner: int
+) -> tuple[Any, Any]:
     """Return the seconds per call with detection off and on, of the slowest rank, for each round."""
     nodes = [member._memory.native for member in comm.family if member._memory is not None]
     times = np.zeros((2, rounds))
@@ -75,7 +86,8 @@ def alternating(comm: Communicator, call: Callable[[], Any], rounds: int, inner:
             begin = perf_counter()
             for _ in range(inner):
                 call()
-            times[int(on), i - 2] = (perf_counter() - begin) / inner  # the first two rounds are overwritten
+            # the first two rounds are overwritten
+            times[int(on), i - 2] = (perf_counter() - begin) / inner
     for native in nodes:
         native.checks = True
     comm.allreduce(times, "max")
@@ -94,7 +106,10 @@ def row(off: Any, on: Any, unit: str) -> str:
     a = quickest(off)
     b = quickest(on)
     difference = f"{b - a:+.3f} {unit} ({(b - a) / a:+.2%}) | {low:+.3f} to {high:+.3f}"
-    return f"{a:.3f} {unit} | {b:.3f} {unit} | {difference} | {np.median(off):.3f}, {np.median(on):.3f}"
+    return (
+        f"{a:.3f} {unit} | {b:.3f} {unit} | {difference} | {np.median(off):.3f}, "
+        f"{np.median(on):.3f}"
+    )
 
 
 def say(comm: Communicator, text: str) -> None:

@@ -2,8 +2,8 @@
 
     python -m bench.distil --seeds 3
 
-The teacher learns from all of MNIST, at 14 x 14 pixels. The student has fewer units and 3,000 of the images, with the labels
-alone or with the teacher too.
+The teacher learns from all of MNIST, at 14 x 14 pixels. The student has fewer units and 3,000 of
+the images, with the labels alone or with the teacher too.
 """
 
 from __future__ import annotations
@@ -35,13 +35,17 @@ def halved(x: np.ndarray) -> np.ndarray:
 def accuracy(hidden: tuple[int, ...], data: str, run: Path, **options: Any) -> float:
     """Train an mlp, and return its accuracy on the test images in percent."""
     with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
-        done = hpcai.fit("mlp", data, hidden=hidden, run_dir=str(run), checkpoint_steps=0, **options)
+        done = hpcai.fit(
+            "mlp", data, hidden=hidden, run_dir=str(run), checkpoint_steps=0, **options
+        )
     return 100 * done.summary["test_accuracy"]
 
 
 def main() -> None:
     """Print the accuracies of each seed, and the share of the gap that is closed."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--seeds", type=int, default=3, help="students of each kind (3)")
     parser.add_argument("--epochs", type=int, default=60, help="of each student (60)")
     parser.add_argument("--data-dir", type=Path, help="folder of MNIST")
@@ -52,16 +56,31 @@ def main() -> None:
         folder = Path(place)
         test: dict[str, Any] = {"x_test": halved(whole.x_test), "y_test": whole.y_test}
         np.savez(folder / "all.npz", x_train=halved(whole.x_train), y_train=whole.y_train, **test)
-        np.savez(folder / "some.npz", x_train=halved(whole.x_train[kept]), y_train=whole.y_train[kept], **test)
+        np.savez(
+            folder / "some.npz",
+            x_train=halved(whole.x_train[kept]),
+            y_train=whole.y_train[kept],
+            **test,
+        )
         top = accuracy(TEACHER, f"npz:{folder}/all.npz", folder / "teacher", epochs=5, lr=0.001)
         print(f"{harness.processor()}\nteacher {top:.2f} %", flush=True)
         closed = []
         for seed in range(chosen.seeds):
             how: dict[str, Any] = {"epochs": chosen.epochs, "lr": 0.002, "batch": 100, "seed": seed}
             alone = accuracy(STUDENT, f"npz:{folder}/some.npz", folder / "alone", **how)
-            taught = accuracy(STUDENT, f"npz:{folder}/some.npz", folder / "taught", teacher=str(folder / "teacher"), **how)
+            taught = accuracy(
+                STUDENT,
+                f"npz:{folder}/some.npz",
+                folder / "taught",
+                teacher=str(folder / "teacher"),
+                **how,
+            )
             closed.append((taught - alone) / (top - alone))
-            print(f"seed {seed}: alone {alone:.2f} %, taught {taught:.2f} %: {closed[-1]:.0%} of the gap closed", flush=True)
+            print(
+                f"seed {seed}: alone {alone:.2f} %, taught {taught:.2f} %: {closed[-1]:.0%} of "
+                "the gap closed",
+                flush=True,
+            )
         print(f"mean {statistics.mean(closed):.0%}")
 
 

@@ -1,4 +1,5 @@
-"""The all-reduce of complex, unsigned and Fortran-ordered arrays against that of as many bytes of f32, and against MPI's.
+"""The all-reduce of complex, unsigned and Fortran-ordered arrays against that of as many bytes of
+f32, and against MPI's.
 
 mpirun -bind-to core -n 2 python -m bench.dtypes
 """
@@ -34,13 +35,18 @@ def main() -> None:
     for nbytes in map(size_of, SIZES):
         memory = np.zeros(nbytes, np.uint8)  # the same for all sides, since its alignment matters
         memory[:] = 0
-        arrays = {name: memory.view(dtype).reshape((2, -1), order=order) for name, (dtype, order) in ARRAYS.items()}
+        arrays = {
+            name: memory.view(dtype).reshape((2, -1), order=order)
+            for name, (dtype, order) in ARRAYS.items()
+        }
         sides: dict[str, Any] = {name: partial(comm.allreduce, x) for name, x in arrays.items()}
         sides[RIVAL] = partial(MPI.COMM_WORLD.Allreduce, MPI.IN_PLACE, arrays["complex128"])
         times = interleaved(comm, sides, 25, max(1, min(2000, (32 << 20) // nbytes)))
         for name, seconds in times.items():
             ratio = statistics.median(a / b for a, b in zip(seconds, times["f32"], strict=True))
-            ratios[name].append(f"{1e6 * statistics.median(seconds):,.1f} us" if name == "f32" else f"{ratio:.2f}")
+            ratios[name].append(
+                f"{1e6 * statistics.median(seconds):,.1f} us" if name == "f32" else f"{ratio:.2f}"
+            )
     if comm.rank == 0:
         print(f"| bytes | {' | '.join(SIZES)} |\n{'|---' * (1 + len(SIZES))}|")
         print("\n".join(f"| {name} | {' | '.join(cells)} |" for name, cells in ratios.items()))

@@ -1,4 +1,5 @@
-"""The cost of --encrypt between hosts: an all-reduce over TLS against the same call without it, in alternating rounds.
+"""The cost of --encrypt between hosts: an all-reduce over TLS against the same call without it, in
+alternating rounds.
 
 bench/two_hosts.sh 1gbit 1 python -m bench.encryption
 bench/two_hosts.sh 10gbit 1 python -m bench.encryption --sizes 8,65536,67108864
@@ -30,21 +31,28 @@ def seconds(comm: Communicator, x: np.ndarray, calls: int) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--sizes", default="8,65536,1048576,16777216", help="bytes of the f32 arrays")
+    parser.add_argument(
+        "--sizes", default="8,65536,1048576,16777216", help="bytes of the f32 arrays"
+    )
     parser.add_argument("--rounds", type=int, default=7)
     args = parser.parse_args()
     plain = hpcai.init()
     plain.on_root(identity.make_default_key)
     duplicate = plain.mpi.Dup()
-    encrypted = Communicator(MpiTransport(duplicate, route=route.meet(duplicate)))  # a job has only one kind
+    # a job has only one kind
+    encrypted = Communicator(MpiTransport(duplicate, route=route.meet(duplicate)))
     rows = ["| bytes | plain | encrypted | encrypted / plain |", "|---|---|---|---|"]
     for nbytes in map(int, args.sizes.split(",")):
         x = np.zeros(nbytes // 4, np.float32)
         calls = max(2, min(200, (8 << 20) // nbytes))
-        rounds = [(seconds(plain, x, calls), seconds(encrypted, x, calls)) for _ in range(args.rounds + 1)][1:]
+        rounds = [
+            (seconds(plain, x, calls), seconds(encrypted, x, calls)) for _ in range(args.rounds + 1)
+        ][1:]
         plain_s, encrypted_s = (statistics.median(times) for times in zip(*rounds, strict=True))
         ratio = statistics.median(second / first for first, second in rounds)
-        rows.append(f"| {nbytes:,} | {1e3 * plain_s:.3f} ms | {1e3 * encrypted_s:.3f} ms | {ratio:.2f} |")
+        rows.append(
+            f"| {nbytes:,} | {1e3 * plain_s:.3f} ms | {1e3 * encrypted_s:.3f} ms | {ratio:.2f} |"
+        )
     if plain.rank == 0:
         print("\n".join([f"{plain.size} ranks, {plain.transport.describe()}", *rows]))
 

@@ -1,16 +1,18 @@
 """The time that each codec needs on a slow link to reach the loss of uncompressed training.
 
     python -m bench.equal_loss --text input.txt --curves runs/curves.json
-    bench/two_hosts.sh 100mbit 1 python -m bench.equal_loss --text input.txt --curves runs/curves.json
-    bench/two_hosts.sh 25mbit 2 python -m bench.equal_loss --models digits --choices int8 --steps 200 --seeds 1
+    bench/two_hosts.sh 100mbit 1 python -m bench.equal_loss --text input.txt --curves
+    runs/curves.json bench/two_hosts.sh 25mbit 2 python -m bench.equal_loss --models digits
+    --choices int8 --steps 200 --seeds 1
 
-Without --curves the ranks train on the link, the codecs in turns, and the time is the sum of the steps' measured times.
+Without --curves the ranks train on the link, the codecs in turns, and the time is the sum of the
+steps' measured times.
 
-With --curves, one process trains on threads, which gives the same losses as on the link, and writes the curves. Several ranks
-read them, time the steps in turns, and print steps x time.
+With --curves, one process trains on threads, which gives the same losses as on the link, and writes
+the curves. Several ranks read them, time the steps in turns, and print steps x time.
 
-The target is the loss of uncompressed training after 80 % of the steps. Losses are means over the seeds and over the last tenth
-of the steps, on the same batches for all codecs.
+The target is the loss of uncompressed training after 80 % of the steps. Losses are means over the
+seeds and over the last tenth of the steps, on the same batches for all codecs.
 """
 
 from __future__ import annotations
@@ -32,23 +34,42 @@ from bench.trainings import Training
 from hpcai.comm.communicator import Communicator
 
 MODELS = {
-    "mlp": "--data fashion-mnist --model mlp --hidden 256,128 --batch 128 --optimizer momentum --lr 0.02",
-    "gpt": "--data text:{text} --layers 2 --width 64 --heads 4 --context 32 --batch 16 --optimizer adamw --lr 1e-3",
-    "digits": "--data digits --model mlp --hidden 512,512 --batch 64 --optimizer momentum --lr 0.01",
+    "mlp": (
+        "--data fashion-mnist --model mlp --hidden 256,128 --batch 128 --optimizer momentum --lr "
+        "0.02"
+    ),
+    "gpt": (
+        "--data text:{text} --layers 2 --width 64 --heads 4 --context 32 --batch 16 --optimizer "
+        "adamw --lr 1e-3"
+    ),
+    "digits": (
+        "--data digits --model mlp --hidden 512,512 --batch 64 --optimizer momentum --lr 0.01"
+    ),
 }
 DEFAULT_MODELS = ("mlp", "gpt")
 STEPS_PER_TURN = 10
-CHOICES = ("none", "int8", "int4", "dynamiq:5", "dynamiq:3", *(f"{name} --no-error-feedback" for name in ("int4", "dynamiq:5")))
+CHOICES = (
+    "none",
+    "int8",
+    "int4",
+    "dynamiq:5",
+    "dynamiq:3",
+    *(f"{name} --no-error-feedback" for name in ("int4", "dynamiq:5")),
+)
 
 ByChoice = dict[str, np.ndarray]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="bench.equal_loss", description=__doc__.splitlines()[0])
-    parser.add_argument("--curves", type=Path, help="a JSON file; curves that it holds are not computed again")
+    parser.add_argument(
+        "--curves", type=Path, help="a JSON file; curves that it holds are not computed again"
+    )
     parser.add_argument("--text", default="README.md", help="the text that the gpt learns")
     parser.add_argument("--models", nargs="+", choices=MODELS, default=DEFAULT_MODELS)
-    parser.add_argument("--choices", nargs="+", default=CHOICES, help="of --compress; none is always among them")
+    parser.add_argument(
+        "--choices", nargs="+", default=CHOICES, help="of --compress; none is always among them"
+    )
     parser.add_argument("--ranks", type=int, default=2, help="of the curves")
     parser.add_argument("--steps", type=int, default=500)
     parser.add_argument("--seeds", type=int, default=3)
@@ -70,8 +91,12 @@ def main() -> None:
             report(curves, step_s)
 
 
-def train_in_turns(comm: Communicator, flags: dict[str, str], steps: int, seeds: int) -> tuple[ByChoice, ByChoice]:
-    """Train with each choice on these ranks. Return the losses, (seeds, steps), and the slowest rank's seconds, (steps,).
+def train_in_turns(
+    comm: Communicator, flags: dict[str, str], steps: int, seeds: int
+) -> tuple[ByChoice, ByChoice]:
+    """Train with each choice on these ranks.
+
+    Return the losses, (seeds, steps), and the slowest rank's seconds, (steps,).
 
     The first step of a run is left out, since it connects the ranks and loads the kernels.
     """
@@ -88,7 +113,10 @@ def train_in_turns(comm: Communicator, flags: dict[str, str], steps: int, seeds:
                     begin = perf_counter()
                     curves[choice][seed, step] = training.step()
                     step_s[choice][step] += (perf_counter() - begin) / seeds
-    return curves, {choice: max(comm.allgather_object(seconds), key=np.sum) for choice, seconds in step_s.items()}
+    return curves, {
+        choice: max(comm.allgather_object(seconds), key=np.sum)
+        for choice, seconds in step_s.items()
+    }
 
 
 def write_curves(arguments: argparse.Namespace, model: str, flags: dict[str, str]) -> None:
@@ -97,16 +125,27 @@ def write_curves(arguments: argparse.Namespace, model: str, flags: dict[str, str
     for choice in flags:
         if f"{model} {choice}" not in curves:
             runs = [f"{flags[choice]} --seed {seed}" for seed in range(arguments.seeds)]
-            curves[f"{model} {choice}"] = [hpcai.run_threads(arguments.ranks, losses, run, arguments.steps)[0] for run in runs]
+            curves[f"{model} {choice}"] = [
+                hpcai.run_threads(arguments.ranks, losses, run, arguments.steps)[0] for run in runs
+            ]
             arguments.curves.write_text(json.dumps(curves))
 
 
-def time_stored_curves(comm: Communicator, path: Path, model: str, flags: dict[str, str]) -> tuple[ByChoice, ByChoice]:
-    """Return the stored losses, (seeds, steps), and for each step the median seconds of a few steps on these ranks."""
+def time_stored_curves(
+    comm: Communicator, path: Path, model: str, flags: dict[str, str]
+) -> tuple[ByChoice, ByChoice]:
+    """Return the stored losses, (seeds, steps), and for each step the median seconds of a few steps
+    on these ranks.
+    """
     stored = json.loads(path.read_text())
     curves = {choice: np.array(stored[f"{model} {choice}"]) for choice in flags}
-    times = interleaved(comm, {choice: Training(flags[choice], comm).step for choice in flags}, 5, 5)
-    return curves, {choice: np.full(curves[choice].shape[1], statistics.median(times[choice])) for choice in flags}
+    times = interleaved(
+        comm, {choice: Training(flags[choice], comm).step for choice in flags}, 5, 5
+    )
+    return curves, {
+        choice: np.full(curves[choice].shape[1], statistics.median(times[choice]))
+        for choice in flags
+    }
 
 
 def losses(comm: Communicator, flags: str, steps: int) -> list[float]:
@@ -116,13 +155,22 @@ def losses(comm: Communicator, flags: str, steps: int) -> list[float]:
 
 
 def report(curves: ByChoice, step_s: ByChoice) -> None:
-    """Print a table in Markdown. curves: (seeds, steps) for each choice. step_s: (steps,) for each choice."""
+    """Print a table in Markdown.
+
+    curves: (seeds, steps) for each choice. step_s: (steps,) for each choice.
+    """
     window = curves["none"].shape[1] // 10
-    smooth = {choice: np.convolve(runs.mean(0), np.full(window, 1 / window), "valid") for choice, runs in curves.items()}
+    smooth = {
+        choice: np.convolve(runs.mean(0), np.full(window, 1 / window), "valid")
+        for choice, runs in curves.items()
+    }
     target = smooth["none"][7 * window]
     reached = {choice: np.flatnonzero(curve <= target) + window for choice, curve in smooth.items()}
     uncompressed_s = step_s["none"][: reached["none"][0]].sum()
-    print(f"| `--compress` | last loss | steps to {target:.3f} | step | time | sooner |\n|---|---|---|---|---|---|")
+    print(
+        f"| `--compress` | last loss | steps to {target:.3f} | step | time | sooner |\n"
+        "|---|---|---|---|---|---|"
+    )
     for choice, curve in smooth.items():
         steps = "not reached"
         time = ""
@@ -132,7 +180,10 @@ def report(curves: ByChoice, step_s: ByChoice) -> None:
             seconds = step_s[choice][:steps].sum()
             time = f"{seconds:.1f} s"
             sooner = f"{uncompressed_s / seconds:.2f}x"
-        print(f"| {choice} | {curve[-1]:.4f} | {steps} | {1e3 * np.median(step_s[choice]):.1f} ms | {time} | {sooner} |")
+        print(
+            f"| {choice} | {curve[-1]:.4f} | {steps} | {1e3 * np.median(step_s[choice]):.1f} ms | "
+            f"{time} | {sooner} |"
+        )
 
 
 if __name__ == "__main__":

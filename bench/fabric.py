@@ -3,11 +3,12 @@
     HPCAI_RANKS_PER_NODE=1 mpirun -n 2 python -m bench.fabric      # MPI's shared memory stands in for a fast fabric
     bench/two_hosts.sh 10gbit 1 python -m bench.fabric --rows allreduce
 
-Sizes are the powers of two from 8 bytes to 64 MiB, and 3/4 of every second one. All calls are in place. MPI's reduce-scatter and
-all-to-all are also timed with a second array, and the faster form counts. The two arrays of the all-to-all swap roles, so that it
-too sends what was just written; in the row "unwritten" they do not, and both cores keep the source in their caches. bf16 is
-compared with a cast, MPI's sum of f32 and a cast. Every result is compared with MPI's first. A ratio is the median over the
-rounds of MPI's time divided by hpcai's.
+Sizes are the powers of two from 8 bytes to 64 MiB, and 3/4 of every second one. All calls are in
+place. MPI's reduce-scatter and all-to-all are also timed with a second array, and the faster form
+counts. The two arrays of the all-to-all swap roles, so that it too sends what was just written; in
+the row "unwritten" they do not, and both cores keep the source in their caches. bf16 is compared
+with a cast, MPI's sum of f32 and a cast. Every result is compared with MPI's first. A ratio is the
+median over the rounds of MPI's time divided by hpcai's.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ Side = Callable[[], Any]
 
 
 class Row(NamedTuple):
-    """A collective, the name of its dtype, the size from which its mean counts, and whether MPI's two arrays swap roles."""
+    """A collective, the name of its dtype, the size from which its mean counts, and whether MPI's
+    two arrays swap roles.
+    """
 
     kind: str
     dtype: str = "f32"
@@ -73,7 +76,10 @@ def rivals(comm: Communicator, row: Row, x: Array) -> dict[str, Side]:
         "allreduce": {"in place": lambda: world.Allreduce(MPI.IN_PLACE, x)},
         "allgather": {"in place": lambda: world.Allgather(MPI.IN_PLACE, x)},
         "broadcast": {"in place": lambda: world.Bcast(x)},
-        "alltoall": {"in place": lambda: world.Alltoall(MPI.IN_PLACE, x), "second": lambda: world.Alltoall(*next(pairs))},
+        "alltoall": {
+            "in place": lambda: world.Alltoall(MPI.IN_PLACE, x),
+            "second": lambda: world.Alltoall(*next(pairs)),
+        },
         "reduce_scatter": {
             "in place": lambda: world.Reduce_scatter_block(MPI.IN_PLACE, x),
             "second": lambda: world.Reduce_scatter_block(x, out),
@@ -102,38 +108,56 @@ def measure(comm: Communicator, row: Row, nbytes: int, rounds: int) -> tuple[flo
     calls = max(2, min(2000, int(0.005 / once_s)))
     times = interleaved(comm, sides, rounds, calls, uncounted=max(1, calls // 4))
     own = np.array(times.pop("hpcai"))
-    return float(np.median(own)), float(min(np.median(np.array(rival) / own) for rival in times.values()))
+    return float(np.median(own)), float(
+        min(np.median(np.array(rival) / own) for rival in times.values())
+    )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="bench.fabric", description=__doc__.splitlines()[0])
     parser.add_argument("--rows", default=",".join(ROWS), type=some_of(*ROWS), help=", ".join(ROWS))
-    parser.add_argument("-b", "--begin", type=size_of, default=SIZES[0], help="smallest size in bytes (K, M, G)")
+    parser.add_argument(
+        "-b", "--begin", type=size_of, default=SIZES[0], help="smallest size in bytes (K, M, G)"
+    )
     parser.add_argument("-e", "--end", type=size_of, default=SIZES[-1], help="largest size")
     parser.add_argument("-n", "--rounds", type=int, default=7, help="turns of each side")
-    parser.add_argument("--all-sizes", action="store_true", help="show the time and the ratio at every size")
+    parser.add_argument(
+        "--all-sizes", action="store_true", help="show the time and the ratio at every size"
+    )
     arguments = parser.parse_args()
     comm = hpcai.init()
     if len(comm.layout.nodes) == 1:
-        parser.error("expected ranks on several nodes, got one node; HPCAI_RANKS_PER_NODE=1 simulates them")
+        parser.error(
+            "expected ranks on several nodes, got one node; HPCAI_RANKS_PER_NODE=1 simulates them"
+        )
     bind_to_core(comm)
     sizes = [size for size in SIZES if arguments.begin <= size <= arguments.end]
     shown = [size for size in sizes if size in SHOWN]
     say = print if comm.rank == 0 else lambda line: None
     say(f"{comm.layout}. {machine(comm)}\n")
-    say(f"| | {' | '.join(map(format_size, shown))} | mean | mean, no power of two | lowest |\n{'|---' * (len(shown) + 4)}|")
+    say(
+        f"| | {' | '.join(map(format_size, shown))} | mean | mean, no power of two | lowest |\n"
+        f"{'|---' * (len(shown) + 4)}|"
+    )
     for name in arguments.rows.split(","):
         results = {size: measure(comm, ROWS[name], size, arguments.rounds) for size in sizes}
-        ratios = {size: ratio for size, (_, ratio) in results.items() if size >= ROWS[name].from_bytes}
+        ratios = {
+            size: ratio for size, (_, ratio) in results.items() if size >= ROWS[name].from_bytes
+        }
         uneven = [ratio for size, ratio in ratios.items() if size not in POWERS]
-        means = [statistics.geometric_mean(values or [1]) for values in (list(ratios.values()), uneven)]
-        cells = " | ".join(f"{ratio:.2f}" for ratio in (*(results[size][1] for size in shown), *means))
+        means = [
+            statistics.geometric_mean(values or [1]) for values in (list(ratios.values()), uneven)
+        ]
+        cells = " | ".join(
+            f"{ratio:.2f}" for ratio in (*(results[size][1] for size in shown), *means)
+        )
         lowest = min(ratios, key=ratios.__getitem__)
         say(f"| {name} | {cells} | {ratios[lowest]:.2f} at {format_size(lowest)} |")
         if arguments.all_sizes:
             say(
                 "; ".join(
-                    f"{format_size(size)}: {1e6 * seconds:.1f} us, {ratio:.2f}" for size, (seconds, ratio) in results.items()
+                    f"{format_size(size)}: {1e6 * seconds:.1f} us, {ratio:.2f}"
+                    for size, (seconds, ratio) in results.items()
                 )
             )
 

@@ -1,8 +1,11 @@
-"""Fine-tuning against transformers' Trainer over Gloo: the losses of the same batches, the time of a step, and the bytes.
+"""Fine-tuning against transformers' Trainer over Gloo: the losses of the same batches, the time of
+a step, and the bytes.
 
-    mpirun -n 2 --bind-to core python -m bench.fine_tuning HuggingFaceTB/SmolLM2-135M-Instruct --data chat --lora-rank 8
+    mpirun -n 2 --bind-to core python -m bench.fine_tuning HuggingFaceTB/SmolLM2-135M-Instruct
+    --data chat --lora-rank 8
 
-Both libraries live in the same ranks, and take their steps in turn. The rival needs transformers, accelerate and peft.
+Both libraries live in the same ranks, and take their steps in turn. The rival needs transformers,
+accelerate and peft.
 """
 
 from __future__ import annotations
@@ -36,10 +39,27 @@ from hpcai.train.planning import files, resolve
 from hpcai.train.replica import Replica, new_replica
 from hpcai.train.step import train_step
 
-PEOPLE = ("Ada", "Boris", "Chen", "Dara", "Emil", "Farah", "Goran", "Hana", "Ivan", "Jun", "Kira", "Luis")
+PEOPLE = (
+    "Ada",
+    "Boris",
+    "Chen",
+    "Dara",
+    "Emil",
+    "Farah",
+    "Goran",
+    "Hana",
+    "Ivan",
+    "Jun",
+    "Kira",
+    "Luis",
+)
 THINGS = ("lamps", "chairs", "pencils", "books", "kettles", "ropes", "plates", "coats")
 TOWNS = ("Oslo", "Lima", "Cairo", "Perth", "Turin", "Quito", "Delhi", "Bern")
-REQUESTS = ("{0} ordered {1} {2} to {3}.", "Please send {1} {2} to {0} in {3}.", "{0} from {3} needs {1} {2}.")
+REQUESTS = (
+    "{0} ordered {1} {2} to {3}.",
+    "Please send {1} {2} to {0} in {3}.",
+    "{0} from {3} needs {1} {2}.",
+)
 
 
 def orders(count: int) -> Iterator[dict[str, str]]:
@@ -47,7 +67,10 @@ def orders(count: int) -> Iterator[dict[str, str]]:
     rng = np.random.default_rng(0)
     for _ in range(count):
         fields = rng.choice(PEOPLE), rng.integers(2, 100), rng.choice(THINGS), rng.choice(TOWNS)
-        yield {"prompt": rng.choice(REQUESTS).format(*fields), "completion": "ORDER | {3} | {0} | {2} x {1}".format(*fields)}
+        yield {
+            "prompt": rng.choice(REQUESTS).format(*fields),
+            "completion": "ORDER | {3} | {0} | {2} x {1}".format(*fields),
+        }
 
 
 class Step(NamedTuple):
@@ -57,7 +80,9 @@ class Step(NamedTuple):
     seconds: float
 
 
-def windows_of(options: Options, dataset: Dataset, step: int, rank: int, ranks: int) -> tuple[np.ndarray, np.ndarray]:
+def windows_of(
+    options: Options, dataset: Dataset, step: int, rank: int, ranks: int
+) -> tuple[np.ndarray, np.ndarray]:
     """Return a rank's tokens and targets of a step."""
     index = sharding.global_batch(dataset.train_samples, options.batch, options.seed, step)
     return take(dataset, sharding.shard(index, rank, ranks), np.empty(0))
@@ -66,9 +91,16 @@ def windows_of(options: Options, dataset: Dataset, step: int, rank: int, ranks: 
 def as_features(x: np.ndarray, target: np.ndarray) -> Iterator[dict[str, Any]]:
     """Yield windows as transformers takes packed sequences: positions begin anew in each sequence."""
     for tokens, following in zip(x, target, strict=True):
-        positions = np.concatenate([np.arange(rows.stop - rows.start) for rows in packing_of(following[None]).sequences])
+        positions = np.concatenate(
+            [np.arange(rows.stop - rows.start) for rows in packing_of(following[None]).sequences]
+        )
         shifted = np.where(following >= 0, following, -100)
-        yield {"input_ids": tokens, "position_ids": positions, "labels": np.r_[-100, shifted[:-1]], "shift_labels": shifted}
+        yield {
+            "input_ids": tokens,
+            "position_ids": positions,
+            "labels": np.r_[-100, shifted[:-1]],
+            "shift_labels": shifted,
+        }
 
 
 def rival_model(name: str, options: Options, replica: Replica, folder: Path) -> Any:
@@ -78,7 +110,8 @@ def rival_model(name: str, options: Options, replica: Replica, folder: Path) -> 
 
     model = transformers.AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
     model.config.use_cache = False
-    model.get_input_embeddings().padding_idx = None  # it would drop the gradient of SmolLM2's end-of-turn token as an input
+    # it would drop the gradient of SmolLM2's end-of-turn token as an input
+    model.get_input_embeddings().padding_idx = None
     for module in model.modules():
         if isinstance(module, torch.nn.Dropout):
             module.p = 0.0
@@ -93,17 +126,35 @@ def rival_model(name: str, options: Options, replica: Replica, folder: Path) -> 
     for module in model.modules():  # the matrices that hpcai joins have one A
         for first, *others in (("q_proj", "k_proj", "v_proj"), ("gate_proj", "up_proj")):
             for other in others if hasattr(module, first) else ():
-                getattr(module, other).lora_A["default"].weight = getattr(module, first).lora_A["default"].weight
+                getattr(module, other).lora_A["default"].weight = (
+                    getattr(module, first).lora_A["default"].weight
+                )
     return model
 
 
-def compare(comm: Communicator, name: str, arguments: list[str], folder: Path) -> tuple[list[Step], list[Step], Replica]:
-    """Train with both libraries. Return hpcai's steps, the Trainer's steps, and hpcai's replica. Collective."""
+def compare(
+    comm: Communicator, name: str, arguments: list[str], folder: Path
+) -> tuple[list[Step], list[Step], Replica]:
+    """Train with both libraries.
+
+    Return hpcai's steps, the Trainer's steps, and hpcai's replica. Collective.
+    """
     import torch
     import transformers
 
-    fixed = ["--weights", name, "--lr-schedule", "constant", "--lr-warmup-steps", "0", "--dropout", "0"]
-    plan, dataset = resolve.draft(comm.on_root(lambda: files.read_options([*fixed, *arguments])), comm, comm.size)
+    fixed = [
+        "--weights",
+        name,
+        "--lr-schedule",
+        "constant",
+        "--lr-warmup-steps",
+        "0",
+        "--dropout",
+        "0",
+    ]
+    plan, dataset = resolve.draft(
+        comm.on_root(lambda: files.read_options([*fixed, *arguments])), comm, comm.size
+    )
     options = plan.record.options
     assert options.steps is not None
     assert options.lr is not None
@@ -130,7 +181,10 @@ def compare(comm: Communicator, name: str, arguments: list[str], folder: Path) -
         def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **_: Any) -> None:
             theirs.extend([logs["loss"]] if "loss" in logs else [])
             if comm.rank == 0 and "loss" in logs:
-                both = f"hpcai {ours[-1].loss:.6f} in {ours[-1].seconds:.2f} s, Trainer {theirs[-1]:.6f} in {seconds[-1]:.2f} s"
+                both = (
+                    f"hpcai {ours[-1].loss:.6f} in {ours[-1].seconds:.2f} s, Trainer "
+                    f"{theirs[-1]:.6f} in {seconds[-1]:.2f} s"
+                )
                 print(f"step {len(ours)}: {both}", flush=True)
 
     settings = transformers.TrainingArguments(
@@ -153,7 +207,11 @@ def compare(comm: Communicator, name: str, arguments: list[str], folder: Path) -
         disable_tqdm=True,
     )
     torch.set_num_threads(1)
-    samples = [window for step in range(options.steps) for window in as_features(*windows_of(options, dataset, step, 0, 1))]
+    samples = [
+        window
+        for step in range(options.steps)
+        for window in as_features(*windows_of(options, dataset, step, 0, 1))
+    ]
     model = rival_model(name, options, replica, folder / f"adapter-{comm.rank}")
     trainer = transformers.Trainer(model, settings, train_dataset=samples, callbacks=[InTurn()])
     trainer.remove_callback(transformers.PrinterCallback)
@@ -163,24 +221,52 @@ def compare(comm: Communicator, name: str, arguments: list[str], folder: Path) -
 
 def main() -> None:
     """Print the losses of both libraries, and a row of the table."""
-    command = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    command = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     command.add_argument("model", help="a name on the hub, or a folder")
-    command.add_argument("--data", choices=("chat", "text"), default="chat", help="text: the loss counts all tokens")
+    command.add_argument(
+        "--data", choices=("chat", "text"), default="chat", help="text: the loss counts all tokens"
+    )
     args, more = command.parse_known_args()
     comm = hpcai.init()
-    os.environ |= {"RANK": str(comm.rank), "LOCAL_RANK": str(comm.rank), "WORLD_SIZE": str(comm.size), "OMP_NUM_THREADS": "1"}
-    os.environ |= {"LOCAL_WORLD_SIZE": str(comm.size), "MASTER_ADDR": "127.0.0.1", "HF_HUB_DISABLE_TELEMETRY": "1"}
+    os.environ |= {
+        "RANK": str(comm.rank),
+        "LOCAL_RANK": str(comm.rank),
+        "WORLD_SIZE": str(comm.size),
+        "OMP_NUM_THREADS": "1",
+    }
+    os.environ |= {
+        "LOCAL_WORLD_SIZE": str(comm.size),
+        "MASTER_ADDR": "127.0.0.1",
+        "HF_HUB_DISABLE_TELEMETRY": "1",
+    }
     harness.start_gloo(comm)
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "orders"
         path.write_text("".join(json.dumps(order) + "\n" for order in orders(600)))
-        arguments = ["--data", f"{args.data}:{path}", "--batch", str(comm.size), "--steps", "5", *more]
+        arguments = [
+            "--data",
+            f"{args.data}:{path}",
+            "--batch",
+            str(comm.size),
+            "--steps",
+            "5",
+            *more,
+        ]
         ours, theirs, replica = compare(comm, args.model, arguments, Path(folder))
     if comm.rank == 0:
         difference = max(abs(a.loss - b.loss) for a, b in zip(ours, theirs, strict=True))
-        our_s, their_s = (statistics.median(step.seconds for step in steps[1:]) for steps in (ours, theirs))
-        print("| largest difference of losses | hpcai, s | Trainer, s | ratio | bytes of gradients |")
-        print(f"| {difference:.1e} | {our_s:.2f} | {their_s:.2f} | {their_s / our_s:.2f} | {replica.buffers.grads.nbytes:,} |")
+        our_s, their_s = (
+            statistics.median(step.seconds for step in steps[1:]) for steps in (ours, theirs)
+        )
+        print(
+            "| largest difference of losses | hpcai, s | Trainer, s | ratio | bytes of gradients |"
+        )
+        print(
+            f"| {difference:.1e} | {our_s:.2f} | {their_s:.2f} | {their_s / our_s:.2f} | "
+            f"{replica.buffers.grads.nbytes:,} |"
+        )
 
 
 if __name__ == "__main__":

@@ -1,8 +1,10 @@
-"""The forecast of a step against the trainer's measured steps, on two network namespaces at 1 and 10 Gbit/s.
+"""The forecast of a step against the trainer's measured steps, on two network namespaces at 1 and
+10 Gbit/s.
 
     python -m bench.forecast        # as root; MPI=mpich or MPI=intel as for two_hosts.sh
 
-It writes bench/results/forecast.md, and ends with exit code 1 if a forecast is off by more than 25 %.
+It writes bench/results/forecast.md, and ends with exit code 1 if a forecast is off by more than 25
+%.
 """
 
 from __future__ import annotations
@@ -35,7 +37,10 @@ from hpcai.train.options.parser import parse
 FOLDER = Path(__file__).parent
 TOLERANCE = 0.25
 
-ALONE_IS_FAST = "One process alone cannot see how much ranks that compute at once slow each other, which varies on virtual cores."
+ALONE_IS_FAST = (
+    "One process alone cannot see how much ranks that compute at once slow each other, which "
+    "varies on virtual cores."
+)
 
 MLP = "--data npz:{folder}/images.npz --hidden 1024,1024 --batch 1024"
 GPT = "--data text:{folder}/text.txt --layers 4 --width 256 --context 128 --batch 8"
@@ -67,8 +72,16 @@ def write_data(folder: Path) -> None:
     samples = 1024 * (STEPS + 1)
     images = rng.integers(0, 256, (samples, 784), np.uint8)
     labels = rng.integers(0, 10, samples)
-    np.savez(folder / "images.npz", x_train=images, y_train=labels, x_test=images[:64], y_test=labels[:64])
-    (folder / "text.txt").write_bytes(rng.integers(ord("a"), ord("z"), 160 * 8 * (STEPS + 1), np.uint8).tobytes())
+    np.savez(
+        folder / "images.npz",
+        x_train=images,
+        y_train=labels,
+        x_test=images[:64],
+        y_test=labels[:64],
+    )
+    (folder / "text.txt").write_bytes(
+        rng.integers(ord("a"), ord("z"), 160 * 8 * (STEPS + 1), np.uint8).tobytes()
+    )
 
 
 def options_of(name: str, folder: Path) -> list[str]:
@@ -83,13 +96,24 @@ def forecast_of(training: list[str], comm: Communicator, *link: str) -> StepFore
 
 def measured_s(training: list[str], run_dir: Path, comm: Communicator) -> float:
     """Train, and return the median seconds of a step. Collective."""
-    fit(parse([*training, "--steps", str(STEPS), "--checkpoint-steps", "0", "--run-dir", str(run_dir)]), comm)
+    fit(
+        parse(
+            [*training, "--steps", str(STEPS), "--checkpoint-steps", "0", "--run-dir", str(run_dir)]
+        ),
+        comm,
+    )
     lines = comm.on_root(lambda: (run_dir / "metrics.jsonl").read_text().splitlines())
-    return float(statistics.median(json.loads(line)["step_ms"] for line in lines[UNCOUNTED_STEPS:])) / 1e3
+    return (
+        float(statistics.median(json.loads(line)["step_ms"] for line in lines[UNCOUNTED_STEPS:]))
+        / 1e3
+    )
 
 
 def on_hosts(folder: Path, rounds: int) -> None:
-    """Forecast and train each configuration in turns, and write the medians to hosts.json. Runs on both hosts."""
+    """Forecast and train each configuration in turns, and write the medians to hosts.json.
+
+    Runs on both hosts.
+    """
     comm = hpcai.init()
     rows = {}
     for name in CONFIGURATIONS:
@@ -109,21 +133,37 @@ def on_hosts(folder: Path, rounds: int) -> None:
                 }
             )
         rows[name] = {key: statistics.median(turn[key] for turn in turns) for key in turns[0]}
-    comm.on_root(lambda: (folder / "hosts.json").write_text(strict_json.dumps({"machine": machine(comm), "rows": rows})))
+    comm.on_root(
+        lambda: (folder / "hosts.json").write_text(
+            strict_json.dumps({"machine": machine(comm), "rows": rows})
+        )
+    )
 
 
 def compare(rate: str, folder: Path, rounds: int) -> dict[str, Any]:
     """Return the result of `on_hosts` at this rate, with the forecasts of one process."""
-    program = [sys.executable, "-m", "bench.forecast", "--on-hosts", str(folder), "--rounds", str(rounds)]
+    program = [
+        sys.executable,
+        "-m",
+        "bench.forecast",
+        "--on-hosts",
+        str(folder),
+        "--rounds",
+        str(rounds),
+    ]
     command = [str(FOLDER / "two_hosts.sh"), rate, "1", *program]
-    ended = subprocess.run(command, cwd=FOLDER.parent, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+    ended = subprocess.run(
+        command, cwd=FOLDER.parent, stdin=subprocess.DEVNULL, capture_output=True, text=True
+    )
     if ended.returncode:
         raise SystemExit(f"the job on two hosts failed: {ended.stderr[-2000:]}")
     result: dict[str, Any] = json.loads((folder / "hosts.json").read_text())
     for name, row in result["rows"].items():
         link = ["--link-gbit", str(row["gbit"]), "--latency-us", str(row["latency_us"])]
         with contextlib.redirect_stderr(io.StringIO()):  # notes on the data
-            row["alone_s"] = forecast_of(options_of(name, folder), threads.alone(), *link).rows[0].step_s
+            row["alone_s"] = (
+                forecast_of(options_of(name, folder), threads.alone(), *link).rows[0].step_s
+            )
     return result
 
 
@@ -148,24 +188,40 @@ def page(results: dict[str, dict[str, Any]], rounds: int) -> str:
         "",
         textwrap.fill(method, 130),
         "",
-        "| rate | measured link | run | measured | forecast on both hosts | forecast alone | communication in the forecast |",
+        "| rate | measured link | run | measured | forecast on both hosts | forecast alone | "
+        "communication in the forecast |",
         "|---" * 7 + "|",
     ]
     for rate, result in results.items():
         for name, row in result["rows"].items():
             measured = row["measured_s"]
-            cells = [rate, f"{row['gbit']:.2f} Gbit/s, {row['latency_us']:.0f} us", name, f"{1e3 * measured:.1f} ms"]
-            cells += [f"{1e3 * measured * (1 + error):.1f} ms ({error:+.0%})" for error in errors_of(row)]
+            cells = [
+                rate,
+                f"{row['gbit']:.2f} Gbit/s, {row['latency_us']:.0f} us",
+                name,
+                f"{1e3 * measured:.1f} ms",
+            ]
+            cells += [
+                f"{1e3 * measured * (1 + error):.1f} ms ({error:+.0%})" for error in errors_of(row)
+            ]
             lines.append(f"| {' | '.join(cells)} | {row['share']:.0%} |")
     on_both, alone = largest_errors(results)
-    summary = f"The largest error is {on_both:.0%} on both hosts and {alone:.0%} alone; the aim is {TOLERANCE:.0%}."
+    summary = (
+        f"The largest error is {on_both:.0%} on both hosts and {alone:.0%} alone; the aim is "
+        f"{TOLERANCE:.0%}."
+    )
     return "\n".join([*lines, "", summary, ALONE_IS_FAST, ""])
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="bench.forecast", description=__doc__.splitlines()[0])
     parser.add_argument("--rates", default="1gbit,10gbit", help="of the link, as tc spells them")
-    parser.add_argument("--rounds", type=int, default=1, help="turns of forecast and run; each takes one to two minutes")
+    parser.add_argument(
+        "--rounds",
+        type=int,
+        default=1,
+        help="turns of forecast and run; each takes one to two minutes",
+    )
     parser.add_argument("--output", type=Path, default=FOLDER / "results" / "forecast.md")
     parser.add_argument("--on-hosts", type=Path, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
@@ -176,7 +232,9 @@ def main() -> int:
         folder = Path(name)
         os.environ["HPCAI_CACHE"] = name  # no tuning file
         write_data(folder)
-        results = {rate: compare(rate, folder, arguments.rounds) for rate in arguments.rates.split(",")}
+        results = {
+            rate: compare(rate, folder, arguments.rounds) for rate in arguments.rates.split(",")
+        }
     text = page(results, arguments.rounds)
     arguments.output.write_text(text)
     print(text)

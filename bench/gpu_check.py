@@ -1,10 +1,12 @@
-"""`make gpu-check`: what hpcai does on this machine's GPU, within 9 minutes: laws, bandwidths, collectives, training.
+"""`make gpu-check`: what hpcai does on this machine's GPU, within 9 minutes: laws, bandwidths,
+collectives, training.
 
     python -m bench.gpu_check                         # writes bench/results/gpu.md and gpu.json
     python -m bench.gpu_check --rehearse --to /tmp    # the same on a simulated GPU, with small sizes: finds typos, not speeds
 
-Each part runs in its own process with a time limit. A part that fails, crashes or times out is reported as a row, and the next
-part runs. The exit code is 1 if a law does not hold or was not tried.
+Each part runs in its own process with a time limit. A part that fails, crashes or times out is
+reported as a row, and the next part runs. The exit code is 1 if a law does not hold or was not
+tried.
 """
 
 from __future__ import annotations
@@ -37,7 +39,10 @@ MPIRUN = str(Path(sys.executable).with_name("mpirun"))
 RANKS = "tests/comm/test_gpu_ranks.py"
 LAWS = (
     "tests/ops/gpu/test_device.py",
-    *(f"tests/cuda/test_{name}.py" for name in ("layers", "integers", "orthonormal", "select", "collectives", "products")),
+    *(
+        f"tests/cuda/test_{name}.py"
+        for name in ("layers", "integers", "orthonormal", "select", "collectives", "products")
+    ),
     "tests/comm/gpu/test_device.py",
     RANKS,
     "tests/train/test_device.py",
@@ -52,16 +57,23 @@ LAWS_OF_MODELS = (
     *(f"tests/cuda/test_{name}.py" for name in ("16_bits", "images", "language")),
     *(f"tests/train/test_{name}.py" for name in ("queued", "tensor_cores", "language_on_gpus")),
 )
-MORE_LAWS = "tests/compress/test_codecs.py", "tests/nn/test_layers.py", "tests/reduce", "tests/optim"
+MORE_LAWS = (
+    "tests/compress/test_codecs.py",
+    "tests/nn/test_layers.py",
+    "tests/reduce",
+    "tests/optim",
+)
 PYTEST = "-m", "pytest", "-q", "--timeout", "100"
 SMALL = "-m", "bench.gpu_parts", "kernels", "--small"
 MPS = "nvidia-cuda-mps-control"
 
 
 class Part(NamedTuple):
-    """Arguments for this Python, run on `ranks` processes (0: without a launcher) with a time limit in seconds.
+    """Arguments for this Python, run on `ranks` processes (0: without a launcher) with a time limit
+    in seconds.
 
-    tool: an NVIDIA program that the part needs; it is skipped without it. law: whether a failure of the part fails the check.
+    tool: an NVIDIA program that the part needs; it is skipped without it. law: whether a failure of
+    the part fails the check.
     """
 
     name: str
@@ -84,8 +96,20 @@ PARTS = (
     Part("gpt", ("-m", "bench.gpu_parts", "gpt"), 80),
     Part("losses", ("-m", "bench.gpu_parts", "training"), 60),
     Part("4 processes", ("-m", "bench.gpu_parts", "processes"), 50, 4),
-    Part("memcheck", SMALL, 40, tool=("compute-sanitizer", "--tool", "memcheck", "--error-exitcode", "9"), law=True),
-    Part("racecheck", SMALL, 40, tool=("compute-sanitizer", "--tool", "racecheck", "--error-exitcode", "9"), law=True),
+    Part(
+        "memcheck",
+        SMALL,
+        40,
+        tool=("compute-sanitizer", "--tool", "memcheck", "--error-exitcode", "9"),
+        law=True,
+    ),
+    Part(
+        "racecheck",
+        SMALL,
+        40,
+        tool=("compute-sanitizer", "--tool", "racecheck", "--error-exitcode", "9"),
+        law=True,
+    ),
     Part("2 processes with MPS", ("-m", "bench.gpu_parts", "processes"), 50, 2, tool=(MPS,)),
     Part("more laws", (*PYTEST, "-n", "4", "-k", "device", *MORE_LAWS), 90, law=True),
 )
@@ -95,27 +119,45 @@ PARTS = (
 def main() -> int:
     """Run the parts, print the table as it grows, and write it. Returns the exit code."""
     parser = argparse.ArgumentParser(prog="bench.gpu_check", description=__doc__.splitlines()[0])
-    parser.add_argument("--rehearse", action="store_true", help="on the simulated GPU of tests/standin, in small")
+    parser.add_argument(
+        "--rehearse", action="store_true", help="on the simulated GPU of tests/standin, in small"
+    )
     parser.add_argument("--only", help="a part's name")
-    parser.add_argument("--since", type=float, default=time.time(), help="start of the time budget, in seconds since 1970")
-    parser.add_argument("--to", type=Path, default=ROOT / "bench/results", help="the folder of gpu.md and gpu.json")
+    parser.add_argument(
+        "--since",
+        type=float,
+        default=time.time(),
+        help="start of the time budget, in seconds since 1970",
+    )
+    parser.add_argument(
+        "--to", type=Path, default=ROOT / "bench/results", help="the folder of gpu.md and gpu.json"
+    )
     arguments = parser.parse_args()
     chosen = [part for part in PARTS if arguments.only in (None, part.name)]
     return check(chosen, arguments.since, arguments.rehearse, arguments.to)
 
 
 def check(parts: Sequence[Part], since: float, rehearse: bool, folder: Path) -> int:
-    """Run parts one after the other, and write the table after each. Returns 1 if a law does not hold, else 0."""
+    """Run parts one after the other, and write the table after each.
+
+    Returns 1 if a law does not hold, else 0.
+    """
     results = dict[str, list[dict[str, Any]]]()
     broken = False
     about = machine(rehearse)
     for part in parts:
         left_s = WHOLE_S - (time.time() - since)
-        rows, fine = run(part, min(part.limit_s, left_s), rehearse) if left_s > 5 else ([note_row("no time was left")], False)
+        rows, fine = (
+            run(part, min(part.limit_s, left_s), rehearse)
+            if left_s > 5
+            else ([note_row("no time was left")], False)
+        )
         broken |= part.law and not fine
         results[part.name] = rows
         for row in rows:
-            print(f"{part.name}: {row['what']}{': ' * bool(row['what'])}{row['measured']}", flush=True)
+            print(
+                f"{part.name}: {row['what']}{': ' * bool(row['what'])}{row['measured']}", flush=True
+            )
         write(folder, results, time.time() - since, about)
     print(f"\n{folder / 'gpu.md'} and gpu.json are written")
     return int(broken)
@@ -125,12 +167,17 @@ def run(part: Part, limit_s: float, rehearse: bool) -> tuple[list[dict[str, Any]
     """Return the rows of one part, and whether it ended well."""
     if part.tool and shutil.which(part.tool[0]) is None:
         return [note_row(f"{part.tool[0]} is not installed")], True
-    command = [sys.executable, *part.command, *(SHORTER.get(part.command[1], ()) if rehearse else ())]
+    command = [
+        sys.executable,
+        *part.command,
+        *(SHORTER.get(part.command[1], ()) if rehearse else ()),
+    ]
     if part.ranks:
         command = [MPIRUN, "-n", str(part.ranks), *command]
     with contextlib.ExitStack() as ends:
         env = environment(rehearse)
-        env["HPCAI_TIMEOUT_S"] = f"{max(5, 0.6 * limit_s):.0f}"  # so that a hang is an error with words before the part is ended
+        # so that a hang is an error with words before the part is ended
+        env["HPCAI_TIMEOUT_S"] = f"{max(5, 0.6 * limit_s):.0f}"
         if part.tool == (MPS,):
             env |= ends.enter_context(sharing())
         else:
@@ -154,11 +201,19 @@ SHORTER = {"bench.gpu_parts": ("--small",), "pytest": ("-n", "0")}
 def output(command: Sequence[str], env: dict[str, str], limit_s: float) -> tuple[int | None, str]:
     """Return a command's exit code (None on timeout) and its output."""
     with tempfile.TemporaryFile() as file:
-        process = subprocess.Popen(command, cwd=ROOT, env=env, stdout=file, stderr=subprocess.STDOUT, start_new_session=True)
+        process = subprocess.Popen(
+            command,
+            cwd=ROOT,
+            env=env,
+            stdout=file,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        )
         code = None
         with contextlib.suppress(subprocess.TimeoutExpired):
             code = process.wait(limit_s)
-        for how in (signal.SIGTERM, signal.SIGKILL) if code is None else ():  # a launcher ends its ranks at the first
+        # a launcher ends its ranks at the first
+        for how in (signal.SIGTERM, signal.SIGKILL) if code is None else ():
             with contextlib.suppress(subprocess.TimeoutExpired, ProcessLookupError):
                 os.killpg(process.pid, how)
                 process.wait(5)
@@ -175,11 +230,15 @@ def sharing() -> Iterator[dict[str, str]]:
         try:
             yield own
         finally:
-            subprocess.run([MPS], input=b"quit\n", env=os.environ | own, check=False, stdout=subprocess.DEVNULL)
+            subprocess.run(
+                [MPS], input=b"quit\n", env=os.environ | own, check=False, stdout=subprocess.DEVNULL
+            )
 
 
 def environment(rehearse: bool) -> dict[str, str]:
-    """Return the parts' environment: a real GPU, or the simulated one in its place, with few of the laws' cases."""
+    """Return the parts' environment: a real GPU, or the simulated one in its place, with few of the
+    laws' cases.
+    """
     kept = {name: value for name, value in os.environ.items() if name != "OPENBLAS_CORETYPE"}
     kept |= {
         "HPCAI_CUPY": "real",
@@ -187,8 +246,15 @@ def environment(rehearse: bool) -> dict[str, str]:
         "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
         "PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe",
     }
-    paths = [str(ROOT / "tests/standin")] * rehearse + [str(ROOT), *kept.get("PYTHONPATH", "").split(":")]
-    return kept | {"PYTHONPATH": ":".join(filter(None, paths))} | ({"HPCAI_SHARE": "30"} if rehearse else {})
+    paths = [str(ROOT / "tests/standin")] * rehearse + [
+        str(ROOT),
+        *kept.get("PYTHONPATH", "").split(":"),
+    ]
+    return (
+        kept
+        | {"PYTHONPATH": ":".join(filter(None, paths))}
+        | ({"HPCAI_SHARE": "30"} if rehearse else {})
+    )
 
 
 def note_row(text: str) -> dict[str, Any]:
@@ -197,17 +263,24 @@ def note_row(text: str) -> dict[str, Any]:
 
 
 def rows(text: str) -> Iterator[dict[str, Any]]:
-    """Parse a part's output: rows of bench.gpu_parts, pytest's failures and last line, and compute-sanitizer's summary."""
+    """Parse a part's output: rows of bench.gpu_parts, pytest's failures and last line, and
+    compute-sanitizer's summary.
+    """
     for line in text.splitlines():
         if line.startswith('{"what"'):
             yield json.loads(line)
         elif re.match(r"(FAILED|ERROR) tests/", line):
             yield note_row(line[:300]) | {"good": False}
-        elif re.match(r"=* ?\d+ (passed|failed|skipped|error).* in |=+ (ERROR SUMMARY|RACECHECK SUMMARY)", line):
+        elif re.match(
+            r"=* ?\d+ (passed|failed|skipped|error).* in |=+ (ERROR SUMMARY|RACECHECK SUMMARY)",
+            line,
+        ):
             yield note_row(line.strip("= "))
 
 
-def write(folder: Path, results: dict[str, list[dict[str, Any]]], spent_s: float, about: str) -> None:
+def write(
+    folder: Path, results: dict[str, list[dict[str, Any]]], spent_s: float, about: str
+) -> None:
     """Write the table as Markdown and as JSON."""
     folder.mkdir(parents=True, exist_ok=True)
     lines = ["# On a GPU", "", f"`make gpu-check`, {spent_s:.0f} s. {about}", ""]
@@ -215,10 +288,14 @@ def write(folder: Path, results: dict[str, list[dict[str, Any]]], spent_s: float
     for name, parts in results.items():
         for row in parts:
             mark = {True: "yes", False: "**no**", None: ""}[row["good"]]
-            lines.append(f"| {name} | {row['what']} | {row['measured'].replace('|', '/')} | {row['target']} | {mark} |")
+            lines.append(
+                f"| {name} | {row['what']} | {row['measured'].replace('|', '/')} | "
+                f"{row['target']} | {mark} |"
+            )
     (folder / "gpu.md").write_text("\n".join(lines) + "\n")
     (folder / "gpu.json").write_text(
-        strict_json.dumps({"machine": about, "seconds": round(spent_s), "parts": results}, indent=1) + "\n"
+        strict_json.dumps({"machine": about, "seconds": round(spent_s), "parts": results}, indent=1)
+        + "\n"
     )
 
 
@@ -227,10 +304,20 @@ def machine(rehearse: bool) -> str:
     query = ["nvidia-smi", "--query-gpu=name,driver_version,memory.total", "--format=csv,noheader"]
     gpu = "a simulated GPU: times mean nothing"
     if not rehearse:
-        done = subprocess.run(query, capture_output=True, text=True, check=False) if shutil.which(query[0]) else None
-        gpu = "; ".join(done.stdout.strip().splitlines()) if done is not None and done.returncode == 0 else "no nvidia-smi"
+        done = (
+            subprocess.run(query, capture_output=True, text=True, check=False)
+            if shutil.which(query[0])
+            else None
+        )
+        gpu = (
+            "; ".join(done.stdout.strip().splitlines())
+            if done is not None and done.returncode == 0
+            else "no nvidia-smi"
+        )
     versions = [
-        f"{name} {release}" for name in ("cupy-cuda13x", "cupy-cuda12x", "torch", "mpi4py") if (release := installed(name))
+        f"{name} {release}"
+        for name in ("cupy-cuda13x", "cupy-cuda12x", "torch", "mpi4py")
+        if (release := installed(name))
     ]
     return f"{gpu}; {processor()}; {', '.join(versions)}; {platform.system()} {platform.release()}"
 

@@ -46,7 +46,10 @@ class Counted(Exception):
 
 def main() -> None:
     os.environ["STANDIN_DRY"] = "1"
-    print("| model | kernels | cuBLAS calls | copies and fills on the GPU | bytes to the host | waits | allocations |")
+    print(
+        "| model | kernels | cuBLAS calls | copies and fills on the GPU | bytes to the host | "
+        "waits | allocations |"
+    )
     print("|---" * 7 + "|")
     for name, flags in RUNS.items():
         calls = calls_of_a_step(flags)
@@ -73,10 +76,18 @@ def calls_of_a_step(flags: str) -> list[Any]:
         calls.extend(recorded)
         raise Counted
 
-    with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder), mock.patch.object(loop, "_train", train):
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        contextlib.chdir(folder),
+        mock.patch.object(loop, "_train", train),
+    ):
         write_data()
         options = parser.parse([*flags.split(), "--device", "cuda", "--run-dir", "run"])
-        with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()), contextlib.suppress(Counted):
+        with (
+            contextlib.redirect_stdout(io.StringIO()),
+            contextlib.redirect_stderr(io.StringIO()),
+            contextlib.suppress(Counted),
+        ):
             threads.run(1, lambda comm: loop.fit(options, comm))
     return calls
 

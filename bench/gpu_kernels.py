@@ -1,4 +1,6 @@
-"""Bandwidths of the CUDA kernels, each beside that of a copy on the device which is measured at the same time."""
+"""Bandwidths of the CUDA kernels, each beside that of a copy on the device which is measured at the
+same time.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,9 @@ from hpcai.ops.gpu.collective_launches import fold_pair
 from hpcai.reduce.power_sgd import power_sgd
 
 BUFFERS, CALLS, TURNS = 3, 12, 5
-"""Sets of arrays that calls use in turn to defeat caches; calls that are timed together; repetitions."""
+"""Sets of arrays that calls use in turn to defeat caches; calls that are timed together;
+repetitions.
+"""
 
 ELEMENTS, FEW = 64 << 20, 2000
 """Elements of an array, normally and with --small."""
@@ -35,7 +39,9 @@ class Row(NamedTuple):
 
 
 class Kernel(NamedTuple):
-    """Bytes moved per element, the target share of a copy's bandwidth, and a function that returns a call on n elements."""
+    """Bytes moved per element, the target share of a copy's bandwidth, and a function that returns
+    a call on n elements.
+    """
 
     nbytes: float
     target: float
@@ -43,8 +49,8 @@ class Kernel(NamedTuple):
 
 
 def seconds(xp: Any, calls: Sequence[Call], turns: int) -> float:
-    """Return the device's time for a call: calls follow each other without a pause, so that the host's part of them does not
-    count.
+    """Return the device's time for a call: calls follow each other without a pause, so that the
+    host's part of them does not count.
     """
     times = []
     for turn in range(turns + 1):
@@ -66,7 +72,9 @@ def copy_rate(xp: Any, nbytes: int, turns: int) -> float:
     stream = xp.cuda.get_current_stream().ptr
 
     def copying(x: Any, y: Any) -> Call:
-        return lambda: runtime.memcpyAsync(y.data.ptr, x.data.ptr, nbytes, runtime.memcpyDeviceToDevice, stream)
+        return lambda: runtime.memcpyAsync(
+            y.data.ptr, x.data.ptr, nbytes, runtime.memcpyDeviceToDevice, stream
+        )
 
     pairs = [(xp.ones(nbytes, np.uint8), xp.empty(nbytes, np.uint8)) for _ in range(BUFFERS)]
     return 2 * nbytes / seconds(xp, [copying(x, y) for x, y in pairs], turns)
@@ -131,7 +139,9 @@ def _folding_ranks(xp: Any, n: int) -> Call:
 def _folding_pair(xp: Any, n: int) -> Call:
     own = normal(xp, n)
     came = normal(xp, n)
-    return lambda: fold_pair(own, own.data.ptr, own.data.ptr, came.data.ptr, own.nbytes, own.dtype, "sum", 1)
+    return lambda: fold_pair(
+        own, own.data.ptr, own.data.ptr, came.data.ptr, own.nbytes, own.dtype, "sum", 1
+    )
 
 
 def _hop_of_lanes(xp: Any, n: int) -> Call:
@@ -182,7 +192,10 @@ KERNELS = {
 
 
 def kernels(comm: Communicator, xp: Any, small: bool) -> Iterator[Row]:
-    """Yield bandwidths relative to a copy. With `small`, each array is its own allocation, so compute-sanitizer sees overruns."""
+    """Yield bandwidths relative to a copy.
+
+    With `small`, each array is its own allocation, so compute-sanitizer sees overruns.
+    """
     n, turns = (FEW, 1) if small else (ELEMENTS, TURNS)
     with xp.cuda.using_allocator(None if small else xp.cuda.get_allocator()):
         for name, kernel in KERNELS.items():
@@ -195,7 +208,12 @@ def _row(name: str, kernel: Kernel, xp: Any, n: int, turns: int) -> Row:
     copied = copy_rate(xp, 4 * n, turns)
     rate = n * kernel.nbytes / seconds(xp, [kernel.prepare(xp, n) for _ in range(BUFFERS)], turns)
     share = rate / copied
-    return Row(name, f"{rate / 1e9:,.0f} GB/s, {share:.0%} of a copy", f"{kernel.target:.0%}", share >= kernel.target)
+    return Row(
+        name,
+        f"{rate / 1e9:,.0f} GB/s, {share:.0%} of a copy",
+        f"{kernel.target:.0%}",
+        share >= kernel.target,
+    )
 
 
 def _power_sgd(comm: Communicator) -> Callable[[Any, int], Call]:
@@ -216,4 +234,9 @@ def _orthonormal(xp: Any, turns: int) -> Row:
     lengths = [1024] * 24
     thin = [normal(xp, 4 * sum(lengths)).reshape(-1, 4) for _ in range(BUFFERS)]
     spent = seconds(xp, [lambda p=p: ops.orthonormalise_into(p, lengths) for p in thin], turns)
-    return Row("orthonormal columns of 24 matrices of 1024 x 4", f"{1e6 * spent:.0f} us", "50 us", spent <= 50e-6)
+    return Row(
+        "orthonormal columns of 24 matrices of 1024 x 4",
+        f"{1e6 * spent:.0f} us",
+        "50 us",
+        spent <= 50e-6,
+    )

@@ -6,7 +6,8 @@
     python -m bench.gpu_parts training             # loss curves on GPU and CPU
     python -m bench.gpu_parts mlp                  # steps against PyTorch; gpt too
 
-Each prints rows as lines of JSON. --small is for rehearsals without a GPU, and for compute-sanitizer.
+Each prints rows as lines of JSON. --small is for rehearsals without a GPU, and for
+compute-sanitizer.
 """
 
 from __future__ import annotations
@@ -65,7 +66,9 @@ def _right(x: Any, expected: int) -> None:
 
 
 def of_threads(comm: Communicator, xp: Any, small: bool) -> Iterator[Row]:
-    """Time the all-reduce of ranks that are threads on one GPU: the cost of kernels and their ordering without processes."""
+    """Time the all-reduce of ranks that are threads on one GPU: the cost of kernels and their
+    ordering without processes.
+    """
     ranks = 4
     nbytes = 40_000 if small else 256 << 20
 
@@ -76,19 +79,35 @@ def of_threads(comm: Communicator, xp: Any, small: bool) -> Iterator[Row]:
     spent = max(threads.run(ranks, program))
     share = (3 * ranks - 1) * nbytes / spent / copy_rate(xp, nbytes, 1 if small else TURNS)
     size = f"{nbytes / 2**20:.0f} MiB on {ranks} ranks as threads"
-    yield Row(f"all-reduce of {size}", f"{1e3 * spent:.2f} ms, {share:.0%} of the floor of (3P-1)S bytes", "80%", share >= 0.8)
+    yield Row(
+        f"all-reduce of {size}",
+        f"{1e3 * spent:.2f} ms, {share:.0%} of the floor of (3P-1)S bytes",
+        "80%",
+        share >= 0.8,
+    )
 
 
 def of_processes(comm: Communicator, xp: Any, small: bool) -> Iterator[Row]:
     """Time the all-reduce of ranks that share a GPU, and many short calls in a row."""
     ways = device_of(comm, xp)
     calls = 30 if small else 10_000
-    yield Row(f"memory of GPUs between {comm.size} ranks", "by IPC" if ways.peers is not None else f"by the hosts: {ways.why}")
+    yield Row(
+        f"memory of GPUs between {comm.size} ranks",
+        "by IPC" if ways.peers is not None else f"by the hosts: {ways.why}",
+    )
     done, spent = short_calls(comm, xp, calls)
-    yield Row("all-reduces of 4 KiB", f"{done:,} were right, {1e6 * spent / done:,.1f} us each", f"{calls:,}", done == calls)
+    yield Row(
+        "all-reduces of 4 KiB",
+        f"{done:,} were right, {1e6 * spent / done:,.1f} us each",
+        f"{calls:,}",
+        done == calls,
+    )
     for nbytes in (40_000,) if small else (1 << 20, 64 << 20):
         spent = all_reduce_s(comm, xp, nbytes, 2 if small else 20)
-        yield Row(f"all-reduce of {nbytes:,} bytes", f"{1e6 * spent:,.1f} us, {nbytes / spent / 1e9:,.1f} GB/s")
+        yield Row(
+            f"all-reduce of {nbytes:,} bytes",
+            f"{1e6 * spent:,.1f} us, {nbytes / spent / 1e9:,.1f} GB/s",
+        )
 
 
 def short_calls(comm: Communicator, xp: Any, calls: int) -> tuple[int, float]:
@@ -108,7 +127,10 @@ def short_calls(comm: Communicator, xp: Any, calls: int) -> tuple[int, float]:
     return done, spent
 
 
-MODELS = {"mlp": ("--data", "digits"), "gpt": ("--data", f"text:{Path(__file__).parents[1] / 'README.md'}", "--width", "64")}
+MODELS = {
+    "mlp": ("--data", "digits"),
+    "gpt": ("--data", f"text:{Path(__file__).parents[1] / 'README.md'}", "--width", "64"),
+}
 """Models whose losses are compared, and their options."""
 
 LITTLE = ("--layers", "1", "--width", "16", "--heads", "2", "--context", "8", "--batch", "8")
@@ -124,7 +146,10 @@ def training(comm: Communicator, xp: Any, small: bool) -> Iterator[Row]:
         cpu, gpu = (losses(comm, (*flags, where)) for where in ("cpu", "cuda"))
         difference = max(abs(a - b) / abs(a) for a, b in zip(cpu, gpu, strict=True))
         yield Row(
-            f"{model}: losses of {steps} steps on GPU and CPU", f"differ by {difference:.1e} at most", "1e-2", difference < 1e-2
+            f"{model}: losses of {steps} steps on GPU and CPU",
+            f"differ by {difference:.1e} at most",
+            "1e-2",
+            difference < 1e-2,
         )
 
 
@@ -153,7 +178,12 @@ def steps(model: str, comm: Communicator, xp: Any, small: bool) -> Iterator[Row]
         ratio = step.ratio(times, name)
         beside = "" if name == "hpcai" else f", {ratio:.2f} of hpcai's time"
         good = None if name == "hpcai" else ratio >= 1
-        yield Row(f"a step of {name}", f"{1e3 * np.median(seconds):.2f} ms{beside}", "1.0" if beside else "", good)
+        yield Row(
+            f"a step of {name}",
+            f"{1e3 * np.median(seconds):.2f} ms{beside}",
+            "1.0" if beside else "",
+            good,
+        )
 
 
 PARTS: dict[str, Callable[[Communicator, Any, bool], Iterator[Row]]] = {

@@ -51,7 +51,11 @@ PROMISED = [kind for kind in KINDS if not kind.startswith("unchecked")]
 
 
 class Flip(NamedTuple):
-    """A planted fault. step: from 1. place: of the element in its array, from 0 to 1. call: which of the step's calls it hits."""
+    """A planted fault.
+
+    step: from 1. place: of the element in its array, from 0 to 1. call: which of the step's calls
+    it hits.
+    """
 
     kind: str
     rank: int
@@ -65,12 +69,17 @@ def flip_bit(array: Any, flip: Flip) -> None:
     """Invert one bit of one element."""
     if array.size:
         bits = array.view(f"u{array.itemsize}")
-        bits[np.unravel_index(int(flip.place * array.size), array.shape)] ^= 1 << flip.bit % (8 * array.itemsize)
+        bits[np.unravel_index(int(flip.place * array.size), array.shape)] ^= 1 << flip.bit % (
+            8 * array.itemsize
+        )
 
 
 @contextlib.contextmanager
 def planted(flip: Flip) -> Iterator[list[int]]:
-    """Plant a fault in the runs within this context. Yields a list that gets the step of each flipped bit."""
+    """Plant a fault in the runs within this context.
+
+    Yields a list that gets the step of each flipped bit.
+    """
     here = threading.local()
     flipped = list[int]()
 
@@ -79,7 +88,10 @@ def planted(flip: Flip) -> Iterator[list[int]]:
         flipped.append(here.step)
 
     def due(*kinds: str) -> bool:
-        if flip.kind.removeprefix("unchecked ") not in kinds or getattr(here, "rank", None) != flip.rank:
+        if (
+            flip.kind.removeprefix("unchecked ") not in kinds
+            or getattr(here, "rank", None) != flip.rank
+        ):
             return False
         if flip.kind == "core":
             return bool(here.step >= flip.step)
@@ -107,7 +119,9 @@ def planted(flip: Flip) -> Iterator[list[int]]:
         if due("update"):
             strike(arguments[(0, 2, 3)[flip.bit % 3]])
 
-    def backward(self: Any, plan: Any, micros: Any, params: Any, grads: Any, *more: Any, **named: Any) -> Any:
+    def backward(
+        self: Any, plan: Any, micros: Any, params: Any, grads: Any, *more: Any, **named: Any
+    ) -> Any:
         result = originals["run"](self, plan, micros, params, grads, *more, **named)
         if grads is not None and due("gradient"):
             strike(grads.flat)
@@ -125,8 +139,11 @@ def planted(flip: Flip) -> Iterator[list[int]]:
     def exchange(name: str) -> Callable[..., Any]:
         def call(self: Communicator, x: Any) -> Any:
             originals[name](self, x)
-            if x.nbytes > 16 * self.size and due(*{"payload": ["payload"], "received": ["received"]}.get(flip.kind, [])):
-                strike(x[(self.rank + 1 + flip.bit % (self.size - 1)) % self.size])  # the row from another rank
+            if x.nbytes > 16 * self.size and due(
+                *{"payload": ["payload"], "received": ["received"]}.get(flip.kind, [])
+            ):
+                # the row from another rank
+                strike(x[(self.rank + 1 + flip.bit % (self.size - 1)) % self.size])
             return x
 
         return call
@@ -166,7 +183,9 @@ def train(ranks: int = RANKS, samples: int = 640, **options: Any) -> hpcai.Train
         contextlib.redirect_stdout(io.StringIO()),
         contextlib.redirect_stderr(io.StringIO()),
     ):
-        chosen: dict[str, Any] = usual | {"guard": True, "guard_every": EVERY, "run_dir": folder} | options
+        chosen: dict[str, Any] = (
+            usual | {"guard": True, "guard_every": EVERY, "run_dir": folder} | options
+        )
 
         def program(comm: Communicator) -> hpcai.Trained:
             trained = hpcai.fit(comm=comm, **chosen)
@@ -181,7 +200,14 @@ def draw(kind: str, rng: np.random.Generator) -> Flip:
     steps = [step for step in range(2, STEPS) if not kind.startswith("unchecked") or step % EVERY]
     step = rng.choice([EVERY, 2 * EVERY] if kind in ("product", "gradient", "payload") else steps)
     calls = {"product": 10, "unchecked product": 5, "gradient": 2, "payload": 3}.get(kind, 1)
-    return Flip(kind, int(rng.integers(RANKS)), int(step), int(rng.integers(32)), rng.random(), int(rng.integers(calls)))
+    return Flip(
+        kind,
+        int(rng.integers(RANKS)),
+        int(step),
+        int(rng.integers(32)),
+        rng.random(),
+        int(rng.integers(calls)),
+    )
 
 
 def outcome(flip: Flip, clean: dict[str, Any]) -> tuple[str, int]:
@@ -190,12 +216,16 @@ def outcome(flip: Flip, clean: dict[str, Any]) -> tuple[str, int]:
         try:
             trained = train()
         except SilentCorruption as error:
-            named = {1: "named", 2: "link"}.get(len(error.ranks) * (flip.rank in error.ranks), "misnamed")
+            named = {1: "named", 2: "link"}.get(
+                len(error.ranks) * (flip.rank in error.ranks), "misnamed"
+            )
             return named, int(str(error).partition(" step ")[2].partition(";")[0]) - flipped[0]
     assert flipped, flip
     if trained.summary["guard"]["corruptions"]:
         return "repeated", 0
-    change = max(float(np.abs(trained.parameters[name] - value).max()) for name, value in clean.items())
+    change = max(
+        float(np.abs(trained.parameters[name] - value).max()) for name, value in clean.items()
+    )
     return "harmless" if change <= ROUNDING else "missed", 0
 
 
@@ -215,13 +245,15 @@ def flips(count: int, kinds: list[str]) -> None:
 def cost(steps: int) -> None:
     """Print the cost of plain, unchecked and checked steps, which take turns in one run.
 
-    An unchecked step differs from a plain one by less than the noise, so the guard's own work in it is timed too.
+    An unchecked step differs from a plain one by less than the noise, so the guard's own work in it
+    is timed too.
     """
     comm = hpcai.init()
     times = dict[str, list[float]]()
     step = loop._step
     after_step = loop.after_step
-    turns = ["checked", "", *["plain"] * 5, "", *["unchecked"] * 5]  # a step after another kind does not count
+    # a step after another kind does not count
+    turns = ["checked", "", *["plain"] * 5, "", *["unchecked"] * 5]
     spent = Counter[str]()
 
     def timed(run: Any) -> None:
@@ -233,7 +265,9 @@ def cost(steps: int) -> None:
         step(run)
         after_step(run)
         times.setdefault(turns[turn], []).append(perf_counter() - began)
-        times.setdefault(f"within {turns[turn]}", []).append(spent["decide"] + spent["after_step"] - spent["decide_step"])
+        times.setdefault(f"within {turns[turn]}", []).append(
+            spent["decide"] + spent["after_step"] - spent["decide_step"]
+        )
         run.guard = settings
 
     def timing(module: Any, name: str) -> Any:
@@ -253,13 +287,19 @@ def cost(steps: int) -> None:
     models: dict[str, dict[str, Any]] = {
         "the default: mlp, digits": {"steps": 6 * steps},
         "the same with `--compress int8`": {"steps": 6 * steps, "compress": "int8"},
-        "mlp 784-1024-1024-10, batch 256": {"data": data, "hidden": (1024, 1024), "batch": 256, "steps": steps},
+        "mlp 784-1024-1024-10, batch 256": {
+            "data": data,
+            "hidden": (1024, 1024),
+            "batch": 256,
+            "steps": steps,
+        },
         "gpt, 4 layers of 128, batch 8": {"data": text, "batch": 8, "steps": steps // 2},
     }
     rates = (1, 10, 100, 500, 2000)
     lines = [
         machine(comm),
-        f"| model | step | unchecked | of which the guard | checked | {' | '.join(map(str, rates))} |",
+        "| model | step | unchecked | of which the guard | checked | "
+        f"{' | '.join(map(str, rates))} |",
         f"|{'---|' * 10}",
     ]
     for name, options in models.items():
@@ -275,11 +315,18 @@ def cost(steps: int) -> None:
             timing(guard, "after_step"),
             timing(guard.steps, "decide_step"),
         ):
-            hpcai.fit(guard=True, checkpoint_steps=0, run_dir=comm.on_root(lambda: folder), **options)
+            hpcai.fit(
+                guard=True, checkpoint_steps=0, run_dir=comm.on_root(lambda: folder), **options
+            )
             comm.barrier()
-        medians = [statistics.median(times[kind]) for kind in ("plain", "unchecked", "within unchecked", "checked")]
+        medians = [
+            statistics.median(times[kind])
+            for kind in ("plain", "unchecked", "within unchecked", "checked")
+        ]
         plain, unchecked, within, checked = comm.allreduce(np.array(medians), "mean")
-        shares = " | ".join(f"{(checked - plain + (every - 1) * within) / every / plain:.1%}" for every in rates)
+        shares = " | ".join(
+            f"{(checked - plain + (every - 1) * within) / every / plain:.1%}" for every in rates
+        )
         ratios = f"{unchecked / plain:.3f}x | {within / plain:.2%} | {checked / plain:.2f}x"
         lines.append(f"| {name} | {1e3 * plain:.2f} ms | {ratios} | {shares} |")
     if comm.rank == 0:
@@ -288,16 +335,26 @@ def cost(steps: int) -> None:
 
 def main() -> None:
     """Run one of the three measurements."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("part", choices=("flips", "clean", "cost"))
-    parser.add_argument("--count", type=int, help="flips of each kind (125), clean steps (100,000), or timed steps (300)")
-    parser.add_argument("--kinds", nargs="+", choices=KINDS, default=list(KINDS), help="of flips (all)")
+    parser.add_argument(
+        "--count",
+        type=int,
+        help="flips of each kind (125), clean steps (100,000), or timed steps (300)",
+    )
+    parser.add_argument(
+        "--kinds", nargs="+", choices=KINDS, default=list(KINDS), help="of flips (all)"
+    )
     parser.add_argument("--seed", type=int, default=0, help="of the clean run")
     chosen = parser.parse_args()
     if chosen.part == "flips":
         flips(chosen.count or 125, chosen.kinds)
     elif chosen.part == "clean":
-        summary = train(3, 32_000, steps=chosen.count or 100_000, guard_every=20, seed=chosen.seed).summary
+        summary = train(
+            3, 32_000, steps=chosen.count or 100_000, guard_every=20, seed=chosen.seed
+        ).summary
         print(f"{summary['steps']:,} steps: {summary['guard']}")
     else:
         cost(chosen.count or 300)

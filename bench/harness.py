@@ -1,4 +1,7 @@
-"""Helpers of the checkout's benchmarks: cores, Gloo and the machine. Timing and sizes come from hpcai.bench."""
+"""Helpers of the checkout's benchmarks: cores, Gloo and the machine.
+
+Timing and sizes come from hpcai.bench.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +24,22 @@ from hpcai.bench.timing import interleaved
 from hpcai.comm.communicator import Communicator
 from hpcai.ops import blas
 
-__all__ = ["bind_to_core", "choose_cpus", "interleaved", "machine", "processor", "size_of", "some_of", "start_gloo"]
+__all__ = [
+    "bind_to_core",
+    "choose_cpus",
+    "interleaved",
+    "machine",
+    "processor",
+    "size_of",
+    "some_of",
+    "start_gloo",
+]
 
 
 def bind_to_core(comm: Communicator) -> None:
-    """Bind all threads of this rank, and its future ones, to one core that the launcher allows it. Collective.
+    """Bind all threads of this rank, and its future ones, to one core that the launcher allows it.
+
+    Collective.
 
     Unbound, a library with a pool of threads computes on the cores of other ranks too.
     """
@@ -39,7 +53,9 @@ def bind_to_core(comm: Communicator) -> None:
 
 
 def choose_cpus(allowed: list[dict[int, str]]) -> list[int]:
-    """Return a CPU for each rank of a node, on the core with the fewest ranks so far. allowed: each rank's CPUs and their cores.
+    """Return a CPU for each rank of a node, on the core with the fewest ranks so far.
+
+    allowed: each rank's CPUs and their cores.
 
     >>> choose_cpus([{0: "0-1", 1: "0-1", 2: "2-3", 3: "2-3"}] * 5)
     [0, 2, 1, 3, 0]
@@ -47,7 +63,9 @@ def choose_cpus(allowed: list[dict[int, str]]) -> list[int]:
     cpus = list[int]()
     cores = list[str]()
     for core_of in allowed:
-        cpus.append(min((cores.count(core), cpus.count(cpu), cpu) for cpu, core in core_of.items())[2])
+        cpus.append(
+            min((cores.count(core), cpus.count(cpu), cpu) for cpu, core in core_of.items())[2]
+        )
         cores.append(core_of[cpus[-1]])
     return cpus
 
@@ -61,7 +79,8 @@ def _core(cpu: int) -> str:
 def start_gloo(comm: Communicator) -> Any:
     """torch with its Gloo process group among the same ranks, or None where torch is not installed.
 
-    Over loopback, unless $MASTER_ADDR and $GLOO_SOCKET_IFNAME say otherwise (two_hosts.sh sets them).
+    Over loopback, unless $MASTER_ADDR and $GLOO_SOCKET_IFNAME say otherwise (two_hosts.sh sets
+    them).
     """
     try:
         import torch
@@ -85,7 +104,9 @@ def start_gloo(comm: Communicator) -> Any:
 def processor() -> str:
     """Processor and cores, Python, numpy, and the BLAS kernel that runs."""
     versions = f"Python {platform.python_version()}, numpy {np.__version__}"
-    kernel = blas.describe() + (f" (OPENBLAS_CORETYPE={PINNED} was set and is not used)" if PINNED else "")
+    kernel = blas.describe() + (
+        f" (OPENBLAS_CORETYPE={PINNED} was set and is not used)" if PINNED else ""
+    )
     return f"{processor_name()}, {os.cpu_count()} cores; {versions}, {kernel}"
 
 

@@ -6,11 +6,12 @@
     mpirun -n 2 python -m bench.hogwild --learn --data words:book.txt
     mpirun -n 2 python -m bench.hogwild --learn --data csv:table.csv --label-column salary     # and other options of hpcai.train
 
-Samples are clicks from a seeded generator, unless other data are named: FIELDS categories each, hashed to 2^20 features, of which
-some are frequent and most rare. Their log loss cannot fall below that of the generator's own probabilities. Of a book they are
-passages, whose groups of one to three words are hashed; the label says from which half a passage is. Each round times one rank
-alone, all ranks, all with parameters of their own and an equal part of the samples each, and scikit-learn's SGDClassifier if it
-is installed, on the same samples.
+Samples are clicks from a seeded generator, unless other data are named: FIELDS categories each,
+hashed to 2^20 features, of which some are frequent and most rare. Their log loss cannot fall below
+that of the generator's own probabilities. Of a book they are passages, whose groups of one to three
+words are hashed; the label says from which half a passage is. Each round times one rank alone, all
+ranks, all with parameters of their own and an equal part of the samples each, and scikit-learn's
+SGDClassifier if it is installed, on the same samples.
 """
 
 from __future__ import annotations
@@ -43,8 +44,9 @@ FEATURES, FIELDS, SAMPLES, PASSAGE = 1 << 20, 20, 500_000, 20
 """Features, those of a click, clicks, and words in a passage; a fifth is for testing."""
 
 RATE, EPOCHS, PARTS, SEEDS, ROUNDS, TIMED = 0.02, 3, 20, 5, 15, 1_000_000
-"""The learning rate, which falls to 0 over the epochs in so many parts of each; seeds; how often each way is timed, and for about
-how many steps."""
+"""The learning rate, which falls to 0 over the epochs in so many parts of each; seeds; how often
+each way is timed, and for about how many steps.
+"""
 
 
 def clicks(seed: int) -> tuple[CsrMatrix, Any]:
@@ -54,12 +56,15 @@ def clicks(seed: int) -> tuple[CsrMatrix, Any]:
 
     rng = np.random.default_rng(seed)
     sizes = np.geomspace(4, 1 << 18, FIELDS)
-    values = (sizes ** rng.random((SAMPLES, FIELDS))).astype(np.int64)  # value v about as often as 1 / v
+    # value v about as often as 1 / v
+    values = (sizes ** rng.random((SAMPLES, FIELDS))).astype(np.int64)
     features = (values * 2_654_435_761 + np.arange(FIELDS) * 40_503_000_017) % FEATURES
     weight = rng.normal(0, 0.4, FEATURES)
     likely = 1 / (1 + np.exp(1.5 - weight[features].sum(1)))
     cells = packed(features.reshape(-1), np.ones(features.size))
-    return CsrMatrix(cells, np.arange(0, features.size + 1, FIELDS), (rng.random(SAMPLES) < likely) * 1.0), likely
+    return CsrMatrix(
+        cells, np.arange(0, features.size + 1, FIELDS), (rng.random(SAMPLES) < likely) * 1.0
+    ), likely
 
 
 def passages(path: Path) -> CsrMatrix:
@@ -69,14 +74,21 @@ def passages(path: Path) -> CsrMatrix:
 
     words = re.findall(r"\w+", path.read_text(encoding="utf-8").lower())
     count = len(words) // PASSAGE
-    groups = [[zlib.crc32(" ".join(words[i : i + n]).encode()) for i in range(count * PASSAGE)] for n in (1, 2, 3)]
+    groups = [
+        [zlib.crc32(" ".join(words[i : i + n]).encode()) for i in range(count * PASSAGE)]
+        for n in (1, 2, 3)
+    ]
     features = np.array(groups).reshape(3, count, PASSAGE).transpose(1, 0, 2).reshape(-1) % FEATURES
     starts = np.arange(0, len(features) + 1, 3 * PASSAGE)
-    return CsrMatrix(packed(features, np.ones(len(features))), starts, (np.arange(count) >= count // 2) * 1.0)
+    return CsrMatrix(
+        packed(features, np.ones(len(features))), starts, (np.arange(count) >= count // 2) * 1.0
+    )
 
 
 def loaded(data: str, more: list[str], seed: int) -> tuple[Dataset, float]:
-    """Return the data, and the log loss of the generator's probabilities on the test samples; NaN if there is none."""
+    """Return the data, and the log loss of the generator's probabilities on the test samples; NaN
+    if there is none.
+    """
     from hpcai.data import svmlight
     from hpcai.train.options.parser import parse
     from hpcai.train.planning import files, resolve
@@ -85,7 +97,9 @@ def loaded(data: str, more: list[str], seed: int) -> tuple[Dataset, float]:
     if kind == "words":
         return svmlight.dataset("words", passages(Path(path))), math.nan
     if kind != "clicks":
-        return resolve.load_local(files.complete(parse(["--data", data, "--model", "logistic", *more]))), math.nan
+        return resolve.load_local(
+            files.complete(parse(["--data", data, "--model", "logistic", *more]))
+        ), math.nan
     matrix, likely = clicks(seed)
     dataset = svmlight.dataset("clicks", matrix)
     assert dataset.samples is not None
@@ -116,22 +130,37 @@ def fresh_replica(comm: Communicator, dataset: Any) -> Any:
     return replica
 
 
-def learning(comm: Communicator, dataset: Any, seed: int = 0, parts: int = 1) -> tuple[Any, Callable[..., None]]:
-    """Return a fresh replica, and a function that learns all samples once, in a drawn order, together with the other ranks.
+def learning(
+    comm: Communicator, dataset: Any, seed: int = 0, parts: int = 1
+) -> tuple[Any, Callable[..., None]]:
+    """Return a fresh replica, and a function that learns all samples once, in a drawn order,
+    together with the other ranks.
 
-    The function takes the learning rates before and after the epoch. parts: it learns one of so many parts of the samples.
+    The function takes the learning rates before and after the epoch. parts: it learns one of so
+    many parts of the samples.
     """
     from hpcai.strategies.hogwild import EpochOrders, learn
 
     replica = fresh_replica(comm, dataset)
     rows = dataset.samples[0]
     ends = np.linspace(0, len(rows) // parts, PARTS + 1).astype(int)[1:]
-    orders = EpochOrders(comm, len(rows), lambda number: np.random.default_rng((seed, number)).permutation(rows.index))
+    orders = EpochOrders(
+        comm,
+        len(rows),
+        lambda number: np.random.default_rng((seed, number)).permutation(rows.index),
+    )
     numbers = itertools.count()
 
     def epoch(begin: float = RATE, end: float = RATE) -> None:
         number = next(numbers)
-        learn(replica.state, rows, orders.of(number), ends, np.linspace(begin, end, PARTS), lambda: orders.draw(number + 1))
+        learn(
+            replica.state,
+            rows,
+            orders.of(number),
+            ends,
+            np.linspace(begin, end, PARTS),
+            lambda: orders.draw(number + 1),
+        )
 
     return replica, epoch
 
@@ -150,7 +179,9 @@ def scikit(rows: SparseRows) -> dict[str, Callable[[], object]]:
     y = rows.matrix.labels[rows.index]
 
     def learning(shuffle: bool) -> Callable[[], object]:
-        model = SGDClassifier(loss="log_loss", penalty=None, learning_rate="constant", eta0=RATE, shuffle=shuffle)
+        model = SGDClassifier(
+            loss="log_loss", penalty=None, learning_rate="constant", eta0=RATE, shuffle=shuffle
+        )
         return lambda: model.partial_fit(x, y, classes=[0, 1])
 
     return {"scikit-learn": learning(True), "scikit-learn, rows as they lie": learning(False)}
@@ -166,15 +197,24 @@ def speed(comm: Communicator, alone: Communicator, data: str, more: list[str]) -
         learning(comm, dataset),
         learning(alone, dataset, 0, comm.size),
     )
-    all_ranks = {f"{comm.size} ranks": together, f"{comm.size} ranks, each with parameters of its own": apart}
-    only_first = {name: side if comm.rank == 0 else lambda: None for name, side in ({"1 rank": single} | scikit(rows)).items()}
+    all_ranks = {
+        f"{comm.size} ranks": together,
+        f"{comm.size} ranks, each with parameters of its own": apart,
+    }
+    only_first = {
+        name: side if comm.rank == 0 else lambda: None
+        for name, side in ({"1 rank": single} | scikit(rows)).items()
+    }
     epochs = -(-TIMED // len(rows))
     times = interleaved(comm, only_first | all_ranks, ROUNDS, epochs, uncounted=epochs)
     if comm.rank == 0:
         for name, seconds in times.items():
             ratios = [a / b for a, b in zip(times["1 rank"], seconds, strict=True)]
             million = len(rows) / statistics.median(seconds) / 1e6
-            print(f"| {name} | {million:.2f} | {statistics.median(ratios):.2f} | {min(ratios):.2f} to {max(ratios):.2f} |")
+            print(
+                f"| {name} | {million:.2f} | {statistics.median(ratios):.2f} | {min(ratios):.2f} "
+                f"to {max(ratios):.2f} |"
+            )
 
 
 def quality(comm: Communicator, alone: Communicator, data: str, more: list[str]) -> None:
@@ -190,7 +230,10 @@ def quality(comm: Communicator, alone: Communicator, data: str, more: list[str])
             losses.append(log_loss(replica, dataset.samples[1]))
         if comm.rank == 0:
             single, together = losses
-            print(f"| {seed} | {best:.4f} | {single:.4f} | {together:.4f} | {together / single - 1:+.2%} |")
+            print(
+                f"| {seed} | {best:.4f} | {single:.4f} | {together:.4f} | "
+                f"{together / single - 1:+.2%} |"
+            )
 
 
 def reading(comm: Communicator) -> None:
@@ -204,7 +247,9 @@ def reading(comm: Communicator) -> None:
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "clicks.svm"
         with path.open("w") as file:
-            for label, row in zip(matrix.labels[kept].astype(int).tolist(), features[kept].tolist(), strict=True):
+            for label, row in zip(
+                matrix.labels[kept].astype(int).tolist(), features[kept].tolist(), strict=True
+            ):
                 file.write(f"{label} {' '.join(f'{feature}:1' for feature in row)}\n")
         sides: dict[str, Callable[[], object]] = {"hpcai": lambda: svmlight.matrix(path)}
         if find_spec("sklearn"):
@@ -222,8 +267,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="bench.hogwild", description=__doc__.splitlines()[0])
     parser.add_argument("--speed", action="store_true", help="steps a second")
     parser.add_argument("--read", action="store_true", help="how fast a file of clicks is read")
-    parser.add_argument("--learn", action="store_true", help="log losses after the same number of steps")
-    parser.add_argument("--data", default="clicks", help="clicks, words:PATH, or what hpcai.train takes")
+    parser.add_argument(
+        "--learn", action="store_true", help="log losses after the same number of steps"
+    )
+    parser.add_argument(
+        "--data", default="clicks", help="clicks, words:PATH, or what hpcai.train takes"
+    )
     arguments, more = parser.parse_known_args()
     comm = hpcai.init()
     alone = comm.split(comm.rank)

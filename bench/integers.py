@@ -1,9 +1,11 @@
-"""Products for prediction on one thread: weights of 8 and 4 bits, and with 90 % zeros, against f32 here and in onnxruntime.
+"""Products for prediction on one thread: weights of 8 and 4 bits, and with 90 % zeros, against f32
+here and in onnxruntime.
 
     python -m bench.integers
 
-Each product is checked once before it is measured. onnxruntime gets a model of one MatMul; for 8 bits with QuantizeLinear and
-DequantizeLinear around it, as hpcai.export writes it; for 4 bits its MatMulNBits, with inputs of f32, and rounded to 8 bits.
+Each product is checked once before it is measured. onnxruntime gets a model of one MatMul; for 8
+bits with QuantizeLinear and DequantizeLinear around it, as hpcai.export writes it; for 4 bits its
+MatMulNBits, with inputs of f32, and rounded to 8 bits.
 """
 
 from __future__ import annotations
@@ -33,8 +35,8 @@ SIZES = {
     (768, 3072): (1, 8, 64),
     (2048, 8192): (1, 4, 8),
 }
-"""Inputs and outputs -> rows: of the layers of mlp and cnn for images of 28 x 28, and of the hidden layers of gpts, the larger of
-which do not fit into caches.
+"""Inputs and outputs -> rows: of the layers of mlp and cnn for images of 28 x 28, and of the hidden
+layers of gpts, the larger of which do not fit into caches.
 """
 
 ZEROS = 0.9
@@ -67,30 +69,60 @@ def int8(levels: Array, scales: Array) -> Callable[[Array], Array]:
 
 
 def int4(levels: Array, scales: Array, inputs: int) -> Callable[[Array], Array]:
-    """Return onnxruntime's product with a matrix of 4 bits. inputs: its `accuracy_level`: 1 for f32, 4 for 8 bits."""
+    """Return onnxruntime's product with a matrix of 4 bits.
+
+    inputs: its `accuracy_level`: 1 for f32, 4 for 8 bits.
+    """
     k, n = levels.shape
     whole = np.pad(levels.astype(np.int8).T + 8, ((0, 0), (0, -k % GROUP))).astype(np.uint8)
     stored = whole.reshape(n, -1, GROUP)
-    constants = {"w": stored[..., ::2] | stored[..., 1::2] << 4, "scales": np.ascontiguousarray(scales.T).reshape(-1)}
-    how: dict[str, Any] = {"K": k, "N": n, "bits": 4, "block_size": GROUP, "accuracy_level": inputs, "domain": "com.microsoft"}
-    return session([helper.make_node("MatMulNBits", ["x", "w", "scales"], ["y"], **how)], constants, levels.shape)
+    constants = {
+        "w": stored[..., ::2] | stored[..., 1::2] << 4,
+        "scales": np.ascontiguousarray(scales.T).reshape(-1),
+    }
+    how: dict[str, Any] = {
+        "K": k,
+        "N": n,
+        "bits": 4,
+        "block_size": GROUP,
+        "accuracy_level": inputs,
+        "domain": "com.microsoft",
+    }
+    return session(
+        [helper.make_node("MatMulNBits", ["x", "w", "scales"], ["y"], **how)],
+        constants,
+        levels.shape,
+    )
 
 
-def session(nodes: list[Any], constants: dict[str, Array], shape: tuple[int, ...]) -> Callable[[Array], Array]:
-    """Return a function that runs these nodes in onnxruntime. shape: inputs and outputs of the matrix."""
+def session(
+    nodes: list[Any], constants: dict[str, Array], shape: tuple[int, ...]
+) -> Callable[[Array], Array]:
+    """Return a function that runs these nodes in onnxruntime.
+
+    shape: inputs and outputs of the matrix.
+    """
     stored = [numpy_helper.from_array(np.asarray(value), name) for name, value in constants.items()]
-    ends = [helper.make_tensor_value_info(name, 1, [None, n]) for name, n in zip("xy", shape, strict=True)]
+    ends = [
+        helper.make_tensor_value_info(name, 1, [None, n])
+        for name, n in zip("xy", shape, strict=True)
+    ]
     domains = [helper.make_opsetid("", 21), helper.make_opsetid("com.microsoft", 1)]
     graph = helper.make_graph(nodes, "product", ends[:1], ends[1:], stored)
     model = helper.make_model(graph, ir_version=10, opset_imports=domains)
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads = 1
-    options.add_session_config_entry("session.x64quantprecision", "1")  # else sums of 16 bits are cut off without VNNI
-    ready = onnxruntime.InferenceSession(model.SerializeToString(), options, providers=["CPUExecutionProvider"])
+    # else sums of 16 bits are cut off without VNNI
+    options.add_session_config_entry("session.x64quantprecision", "1")
+    ready = onnxruntime.InferenceSession(
+        model.SerializeToString(), options, providers=["CPUExecutionProvider"]
+    )
     return lambda x: ready.run(None, {"x": x})[0]
 
 
-def products(k: int, n: int, rng: np.random.Generator) -> dict[str, tuple[Callable[[Array], Array], Array]]:
+def products(
+    k: int, n: int, rng: np.random.Generator
+) -> dict[str, tuple[Callable[[Array], Array], Array]]:
     """Return for each kind of product its function and the matrix that it stands for."""
     whole = rng.normal(size=(k, n)).astype(np.float32)
     pruned = whole * (rng.random((k, n)) >= ZEROS)
@@ -125,17 +157,32 @@ def measured(comm: Any) -> None:
     """Measure all products, and print each row of the table when it is known."""
     rng = np.random.default_rng(0)
     versions = f"numpy {np.__version__}, onnxruntime {onnxruntime.__version__}"
-    print(f"{harness.processor()}; {native.lanes()}, for 8 and 4 bits {native.kernels().levels_name()}; {versions}")
+    print(
+        f"{harness.processor()}; {native.lanes()}, for 8 and 4 bits "
+        f"{native.kernels().levels_name()}; {versions}"
+    )
     for number, ((k, n), batches) in enumerate(SIZES.items()):
         variants = products(k, n, rng)
         if number == 0:
-            print("| inputs x outputs | rows | " + " | ".join(variants) + " |\n" + "|---" * (len(variants) + 2) + "|")
+            print(
+                "| inputs x outputs | rows | "
+                + " | ".join(variants)
+                + " |\n"
+                + "|---" * (len(variants) + 2)
+                + "|"
+            )
         for batch in batches:
             x = ((rng.integers(0, 256, (batch, k)) - INPUTS[1]) * INPUTS[0]).astype(np.float32)
             for name, (call, weight) in variants.items():
-                np.testing.assert_allclose(call(x), x @ weight, rtol=0, atol=0.06 * k**0.5, err_msg=name)
-            sides: dict[str, Any] = {name: lambda call=call, x=x: call(x) for name, (call, _) in variants.items()}
-            times = harness.interleaved(comm, sides, ROUNDS, inner=max(1, (1 << 22) // (batch * k * n)))
+                np.testing.assert_allclose(
+                    call(x), x @ weight, rtol=0, atol=0.06 * k**0.5, err_msg=name
+                )
+            sides: dict[str, Any] = {
+                name: lambda call=call, x=x: call(x) for name, (call, _) in variants.items()
+            }
+            times = harness.interleaved(
+                comm, sides, ROUNDS, inner=max(1, (1 << 22) // (batch * k * n))
+            )
             median = {name: 1e6 * statistics.median(some) for name, some in times.items()}
             cells = [f"{us:,.1f} us ({median['f32'] / us:.1f}x)" for us in median.values()]
             print(f"| {k} x {n} | {batch} | {' | '.join(cells)} |", flush=True)

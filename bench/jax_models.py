@@ -1,6 +1,8 @@
-"""bench.step's models in JAX, as its users write them: one jitted step, parameters donated; data-parallel over JAX's own Gloo.
+"""bench.step's models in JAX, as its users write them: one jitted step, parameters donated;
+data-parallel over JAX's own Gloo.
 
-Each rank has one core: XLA computes with as many threads as the process may use cores, so bind the ranks before `load`.
+Each rank has one core: XLA computes with as many threads as the process may use cores, so bind the
+ranks before `load`.
 """
 
 from __future__ import annotations
@@ -38,9 +40,17 @@ def load(comm: Communicator) -> Any:
 
 
 def step(
-    jax: Any, options: Options, comm: Communicator, model: Model, initial: dict[str, Any], x: Any, y: Any
+    jax: Any,
+    options: Options,
+    comm: Communicator,
+    model: Model,
+    initial: dict[str, Any],
+    x: Any,
+    y: Any,
 ) -> Callable[[], float]:
-    """Return a function that makes a training step from these parameters and returns the mean loss over all ranks."""
+    """Return a function that makes a training step from these parameters and returns the mean loss
+    over all ranks.
+    """
     from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
     mesh = Mesh(np.array(jax.devices()), ("data",))
@@ -51,14 +61,19 @@ def step(
         return jax.make_array_from_process_local_data(whole, np.asarray(value))
 
     inputs, labels = (
-        jax.make_array_from_process_local_data(rows, np.ascontiguousarray(array)) for array in (x, y.astype(np.int32))
+        jax.make_array_from_process_local_data(rows, np.ascontiguousarray(array))
+        for array in (x, y.astype(np.int32))
     )
     start, update = (adam_state, adamw) if options.model == "gpt" else (momentum_state, momentum)
     params = {name: placed(value) for name, value in initial.items()}
     state = jax.tree.map(placed, start(initial))
 
     def loss_of(params: Any, x: Any, y: Any) -> Any:
-        scores = gpt(jax, options, params, x) if options.model == "gpt" else layers(jax, model, params, x)
+        scores = (
+            gpt(jax, options, params, x)
+            if options.model == "gpt"
+            else layers(jax, model, params, x)
+        )
         logits = scores.reshape(y.size, -1)
         chosen = jax.numpy.take_along_axis(jax.nn.log_softmax(logits), y.reshape(-1, 1), 1)
         return -chosen.mean()
@@ -88,7 +103,10 @@ def layers(jax: Any, model: Model, params: Any, x: Any) -> Any:
         elif layer.kind == "join":
             x = x + skipped.pop()
         elif layer.parameters:
-            x = _weighted(jax, layer, params[f"{layer.name}.weight"], x) + params[f"{layer.name}.bias"]
+            x = (
+                _weighted(jax, layer, params[f"{layer.name}.weight"], x)
+                + params[f"{layer.name}.bias"]
+            )
         elif layer.kind == "max_pool":
             x = jax.lax.reduce_window(x, -np.inf, jax.lax.max, (1, 2, 2, 1), (1, 2, 2, 1), "VALID")
         elif layer.kind == "reshape":
@@ -106,7 +124,9 @@ def _weighted(jax: Any, layer: Layer, weight: Any, x: Any) -> Any:
         kernel, pad, stride = (layer.settings[key] for key in ("kernel", "pad", "stride"))
         filters = weight.reshape(kernel, kernel, x.shape[3], -1)
         orders = ("NHWC", "HWIO", "NHWC")
-        return jax.lax.conv_general_dilated(x, filters, (stride, stride), [(pad, pad)] * 2, dimension_numbers=orders)
+        return jax.lax.conv_general_dilated(
+            x, filters, (stride, stride), [(pad, pad)] * 2, dimension_numbers=orders
+        )
     grouped = x.reshape(*x.shape[:3], layer.settings["groups"], -1)
     return jax.nn.standardize(grouped, (1, 2, 4), epsilon=1e-5).reshape(x.shape) * weight
 
@@ -118,7 +138,9 @@ def gpt(jax: Any, options: Options, params: Any, x: Any) -> Any:
     def norm(name: str, x: Any) -> Any:
         mean = x.mean(-1, keepdims=True)
         variance = x.var(-1, keepdims=True)
-        return (x - mean) * jax.lax.rsqrt(variance + 1e-5) * params[f"{name}.weight"] + params[f"{name}.bias"]
+        return (x - mean) * jax.lax.rsqrt(variance + 1e-5) * params[f"{name}.weight"] + params[
+            f"{name}.bias"
+        ]
 
     def linear(name: str, x: Any, *, transposed: bool) -> Any:
         weight = params[f"{name}.weight"]
@@ -127,11 +149,19 @@ def gpt(jax: Any, options: Options, params: Any, x: Any) -> Any:
     hidden = params["embedding.token"][x] + params["embedding.position"]
     for i in range(1, options.layers + 1):
         batch, context, width = hidden.shape
-        qkv = linear(f"block{i}/attention/qkv", norm(f"block{i}/attention/norm", hidden), transposed=True)
-        q, k, v = (part.reshape(batch, context, heads, width // heads) for part in jax.numpy.split(qkv, 3, -1))
+        qkv = linear(
+            f"block{i}/attention/qkv", norm(f"block{i}/attention/norm", hidden), transposed=True
+        )
+        q, k, v = (
+            part.reshape(batch, context, heads, width // heads)
+            for part in jax.numpy.split(qkv, 3, -1)
+        )
         mixed = jax.nn.dot_product_attention(q, k, v, is_causal=True).reshape(batch, context, width)
         hidden = hidden + linear(f"block{i}/attention/out", mixed, transposed=False)
-        up = jax.nn.gelu(linear(f"block{i}/hidden/up", norm(f"block{i}/hidden/norm", hidden), transposed=True), approximate=False)
+        up = jax.nn.gelu(
+            linear(f"block{i}/hidden/up", norm(f"block{i}/hidden/norm", hidden), transposed=True),
+            approximate=False,
+        )
         hidden = hidden + linear(f"block{i}/hidden/down", up, transposed=False)
     return norm("head/norm", hidden) @ params["head.token"].T
 

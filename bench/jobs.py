@@ -1,4 +1,7 @@
-"""Jobs of several ranks that live at the same time and work in turn. An idle job sleeps in a read of its socket."""
+"""Jobs of several ranks that live at the same time and work in turn.
+
+An idle job sleeps in a read of its socket.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,9 @@ ANSWER_S = 600.0
 
 
 class Job(AbstractContextManager["Job"]):
-    """A job, and a socket to each of its ranks, which run `answer_lines` on the address that is the command's last word."""
+    """A job, and a socket to each of its ranks, which run `answer_lines` on the address that is the
+    command's last word.
+    """
 
     def __init__(
         self,
@@ -30,12 +35,16 @@ class Job(AbstractContextManager["Job"]):
             listener.bind(address)
             listener.listen(ranks)
             listener.settimeout(start_s)
-            self._process = subprocess.Popen([*command, address], env=dict(environment), cwd=folder, stdin=subprocess.DEVNULL)
+            self._process = subprocess.Popen(
+                [*command, address], env=dict(environment), cwd=folder, stdin=subprocess.DEVNULL
+            )
             try:
                 self._ranks = [listener.accept()[0] for _ in range(ranks)]
             except TimeoutError:
                 self._process.terminate()
-                raise TimeoutError(f"no answer in {start_s:.0f} s from the ranks of {' '.join(command)}") from None
+                raise TimeoutError(
+                    f"no answer in {start_s:.0f} s from the ranks of {' '.join(command)}"
+                ) from None
         self.limit(ANSWER_S)
         self._files = [rank.makefile("r") for rank in self._ranks]
 
@@ -45,7 +54,10 @@ class Job(AbstractContextManager["Job"]):
             rank.settimeout(answer_s)
 
     def ask(self, line: str) -> list[str]:
-        """Send a line to all ranks; returns their answers. Raises: ConnectionError if a rank has ended, TimeoutError."""
+        """Send a line to all ranks; returns their answers.
+
+        Raises: ConnectionError if a rank has ended, TimeoutError.
+        """
         for rank in self._ranks:
             rank.sendall(f"{line}\n".encode())
         answers = [file.readline() for file in self._files]

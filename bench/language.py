@@ -1,10 +1,12 @@
-"""How well a small gpt learns a text with each optimizer and strategy at equal tokens, over several learning rates.
+"""How well a small gpt learns a text with each optimizer and strategy at equal tokens, over several
+learning rates.
 
     python -m bench.language --data text:input.txt --to FILE "muon 1100" "adamw 1375"    # parts of PARTS, one run after the other
     python -m bench.language --to FILE                                                # the table
 
-Ranks are threads of one process, since the result does not depend on the transport. An existing file is continued: finished runs
-are skipped, and an interrupted run resumes from its last checkpoint, which lies beside the file.
+Ranks are threads of one process, since the result does not depend on the transport. An existing
+file is continued: finished runs are skipped, and an interrupted run resumes from its last
+checkpoint, which lies beside the file.
 """
 
 from __future__ import annotations
@@ -25,10 +27,19 @@ from hpcai.core import strict_json
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
-RECIPE = "--lr-schedule cosine --lr-warmup-steps 50 --clip-norm 1 --weight-decay 0.1 --checkpoint-steps 200 --resume auto"
+RECIPE = (
+    "--lr-schedule cosine --lr-warmup-steps 50 --clip-norm 1 --weight-decay 0.1 --checkpoint-steps "
+    "200 --resume auto"
+)
 LARGE = f"{RECIPE} --layers 3 --width 128 --heads 4 --context 128 --batch 16"
-SMALL = f"{RECIPE} --layers 2 --width 64 --heads 2 --context 64 --batch 64 --optimizer adamw --steps 400"
-LONG = f"{RECIPE} --layers 1 --width 32 --heads 2 --context 64 --batch 128 --optimizer muon --steps 1200"
+SMALL = (
+    f"{RECIPE} --layers 2 --width 64 --heads 2 --context 64 --batch 64 --optimizer adamw --steps "
+    "400"
+)
+LONG = (
+    f"{RECIPE} --layers 1 --width 32 --heads 2 --context 64 --batch 128 --optimizer muon --steps "
+    "1200"
+)
 TUNED = "--strategy diloco:10 --strategy-warmup-steps 300 --outer-lr 0.7 --outer-momentum 0.6"
 
 
@@ -58,30 +69,55 @@ PARTS = {
 
 
 def learned(part: Part, rate: float, seed: int, data: str, folder: Path) -> dict[str, Any]:
-    """Make one run, or end it; return its tokens, its bits a byte on the test data, and its seconds of processor time here."""
+    """Make one run, or end it; return its tokens, its bits a byte on the test data, and its seconds
+    of processor time here.
+    """
     from hpcai.comm import threads
     from hpcai.train.loop import fit
     from hpcai.train.options.parser import parse
 
-    flags = [*part.flags.split(), "--lr", str(rate), "--seed", str(seed), "--data", data, "--run-dir", str(folder)]
+    flags = [
+        *part.flags.split(),
+        "--lr",
+        str(rate),
+        "--seed",
+        str(seed),
+        "--data",
+        data,
+        "--run-dir",
+        str(folder),
+    ]
     options = parse(flags)
     begin = process_time()
-    with open(os.devnull, "w") as quiet, contextlib.redirect_stdout(quiet), contextlib.redirect_stderr(quiet):
+    with (
+        open(os.devnull, "w") as quiet,
+        contextlib.redirect_stdout(quiet),
+        contextlib.redirect_stderr(quiet),
+    ):
         summary = threads.run(part.ranks, lambda comm: fit(options, comm))[0]
     shutil.rmtree(folder)
     tokens = summary["steps"] * options.batch * options.context
-    return {"tokens": tokens, "bits": summary["test_loss"] / math.log(2), "cpu_s": process_time() - begin}
+    return {
+        "tokens": tokens,
+        "bits": summary["test_loss"] / math.log(2),
+        "cpu_s": process_time() - begin,
+    }
 
 
 def table(records: Sequence[dict[str, Any]]) -> Iterator[str]:
-    """Return the lines of a table in Markdown: bits a byte on the test data by learning rate, of all seeds."""
+    """Return the lines of a table in Markdown: bits a byte on the test data by learning rate, of
+    all seeds.
+    """
     rates = sorted({record["rate"] for record in records})
     yield f"| | tokens | {' | '.join(f'rate {rate}' for rate in rates)} |"
     yield "|---" * (2 + len(rates)) + "|"
     for name in PARTS:
         runs = [record for record in records if record["part"] == name]
         if runs:
-            bits = (", ".join(f"{record['bits']:.3f}" for record in runs if record["rate"] == rate) for rate in rates)
+            bits = (
+                ", ".join(f"{record['bits']:.3f}" for record in runs if record["rate"] == rate)
+                for rate in rates
+            )
             yield f"| {name} | {max(record['tokens'] for record in runs):,} | {' | '.join(bits)} |"
 
 
@@ -91,13 +127,21 @@ def main() -> None:
     parser.add_argument("--data", default="", help="as of hpcai.train")
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"some of: {', '.join(PARTS)}")
     arguments = parser.parse_args()
-    records = [json.loads(line) for line in arguments.to.read_text().splitlines()] if arguments.to.exists() else []
+    records = (
+        [json.loads(line) for line in arguments.to.read_text().splitlines()]
+        if arguments.to.exists()
+        else []
+    )
     done = {(record["part"], record["rate"], record["seed"]) for record in records}
     for name in arguments.parts:
         for rate, seed in itertools.product(PARTS[name].rates, PARTS[name].seeds):
             if (name, rate, seed) not in done:
-                folder = arguments.to.with_name(f"{arguments.to.name}-{name}-{rate}-{seed}".replace(" ", "-"))
-                new_record = {"part": name, "rate": rate, "seed": seed} | learned(PARTS[name], rate, seed, arguments.data, folder)
+                folder = arguments.to.with_name(
+                    f"{arguments.to.name}-{name}-{rate}-{seed}".replace(" ", "-")
+                )
+                new_record = {"part": name, "rate": rate, "seed": seed} | learned(
+                    PARTS[name], rate, seed, arguments.data, folder
+                )
                 with arguments.to.open("a") as file:
                     file.write(strict_json.dumps(new_record) + "\n")
                 records.append(new_record)

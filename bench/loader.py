@@ -1,4 +1,5 @@
-"""`mpirun -n 1 python -m bench.loader FOLDER PART` measures the loader, on files that it makes in FOLDER.
+"""`mpirun -n 1 python -m bench.loader FOLDER PART` measures the loader, on files that it makes in
+FOLDER.
 
 speed   samples a second against a pyarrow scan, Hugging Face `datasets` and litData, where these are installed (1 rank)
 start   the time to the first batch over 10,000 shards
@@ -28,11 +29,19 @@ import hpcai
 from hpcai.comm.communicator import Communicator
 
 BATCH, REPEATS, SLOW_S = 256, 3, 1.5
-"""A rival that needs longer than SLOW_S for an epoch is measured for this time, after its first batch."""
+"""A rival that needs longer than SLOW_S for an epoch is measured for this time, after its first
+batch.
+"""
 
 
 def tables(rng: np.random.Generator) -> dict[str, Callable[[], pa.Table]]:
-    words = np.array(["".join(rng.choice([*"abcdefghijklmnop"], length)) for length in rng.integers(2, 10, 5000)], object)
+    words = np.array(
+        [
+            "".join(rng.choice([*"abcdefghijklmnop"], length))
+            for length in rng.integers(2, 10, 5000)
+        ],
+        object,
+    )
     return {
         "vectors": lambda: pa.table(
             {
@@ -41,7 +50,9 @@ def tables(rng: np.random.Generator) -> dict[str, Callable[[], pa.Table]]:
             }
         ),
         "numbers": lambda: pa.table({f"c{i}": rng.random(100_000, np.float32) for i in range(20)}),
-        "texts": lambda: pa.table({"text": [" ".join(rng.choice(words, 150)) for _ in range(10_000)]}),
+        "texts": lambda: pa.table(
+            {"text": [" ".join(rng.choice(words, 150)) for _ in range(10_000)]}
+        ),
     }
 
 
@@ -70,12 +81,17 @@ def readers(folder: Path, comm: Communicator) -> dict[str, Callable[[], Iterable
             name: c.flatten() if pa.types.is_fixed_size_list(c.type) else c
             for name, c in zip(batch.schema.names, batch.columns, strict=True)
         }
-        return {name: column.to_numpy(zero_copy_only=False).reshape(len(batch), -1) for name, column in flat.items()}
+        return {
+            name: column.to_numpy(zero_copy_only=False).reshape(len(batch), -1)
+            for name, column in flat.items()
+        }
 
     cached = hpcai.data.loader(paths, BATCH, comm)
     sum(lengths(cached))
     found: dict[str, Callable[[], Iterable[int]]] = {
-        "hpcai in order": lambda: lengths(hpcai.data.loader(paths, BATCH, comm, shuffle=False, cache=False)),
+        "hpcai in order": lambda: lengths(
+            hpcai.data.loader(paths, BATCH, comm, shuffle=False, cache=False)
+        ),
         "hpcai shuffled": lambda: lengths(hpcai.data.loader(paths, BATCH, comm, cache=False)),
         "hpcai cached": lambda: lengths(cached),
         "pyarrow, whole row groups": lambda: map(len, scan(1 << 20)),
@@ -83,12 +99,18 @@ def readers(folder: Path, comm: Communicator) -> dict[str, Callable[[], Iterable
         "pyarrow, batches of numpy": lambda: lengths(map(arrays, scan(BATCH))),
     }
     if find_spec("datasets"):
-        os.environ |= {"HF_HUB_OFFLINE": "1", "HF_DATASETS_OFFLINE": "1", "HF_DATASETS_CACHE": str(folder.parent / "cache")}
+        os.environ |= {
+            "HF_HUB_OFFLINE": "1",
+            "HF_DATASETS_OFFLINE": "1",
+            "HF_DATASETS_CACHE": str(folder.parent / "cache"),
+        }
         import datasets
 
         stream = datasets.IterableDataset.from_parquet(paths).with_format("numpy")
         found["datasets in order"] = lambda: lengths(stream.iter(BATCH))
-        found["datasets shuffled"] = lambda: lengths(stream.shuffle(0, buffer_size=10_000).iter(BATCH))
+        found["datasets shuffled"] = lambda: lengths(
+            stream.shuffle(0, buffer_size=10_000).iter(BATCH)
+        )
     if find_spec("litdata"):
         os.environ["LITDATA_DISABLE_VERSION_CHECK"] = "1"
         import litdata
@@ -96,7 +118,9 @@ def readers(folder: Path, comm: Communicator) -> dict[str, Callable[[], Iterable
 
         litdata.index_parquet_dataset(str(folder))
         for name, shuffles in (("litData in order", False), ("litData shuffled", True)):
-            dataset = litdata.StreamingDataset(str(folder), item_loader=ParquetLoader(low_memory=not shuffles), shuffle=shuffles)
+            dataset = litdata.StreamingDataset(
+                str(folder), item_loader=ParquetLoader(low_memory=not shuffles), shuffle=shuffles
+            )
             found[name] = lambda dataset=dataset: (1 for _ in dataset)  # type: ignore[misc]  # single samples: no collation is counted
     return found
 
@@ -126,46 +150,84 @@ def speed(folder: Path, comm: Communicator, only: str | None) -> None:
 
 
 def start(folder: Path, comm: Communicator, _: str | None) -> None:
-    source = comm.on_root(lambda: made(folder / "many", lambda: pa.table({"id": np.arange(100), "text": ["a"] * 100}), 10_000, 1))
+    source = comm.on_root(
+        lambda: made(
+            folder / "many",
+            lambda: pa.table({"id": np.arange(100), "text": ["a"] * 100}),
+            10_000,
+            1,
+        )
+    )
     begin = perf_counter()
     loader = hpcai.data.loader(source, BATCH, comm, shuffle=10_000, cache=False)
     opened = perf_counter()
     next(iter(loader))
     if comm.rank == 0:
-        print(f"{comm.size} ranks: the index after {opened - begin:.2f} s, the first batch after {perf_counter() - begin:.2f} s")
+        print(
+            f"{comm.size} ranks: the index after {opened - begin:.2f} s, the first batch after "
+            f"{perf_counter() - begin:.2f} s"
+        )
 
 
 def sparse(folder: Path, shards: dict[str, tuple[int, int]], width: int) -> Path:
-    """Make files of zeros that take no disk, with random labels. shards: by split, the files and the rows of each."""
+    """Make files of zeros that take no disk, with random labels.
+
+    shards: by split, the files and the rows of each.
+    """
     folder.mkdir(parents=True, exist_ok=True)
     for split, (count, rows) in shards.items():
         for number in range(count):
-            np.lib.format.open_memmap(folder / f"{split}-x-{number:03d}.npy", "w+", np.float32, (rows, width))
-            np.save(folder / f"{split}-y-{number:03d}.npy", np.random.default_rng(number).integers(10, size=rows))
+            np.lib.format.open_memmap(
+                folder / f"{split}-x-{number:03d}.npy", "w+", np.float32, (rows, width)
+            )
+            np.save(
+                folder / f"{split}-y-{number:03d}.npy",
+                np.random.default_rng(number).integers(10, size=rows),
+            )
     return folder
 
 
 def step(folder: Path, comm: Communicator, _: str | None) -> None:
-    source = comm.on_root(lambda: sparse(folder / "step", {"train": (4, 15_000), "test": (1, 100)}, 784))
+    source = comm.on_root(
+        lambda: sparse(folder / "step", {"train": (4, 15_000), "test": (1, 100)}, 784)
+    )
     loader = hpcai.data.loader(source, 128, comm, split="train")
     seconds = []
     for _epoch in range(4):
         begin = perf_counter()
         seconds.append((sum(1 for _ in loader), perf_counter() - begin)[1] / len(loader))
-    trained = hpcai.fit("mlp", str(source), comm, hidden=(1024, 1024), steps=150, run_dir=str(folder / "run"))
+    trained = hpcai.fit(
+        "mlp", str(source), comm, hidden=(1024, 1024), steps=150, run_dir=str(folder / "run")
+    )
     if comm.rank == 0:
         batch_s = statistics.median(seconds[1:])
         step_s = 128 / trained.summary["samples_per_s"]
-        print(f"{comm.size} ranks: a batch {batch_s * 1e6:.0f} us, a step {step_s * 1e3:.1f} ms, {batch_s / step_s:.2%}")
+        print(
+            f"{comm.size} ranks: a batch {batch_s * 1e6:.0f} us, a step {step_s * 1e3:.1f} ms, "
+            f"{batch_s / step_s:.2%}"
+        )
 
 
 def large(folder: Path, comm: Communicator, _: str | None) -> None:
-    source = comm.on_root(lambda: sparse(folder / "large", {"train": (50, 61_036), "test": (1, 100)}, 4096))
+    source = comm.on_root(
+        lambda: sparse(folder / "large", {"train": (50, 61_036), "test": (1, 100)}, 4096)
+    )
     begin = perf_counter()
-    hpcai.fit("softmax", str(source), comm, batch=512, epochs=1, data_memory="2GB", run_dir=str(folder / "run"))
+    hpcai.fit(
+        "softmax",
+        str(source),
+        comm,
+        batch=512,
+        epochs=1,
+        data_memory="2GB",
+        run_dir=str(folder / "run"),
+    )
     peak = max(comm.allgather_object(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024))
     if comm.rank == 0:
-        print(f"{comm.size} ranks: an epoch of 50 GB in {perf_counter() - begin:.0f} s, at most {peak / 1e9:.2f} GB a rank")
+        print(
+            f"{comm.size} ranks: an epoch of 50 GB in {perf_counter() - begin:.0f} s, at most "
+            f"{peak / 1e9:.2f} GB a rank"
+        )
 
 
 def fetch(folder: Path, comm: Communicator, _: str | None) -> None:
@@ -180,7 +242,9 @@ def fetch(folder: Path, comm: Communicator, _: str | None) -> None:
     window.Lock_all()
 
     def one_sided() -> None:
-        ids = np.random.default_rng(comm.rank).integers(rows * comm.size, size=(len(loader), len(share)))
+        ids = np.random.default_rng(comm.rank).integers(
+            rows * comm.size, size=(len(loader), len(share))
+        )
         for batch in ids.tolist():
             for row, sample in zip(share, batch, strict=True):
                 window.Get(row, sample // rows, sample % rows)
@@ -196,17 +260,27 @@ def fetch(folder: Path, comm: Communicator, _: str | None) -> None:
     window.Unlock_all()
     window.Free()
     if comm.rank == 0:
-        print(*(f"{name}: {statistics.median(values[1:]) * 1e6:.0f} us a batch" for name, values in seconds.items()), sep=", ")
+        print(
+            *(
+                f"{name}: {statistics.median(values[1:]) * 1e6:.0f} us a batch"
+                for name, values in seconds.items()
+            ),
+            sep=", ",
+        )
 
 
 PARTS = {"speed": speed, "start": start, "step": step, "large": large, "fetch": fetch}
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser("python -m bench.loader", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser = argparse.ArgumentParser(
+        "python -m bench.loader", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
     parser.add_argument("folder", type=Path)
     parser.add_argument("part", choices=PARTS)
-    parser.add_argument("--only", choices=("vectors", "numbers", "texts"), help="speed: only these files")
+    parser.add_argument(
+        "--only", choices=("vectors", "numbers", "texts"), help="speed: only these files"
+    )
     arguments = parser.parse_args()
     PARTS[arguments.part](arguments.folder.absolute(), hpcai.init(), arguments.only)
 

@@ -1,7 +1,9 @@
-"""`python -m bench.loader_memory FOLDER` measures the loader's peak memory against its limit, on files that it makes in FOLDER.
+"""`python -m bench.loader_memory FOLDER` measures the loader's peak memory against its limit, on
+files that it makes in FOLDER.
 
-Each case runs in a fresh process: first on a tiny set of its format, so that all libraries are loaded, and then on the real one.
-The result is the growth of the peak resident set (VmHWM). It exits with 1 if that passes a limit by more than 100 MB.
+Each case runs in a fresh process: first on a tiny set of its format, so that all libraries are
+loaded, and then on the real one. The result is the growth of the peak resident set (VmHWM). It
+exits with 1 if that passes a limit by more than 100 MB.
 """
 
 from __future__ import annotations
@@ -47,7 +49,9 @@ def parquet(stem: Path, columns: int, rows: int, group: int | None = None) -> No
 
 
 def repeated_texts(stem: Path, columns: int, rows: int) -> None:
-    """After a row group of short texts, each has one text of 5 kB, which its dictionary stores once."""
+    """After a row group of short texts, each has one text of 5 kB, which its dictionary stores
+    once.
+    """
     with pq.ParquetWriter(f"{stem}.parquet", pa.schema({"text": pa.string()})) as writer:
         for length in (1, 5000, 5000):
             writer.write_table(pa.table({"text": ["x" * length] * (rows // 3)}))
@@ -61,7 +65,8 @@ def padded_tokens(stem: Path, columns: int, rows: int) -> None:
 def arrow(stem: Path, columns: int, rows: int, new: Any = pa.ipc.new_file) -> None:
     table = numbers(columns, rows)
     with new(f"{stem}.arrow", table.schema) as writer:
-        writer.write_table(table, 1000 if new is pa.ipc.new_stream else 1 << 16)  # as `datasets` and Feather do
+        # as `datasets` and Feather do
+        writer.write_table(table, 1000 if new is pa.ipc.new_stream else 1 << 16)
 
 
 def arrow_texts(stem: Path, columns: int, rows: int) -> None:
@@ -71,7 +76,9 @@ def arrow_texts(stem: Path, columns: int, rows: int) -> None:
 
 
 def json_lines(stem: Path, columns: int, rows: int, compressed: bool = False) -> None:
-    content = (strict_json.dumps({f"c{i}": "x" * 70 for i in range(columns)}) + "\n").encode() * rows
+    content = (
+        strict_json.dumps({f"c{i}": "x" * 70 for i in range(columns)}) + "\n"
+    ).encode() * rows
     if compressed:
         Path(f"{stem}.jsonl.gz").write_bytes(gzip.compress(content, 1))
     else:
@@ -88,7 +95,9 @@ def tar(stem: Path, columns: int, rows: int) -> None:
 
 def mds(stem: Path, columns: int, rows: int) -> None:
     offsets = 4 * (rows + 2) + np.arange(rows + 1) * columns * CELL_BYTES
-    Path(f"{stem}.mds").write_bytes(np.array([rows, *offsets], "<u4").tobytes() + bytes(rows * columns * CELL_BYTES))
+    Path(f"{stem}.mds").write_bytes(
+        np.array([rows, *offsets], "<u4").tobytes() + bytes(rows * columns * CELL_BYTES)
+    )
 
 
 def mds_index(folder: Path, columns: int, rows: int) -> None:
@@ -99,7 +108,10 @@ def mds_index(folder: Path, columns: int, rows: int) -> None:
         "samples": rows,
         "zip_data": None,
     }
-    shards = [shard | {"raw_data": {"basename": path.name, "bytes": path.stat().st_size}} for path in sorted(folder.iterdir())]
+    shards = [
+        shard | {"raw_data": {"basename": path.name, "bytes": path.stat().st_size}}
+        for path in sorted(folder.iterdir())
+    ]
     (folder / "index.json").write_text(strict_json.dumps({"version": 2, "shards": shards}))
 
 
@@ -124,7 +136,10 @@ def sound(stem: Path, columns: int, rows: int) -> None:
 
 
 class MemoryCase(NamedTuple):
-    """write: makes a file with these columns and rows. action: "epoch", "resume", "one column", or one of `hpcai data`."""
+    """write: makes a file with these columns and rows.
+
+    action: "epoch", "resume", "one column", or one of `hpcai data`.
+    """
 
     write: Callable[[Path, int, int], None]
     files: int
@@ -152,8 +167,12 @@ CASES = {
     for name, case in USUAL.items()
     for side in ("files", "columns", "rows")
 } | {
-    "Parquet: 200 row groups a file": MemoryCase(partial(parquet, group=2), 8, 300, 400, 20, "inspect"),
-    "Parquet: 20 row groups a file": MemoryCase(partial(parquet, group=2), 30, 300, 40, 20, "one column"),
+    "Parquet: 200 row groups a file": MemoryCase(
+        partial(parquet, group=2), 8, 300, 400, 20, "inspect"
+    ),
+    "Parquet: 20 row groups a file": MemoryCase(
+        partial(parquet, group=2), 30, 300, 40, 20, "one column"
+    ),
     "Parquet: 3,000 columns": MemoryCase(parquet, 30, 3000, 200),
     "Parquet: row groups of 160 MB": MemoryCase(parquet, 1, 20, 1_000_000),
     "Parquet: repeated texts": MemoryCase(repeated_texts, 2, 1, 60_000),
@@ -164,10 +183,14 @@ CASES = {
     "Parquet: verify": MemoryCase(parquet, 100, 20, 20_000, 20, "verify"),
     "Parquet: shard, streamed": MemoryCase(parquet, 50, 20, 20_000, 100, "shard"),
     "Parquet: shard, cached": MemoryCase(parquet, 120, 20, 20_000, 500, "shard"),
-    "Arrow stream: one column": MemoryCase(partial(arrow, new=pa.ipc.new_stream), 100, 200, 2000, 20, "one column"),
+    "Arrow stream: one column": MemoryCase(
+        partial(arrow, new=pa.ipc.new_stream), 100, 200, 2000, 20, "one column"
+    ),
     "Arrow stream: 400 MB of texts": MemoryCase(arrow_texts, 1, 1, 800_000, 20),
     "Arrow file: batches of 47 MB": MemoryCase(arrow, 6, 90, 1 << 16),
-    "JSON lines: gzip of 160 MB": MemoryCase(partial(json_lines, compressed=True), 2, 20, 100_000, 400),
+    "JSON lines: gzip of 160 MB": MemoryCase(
+        partial(json_lines, compressed=True), 2, 20, 100_000, 400
+    ),
     "npy: a full cache": MemoryCase(npy, 120, 20, 20_000, 500),
     "npy: narrow rows": MemoryCase(npy, 4, 1, 3_000_000),
 }
@@ -193,14 +216,18 @@ def use(folder: Path, case: MemoryCase) -> None:
     columns = ["c0"] if case.action == "one column" else None
     batch = 64 if case.write in (tar, mds, image, sound) else 512
     context = case.columns if case.write is tokens else None
-    loader = hpcai.data.loader(folder, batch, threads.alone(), memory=memory, columns=columns, context=context)
+    loader = hpcai.data.loader(
+        folder, batch, threads.alone(), memory=memory, columns=columns, context=context
+    )
     if case.action == "resume":
         loader.from_state(loader.state() | {"window": loader.samples})
     assert sum(len(next(iter(share.values()))) for share in loader) == loader.samples
 
 
 def status_mb(field: str) -> float:
-    return int(re.findall(rf"{field}:\s*(\d+)", Path("/proc/self/status").read_text())[0]) * 1024 / 1e6
+    return (
+        int(re.findall(rf"{field}:\s*(\d+)", Path("/proc/self/status").read_text())[0]) * 1024 / 1e6
+    )
 
 
 def growth_mb(folder: Path, case: MemoryCase) -> float:
@@ -217,7 +244,11 @@ def in_fresh_process(parent: Path, name: str) -> float:
         make(Path(folder, "tiny"), case._replace(files=1, rows=3))
         make(Path(folder, "real"), case)
         command = [sys.executable, "-m", "bench.loader_memory", folder, "--child", name]
-        return float(subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout.split()[-1])
+        return float(
+            subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout.split()[
+                -1
+            ]
+        )
 
 
 def main() -> None:
@@ -229,14 +260,19 @@ def main() -> None:
     if arguments.child:
         print(growth_mb(arguments.folder, CASES[arguments.child]))
         return
-    print("| case | files | columns | rows a file | action | limit, MB | growth, MB |\n|---|---|---|---|---|---|---|")
+    print(
+        "| case | files | columns | rows a file | action | limit, MB | growth, MB |\n"
+        "|---|---|---|---|---|---|---|"
+    )
     excess = 0.0
     for name, case in CASES.items():
         if re.search(arguments.only, name):
             growth = in_fresh_process(arguments.folder, name)
             excess = max(excess, growth - case.limit_mb)
             shape = f"{case.files:,} | {case.columns:,} | {case.rows:,}"
-            print(f"| {name} | {shape} | {case.action} | {case.limit_mb} | {growth:.0f} |", flush=True)
+            print(
+                f"| {name} | {shape} | {case.action} | {case.limit_mb} | {growth:.0f} |", flush=True
+            )
     sys.exit(excess > ALLOWANCE_MB)
 
 

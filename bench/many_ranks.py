@@ -1,6 +1,7 @@
 """What a training run costs one real rank among 16 to 16,384: python -m bench.many_ranks
 
-Everything is counted, so the result does not depend on the machine. The method is that of tests/scale/.
+Everything is counted, so the result does not depend on the machine. The method is that of
+tests/scale/.
 """
 
 from __future__ import annotations
@@ -56,7 +57,9 @@ def main() -> None:
             if nodes * per_node == 16:
                 costs.measure(16, per_node, options)  # loads what this layout needs
             last_leader = (nodes - 1) * per_node
-            for rank, cost in costs.measure(nodes * per_node, per_node, options, others=[last_leader]).items():
+            for rank, cost in costs.measure(
+                nodes * per_node, per_node, options, others=[last_leader]
+            ).items():
                 figures = " | ".join(f"{figure:,}" for figure in (rank, *cells_of(cost)))
                 print(f"| {name} | {nodes:,} x {per_node} | {figures} |", flush=True)
 

@@ -1,7 +1,8 @@
 """The overhead of Prometheus metrics and energy readings: `mpirun -n 2 python -m bench.monitoring`.
 
-Blocks of steps of one run with and without the sink alternate; each is compared with the one after it, since machines have slower
-and faster times. The time within the sink, in the thread that writes, and in a comparison of the ranks is measured as well.
+Blocks of steps of one run with and without the sink alternate; each is compared with the one after
+it, since machines have slower and faster times. The time within the sink, in the thread that
+writes, and in a comparison of the ranks is measured as well.
 """
 
 from __future__ import annotations
@@ -59,7 +60,11 @@ def counters(folder: Path, packages: int = 2) -> Path:
     for i in range(packages):
         for name, zone in ((f"package-{i}", f"intel-rapl:{i}"), ("dram", f"intel-rapl:{i}:0")):
             (folder / zone).mkdir(parents=True)
-            for file, text in (("name", name), ("energy_uj", "1000"), ("max_energy_range_uj", "262143328850")):
+            for file, text in (
+                ("name", name),
+                ("energy_uj", "1000"),
+                ("max_energy_range_uj", "262143328850"),
+            ):
                 (folder / zone / file).write_text(f"{text}\n")
     return folder
 
@@ -74,7 +79,9 @@ def mean_s(call: Any, times: int) -> float:
 
 def main() -> None:
     """Print shares of a step's time."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--steps", type=int, default=6000, help="of the run (6000)")
     chosen = parser.parse_args()
     comm = hpcai.init()
@@ -90,10 +97,19 @@ def main() -> None:
 
     with tempfile.TemporaryDirectory(prefix="bench-") as place:
         folder = Path(place)
-        options: dict[str, Any] = {"steps": chosen.steps, "run_dir": comm.on_root(lambda: str(folder / "run"))}
-        patched = mock.patch.object(Prometheus, "event", lambda sink, event: alternating(sink, event))
+        options: dict[str, Any] = {
+            "steps": chosen.steps,
+            "run_dir": comm.on_root(lambda: str(folder / "run")),
+        }
+        patched = mock.patch.object(
+            Prometheus, "event", lambda sink, event: alternating(sink, event)
+        )
         with patched, mock.patch.object(RankStats, "compare", compare):
-            hpcai.fit(comm=comm, metrics_textfile=comm.on_root(lambda: str(folder / "run.prom")), **options)
+            hpcai.fit(
+                comm=comm,
+                metrics_textfile=comm.on_root(lambda: str(folder / "run.prom")),
+                **options,
+            )
         if comm.rank:
             return
         sink = Prometheus("run", folder / "again.prom", None, lambda: Wait(0.0, ()))
@@ -108,14 +124,27 @@ def main() -> None:
     times = [statistics.median(block) for block in alternating.blocks if len(block) == BLOCK - 1]
     off = statistics.median(times[1::2])
     within = statistics.median(alternating.within)
-    ratio, low, high = interval([on / off for on, off in zip(times[::2], times[1::2], strict=False)])
+    ratio, low, high = interval(
+        [on / off for on, off in zip(times[::2], times[1::2], strict=False)]
+    )
     print(machine(comm))
-    print(f"a step of {1e3 * off:.3f} ms: {ratio - 1:+.2%} with the sink (95 %: {low - 1:+.2%} to {high - 1:+.2%})")
+    print(
+        f"a step of {1e3 * off:.3f} ms: {ratio - 1:+.2%} with the sink (95 %: {low - 1:+.2%} to "
+        f"{high - 1:+.2%})"
+    )
     print(f"within the sink: {1e6 * within:.1f} us a step, {within / off:.3%}")
-    print(f"the thread that writes: {1e3 * writing:.2f} ms every {WRITE_S:g} s, {writing / WRITE_S:.4%} of a core")
+    print(
+        f"the thread that writes: {1e3 * writing:.2f} ms every {WRITE_S:g} s, "
+        f"{writing / WRITE_S:.4%} of a core"
+    )
     comparing = statistics.median(compared)
-    print(f"comparing ranks: {1e3 * comparing:.2f} ms every {INTERVAL_S:g} s, {comparing / INTERVAL_S:.4%}")
-    print(f"reading energy: {1e6 * reading:.0f} us every {INTERVAL_S:g} s, {reading / INTERVAL_S:.4%}")
+    print(
+        f"comparing ranks: {1e3 * comparing:.2f} ms every {INTERVAL_S:g} s, "
+        f"{comparing / INTERVAL_S:.4%}"
+    )
+    print(
+        f"reading energy: {1e6 * reading:.0f} us every {INTERVAL_S:g} s, {reading / INTERVAL_S:.4%}"
+    )
 
 
 if __name__ == "__main__":

@@ -3,10 +3,11 @@
     mpirun -n 2 python -m bench.mpi_calls                           # on a node
     HPCAI_RANKS_PER_NODE=1 mpirun -n 2 python -m bench.mpi_calls    # MPI's shared memory stands in for a fast fabric
 
-A size is that of a rank's array of f32, or of its row in a scatter; uneven parts have half to one and a half times the mean. Both
-sides write to an array that exists. In `allgatherv` and `alltoallv` both exchange the counts first; in the rows "known" MPI has
-them already, and in the rows "changing" no counts recur soon. Every result is compared with MPI's first. A ratio is the median
-over the rounds of MPI's time divided by hpcai's.
+A size is that of a rank's array of f32, or of its row in a scatter; uneven parts have half to one
+and a half times the mean. Both sides write to an array that exists. In `allgatherv` and `alltoallv`
+both exchange the counts first; in the rows "known" MPI has them already, and in the rows "changing"
+no counts recur soon. Every result is compared with MPI's first. A ratio is the median over the
+rounds of MPI's time divided by hpcai's.
 """
 
 from __future__ import annotations
@@ -42,7 +43,9 @@ class Sides(NamedTuple):
 
 
 def values(comm: Communicator, *shape: int, dtype: Any = np.float32) -> Array:
-    return ((np.arange(np.prod(shape), dtype=np.int32) + comm.rank) % 13).astype(dtype).reshape(shape)
+    return (
+        ((np.arange(np.prod(shape), dtype=np.int32) + comm.rank) % 13).astype(dtype).reshape(shape)
+    )
 
 
 def reduce(comm: Communicator, world: Any, n: int) -> Sides:
@@ -84,7 +87,9 @@ def alltoall(comm: Communicator, world: Any, n: int) -> Sides:
 def reduce_scatter(comm: Communicator, world: Any, n: int) -> Sides:
     out = values(comm, max(1, n // comm.size))
     x = values(comm, comm.size * out.size)
-    return Sides(lambda: comm.reduce_scatter(x, out=out), lambda: world.Reduce_scatter_block(x, out), out)
+    return Sides(
+        lambda: comm.reduce_scatter(x, out=out), lambda: world.Reduce_scatter_block(x, out), out
+    )
 
 
 def bitwise(comm: Communicator, world: Any, n: int) -> Sides:
@@ -92,7 +97,9 @@ def bitwise(comm: Communicator, world: Any, n: int) -> Sides:
 
     x = values(comm, n, dtype=np.int32)
     out = np.zeros_like(x)
-    return Sides(lambda: comm.allreduce(x, "bor", out=out), lambda: world.Allreduce(x, out, MPI.BOR), out)
+    return Sides(
+        lambda: comm.allreduce(x, "bor", out=out), lambda: world.Allreduce(x, out, MPI.BOR), out
+    )
 
 
 def number(comm: Communicator, world: Any, n: int) -> Sides:
@@ -114,7 +121,9 @@ def allgatherv(comm: Communicator, world: Any, n: int, is_known: bool = False) -
 
 
 def alltoallv(comm: Communicator, world: Any, n: int, is_known: bool = False) -> Sides:
-    sent = np.roll(np.linspace(n / 2, 3 * n / 2, comm.size) // comm.size, comm.rank).astype(np.int64)
+    sent = np.roll(np.linspace(n / 2, 3 * n / 2, comm.size) // comm.size, comm.rank).astype(
+        np.int64
+    )
     received = comm.alltoall(sent.copy())
     x = values(comm, sent.sum())
     out = values(comm, received.sum())
@@ -132,7 +141,9 @@ def changing_allgatherv(comm: Communicator, world: Any, n: int) -> Sides:
     extras = range(plans.MAX_PLANS + 1)
     x = values(comm, n + extras[-1])
     out = values(comm, comm.size * n + extras[-1])
-    arguments = [(x[: n + extra * (comm.rank == 0)], out[: comm.size * n + extra]) for extra in extras]
+    arguments = [
+        (x[: n + extra * (comm.rank == 0)], out[: comm.size * n + extra]) for extra in extras
+    ]
     ours = itertools.cycle(arguments)
     theirs = itertools.cycle(arguments)
     counts = np.zeros(comm.size, np.int64)
@@ -189,24 +200,34 @@ def measure(comm: Communicator, name: str, nbytes: int, rounds: int) -> tuple[fl
     once_s = statistics.median(interleaved(comm, both, 1, 2)["hpcai"])
     calls = max(2, min(2000, int(TURN_S / once_s)))
     times = interleaved(comm, both, rounds, calls, uncounted=max(1, calls // 4))
-    return statistics.median(times["hpcai"]), float(np.median(np.divide(times["mpi"], times["hpcai"])))
+    return statistics.median(times["hpcai"]), float(
+        np.median(np.divide(times["mpi"], times["hpcai"]))
+    )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="bench.mpi_calls", description=__doc__.splitlines()[0])
     parser.add_argument("--rows", default=",".join(ROWS), type=some_of(*ROWS), help=", ".join(ROWS))
-    parser.add_argument("-e", "--end", type=size_of, default=SIZES[-1], help="largest size in bytes (K, M, G)")
+    parser.add_argument(
+        "-e", "--end", type=size_of, default=SIZES[-1], help="largest size in bytes (K, M, G)"
+    )
     parser.add_argument("-n", "--rounds", type=int, default=7, help="turns of each side")
-    parser.add_argument("--all-sizes", action="store_true", help="show the time and the ratio at every size")
+    parser.add_argument(
+        "--all-sizes", action="store_true", help="show the time and the ratio at every size"
+    )
     arguments = parser.parse_args()
     comm = hpcai.init()
     bind_to_core(comm)
     say = print if comm.rank == 0 else lambda line: None
     say(f"{comm.layout}. {machine(comm)}\n")
-    say(f"| | {' | '.join(map(format_size, SHOWN))} | mean | lowest |\n{'|---' * (len(SHOWN) + 3)}|")
+    say(
+        f"| | {' | '.join(map(format_size, SHOWN))} | mean | lowest |\n{'|---' * (len(SHOWN) + 3)}|"
+    )
     for name in arguments.rows.split(","):
         row = ROWS[name]
-        sizes = [size for size in SIZES if row.from_bytes <= size <= min(row.to_bytes, arguments.end)]
+        sizes = [
+            size for size in SIZES if row.from_bytes <= size <= min(row.to_bytes, arguments.end)
+        ]
         if not sizes:
             continue
         results = {size: measure(comm, name, size, arguments.rounds) for size in sizes}
@@ -216,7 +237,12 @@ def main() -> None:
         mean = statistics.geometric_mean(ratios.values())
         say(f"| {name} | {cells} | {mean:.2f} | {ratios[lowest]:.2f} at {format_size(lowest)} |")
         if arguments.all_sizes:
-            say("; ".join(f"{format_size(size)}: {1e6 * time:.1f} us, {ratio:.2f}" for size, (time, ratio) in results.items()))
+            say(
+                "; ".join(
+                    f"{format_size(size)}: {1e6 * time:.1f} us, {ratio:.2f}"
+                    for size, (time, ratio) in results.items()
+                )
+            )
 
 
 if __name__ == "__main__":

@@ -1,10 +1,12 @@
-"""How much of the communication the training step hides behind backward, with and without --overlap interleaved.
+"""How much of the communication the training step hides behind backward, with and without --overlap
+interleaved.
 
     bench/two_hosts.sh 1gbit 1 python -m bench.overlap --hidden 1024,1024 --batch 512
 
-The step without overlap gives the time that can be hidden: bucket k is ready at time r_k, when backward has filled it, and takes
-c_k to reduce. A dedicated thread would finish it at d_k = max(r_k, d_k-1) + c_k. So the step can shrink by the serial time minus
-the last d_k. The benchmark reports the share of that time which overlap gains.
+The step without overlap gives the time that can be hidden: bucket k is ready at time r_k, when
+backward has filled it, and takes c_k to reduce. A dedicated thread would finish it at d_k =
+max(r_k, d_k-1) + c_k. So the step can shrink by the serial time minus the last d_k. The benchmark
+reports the share of that time which overlap gains.
 """
 
 from __future__ import annotations
@@ -32,9 +34,11 @@ from hpcai.train.step import train_step
 
 
 class Stopwatch:
-    """A carrier that makes its calls in `wait`, as without overlap, and records when each was submitted and how long it took.
+    """A carrier that makes its calls in `wait`, as without overlap, and records when each was
+    submitted and how long it took.
 
-    All ranks begin a call together, so that waiting for other ranks does not count as communication.
+    All ranks begin a call together, so that waiting for other ranks does not count as
+    communication.
     """
 
     def __init__(self, comm: Communicator) -> None:
@@ -72,8 +76,19 @@ def main() -> None:
     x, y, dataset = random_batch(comm, arguments.batch)
 
     def make(overlap: str) -> Replica:
-        options = ["--hidden", arguments.hidden, "--optimizer", "momentum", "--bucket-bytes", str(arguments.bucket_bytes)]
-        return new_replica(from_options.plan_of(parse([*options, "--overlap", overlap]), dataset, comm.size), dataset, comm)
+        options = [
+            "--hidden",
+            arguments.hidden,
+            "--optimizer",
+            "momentum",
+            "--bucket-bytes",
+            str(arguments.bucket_bytes),
+        ]
+        return new_replica(
+            from_options.plan_of(parse([*options, "--overlap", overlap]), dataset, comm.size),
+            dataset,
+            comm,
+        )
 
     sides = {name: make(name) for name in ("never", "always")}
     count = iter(range(1 << 30))
@@ -92,20 +107,33 @@ def main() -> None:
         replica.carrier = plain
         possible.append(hideable(watch, comm))
 
-    calls: dict[str, Callable[[], Any]] = {name: functools.partial(step, replica) for name, replica in sides.items()}
+    calls: dict[str, Callable[[], Any]] = {
+        name: functools.partial(step, replica) for name, replica in sides.items()
+    }
     times = interleaved(comm, calls, arguments.blocks, arguments.steps)
     gained = statistics.median(a - b for a, b in zip(times["never"], times["always"], strict=True))
     if comm.rank == 0:
         never, always = (1e3 * statistics.median(times[name]) for name in ("never", "always"))
         can = statistics.median(possible)
-        print(f"MLP 784-{arguments.hidden.replace(',', '-')}-10, batch {arguments.batch} a rank, {comm.size} ranks.")
+        print(
+            f"MLP 784-{arguments.hidden.replace(',', '-')}-10, batch {arguments.batch} a rank, "
+            f"{comm.size} ranks."
+        )
         print(f"{machine(comm)}\n")
-        print("| without overlap | with overlap | gained | can be hidden | share |\n|---|---|---|---|---|")
-        print(f"| {never:.1f} ms | {always:.1f} ms | {1e3 * gained:.1f} ms | {1e3 * can:.1f} ms | {gained / can:.0%} |")
+        print(
+            "| without overlap | with overlap | gained | can be hidden | share |\n"
+            "|---|---|---|---|---|"
+        )
+        print(
+            f"| {never:.1f} ms | {always:.1f} ms | {1e3 * gained:.1f} ms | {1e3 * can:.1f} ms | "
+            f"{gained / can:.0%} |"
+        )
 
 
 def hideable(watch: Stopwatch, comm: Communicator) -> float:
-    """Return how much shorter the step could be, from the slowest rank's times (see the module docstring)."""
+    """Return how much shorter the step could be, from the slowest rank's times (see the module
+    docstring).
+    """
     ready, took = (comm.allreduce(np.array(values), "max") for values in (watch.ready, watch.took))
     waited = comm.allreduce(np.array([watch.waited]), "max")[0]
     done = 0.0

@@ -1,6 +1,7 @@
 """What `hpcai.Run` adds to a step of a program's own loop: mpirun -n 2 python -m bench.own_loop
 
-The loops do nothing else. The rival is the hand-written vote on signals, one MPI_Allreduce in each step.
+The loops do nothing else. The rival is the hand-written vote on signals, one MPI_Allreduce in each
+step.
 """
 
 from __future__ import annotations
@@ -65,7 +66,9 @@ def main() -> None:
         for round_number in range(ROUNDS):
             for i, (name, loop) in enumerate(LOOPS.items()):
                 comm.barrier()
-                seconds[name].append(comm.allreduce_object(loop(comm, f"{folder}/{round_number}-{i}"), max))
+                seconds[name].append(
+                    comm.allreduce_object(loop(comm, f"{folder}/{round_number}-{i}"), max)
+                )
         comm.barrier()
     if comm.rank == 0:
         print(f"{harness.machine(comm)}; {comm.layout}\n\n| a step of | us |\n|---|---|")

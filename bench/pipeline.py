@@ -2,9 +2,10 @@
 
     mpirun -n 4 python -m bench.pipeline [--picture timelines.png]
 
-A stage's forward, input gradient and weights' gradient each wait for some milliseconds instead of computing, as on a device of
-their own, so that ranks that share cores do not slow each other down; everything else (executor, messages of the size of a gpt's
-activations, MPI) is real. Schedules take turns; medians over turns.
+A stage's forward, input gradient and weights' gradient each wait for some milliseconds instead of
+computing, as on a device of their own, so that ranks that share cores do not slow each other down;
+everything else (executor, messages of the size of a gpt's activations, MPI) is real. Schedules take
+turns; medians over turns.
 """
 
 from __future__ import annotations
@@ -36,9 +37,14 @@ WIDTH = 128
 def main() -> None:
     parser = argparse.ArgumentParser(prog="bench.pipeline", description=__doc__.splitlines()[0])
     parser.add_argument("--micro-batches", type=int, default=16)
-    parser.add_argument("--chunks", type=int, default=2, help="stages a rank of the interleaved schedule")
     parser.add_argument(
-        "--ms", type=float, default=30.0, help="of a rank's forward, of its input gradient, and of its weights' gradient"
+        "--chunks", type=int, default=2, help="stages a rank of the interleaved schedule"
+    )
+    parser.add_argument(
+        "--ms",
+        type=float,
+        default=30.0,
+        help="of a rank's forward, of its input gradient, and of its weights' gradient",
     )
     parser.add_argument("--turns", type=int, default=7)
     parser.add_argument("--picture", type=Path)
@@ -66,7 +72,11 @@ def side(arguments: argparse.Namespace, comm: Communicator, name: str) -> Callab
     """Return a function that runs one batch through a pipeline by that schedule."""
     chunks = arguments.chunks if name == "interleaved" else 1
     seconds = arguments.ms / 1e3 / chunks
-    layers = [layer for i in range(chunks) for layer in (waiting(f"begin{i}", 0.0), waiting(f"stage{i}", seconds))]
+    layers = [
+        layer
+        for i in range(chunks)
+        for layer in (waiting(f"begin{i}", 0.0), waiting(f"stage{i}", seconds))
+    ]
     model = models.sequential("waiting", *layers, loss=losses.mean_squared_error())
     shape = ((ROWS, WIDTH),) * chunks
     spans = tuple(slice(2 * i, 2 * i + 2) for i in range(chunks))
@@ -91,7 +101,8 @@ def weights(model: Model) -> tuple[Any, WholeGradients]:
 def waiting(name: str, seconds: float) -> Layer:
     """A layer that takes so long for each of its three kinds of work; rows pass through it.
 
-    The first stage computes no gradient of its input, so each stage begins with such a layer that takes no time.
+    The first stage computes no gradient of its input, so each stage begins with such a layer that
+    takes no time.
     """
     inner = product(name, Parameter((1, 1), 1.0), Parameter((1,), 1.0))
 
@@ -113,15 +124,30 @@ def rest(seconds: float) -> None:
 
 
 def gathered(comm: Communicator, pipeline: Pipeline, begin: float) -> list[list[TimedAction]]:
-    all_ranks = comm.allgather_object([(*work.action, work.start - begin, work.end - begin) for work in pipeline.timeline])
-    return [[TimedAction(Action(*work[:3]), work[3], work[4]) for work in works] for works in all_ranks]
+    all_ranks = comm.allgather_object(
+        [(*work.action, work.start - begin, work.end - begin) for work in pipeline.timeline]
+    )
+    return [
+        [TimedAction(Action(*work[:3]), work[3], work[4]) for work in works] for works in all_ranks
+    ]
 
 
-def report(arguments: argparse.Namespace, comm: Communicator, results: dict[str, list[tuple[float, float]]]) -> None:
+def report(
+    arguments: argparse.Namespace, comm: Communicator, results: dict[str, list[tuple[float, float]]]
+) -> None:
     """Print a table in Markdown."""
-    print(f"{comm.size} stages, {arguments.micro_batches} micro-batches; forward and each half of backward take a rank")
-    print(f"{arguments.ms} ms each; messages of {ROWS * WIDTH * 4:,} bytes; {arguments.turns} turns. {machine(comm)}.\n")
-    print("| schedule | step | idle, measured | idle, in theory | measured / theory | range over turns |")
+    print(
+        f"{comm.size} stages, {arguments.micro_batches} micro-batches; forward and each half of "
+        "backward take a rank"
+    )
+    print(
+        f"{arguments.ms} ms each; messages of {ROWS * WIDTH * 4:,} bytes; {arguments.turns} "
+        f"turns. {machine(comm)}.\n"
+    )
+    print(
+        "| schedule | step | idle, measured | idle, in theory | measured / theory | range over "
+        "turns |"
+    )
     print("|---|---|---|---|---|---|")
     for name, turns in results.items():
         chunks = arguments.chunks if name == "interleaved" else 1
@@ -130,7 +156,10 @@ def report(arguments: argparse.Namespace, comm: Communicator, results: dict[str,
         seconds, idle = (statistics.median(column) for column in zip(*turns, strict=True))
         least = min(idle for _, idle in turns)
         most = max(idle for _, idle in turns)
-        print(f"| {name} | {1e3 * seconds:.1f} ms | {idle:.2%} | {theory:.2%} | {idle / theory:.3f} | {least:.2%} - {most:.2%} |")
+        print(
+            f"| {name} | {1e3 * seconds:.1f} ms | {idle:.2%} | {theory:.2%} | {idle / theory:.3f} "
+            f"| {least:.2%} - {most:.2%} |"
+        )
 
 
 def picture(path: Path, timelines: dict[str, list[list[TimedAction]]]) -> None:
@@ -144,13 +173,18 @@ def picture(path: Path, timelines: dict[str, list[list[TimedAction]]]) -> None:
     from hpcai.train.reporting.trace import COLORS, NAMES, draw
 
     end = max(works[-1].end for ranks in timelines.values() for works in ranks)
-    figure, axes = pyplot.subplots(len(timelines), 1, figsize=(12, 1.6 * len(timelines)), sharex=True, layout="constrained")
+    figure, axes = pyplot.subplots(
+        len(timelines), 1, figsize=(12, 1.6 * len(timelines)), sharex=True, layout="constrained"
+    )
     for axis, (name, ranks) in zip(axes, timelines.items(), strict=True):
         draw(axis, ranks, end)
         axis.set(title=name, ylabel="rank", yticks=range(len(ranks)), xlim=(0, 1e3 * end))
     axes[-1].set(xlabel="ms")
     figure.legend(
-        [Patch(color=COLORS[kind]) for kind in COLORS], [NAMES[kind] for kind in COLORS], loc="outside right upper", fontsize=8
+        [Patch(color=COLORS[kind]) for kind in COLORS],
+        [NAMES[kind] for kind in COLORS],
+        loc="outside right upper",
+        fontsize=8,
     )
     figure.savefig(path, dpi=110)
 

@@ -1,4 +1,5 @@
-"""Private training: the time of a step against a plain step, and the accuracy on MNIST against Opacus.
+"""Private training: the time of a step against a plain step, and the accuracy on MNIST against
+Opacus.
 
 mpirun -n 2 -bind-to core python -m bench.private steps
 python -m bench.private mnist --data-dir FOLDER
@@ -43,13 +44,22 @@ HIDDEN = 128
 def torch_mlp() -> Any:
     from torch import nn
 
-    return nn.Sequential(nn.Flatten(), nn.Linear(784, 512), nn.ReLU(), nn.Linear(512, 256), nn.ReLU(), nn.Linear(256, 10))
+    return nn.Sequential(
+        nn.Flatten(),
+        nn.Linear(784, 512),
+        nn.ReLU(),
+        nn.Linear(512, 256),
+        nn.ReLU(),
+        nn.Linear(256, 10),
+    )
 
 
 def torch_cnn() -> Any:
     from torch import nn
 
-    stages = [(nn.Conv2d(a, b, 3, padding=1), nn.MaxPool2d(2), nn.ReLU()) for a, b in ((1, 8), (8, 16))]
+    stages = [
+        (nn.Conv2d(a, b, 3, padding=1), nn.MaxPool2d(2), nn.ReLU()) for a, b in ((1, 8), (8, 16))
+    ]
     head = nn.Flatten(), nn.Linear(784, 32), nn.ReLU(), nn.Linear(32, 10)
     return nn.Sequential(nn.Unflatten(1, (1, 28)), *stages[0], *stages[1], *head)
 
@@ -58,7 +68,12 @@ CASES: dict[str, dict[str, Any]] = {
     "mlp, batch 128": {"model": "mlp"},
     "mlp, batch 1,024": {"model": "mlp", "batch": 1024},
     "cnn, batch 128": {"model": "cnn"},
-    "cnn of 8 and 16 channels, batch 512": {"model": "cnn", "channels": (8, 16), "hidden_width": 32, "batch": 512},
+    "cnn of 8 and 16 channels, batch 512": {
+        "model": "cnn",
+        "channels": (8, 16),
+        "hidden_width": 32,
+        "batch": 512,
+    },
     "resnet, batch 128": {"model": "resnet"},
     "gpt, batch 16": {"model": "gpt", "data": "text:unread", "batch": 16},
     "gpt, tied, batch 16": {"model": "gpt", "data": "text:unread", "batch": 16, "tied": True},
@@ -69,30 +84,45 @@ CASES: dict[str, dict[str, Any]] = {
 
 
 def sides(comm: Communicator, values: dict[str, Any]) -> dict[str, Callable[[], Any]]:
-    """Return a plain and a private step of the same model on random data. Both include taking their samples."""
+    """Return a plain and a private step of the same model on random data.
+
+    Both include taking their samples.
+    """
     options = parser.from_values(values)
     noise = np.random.default_rng(0).integers(0, 256, (8192, 784), np.uint8)
     labels = np.arange(8192) % 10
     dataset = Dataset("images", noise, labels, noise, labels, (28, 28), 10, 2 / 255, -1.0)
     if options.model == "gpt":
-        dataset = Dataset("text", noise.reshape(-1), labels[:0], noise[0], labels[:0], (128,), 256, context=128)
-    plain, private = (new_replica(from_options.plan_of(options, dataset, comm.size), dataset, comm) for _ in range(2))
+        dataset = Dataset(
+            "text", noise.reshape(-1), labels[:0], noise[0], labels[:0], (128,), 256, context=128
+        )
+    plain, private = (
+        new_replica(from_options.plan_of(options, dataset, comm.size), dataset, comm)
+        for _ in range(2)
+    )
     rows = sample_buffer(dataset, options.batch, plain)
     steps = itertools.count()
     mechanism = Mechanism(options.batch / dataset.train_samples, 1.0, 1.0, options.batch)
 
     def plain_step() -> None:
         step = next(steps)
-        train_step(plain, *batch_of(dataset, from_options.batching(options), plain, step, rows), step, 1e-4)
+        train_step(
+            plain, *batch_of(dataset, from_options.batching(options), plain, step, rows), step, 1e-4
+        )
 
-    return {"plain": plain_step, "private": lambda: private_step(private, dataset, mechanism, next(steps), 1e-4)}
+    return {
+        "plain": plain_step,
+        "private": lambda: private_step(private, dataset, mechanism, next(steps), 1e-4),
+    }
 
 
 def time_steps(names: str) -> None:
     comm = hpcai.init()
     lines = ["| model | plain, ms | private, ms | ratio |", "|---|---|---|---|"]
     for name in (name for name in CASES if names in name):
-        times = harness.interleaved(comm, sides(comm, CASES[name]), rounds=5, inner=10 if "mlp" in name else 3)
+        times = harness.interleaved(
+            comm, sides(comm, CASES[name]), rounds=5, inner=10 if "mlp" in name else 3
+        )
         plain, private = (1e3 * statistics.median(times[side]) for side in ("plain", "private"))
         lines.append(f"| {name} | {plain:.1f} | {private:.1f} | {private / plain:.2f} |")
     if comm.rank == 0:
@@ -101,10 +131,24 @@ def time_steps(names: str) -> None:
 
 def by_hpcai(folder: Path | None, seed: int) -> tuple[float, float]:
     """Return the test accuracy and the noise multiplier."""
-    options: dict[str, Any] = {"hidden": (HIDDEN,), "epochs": EPOCHS, "batch": BATCH, "lr": LR, "seed": seed}
+    options: dict[str, Any] = {
+        "hidden": (HIDDEN,),
+        "epochs": EPOCHS,
+        "batch": BATCH,
+        "lr": LR,
+        "seed": seed,
+    }
     with tempfile.TemporaryDirectory() as run_dir, contextlib.redirect_stdout(io.StringIO()):
         private = {"epsilon": EPSILON, "delta": DELTA}
-        summary = hpcai.fit("mlp", "mnist", optimizer="sgd", private=private, data_dir=folder, run_dir=run_dir, **options).summary
+        summary = hpcai.fit(
+            "mlp",
+            "mnist",
+            optimizer="sgd",
+            private=private,
+            data_dir=folder,
+            run_dir=run_dir,
+            **options,
+        ).summary
     return summary["test_accuracy"], summary["privacy"]["noise_multiplier"]
 
 
@@ -115,10 +159,21 @@ def by_opacus(folder: Path | None, seed: int) -> tuple[float, float]:
     warnings.simplefilter("ignore")
     torch.manual_seed(seed)
     data = sources.load("mnist", folder)
-    net = torch.nn.Sequential(torch.nn.Linear(784, HIDDEN), torch.nn.ReLU(), torch.nn.Linear(HIDDEN, 10))
-    x, x_test = (torch.tensor(rows) * data.scale + data.shift for rows in (data.x_train, data.x_test))
-    loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(x, torch.tensor(data.y_train)), BATCH)
-    budget = {"target_epsilon": EPSILON, "target_delta": DELTA, "epochs": EPOCHS, "max_grad_norm": 1.0}
+    net = torch.nn.Sequential(
+        torch.nn.Linear(784, HIDDEN), torch.nn.ReLU(), torch.nn.Linear(HIDDEN, 10)
+    )
+    x, x_test = (
+        torch.tensor(rows) * data.scale + data.shift for rows in (data.x_train, data.x_test)
+    )
+    loader = torch.utils.data.DataLoader(
+        torch.utils.data.TensorDataset(x, torch.tensor(data.y_train)), BATCH
+    )
+    budget = {
+        "target_epsilon": EPSILON,
+        "target_delta": DELTA,
+        "epochs": EPOCHS,
+        "max_grad_norm": 1.0,
+    }
     module, optimizer, loss, loader = opacus.PrivacyEngine().make_private_with_epsilon(
         module=net,
         optimizer=torch.optim.SGD(net.parameters(), LR),
@@ -132,13 +187,17 @@ def by_opacus(folder: Path | None, seed: int) -> tuple[float, float]:
         loss(module(images), labels).backward()
         optimizer.step()
     with torch.no_grad():
-        return float((module.eval()(x_test).argmax(1).numpy() == data.y_test).mean()), optimizer.noise_multiplier
+        return float(
+            (module.eval()(x_test).argmax(1).numpy() == data.y_test).mean()
+        ), optimizer.noise_multiplier
 
 
 def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__)
     arguments.add_argument("what", choices=("steps", "mnist"))
-    arguments.add_argument("--only", default="", help="a part of the names of the cases, or hpcai or opacus")
+    arguments.add_argument(
+        "--only", default="", help="a part of the names of the cases, or hpcai or opacus"
+    )
     arguments.add_argument("--data-dir", type=Path)
     arguments.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
     chosen = arguments.parse_args()
@@ -150,7 +209,11 @@ def main() -> None:
             began = time.process_time()
             accuracy, noise = train(chosen.data_dir, seed)
             seconds = time.process_time() - began
-            print(f"{train.__name__} seed {seed}: accuracy {accuracy:.4f}, noise {noise:.4f}, {seconds:.0f} s", flush=True)
+            print(
+                f"{train.__name__} seed {seed}: accuracy {accuracy:.4f}, noise {noise:.4f}, "
+                f"{seconds:.0f} s",
+                flush=True,
+            )
 
 
 if __name__ == "__main__":

@@ -1,4 +1,5 @@
-"""hpcai's f32 matrix product against numpy's BLAS on one core, in the three products of a linear layer.
+"""hpcai's f32 matrix product against numpy's BLAS on one core, in the three products of a linear
+layer.
 
 python -m bench.products
 HPCAI_LANES=v3 python -m bench.products    # both on AVX2
@@ -20,7 +21,14 @@ from bench.harness import bind_to_core, interleaved, processor
 from hpcai.nn import memory
 from hpcai.ops import native
 
-LAYERS = ((8, 128, 32), (32, 64, 64), (8, 1024, 1024), (128, 1024, 1024), (1024, 128, 512), (512, 768, 3072))
+LAYERS = (
+    (8, 128, 32),
+    (32, 64, 64),
+    (8, 1024, 1024),
+    (128, 1024, 1024),
+    (1024, 128, 512),
+    (512, 768, 3072),
+)
 """Rows, inputs and outputs."""
 
 
@@ -30,9 +38,15 @@ def main() -> None:
     rng = np.random.default_rng(0)
     bind_to_core(comm)
     print(f"{processor()}; hpcai on {native.lanes()}\n")
-    print("| rows, inputs, outputs | forward | input's gradient | weight's gradient |\n|---|---|---|---|")
+    print(
+        "| rows, inputs, outputs | forward | input's gradient | weight's gradient |\n"
+        "|---|---|---|---|"
+    )
     for rows, inputs, outputs in LAYERS:
-        x, weight, y = (memory.empty(shape, np.float32) for shape in ((rows, inputs), (inputs, outputs), (rows, outputs)))
+        x, weight, y = (
+            memory.empty(shape, np.float32)
+            for shape in ((rows, inputs), (inputs, outputs), (rows, outputs))
+        )
         for array in (x, weight, y):
             rng.random(dtype=np.float32, out=array)
         ratios = []
@@ -40,7 +54,12 @@ def main() -> None:
             out = memory.empty((len(a), b.shape[1]), np.float32)
             own = partial(native.kernels().product, out, a, b, None)
             blas = partial(np.matmul, a, b, out=out)
-            times = interleaved(comm, {"hpcai": own, "BLAS": blas}, 7, max(1, min(200, 10**8 // (a.size * b.shape[1]))))
+            times = interleaved(
+                comm,
+                {"hpcai": own, "BLAS": blas},
+                7,
+                max(1, min(200, 10**8 // (a.size * b.shape[1]))),
+            )
             ratios.append(np.median(np.divide(times["BLAS"], times["hpcai"])))
         print(f"| {rows}, {inputs}, {outputs} | {' | '.join(f'{ratio:.2f}' for ratio in ratios)} |")
 

@@ -1,9 +1,11 @@
-"""The accuracy cost of 8 and 4 bits: post-training quantization against quantization-aware training in the last epochs.
+"""The accuracy cost of 8 and 4 bits: post-training quantization against quantization-aware training
+in the last epochs.
 
     python -m bench.quantising --text input.txt
 
-Each model is trained, and then trained further in two ways for as many steps on the same batches: as before, to be rounded at the
-end, or with --quantize. All are judged as the small checkpoints that hpcai.shrink makes of them.
+Each model is trained, and then trained further in two ways for as many steps on the same batches:
+as before, to be rounded at the end, or with --quantize. All are judged as the small checkpoints
+that hpcai.shrink makes of them.
 
     python -m bench.quantising --text input.txt --times     # how long a step takes, on one thread
 """
@@ -55,27 +57,46 @@ MODELS: dict[str, tuple[str, tuple[int, int], dict[str, Any]]] = {
 def trained(folder: Path, model: str, data: str, **options: Any) -> str:
     """Train a model, and return its run's folder."""
     with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
-        hpcai.fit(model, data, run_dir=str(folder), checkpoint_steps=0, lr_schedule="cosine", **options)
+        hpcai.fit(
+            model, data, run_dir=str(folder), checkpoint_steps=0, lr_schedule="cosine", **options
+        )
     return str(folder)
 
 
 def judged(path: str, data: str) -> float:
     """Return bits a byte of a gpt's test text, or the percentage of test images that are wrong."""
     summary = hpcai.predictions(path, data, rows="test").summary
-    return float(summary["bits_per_byte"] if "bits_per_byte" in summary else 100 * (1 - summary["test_accuracy"]))
+    return float(
+        summary["bits_per_byte"]
+        if "bits_per_byte" in summary
+        else 100 * (1 - summary["test_accuracy"])
+    )
 
 
 def losses(folder: Path, model: str, data: str, seed: int) -> dict[str, float]:
     """Return the figure of the unrounded model, and those of rounded ones by how they were made."""
     _, (before, after), options = MODELS[model]
-    begin = trained(folder / "begin", model, data, seed=seed, steps=before, lr=0.002, lr_warmup_steps=50, **options)
+    begin = trained(
+        folder / "begin",
+        model,
+        data,
+        seed=seed,
+        steps=before,
+        lr=0.002,
+        lr_warmup_steps=50,
+        **options,
+    )
     further = options | {"seed": seed, "steps": after, "weights": begin, "lr": 0.0005}
     plain = trained(folder / "plain", model, data, **further)
     figures = {"f32": judged(plain, data)}
     for form in ("int8", "int4"):
-        figures[f"{form} after"] = judged(smaller(plain, folder / f"{form}-after", {"quantize": form}, data=data).path, data)
+        figures[f"{form} after"] = judged(
+            smaller(plain, folder / f"{form}-after", {"quantize": form}, data=data).path, data
+        )
         run = trained(folder / form, model, data, quantize=form, **further)
-        figures[f"{form} in training"] = judged(smaller(run, folder / f"{form}-in", {"quantize": form}).path, data)
+        figures[f"{form} in training"] = judged(
+            smaller(run, folder / f"{form}-in", {"quantize": form}).path, data
+        )
     return figures
 
 
@@ -83,7 +104,9 @@ def step_times(comm: Communicator, model: str, data: str) -> dict[str, float]:
     """Return the median milliseconds of a step by what --quantize names; "f32" is without."""
     plain = parser.parse(["--model", model, "--data", data, "--lr", "0.001", "--batch", "64"])
     dataset = inputs.broadcast_dataset(
-        comm, lambda: resolve.prepare(plain, from_options.origins(plain), 1), lambda: resolve.load_local(plain)
+        comm,
+        lambda: resolve.prepare(plain, from_options.origins(plain), 1),
+        lambda: resolve.load_local(plain),
     )
     rows = np.empty((0 if dataset.context else plain.batch, dataset.x_train.shape[-1]), np.float32)
     x, target = take(dataset, np.arange(plain.batch), rows)
@@ -91,19 +114,34 @@ def step_times(comm: Communicator, model: str, data: str) -> dict[str, float]:
     forms = dict[str, Any](f32=None, int8="int8", int4="int4")
     for form, chosen in forms.items():
         replica = new_replica(
-            from_options.plan_of(dataclasses.replace(plain, quantize=chosen), dataset, comm.size), dataset, comm
+            from_options.plan_of(dataclasses.replace(plain, quantize=chosen), dataset, comm.size),
+            dataset,
+            comm,
         )
         sides[form] = functools.partial(train_step, replica, x, target, plain.batch, 0, 0.001)
-    return {form: 1e3 * statistics.median(some) for form, some in harness.interleaved(comm, sides, 9, 1).items()}
+    return {
+        form: 1e3 * statistics.median(some)
+        for form, some in harness.interleaved(comm, sides, 9, 1).items()
+    }
 
 
 def main() -> None:
     """Train, and print a table for each model."""
-    arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    arguments.add_argument(
-        "--seeds", type=lambda text: [int(word) for word in text.split(",")], default=[0, 1, 2], help="N,N,... (0,1,2)"
+    arguments = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    arguments.add_argument("--models", type=harness.some_of(*MODELS), default=",".join(MODELS), help="which models (all)")
+    arguments.add_argument(
+        "--seeds",
+        type=lambda text: [int(word) for word in text.split(",")],
+        default=[0, 1, 2],
+        help="N,N,... (0,1,2)",
+    )
+    arguments.add_argument(
+        "--models",
+        type=harness.some_of(*MODELS),
+        default=",".join(MODELS),
+        help="which models (all)",
+    )
     arguments.add_argument("--text", type=Path, required=True, help="the gpt's text")
     arguments.add_argument("--times", action="store_true", help="measure steps instead")
     chosen = arguments.parse_args()
@@ -113,15 +151,27 @@ def main() -> None:
         if chosen.times:
             blas.limit_threads(1)
             times = step_times(hpcai.init(), model, data)
-            print(model, ", ".join(f"{form} {ms:.1f} ms ({ms / times['f32']:.2f}x)" for form, ms in times.items()), flush=True)
+            print(
+                model,
+                ", ".join(
+                    f"{form} {ms:.1f} ms ({ms / times['f32']:.2f}x)" for form, ms in times.items()
+                ),
+                flush=True,
+            )
             continue
         every = []
         for seed in chosen.seeds:
             with tempfile.TemporaryDirectory(prefix="bench-") as place:
                 every.append(losses(Path(place), model, data, seed))
-            print(f"{model}, seed {seed}: {', '.join(f'{name} {figure:.4f}' for name, figure in every[-1].items())}", flush=True)
+            print(
+                f"{model}, seed {seed}: "
+                f"{', '.join(f'{name} {figure:.4f}' for name, figure in every[-1].items())}",
+                flush=True,
+            )
         for name in every[0]:
-            print(f"| {model} | {name} | {statistics.mean(figures[name] for figures in every):.4f} |")
+            print(
+                f"| {model} | {name} | {statistics.mean(figures[name] for figures in every):.4f} |"
+            )
 
 
 if __name__ == "__main__":

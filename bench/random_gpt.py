@@ -1,7 +1,7 @@
 """A gpt with random parameters, as `restore` returns it.
 
-The parameters are large, so that the scores of tokens are far apart. Biases and norms are random too: with training's initial
-zeros and ones, applying them twice or never would go unnoticed.
+The parameters are large, so that the scores of tokens are far apart. Biases and norms are random
+too: with training's initial zeros and ones, applying them twice or never would go unnoticed.
 """
 
 from __future__ import annotations
@@ -21,15 +21,24 @@ from hpcai.parallel.stages import divide
 SHAPE = gpt.Shape(layers=2, width=32, heads=4, context=48)
 
 
-def restored(mesh: Mesh | None = None, shape: gpt.Shape = SHAPE, scale: float = 5.0, seed: int = 0) -> Restored:
+def restored(
+    mesh: Mesh | None = None, shape: gpt.Shape = SHAPE, scale: float = 5.0, seed: int = 0
+) -> Restored:
     mesh = mesh or meshes.mesh(threads.alone(), meshes.Sizes())
     whole = gpt.gpt(shape, split=tensor.split(mesh.tp))
-    cut = [[i * (2 * shape.layers + 2) // mesh.pp.size for i in (at, at + 1)] for at in range(mesh.pp.size)]
-    stages, _ = divide(whole, mesh, np.zeros((1, shape.context), np.int64), np.dtype(np.float32), cut=cut)
+    cut = [
+        [i * (2 * shape.layers + 2) // mesh.pp.size for i in (at, at + 1)]
+        for at in range(mesh.pp.size)
+    ]
+    stages, _ = divide(
+        whole, mesh, np.zeros((1, shape.context), np.int64), np.dtype(np.float32), cut=cut
+    )
     flat = models.initialise(stages.model, seed)
     for name, lengths, box, start in models.pieces(stages.model, whole):
         if name.endswith("bias") or "norm" in name:
-            drawn = np.random.default_rng([seed, zlib.crc32(name.encode())]).normal(0, 0.02, lengths)
+            drawn = np.random.default_rng([seed, zlib.crc32(name.encode())]).normal(
+                0, 0.02, lengths
+            )
             piece = drawn[tuple(slice(*bounds) for bounds in box)].reshape(-1)
             flat[start : start + piece.size] += piece
     params = models.per_layer(stages.model, flat)
@@ -38,4 +47,6 @@ def restored(mesh: Mesh | None = None, shape: gpt.Shape = SHAPE, scale: float = 
             x *= scale if key in ("weight", "token") and x.ndim == 2 else 1
     parameters = [piece[:2] for piece in models.pieces(whole, whole)]
     identity = {"model": "gpt", "dtype": "f32", **shape._asdict(), "parameters": parameters}
-    return Restored(stages.model, params, {"classes": shape.tokens}, identity, "", "random", mesh, stages)
+    return Restored(
+        stages.model, params, {"classes": shape.tokens}, identity, "", "random", mesh, stages
+    )

@@ -1,4 +1,5 @@
-"""PPO against stable-baselines3's PPO: environment steps until a task is solved, and steps a second.
+"""PPO against stable-baselines3's PPO: environment steps until a task is solved, and steps a
+second.
 
 python -m bench.reinforcement solve [--side hpcai|sb3] [--task CartPole-v1] [--seeds 0 1 2 3 4]
 mpirun -n 2 -bind-to core python -m bench.reinforcement speed [--task CartPole-v1] [--wide]
@@ -19,8 +20,11 @@ import hpcai
 
 
 class Task(NamedTuple):
-    """solved: the mean return of 100 episodes to reach. every: steps between evaluations. zoo: the tuned settings of
-    rl-baselines3-zoo (hyperparams/ppo.yml) under hpcai's names. own: hpcai's settings, chosen on the seeds 100 to 104.
+    """solved: the mean return of 100 episodes to reach.
+
+    every: steps between evaluations. zoo: the tuned settings of rl-baselines3-zoo
+    (hyperparams/ppo.yml) under hpcai's names. own: hpcai's settings, chosen on the seeds 100 to
+    104.
     """
 
     solved: float
@@ -64,12 +68,17 @@ def train_sb3(task: str, settings: dict[str, Any], seed: int, steps: int, check:
         stops = False
 
         def _on_rollout_start(self) -> None:
-            self.stops = check(self.num_timesteps, lambda x: self.model.predict(x, deterministic=True)[0])
+            self.stops = check(
+                self.num_timesteps, lambda x: self.model.predict(x, deterministic=True)[0]
+            )
 
         def _on_step(self) -> bool:
             return not self.stops
 
-    schedules: dict[str, Any] = {"learning_rate": lambda left: 1e-3 * left, "clip_range": lambda left: 0.2 * left}
+    schedules: dict[str, Any] = {
+        "learning_rate": lambda left: 1e-3 * left,
+        "clip_range": lambda left: 0.2 * left,
+    }
     noise: dict[str, Any] = {"learning_rate": 1e-3, "use_sde": True, "sde_sample_freq": 4}
     model = PPO(
         "MlpPolicy",
@@ -86,12 +95,21 @@ def train_sb3(task: str, settings: dict[str, Any], seed: int, steps: int, check:
     model.learn(steps, Checking())
 
 
-def train_hpcai(task: str, settings: dict[str, Any], seed: int, steps: int, check: Check, comm: Any = None) -> None:
+def train_hpcai(
+    task: str, settings: dict[str, Any], seed: int, steps: int, check: Check, comm: Any = None
+) -> None:
     from hpcai import rl
 
     options = {name: value for name, value in settings.items() if name != "count"}
     envs = rl.Environments(task, settings["count"], comm)
-    rl.ppo(envs, steps, seed=seed, quiet=True, after_iteration=lambda agent: check(agent.steps, agent.act), **options)
+    rl.ppo(
+        envs,
+        steps,
+        seed=seed,
+        quiet=True,
+        after_iteration=lambda agent: check(agent.steps, agent.act),
+        **options,
+    )
 
 
 def mean_return(task: str, act: Callable[[Any], Any]) -> float:
@@ -123,7 +141,8 @@ def solve(side: str, name: str, seed: int) -> str:
         train_hpcai(name, task.own, seed, BUDGET, check)
     steps = max(scores)
     return (
-        f"| {name} | {side} | {seed} | {steps:,}{'' if scores[steps] >= task.solved else ', not solved'} | {scores[steps]:.0f} |"
+        f"| {name} | {side} | {seed} | "
+        f"{steps:,}{'' if scores[steps] >= task.solved else ', not solved'} | {scores[steps]:.0f} |"
     )
 
 
@@ -141,7 +160,10 @@ def rate(train: Callable[..., None], task: str, settings: dict[str, Any], **more
 
 
 def speed(task: str, settings: dict[str, Any], rounds: int) -> None:
-    """On 2 ranks, run the sides in turns and print the medians. Rank 1 sleeps while a side has one process."""
+    """On 2 ranks, run the sides in turns and print the medians.
+
+    Rank 1 sleeps while a side has one process.
+    """
     comm = hpcai.init()
     alone = comm.split(comm.rank)
     cores = comm.allgather_object(os.sched_getaffinity(0))
@@ -170,17 +192,26 @@ def speed(task: str, settings: dict[str, Any], rounds: int) -> None:
     sides = {
         "hpcai, 2 ranks": lambda: rate(train_hpcai, task, settings) / comm.size,
         "hpcai, 1 rank": first(lambda: rate(train_hpcai, task, settings, comm=alone)),
-        "hpcai, 1 rank, `grains=1`": first(lambda: rate(train_hpcai, task, settings | {"grains": 1}, comm=alone)),
-        "the machine's limit: 2 separate runs of 1 rank": lambda: rate(train_hpcai, task, settings, comm=alone),
+        "hpcai, 1 rank, `grains=1`": first(
+            lambda: rate(train_hpcai, task, settings | {"grains": 1}, comm=alone)
+        ),
+        "the machine's limit: 2 separate runs of 1 rank": lambda: rate(
+            train_hpcai, task, settings, comm=alone
+        ),
         "stable-baselines3, 1 thread": first(lambda: sb3(1)),
         "stable-baselines3, 2 threads": first(lambda: sb3(2)),
     }
-    rates = np.array([[sum(comm.allgather_object(side())) for side in sides.values()] for _ in range(rounds)])
+    rates = np.array(
+        [[sum(comm.allgather_object(side())) for side in sides.values()] for _ in range(rounds)]
+    )
     if comm.rank == 0:
         print(f"| {task} | steps a second | 2 ranks are faster by |\n|---|---|---|")
         for title, column in zip(sides, rates.T, strict=True):
             ratios = np.percentile(rates[:, 0] / column, (50, 25, 75))
-            print(f"| {title} | {np.median(column):,.0f} |", "{:.2f} ({:.2f} to {:.2f}) |".format(*ratios))
+            print(
+                f"| {title} | {np.median(column):,.0f} |",
+                "{:.2f} ({:.2f} to {:.2f}) |".format(*ratios),
+            )
 
 
 def main() -> None:
@@ -189,7 +220,9 @@ def main() -> None:
     parser.add_argument("--side", choices=("hpcai", "sb3"), default="hpcai")
     parser.add_argument("--task", choices=TASKS, default="CartPole-v1")
     parser.add_argument("--seeds", type=int, nargs="+", default=range(5))
-    parser.add_argument("--wide", action="store_true", help="64 environments instead of the tuned settings")
+    parser.add_argument(
+        "--wide", action="store_true", help="64 environments instead of the tuned settings"
+    )
     parser.add_argument("--rounds", type=int, default=9)
     options = parser.parse_args()
     if options.what == "speed":

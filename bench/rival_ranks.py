@@ -1,6 +1,8 @@
-"""The ranks of bench.rivals: a library with a call for each collective, and the loop that checks and times it.
+"""The ranks of bench.rivals: a library with a call for each collective, and the loop that checks
+and times it.
 
-`python -m bench.rival_ranks hpcai|mpi ADDRESS` answers the lines of bench.rivals at a socket's address.
+`python -m bench.rival_ranks hpcai|mpi ADDRESS` answers the lines of bench.rivals at a socket's
+address.
 """
 
 from __future__ import annotations
@@ -23,11 +25,15 @@ FROM_REWRITTEN = 4 << 10
 """Bytes from which arrays are written anew before each call."""
 
 MPICH_HANDLES = {"f16": 0x4C000246, "bf16": 0x4C00024C}
-"""The numbers of MPIX_C_FLOAT16 and MPIX_BFLOAT16 in mpi.h of MPICH 5, whose binary interface Intel MPI shares."""
+"""The numbers of MPIX_C_FLOAT16 and MPIX_BFLOAT16 in mpi.h of MPICH 5, whose binary interface Intel
+MPI shares.
+"""
 
 
 class Library(NamedTuple):
-    """How ranks call a library: their numbers, a barrier, an array of so many elements, and a collective with its result."""
+    """How ranks call a library: their numbers, a barrier, an array of so many elements, and a
+    collective with its result.
+    """
 
     rank: int
     size: int
@@ -42,7 +48,9 @@ def hpcai_library(comm: Any) -> Library:
 
     def call(collective: str, x: Any) -> tuple[Callable[[], Any], Any]:
         shaped = x.reshape(comm.size, -1) if collective == "alltoall" else x
-        return partial(getattr(comm, collective), shaped), x[comm.chunk(x.size)] if collective == "reduce_scatter" else x
+        return partial(getattr(comm, collective), shaped), x[
+            comm.chunk(x.size)
+        ] if collective == "reduce_scatter" else x
 
     return Library(comm.rank, comm.size, comm.barrier, array, call)
 
@@ -60,7 +68,11 @@ def mpi_library() -> Library:
         out = x
         if collective in ("reduce_scatter", "alltoall"):
             out = np.empty(x.size // (world.size if collective == "reduce_scatter" else 1), x.dtype)
-        sent, came = (x, out) if x.dtype == np.float32 else ([x.view(np.uint8), kind], [out.view(np.uint8), kind])
+        sent, came = (
+            (x, out)
+            if x.dtype == np.float32
+            else ([x.view(np.uint8), kind], [out.view(np.uint8), kind])
+        )
         if collective == "allreduce":
             return lambda: world.Allreduce(MPI.IN_PLACE, sent), x
         if collective == "allgather":
@@ -70,11 +82,16 @@ def mpi_library() -> Library:
         function = world.Reduce_scatter_block if collective == "reduce_scatter" else world.Alltoall
         return lambda: function(sent, came), out
 
-    return Library(world.rank, world.size, world.Barrier, lambda n, kind, dtype: np.empty(n, dtype), call)
+    return Library(
+        world.rank, world.size, world.Barrier, lambda n, kind, dtype: np.empty(n, dtype), call
+    )
 
 
 def type_of(MPI: Any, dtype: np.dtype) -> Any:
-    """Return the library's own type of f32, f16 or bf16 elements. Raises: LookupError if it has none."""
+    """Return the library's own type of f32, f16 or bf16 elements.
+
+    Raises: LookupError if it has none.
+    """
     if dtype == np.float32:
         return MPI.FLOAT
     name = next(short for short, known in DTYPES.items() if known == dtype)
@@ -83,7 +100,9 @@ def type_of(MPI: Any, dtype: np.dtype) -> Any:
         symbol = {"f16": "ompi_mpi_short_float"}.get(name, "")
         if not symbol or not hasattr(ctypes.CDLL("libmpi.so.40"), symbol):
             raise LookupError(f"{vendor} has no {name}")
-        return MPI.Datatype.fromhandle(ctypes.addressof(ctypes.c_char.in_dll(ctypes.CDLL("libmpi.so.40"), symbol)))
+        return MPI.Datatype.fromhandle(
+            ctypes.addressof(ctypes.c_char.in_dll(ctypes.CDLL("libmpi.so.40"), symbol))
+        )
     return MPI.Datatype.fromhandle(MPICH_HANDLES[name])
 
 
@@ -108,7 +127,9 @@ class Rank:
         return "ok"
 
     def use(self, collective: str, size: str, kind: str, dtype: str) -> str:
-        """Make an array of so many bytes, a kind and a dtype, unless there is one, and check the collective's result on it."""
+        """Make an array of so many bytes, a kind and a dtype, unless there is one, and check the
+        collective's result on it.
+        """
         key = (collective, size, kind, dtype)
         status = "ok"
         if key not in self.prepared:
@@ -153,14 +174,20 @@ def checked(library: Library, collective: str, x: Any, call: Callable[[], Any], 
     known = KnownValues(KINDS[collective], x.size, x.dtype, library.rank, library.size)
     known.fill(x)
     call()
-    return f"{collective} of {x.nbytes} bytes is wrong on rank {library.rank}" if known.count_wrong(result) else "ok"
+    return (
+        f"{collective} of {x.nbytes} bytes is wrong on rank {library.rank}"
+        if known.count_wrong(result)
+        else "ok"
+    )
 
 
 def main(library: str, address: str) -> None:
     """Answer until the driver closes its socket. library: hpcai, or the name of an MPI."""
     import hpcai
 
-    answer_lines(address, Rank(hpcai_library(hpcai.init()) if library == "hpcai" else mpi_library()).answer)
+    answer_lines(
+        address, Rank(hpcai_library(hpcai.init()) if library == "hpcai" else mpi_library()).answer
+    )
 
 
 if __name__ == "__main__":

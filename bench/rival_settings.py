@@ -30,20 +30,29 @@ THEIRS = {"reduce_scatter": "reduce_scatter_block", "broadcast": "bcast"}
 
 
 YIELDS = {"OMPI_MCA_mpi_yield_when_idle": "1"}
-"""Without it Open MPI's polling keeps the kernel from the core on which it handles packets: 1 MiB took twenty times as long."""
+"""Without it Open MPI's polling keeps the kernel from the core on which it handles packets: 1 MiB
+took twenty times as long.
+"""
 
 FORCED = YIELDS | {"OMPI_MCA_coll_han_priority": "0", "OMPI_MCA_coll_tuned_use_dynamic_rules": "1"}
 
 BETWEEN_HOSTS = {
     "openmpi": {
         "yields": YIELDS,
-        **{f"yields, tuned {n}": FORCED | {"OMPI_MCA_coll_tuned_allreduce_algorithm": str(n)} for n in (3, 4, 6)},
-        "yields, eager": YIELDS | {f"OMPI_MCA_btl_tcp_{name}": str(4 << 20) for name in ("eager_limit", "max_send_size")},
+        **{
+            f"yields, tuned {n}": FORCED | {"OMPI_MCA_coll_tuned_allreduce_algorithm": str(n)}
+            for n in (3, 4, 6)
+        },
+        "yields, eager": YIELDS
+        | {f"OMPI_MCA_btl_tcp_{name}": str(4 << 20) for name in ("eager_limit", "max_send_size")},
         "default": {},
     },
     "mpich": {
         "default": {},
-        **{name: {"MPIR_CVAR_ALLREDUCE_INTRA_ALGORITHM": name} for name in ("reduce_scatter_allgather", "ring")},
+        **{
+            name: {"MPIR_CVAR_ALLREDUCE_INTRA_ALGORITHM": name}
+            for name in ("reduce_scatter_allgather", "ring")
+        },
         "eager": {"UCX_RNDV_THRESH": "inf"},
     },
 }
@@ -67,10 +76,16 @@ def settings(mpi: str, collective: str, link: str) -> Iterator[Side]:
     if mpi == "openmpi":
         yield Side(mpi, "default", {})
         yield Side(mpi, "no han", {"OMPI_MCA_coll_han_priority": "0"})
-        yield Side(mpi, "sm", {"OMPI_MCA_coll_han_priority": "0", "OMPI_MCA_coll_sm_priority": "90"})
+        yield Side(
+            mpi, "sm", {"OMPI_MCA_coll_han_priority": "0", "OMPI_MCA_coll_sm_priority": "90"}
+        )
         forced = {"OMPI_MCA_coll_han_priority": "0", "OMPI_MCA_coll_tuned_use_dynamic_rules": "1"}
         for number in TUNED[theirs]:
-            yield Side(mpi, f"tuned {number}", forced | {f"OMPI_MCA_coll_tuned_{theirs}_algorithm": str(number)})
+            yield Side(
+                mpi,
+                f"tuned {number}",
+                forced | {f"OMPI_MCA_coll_tuned_{theirs}_algorithm": str(number)},
+            )
     elif mpi == "mpich":
         yield Side(mpi, "default", {})
         yield Side(mpi, "cma", {"MPIR_CVAR_CH4_CMA_ENABLE": "1"})
@@ -78,10 +93,17 @@ def settings(mpi: str, collective: str, link: str) -> Iterator[Side]:
             shared = {f"MPIR_CVAR_{theirs.upper()}_POSIX_INTRA_ALGORITHM": "release_gather"}
             more = {"MPIR_CVAR_COLL_SHM_LIMIT_PER_NODE": "1048576"}
             yield Side(mpi, "release_gather", shared | more)
-            cells = {f"MPIR_CVAR_{name}_INTRANODE_BUFFER_TOTAL_SIZE": "1048576" for name in ("BCAST", "REDUCE")}
+            cells = {
+                f"MPIR_CVAR_{name}_INTRANODE_BUFFER_TOTAL_SIZE": "1048576"
+                for name in ("BCAST", "REDUCE")
+            }
             yield Side(mpi, "release_gather, 1 MiB", shared | more | cells)
     else:
         yield Side(mpi, "shm", {"I_MPI_FABRICS": "shm"})
         yield Side(mpi, "shm, pt2pt", {"I_MPI_FABRICS": "shm", "I_MPI_COLL_INTRANODE": "pt2pt"})
         for number in INTEL[theirs]:
-            yield Side(mpi, f"shm, {number}", {"I_MPI_FABRICS": "shm", f"I_MPI_ADJUST_{theirs.upper()}": str(number)})
+            yield Side(
+                mpi,
+                f"shm, {number}",
+                {"I_MPI_FABRICS": "shm", f"I_MPI_ADJUST_{theirs.upper()}": str(number)},
+            )

@@ -1,4 +1,5 @@
-"""A collective of hpcai against the best MPI that is installed, each MPI with its best setting at each size, interleaved.
+"""A collective of hpcai against the best MPI that is installed, each MPI with its best setting at
+each size, interleaved.
 
     make bench-mpis
     python -m bench.rivals allreduce --ranks 2
@@ -6,14 +7,16 @@
     python -m bench.rivals allreduce --dtype bf16 --first-pass 4
     python -m bench.rivals allreduce --link 10gbit -b 1M -e 64M -f 4 -n 7    # between two hosts (root; see two_hosts.sh)
 
-`make bench-mpis` makes an environment for each MPI in build/mpis. First every setting of every MPI is tried, one after the other,
-at each size or at every Kth (`--first-pass K`; sizes between have the setting of the one before). Then the best setting of each
-MPI and hpcai's sides take turns in changing order, each in a job of its own, while the others sleep. A time is the slowest
-rank's; ratios are medians over rounds of the rival's time by hpcai's.
+`make bench-mpis` makes an environment for each MPI in build/mpis. First every setting of every MPI
+is tried, one after the other, at each size or at every Kth (`--first-pass K`; sizes between have
+the setting of the one before). Then the best setting of each MPI and hpcai's sides take turns in
+changing order, each in a job of its own, while the others sleep. A time is the slowest rank's;
+ratios are medians over rounds of the rival's time by hpcai's.
 
-All sides call in place, but MPI's alltoall and reduce-scatter, which have a second array. From 4 KiB up arrays are written anew
-before each call, which is not timed; below, calls follow each other. All results are checked before they are timed. f16 and bf16
-are compared with MPIs that have these types, and with as many elements of f32 in hpcai.
+All sides call in place, but MPI's alltoall and reduce-scatter, which have a second array. From 4
+KiB up arrays are written anew before each call, which is not timed; below, calls follow each other.
+All results are checked before they are timed. f16 and bf16 are compared with MPIs that have these
+types, and with as many elements of f32 in hpcai.
 """
 
 from __future__ import annotations
@@ -46,14 +49,17 @@ BLOCK_S = 0.02
 """Seconds of calls in a block, about."""
 
 HOPELESS = 10
-"""From FROM_UPPER on, a setting that is this many times slower than the best so far is not tried on larger arrays."""
+"""From FROM_UPPER on, a setting that is this many times slower than the best so far is not tried on
+larger arrays.
+"""
 
 FROM_UPPER = 16 << 10
 """Bytes from which the geometric mean counts."""
 
 LINK_START_S, LINK_TRIED_S = 20.0, 5.0
-"""Between hosts: limits of a job's start, and of an answer while settings are tried. A rank that polls can keep the kernel from
-the core on which it handles packets.
+"""Between hosts: limits of a job's start, and of an answer while settings are tried.
+
+A rank that polls can keep the kernel from the core on which it handles packets.
 """
 
 
@@ -62,34 +68,74 @@ class WrongResultError(Exception):
 
 
 def main(arguments: list[str] | None = None) -> None:
-    parser = argparse.ArgumentParser(prog="bench.rivals", description=(__doc__ or "").splitlines()[0])
+    parser = argparse.ArgumentParser(
+        prog="bench.rivals", description=(__doc__ or "").splitlines()[0]
+    )
     parser.add_argument("collective", choices=COLLECTIVES)
     parser.add_argument("--ranks", type=int, default=2)
-    parser.add_argument("-b", "--begin", type=size_of, default=4, help="smallest size of the array in bytes (K, M, G)")
+    parser.add_argument(
+        "-b",
+        "--begin",
+        type=size_of,
+        default=4,
+        help="smallest size of the array in bytes (K, M, G)",
+    )
     parser.add_argument("-e", "--end", type=size_of, default=size_of("256M"), help="largest size")
     parser.add_argument("-f", "--factor", type=int, default=2, help="factor between sizes")
     parser.add_argument("--dtype", choices=DTYPES, default="f32", help="type of elements")
-    parser.add_argument("--first-pass", type=int, default=1, metavar="K", help="try all settings at every Kth size only")
+    parser.add_argument(
+        "--first-pass",
+        type=int,
+        default=1,
+        metavar="K",
+        help="try all settings at every Kth size only",
+    )
     parser.add_argument("-n", "--rounds", type=int, default=25, help="turns of each side")
-    parser.add_argument("--mpis", type=Path, default=ROOT / "build/mpis", help="the folder of the MPIs' environments")
-    parser.add_argument("--settings", nargs="+", metavar="NAME", help="try these settings only, by the names that a run prints")
+    parser.add_argument(
+        "--mpis",
+        type=Path,
+        default=ROOT / "build/mpis",
+        help="the folder of the MPIs' environments",
+    )
+    parser.add_argument(
+        "--settings",
+        nargs="+",
+        metavar="NAME",
+        help="try these settings only, by the names that a run prints",
+    )
     parser.add_argument("--against", nargs="+", choices=MPIS, help="compare with these MPIs only")
     parser.add_argument("--json", type=Path, help="file for the numbers")
-    parser.add_argument("--link", default="", metavar="RATE", help="between two hosts, half of the ranks each, such as 10gbit")
+    parser.add_argument(
+        "--link",
+        default="",
+        metavar="RATE",
+        help="between two hosts, half of the ranks each, such as 10gbit",
+    )
     options = parser.parse_args(arguments)
     if options.link and options.collective != "allreduce":
         parser.error("--link is for allreduce")
     options.compared = options.against or (tuple(BETWEEN_HOSTS) if options.link else MPIS)
     options.kinds = KINDS[:1] if options.link else KINDS
-    if absent := [mpi for mpi in options.compared if not (options.mpis / mpi / "bin/python").exists()]:
+    if absent := [
+        mpi for mpi in options.compared if not (options.mpis / mpi / "bin/python").exists()
+    ]:
         parser.error(f"{options.mpis} lacks {', '.join(absent)}; make them by: make bench-mpis")
-    sizes = [options.begin * options.factor**i for i in range(64) if options.begin * options.factor**i <= options.end]
+    sizes = [
+        options.begin * options.factor**i
+        for i in range(64)
+        if options.begin * options.factor**i <= options.end
+    ]
     link = f" on two hosts, {options.link}" if options.link else ""
     print(f"# {options.collective}, {options.dtype}, {options.ranks} ranks{link}. {processor()}")
     records = interleaved(options, screened(options, sizes), sizes)
     summary(records)
     if options.json:
-        about = {"machine": processor(), "collective": options.collective, "dtype": options.dtype, "ranks": options.ranks}
+        about = {
+            "machine": processor(),
+            "collective": options.collective,
+            "dtype": options.dtype,
+            "ranks": options.ranks,
+        }
         options.json.write_text(strict_json.dumps(about | {"records": records}, indent=1))
 
 
@@ -98,7 +144,11 @@ def start(options: argparse.Namespace, side: Side) -> Job:
     ours = "openmpi" if options.link else "mpich"
     prefix = options.mpis / (ours if side.mpi == "hpcai" else side.mpi)
     dropped = ("OPENBLAS_CORETYPE", "PYTHONPATH", "VIRTUAL_ENV")
-    environment = {name: value for name, value in os.environ.items() if name not in dropped and not name.startswith("HPCAI_")}
+    environment = {
+        name: value
+        for name, value in os.environ.items()
+        if name not in dropped and not name.startswith("HPCAI_")
+    }
     environment |= {
         "PYTHONPATH": str(ROOT),
         "PATH": f"{prefix}/bin:/usr/sbin:/usr/bin:/sbin:/bin",
@@ -108,9 +158,24 @@ def start(options: argparse.Namespace, side: Side) -> Job:
     environment |= {"HPCAI_KERNELS": "required"} | side.variables
     serve = [f"{prefix}/bin/python", "-m", "bench.rival_ranks", side.mpi]
     if options.link:
-        exports = [word for name in ("PYTHONPATH", "OMP_NUM_THREADS", "HPCAI_KERNELS", *side.variables) for word in ("-x", name)]
-        script = ["bench/two_hosts.sh", options.link, str(options.ranks // 2), *(exports if prefix.name == "openmpi" else [])]
-        return Job([*script, *serve], options.ranks, environment | {"MPI": prefix.name, "LIMIT_S": "3600"}, ROOT, LINK_START_S)
+        exports = [
+            word
+            for name in ("PYTHONPATH", "OMP_NUM_THREADS", "HPCAI_KERNELS", *side.variables)
+            for word in ("-x", name)
+        ]
+        script = [
+            "bench/two_hosts.sh",
+            options.link,
+            str(options.ranks // 2),
+            *(exports if prefix.name == "openmpi" else []),
+        ]
+        return Job(
+            [*script, *serve],
+            options.ranks,
+            environment | {"MPI": prefix.name, "LIMIT_S": "3600"},
+            ROOT,
+            LINK_START_S,
+        )
     crowded = options.ranks > (os.cpu_count() or 1)
     if side.mpi == "openmpi":
         environment |= {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
@@ -121,13 +186,19 @@ def start(options: argparse.Namespace, side: Side) -> Job:
     else:
         environment |= {"MPIR_CVAR_POLLS_BEFORE_YIELD": "0"} if crowded else {}
         binding = [] if crowded else ["-bind-to", "core"]
-    return Job([f"{prefix}/bin/mpirun", *binding, "-n", str(options.ranks), *serve], options.ranks, environment, ROOT)
+    return Job(
+        [f"{prefix}/bin/mpirun", *binding, "-n", str(options.ranks), *serve],
+        options.ranks,
+        environment,
+        ROOT,
+    )
 
 
 def screened(options: argparse.Namespace, sizes: list[int]) -> dict[str, dict[int, Side]]:
     """Return each MPI's fastest setting at each size, timed by a few blocks.
 
-    An MPI is missing if it cannot run the collective, and from the size on at which it is hopelessly slow.
+    An MPI is missing if it cannot run the collective, and from the size on at which it is
+    hopelessly slow.
     """
     tried = sizes[:: options.first_pass]
     least = dict[int, float]()
@@ -139,12 +210,19 @@ def screened(options: argparse.Namespace, sizes: list[int]) -> dict[str, dict[in
     return best
 
 
-def best_settings(options: argparse.Namespace, mpi: str, sizes: list[int], least: dict[int, float]) -> dict[int, Side]:
-    """Return the fastest setting of an MPI at each size. least: the time of the fastest of all so far, which is updated."""
+def best_settings(
+    options: argparse.Namespace, mpi: str, sizes: list[int], least: dict[int, float]
+) -> dict[int, Side]:
+    """Return the fastest setting of an MPI at each size.
+
+    least: the time of the fastest of all so far, which is updated.
+    """
     fastest: dict[int, tuple[float, Side]] = {}
     named = options.settings
     for side in [
-        candidate for candidate in settings(mpi, options.collective, options.link) if not named or candidate.setting in named
+        candidate
+        for candidate in settings(mpi, options.collective, options.link)
+        if not named or candidate.setting in named
     ]:
         try:
             with start(options, side) as job:
@@ -153,20 +231,27 @@ def best_settings(options: argparse.Namespace, mpi: str, sizes: list[int], least
                 for size in sizes:
                     time = quick_time(job, options, size, fastest.get(size, (None,))[0])
                     if size >= FROM_UPPER and time > HOPELESS * least.get(size, time):
-                        print(f"# {mpi}, {side.setting}: {1e6 * time:,.0f} us at {size} B, not tried from there on", flush=True)
+                        print(
+                            f"# {mpi}, {side.setting}: {1e6 * time:,.0f} us at {size} B, not "
+                            "tried from there on",
+                            flush=True,
+                        )
                         break
                     least[size] = min(time, least.get(size, time))
                     if size not in fastest or time < fastest[size][0]:
                         fastest[size] = time, side
         except (ConnectionError, TimeoutError, WrongResultError) as error:
             print(f"# {mpi}, {side.setting}: left out, {error}", flush=True)
-    print(f"# {mpi}: " + "; ".join(f"{size}: {side.setting}" for size, (_, side) in fastest.items()), flush=True)
+    print(
+        f"# {mpi}: " + "; ".join(f"{size}: {side.setting}" for size, (_, side) in fastest.items()),
+        flush=True,
+    )
     return {size: side for size, (_, side) in fastest.items()}
 
 
 def quick_time(job: Job, options: argparse.Namespace, size: int, known: float | None) -> float:
-    """Return the seconds per call: the median of three blocks, or the first block's if it takes twice as long as is known
-    already.
+    """Return the seconds per call: the median of three blocks, or the first block's if it takes
+    twice as long as is known already.
     """
     prepare(job, options.collective, size, "ordinary", options.dtype)
     inner = calls_of_block(job)
@@ -182,7 +267,9 @@ def prepare(job: Job, collective: str, size: int, kind: str, dtype: str) -> None
 
     Raises: WrongResultError, if the collective's result on it is wrong.
     """
-    if wrong := [answer for answer in job.ask(f"use {collective} {size} {kind} {dtype}") if answer != "ok"]:
+    if wrong := [
+        answer for answer in job.ask(f"use {collective} {size} {kind} {dtype}") if answer != "ok"
+    ]:
         raise WrongResultError(wrong[0])
 
 
@@ -195,22 +282,39 @@ def block(job: Job, inner: int) -> float:
     return max(map(float, job.ask(f"time {inner}"))) / inner
 
 
-def interleaved(options: argparse.Namespace, best: dict[str, dict[int, Side]], sizes: list[int]) -> list[dict[str, Any]]:
-    """Return a record of each size: all sides' median times, and the ratios of the best rival's to hpcai's."""
+def interleaved(
+    options: argparse.Namespace, best: dict[str, dict[int, Side]], sizes: list[int]
+) -> list[dict[str, Any]]:
+    """Return a record of each size: all sides' median times, and the ratios of the best rival's to
+    hpcai's.
+    """
     records = []
     rng = random.Random(0)
     with ExitStack() as stack:
         ours = stack.enter_context(start(options, Side("hpcai", "", {})))
-        names = {(side.mpi, side.setting): side for chosen in best.values() for side in chosen.values()}
+        names = {
+            (side.mpi, side.setting): side for chosen in best.values() for side in chosen.values()
+        }
         theirs = {name: stack.enter_context(start(options, side)) for name, side in names.items()}
         messages = Side("hpcai", MESSAGES, {"HPCAI_CONNECTIONS": "0"})
         beside = {MESSAGES: stack.enter_context(start(options, messages))} if options.link else {}
-        head = f"# {'bytes':>11} {'ordinary us':>12} {'symmetric us':>13} {'best MPI us':>12} {'ratio':>7} {'ratio':>7}  best MPI"
+        head = (
+            f"# {'bytes':>11} {'ordinary us':>12} {'symmetric us':>13} {'best MPI us':>12} "
+            f"{'ratio':>7} {'ratio':>7}  best MPI"
+        )
         print(head, flush=True)
         for size in sizes:
-            rivals = {mpi: theirs[mpi, chosen[size].setting] for mpi, chosen in best.items() if size in chosen}
+            rivals = {
+                mpi: theirs[mpi, chosen[size].setting]
+                for mpi, chosen in best.items()
+                if size in chosen
+            }
             times = turns(options, ours, rivals | beside, size, rng)
-            record = record_of(size, times, {mpi: chosen[size].setting for mpi, chosen in best.items() if size in chosen})
+            record = record_of(
+                size,
+                times,
+                {mpi: chosen[size].setting for mpi, chosen in best.items() if size in chosen},
+            )
             records.append(record)
             print(line(record), flush=True)
     return records
@@ -241,7 +345,9 @@ def turns(
 
 
 def record_of(size: int, times: dict[str, list[float]], chosen: dict[str, str]) -> dict[str, Any]:
-    """Return a size's record. rival: the fastest MPI. ratio: its time over each kind's, and the f32 side's over the ordinary
+    """Return a size's record.
+
+    rival: the fastest MPI. ratio: its time over each kind's, and the f32 side's over the ordinary
     kind's.
     """
     medians = {name: statistics.median(values) for name, values in times.items()}
@@ -275,7 +381,9 @@ def line(record: dict[str, Any]) -> str:
 
 def summary(records: list[dict[str, Any]]) -> None:
     """Print the smallest ratio and the geometric mean of large sizes."""
-    print(f"\n| | smallest ratio (at) | geometric mean from {FROM_UPPER >> 10} KiB |\n|---|---|---|")
+    print(
+        f"\n| | smallest ratio (at) | geometric mean from {FROM_UPPER >> 10} KiB |\n|---|---|---|"
+    )
     for kind in records[0]["ratio"]:
         worst = min(records, key=lambda record: record["ratio"][kind])
         upper = [log(record["ratio"][kind]) for record in records if record["size"] >= FROM_UPPER]

@@ -1,7 +1,9 @@
-"""--robust against ByzFL under four attacks by 2 of 10 ranks: `python -m bench.robust --data mnist --data-dir FOLDER`.
+"""--robust against ByzFL under four attacks by 2 of 10 ranks: `python -m bench.robust --data mnist
+--data-dir FOLDER`.
 
-Both sides start from the same parameters and see the same samples. The other side is a loop in PyTorch with ByzFL's aggregators.
-Both use ByzFL's attacks, which know the vectors of all honest ranks.
+Both sides start from the same parameters and see the same samples. The other side is a loop in
+PyTorch with ByzFL's aggregators. Both use ByzFL's attacks, which know the vectors of all honest
+ranks.
 Needs torch, scipy and `pip install --no-deps byzfl==0.0.11`.
 """
 
@@ -54,7 +56,10 @@ def byzfl(module: str) -> Any:
 
 
 def their_rule(name: str) -> Callable[[Any], Any]:
-    """Return ByzFL's aggregator for a value of --robust. Without a limit it gets the median norm in each call."""
+    """Return ByzFL's aggregator for a value of --robust.
+
+    Without a limit it gets the median norm in each call.
+    """
     library = byzfl("aggregators")
     (base, _, argument) = name.partition(":")
 
@@ -67,7 +72,9 @@ def their_rule(name: str) -> Callable[[Any], Any]:
 
     rules = {
         "mean": library.Average,
-        "clip": lambda: lambda vectors: library.Average()(library.Clipping(limit(vectors))(vectors.copy())),
+        "clip": lambda: (
+            lambda vectors: library.Average()(library.Clipping(limit(vectors))(vectors.copy()))
+        ),
         "centered": lambda: centered,
         "median": library.Median,
         "trimmed": lambda: library.TrMean(int(argument)),
@@ -104,7 +111,13 @@ def ours(dataset: Dataset, rule: str, attack: str, steps: int) -> float:
 
     def flipped(data: Any, options: Any, of_rank: Any, *more: Any) -> Any:
         x, target, samples = batch_of(data, options, of_rank, *more)
-        return x, dataset.classes - 1 - target if attack == "label flip" and of_rank.mesh.dp.rank >= HONEST else target, samples
+        return (
+            x,
+            dataset.classes - 1 - target
+            if attack == "label flip" and of_rank.mesh.dp.rank >= HONEST
+            else target,
+            samples,
+        )
 
     options: dict[str, Any] = {
         "hidden": (HIDDEN,),
@@ -121,8 +134,15 @@ def ours(dataset: Dataset, rule: str, attack: str, steps: int) -> float:
         mock.patch.object(replica, "robust_rule", return_value=reducer._replace(reduce=attacked)),
         mock.patch.object(step_functions, "batch_of", flipped),
     ):
-        options |= {"robust": "median", "robust_momentum": BETA, "run_dir": folder, "auto_options": ()}
-        trained = hpcai.run_threads(RANKS, lambda comm: hpcai.fit("mlp", dataset, comm, **options))[0]
+        options |= {
+            "robust": "median",
+            "robust_momentum": BETA,
+            "run_dir": folder,
+            "auto_options": (),
+        }
+        trained = hpcai.run_threads(RANKS, lambda comm: hpcai.fit("mlp", dataset, comm, **options))[
+            0
+        ]
     return float(trained.summary["test_accuracy"])
 
 
@@ -135,28 +155,42 @@ def theirs(dataset: Dataset, rule: str, attack: str, steps: int) -> float:
     model = network(dataset)
     initial = models.initialise(model, 0, np.dtype(np.float32))
     params = [
-        torch.tensor(initial[slot.start : slot.stop].reshape(slot.shape), requires_grad=True) for slot in model.layout.slots
+        torch.tensor(initial[slot.start : slot.stop].reshape(slot.shape), requires_grad=True)
+        for slot in model.layout.slots
     ]
     sizes = [p.numel() for p in params]
     aggregate = their_rule(rule)
     momenta = np.zeros((RANKS, sum(sizes)), np.float32)
 
     def scores(index: Any, train: bool) -> tuple[Any, Any]:
-        x, target = map(torch.tensor, take(dataset, index, np.empty((len(index), features), np.float32), train=train))
-        return torch.relu(x.flatten(1) @ params[0] + params[1]) @ params[2] + params[3], target.long()
+        x, target = map(
+            torch.tensor,
+            take(dataset, index, np.empty((len(index), features), np.float32), train=train),
+        )
+        return torch.relu(x.flatten(1) @ params[0] + params[1]) @ params[2] + params[
+            3
+        ], target.long()
 
     for step in range(steps):
         batch = sharding.global_batch(dataset.train_samples, BATCH, 0, step)
         for rank in range(RANKS):
             y, target = scores(sharding.shard(batch, rank, RANKS), True)
-            target = dataset.classes - 1 - target if attack == "label flip" and rank >= HONEST else target
-            loss = torch.nn.functional.cross_entropy(y, target, reduction="sum") * RANKS / len(batch)
+            target = (
+                dataset.classes - 1 - target
+                if attack == "label flip" and rank >= HONEST
+                else target
+            )
+            loss = (
+                torch.nn.functional.cross_entropy(y, target, reduction="sum") * RANKS / len(batch)
+            )
             gradient = torch.cat([g.reshape(-1) for g in torch.autograd.grad(loss, params)]).numpy()
             momenta[rank] = BETA * momenta[rank] + (1 - BETA) * gradient
         vectors = momenta.copy()
         lie(attack, vectors)
         with torch.no_grad():
-            for p, change in zip(params, torch.tensor(aggregate(vectors)).split(sizes), strict=True):
+            for p, change in zip(
+                params, torch.tensor(aggregate(vectors)).split(sizes), strict=True
+            ):
                 p -= LR * change.reshape(p.shape)
     y, target = scores(np.arange(dataset.test_samples), False)
     return float((y.argmax(1) == target).float().mean())
@@ -164,7 +198,9 @@ def theirs(dataset: Dataset, rule: str, attack: str, steps: int) -> float:
 
 def main() -> None:
     """Print the test accuracies in %, as hpcai's / ByzFL's."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--data", default="digits")
     parser.add_argument("--data-dir", type=Path)
     parser.add_argument("--steps", type=int, default=240)
@@ -174,7 +210,10 @@ def main() -> None:
     dataset = sources.load(chosen.data, chosen.data_dir, None, ())
     print(f"| rule | {' | '.join(ATTACKS)} | worst |\n|{'---|' * 7}")
     for rule in chosen.rules:
-        pairs = [[100 * side(dataset, rule, attack, chosen.steps) for side in (ours, theirs)] for attack in ATTACKS]
+        pairs = [
+            [100 * side(dataset, rule, attack, chosen.steps) for side in (ours, theirs)]
+            for attack in ATTACKS
+        ]
         cells = " | ".join(f"{a:.1f} / {b:.1f}" for a, b in [*pairs, np.min(pairs[1:], axis=0)])
         print(f"| {rule} | {cells} |", flush=True)
 

@@ -1,11 +1,14 @@
-"""Strong and weak scaling of a gpt on the cores that are there, meshes and ZeRO side by side, and a prediction of larger worlds.
+"""Strong and weak scaling of a gpt on the cores that are there, meshes and ZeRO side by side, and a
+prediction of larger worlds.
 
     mpirun -n 2 python -m bench.scaling [--plot scaling.png]
 
-Measured: a step of training on 1 rank and on all, all sides interleaved. Strong: the same global batch; weak: the same batch a
-rank. Predicted, and marked so: the same model on 1 to 4,096 ranks in nodes of 8. Each pipeline schedule is played through with
-the measured seconds of the stages' layers; collectives of tensor parallelism cost what they were measured to cost on this node,
-those of data parallelism what hpcai/comm/cost_model.py predicts with this machine's constants. The same prediction
+Measured: a step of training on 1 rank and on all, all sides interleaved. Strong: the same global
+batch; weak: the same batch a rank. Predicted, and marked so: the same model on 1 to 4,096 ranks in
+nodes of 8. Each pipeline schedule is played through with the measured seconds of the stages'
+layers; collectives of tensor parallelism cost what they were measured to cost on this node, those
+of data parallelism what hpcai/comm/cost_model.py predicts with this machine's constants. The same
+prediction
 is made for the meshes that were measured, and its error is shown.
 """
 
@@ -43,8 +46,9 @@ NODE = 8
 
 
 class Costs(NamedTuple):
-    """Measured seconds: of each group of layers on one sample, of the optimizer on one parameter; of a tensor-parallel collective
-    and of a byte in it; parameters and bytes of a sample's activations.
+    """Measured seconds: of each group of layers on one sample, of the optimizer on one parameter;
+    of a tensor-parallel collective and of a byte in it; parameters and bytes of a sample's
+    activations.
     """
 
     groups: list[float]
@@ -60,19 +64,37 @@ def main() -> None:
     parser.add_argument("--layers", type=int, default=4)
     parser.add_argument("--width", type=int, default=128)
     parser.add_argument(
-        "--batch", type=int, default=16, help="windows of 128 bytes: all ranks together (strong), a rank (weak: half)"
+        "--batch",
+        type=int,
+        default=16,
+        help="windows of 128 bytes: all ranks together (strong), a rank (weak: half)",
     )
     parser.add_argument("--blocks", type=int, default=12)
     parser.add_argument("--plot", type=Path)
     arguments = parser.parse_args()
     comm = hpcai.init()
-    shape = ["--data", "text:random", "--layers", str(arguments.layers), "--width", str(arguments.width), "--optimizer", "adamw"]
+    shape = [
+        "--data",
+        "text:random",
+        "--layers",
+        str(arguments.layers),
+        "--width",
+        str(arguments.width),
+        "--optimizer",
+        "adamw",
+    ]
     options = parse([*shape, "--batch", str(arguments.batch)])
     costs = measured_costs(options, comm)
     assert comm.selection()  # read by all together
     if comm.rank == 0:
-        print(f"gpt of {arguments.layers} blocks, width {arguments.width}, context {CONTEXT}, {costs.parameters:,} parameters,")
-        print(f"f32, AdamW, one thread a rank; medians of {arguments.blocks} interleaved blocks of 2 steps. {machine(comm)}.\n")
+        print(
+            f"gpt of {arguments.layers} blocks, width {arguments.width}, context {CONTEXT}, "
+            f"{costs.parameters:,} parameters,"
+        )
+        print(
+            f"f32, AdamW, one thread a rank; medians of {arguments.blocks} interleaved blocks of "
+            f"2 steps. {machine(comm)}.\n"
+        )
     strong(options, comm, costs, arguments.blocks)
     weak(options, comm, arguments.blocks)
     if comm.rank == 0:
@@ -83,7 +105,9 @@ def splits(ranks: int) -> dict[str, list[str]]:
     """Return the flags of each configuration that is measured on this many ranks."""
     if ranks == 1:
         return {"1 rank": []}
-    flags = {f"dp={ranks}{f', ZeRO-{zero}' if zero else ''}": ["--zero", str(zero)] for zero in range(4)}
+    flags = {
+        f"dp={ranks}{f', ZeRO-{zero}' if zero else ''}": ["--zero", str(zero)] for zero in range(4)
+    }
     flags[f"tp={ranks}"] = ["--mesh", f"dp=1,tp={ranks}"]
     flags[f"pp={ranks}, 1f1b"] = ["--mesh", f"dp=1,pp={ranks}", "--micro-batches", str(4 * ranks)]
     flags[f"pp={ranks}, zb-h1"] = [*flags[f"pp={ranks}, 1f1b"], "--pipeline-schedule", "zb-h1"]
@@ -93,7 +117,10 @@ def splits(ranks: int) -> dict[str, list[str]]:
 def side(options: Options, flags: list[str], comm: Communicator) -> tuple[Callable[[], Any], int]:
     """Return a step on the mesh that the flags name, and the bytes that a rank keeps."""
     parsed = parse(["--data", "text:random", *flags])
-    changes = {name: getattr(parsed, name) for name in ("mesh", "zero", "micro_batches", "pipeline_schedule", "pipeline_chunks")}
+    changes = {
+        name: getattr(parsed, name)
+        for name in ("mesh", "zero", "micro_batches", "pipeline_schedule", "pipeline_chunks")
+    }
     here = dataclasses.replace(options, **changes)
     _, _, dataset = random_batch(comm, 1, CONTEXT)
     replica = new_replica(from_options.plan_of(here, dataset, comm.size), dataset, comm)
@@ -102,7 +129,9 @@ def side(options: Options, flags: list[str], comm: Communicator) -> tuple[Callab
     share = slice(options.batch * dp.rank // dp.size, options.batch * (dp.rank + 1) // dp.size)
     x, y = (rng.integers(0, 256, (options.batch, CONTEXT))[share] for _ in range(2))
     count = iter(range(1 << 30))
-    return lambda: train_step(replica, x, y, options.batch, next(count), 1e-3), sum(memory_bytes(replica.buffers).values())
+    return lambda: train_step(replica, x, y, options.batch, next(count), 1e-3), sum(
+        memory_bytes(replica.buffers).values()
+    )
 
 
 def strong(options: Options, comm: Communicator, costs: Costs, blocks: int) -> None:
@@ -119,18 +148,23 @@ def strong(options: Options, comm: Communicator, costs: Costs, blocks: int) -> N
     if comm.rank:
         return
     print(f"## Strong scaling: a batch of {options.batch} windows\n")
-    print("| | step | speed-up | kept by a rank | predicted step | off by |\n|---|---|---|---|---|---|")
+    print(
+        "| | step | speed-up | kept by a rank | predicted step | off by |\n"
+        "|---|---|---|---|---|---|"
+    )
     for name, values in times.items():
         seconds = statistics.median(values)
         ratio = statistics.median(a / b for a, b in zip(times["1 rank"], values, strict=True))
         guess = predict(costs, options, named(name), options.batch, comm)
         print(
-            f"| {name} | {1e3 * seconds:.1f} ms | {ratio:.2f} | {memory[name] / 2**20:.1f} MiB | {1e3 * guess:.1f} ms | "
-            f"{guess / seconds - 1:+.0%} |"
+            f"| {name} | {1e3 * seconds:.1f} ms | {ratio:.2f} | {memory[name] / 2**20:.1f} MiB | "
+            f"{1e3 * guess:.1f} ms | {guess / seconds - 1:+.0%} |"
         )
     if comm.size > 1:
         plain = times[f"dp={comm.size}"]
-        against = statistics.median(b / a for a, b in zip(plain, times[f"dp={comm.size}, ZeRO-1"], strict=True))
+        against = statistics.median(
+            b / a for a, b in zip(plain, times[f"dp={comm.size}, ZeRO-1"], strict=True)
+        )
         print(f"\nZeRO-1 takes {against:.3f} of plain data parallelism's step.\n")
 
 
@@ -140,12 +174,21 @@ def weak(options: Options, comm: Communicator, blocks: int) -> None:
     alone = comm.split(comm.rank)
     assert alone is not None
     single_step, _ = side(dataclasses.replace(options, batch=each), [], alone)
-    sides: dict[str, Callable[[], Any]] = {"1 rank": lambda: single_step() if comm.rank == 0 else None}
+    sides: dict[str, Callable[[], Any]] = {
+        "1 rank": lambda: single_step() if comm.rank == 0 else None
+    }
     for name in (f"dp={comm.size}", f"dp={comm.size}, ZeRO-1") if comm.size > 1 else ():
-        sides[name], _ = side(dataclasses.replace(options, batch=each * comm.size), splits(comm.size)[name], comm)
+        sides[name], _ = side(
+            dataclasses.replace(options, batch=each * comm.size), splits(comm.size)[name], comm
+        )
     times = interleaved(comm, sides, blocks, 2)
     if comm.rank == 0:
-        print(f"## Weak scaling: a batch of {each} windows a rank\n\n| | step | efficiency |\n|---|---|---|")
+        print(
+            f"## Weak scaling: a batch of {each} windows a rank\n"
+            "\n"
+            "| | step | efficiency |\n"
+            "|---|---|---|"
+        )
         for name, values in times.items():
             ratio = statistics.median(a / b for a, b in zip(times["1 rank"], values, strict=True))
             print(f"| {name} | {1e3 * statistics.median(values):.1f} ms | {ratio:.0%} |")
@@ -165,7 +208,11 @@ def measured_costs(options: Options, comm: Communicator) -> Costs:
     """Measured on rank 0 alone, but for the collectives."""
     samples = 4
     model = gpt.gpt(gpt.Shape(options.layers, options.width, options.heads, CONTEXT))
-    groups = stages.measure(model, np.zeros((samples, CONTEXT), np.int64), np.dtype(np.float32)) if comm.rank == 0 else []
+    groups = (
+        stages.measure(model, np.zeros((samples, CONTEXT), np.int64), np.dtype(np.float32))
+        if comm.rank == 0
+        else []
+    )
     flat = models.initialise(model, 0)
     optimizer = build_optimizer(from_options.optimizer(options), model)
     grads = flat.copy()
@@ -177,11 +224,15 @@ def measured_costs(options: Options, comm: Communicator) -> Costs:
         times.append(perf_counter() - begin)
     call_s, byte_s = collective(comm)
     seconds = [group.seconds / samples for group in comm.allgather_object(groups)[0]]
-    return Costs(seconds, min(times) / flat.size, call_s, byte_s, flat.size, 4 * CONTEXT * options.width)
+    return Costs(
+        seconds, min(times) / flat.size, call_s, byte_s, flat.size, 4 * CONTEXT * options.width
+    )
 
 
 def collective(comm: Communicator) -> tuple[float, float]:
-    """Return the seconds of a call and of a byte of an allgather followed by a reduce-scatter among these ranks."""
+    """Return the seconds of a call and of a byte of an allgather followed by a reduce-scatter among
+    these ranks.
+    """
     if comm.size == 1:
         return 1e-6, 1e-10
     points = []
@@ -200,13 +251,20 @@ def collective(comm: Communicator) -> tuple[float, float]:
     return points[0], byte_s
 
 
-def predict(costs: Costs, options: Options, split: tuple[Sizes, str, int], batch: int, comm: Communicator) -> float:
-    """Return the seconds of a step: the pipeline's timeline, the sum over data-parallel ranks, the optimizer."""
+def predict(
+    costs: Costs, options: Options, split: tuple[Sizes, str, int], batch: int, comm: Communicator
+) -> float:
+    """Return the seconds of a step: the pipeline's timeline, the sum over data-parallel ranks, the
+    optimizer.
+    """
     axes, schedule, micros = split
     samples = batch / axes.dp / micros
     layers = [seconds * samples / axes.tp for seconds in costs.groups]
     if axes.tp > 1:  # forward and backward gather and scatter once each in every group
-        layers = [seconds + 2 * (costs.call_s + costs.byte_s * costs.activation * samples) for seconds in layers]
+        layers = [
+            seconds + 2 * (costs.call_s + costs.byte_s * costs.activation * samples)
+            for seconds in layers
+        ]
     slowest = max(sum(layers[span]) for span in stages.balanced_cut(layers, axes.pp))
     timelines = schedules.simulate(
         schedules.plan(schedule, axes.pp, micros),
@@ -227,31 +285,49 @@ def reduction(nbytes: float, axes: Sizes, costs: Costs, comm: Communicator) -> f
         return costs.call_s + costs.byte_s * nbytes
     shape = WorldShape(-(-axes.dp // on_node), on_node, axes.dp)
     constants = comm.selection().constants._replace(library_call_s=0.0, library_byte_s=0.0)
-    return cost_model.predict(cost_model.choose(int(nbytes), shape, constants), int(nbytes), shape, constants)
+    return cost_model.predict(
+        cost_model.choose(int(nbytes), shape, constants), int(nbytes), shape, constants
+    )
 
 
 def predicted(options: Options, comm: Communicator, costs: Costs, plot: Path | None) -> None:
-    """Weak scaling, half the batch for every rank, from 1 to 4,096 ranks. Prediction, not measurement."""
+    """Weak scaling, half the batch for every rank, from 1 to 4,096 ranks.
+
+    Prediction, not measurement.
+    """
     each = options.batch // 2
     kinds: dict[str, Callable[[int], tuple[Sizes, str, int] | None]] = {
         "dp": lambda n: (Sizes(dp=n), "1f1b", 1),
         "dp x tp=4": lambda n: (Sizes(dp=n // 4, tp=4), "1f1b", 1) if n >= 4 else None,
         "dp x pp=4, 1f1b": lambda n: (Sizes(dp=n // 4, pp=4), "1f1b", 16) if n >= 4 else None,
         "dp x pp=4, zb-h1": lambda n: (Sizes(dp=n // 4, pp=4), "zb-h1", 16) if n >= 4 else None,
-        "dp x tp=2 x pp=2, zb-h1": lambda n: (Sizes(dp=n // 4, tp=2, pp=2), "zb-h1", 16) if n >= 4 else None,
+        "dp x tp=2 x pp=2, zb-h1": lambda n: (
+            (Sizes(dp=n // 4, tp=2, pp=2), "zb-h1", 16) if n >= 4 else None
+        ),
     }
     single_s = predict(costs, options, (Sizes(), "1f1b", 1), each, comm)
     rows: dict[str, list[float | None]] = {}
-    print(f"## PREDICTION, not measured: weak scaling to 4,096 ranks, {each} windows a rank, nodes of {NODE}\n")
-    print(f"Constants of the network: {comm.selection().source} ({comm.selection().constants.message_s * 1e6:.0f} us a message,")
-    print(f"{1e-9 / comm.selection().constants.network_byte_s:.1f} GB/s). Efficiency against one rank.\n")
+    print(
+        f"## PREDICTION, not measured: weak scaling to 4,096 ranks, {each} windows a rank, nodes "
+        f"of {NODE}\n"
+    )
+    print(
+        f"Constants of the network: {comm.selection().source} "
+        f"({comm.selection().constants.message_s * 1e6:.0f} us a message,"
+    )
+    print(
+        f"{1e-9 / comm.selection().constants.network_byte_s:.1f} GB/s). Efficiency against one "
+        "rank.\n"
+    )
     print(f"| ranks | {' | '.join(kinds)} |\n|---{'|---' * len(kinds)}|")
     for power in range(13):
         n = 1 << power
         cells = []
         for name, make in kinds.items():
             split = make(n)
-            efficiency = single_s / predict(costs, options, split, each * n, comm) if split else None
+            efficiency = (
+                single_s / predict(costs, options, split, each * n, comm) if split else None
+            )
             rows.setdefault(name, []).append(efficiency)
             cells.append(f"{efficiency:.0%}" if efficiency else "")
         print(f"| {n:,} | {' | '.join(cells)} |")
@@ -268,9 +344,16 @@ def draw(path: Path, rows: dict[str, list[float | None]]) -> None:
 
     figure, axes = pyplot.subplots(figsize=(7, 4), layout="constrained")
     for name, values in rows.items():
-        points = [(1 << power, 100 * value) for power, value in enumerate(values) if value is not None]
+        points = [
+            (1 << power, 100 * value) for power, value in enumerate(values) if value is not None
+        ]
         axes.plot(*zip(*points, strict=True), marker="o", markersize=3, label=name)
-    axes.set(xlabel="ranks", ylabel="weak-scaling efficiency, %", xscale="log", title="PREDICTION (simulated, not measured)")
+    axes.set(
+        xlabel="ranks",
+        ylabel="weak-scaling efficiency, %",
+        xscale="log",
+        title="PREDICTION (simulated, not measured)",
+    )
     axes.set_xscale("log", base=2)
     axes.set_ylim(0, 105)
     axes.grid(alpha=0.3)

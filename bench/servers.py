@@ -4,8 +4,9 @@
     mpirun -n 5 python -m bench.servers --slow 4           # one of 4 workers needs 4 times as long for a sample
     mpirun -n 4 python -m bench.servers --copies           # 2 workers; 2 servers with and without copies of each other's slices
 
---carry compares with the same protocol by MPI_Send and MPI_Recv of whole arrays, in turn in the same run. --slow compares with
-synchronous steps of the 4 workers; a sample's work is a sleep, so that 2 cores do for all ranks. --copies has real work.
+--carry compares with the same protocol by MPI_Send and MPI_Recv of whole arrays, in turn in the
+same run. --slow compares with synchronous steps of the 4 workers; a sample's work is a sleep, so
+that 2 cores do for all ranks. --copies has real work.
 """
 
 from __future__ import annotations
@@ -33,7 +34,9 @@ ELEMENTS, ROUNDS, EXCHANGES = 1 << 24, 7, 6
 """Parameters of 4 bytes; how often each way is timed; exchanges of each worker in a round."""
 
 SAMPLE_S, BATCH, STEPS, FEW = 0.001, 64, 30, 24
-"""Seconds of a sample, samples of a step, steps that are timed; those of a round in which two ways take turns."""
+"""Seconds of a sample, samples of a step, steps that are timed; those of a round in which two ways
+take turns.
+"""
 
 
 def replica_of(flags: str, comm: Communicator, width: int) -> tuple[Any, Any, Any]:
@@ -99,11 +102,17 @@ def carry(comm: Communicator) -> None:
         for name, seconds in times.items():
             print(f"| {name} | {nbytes / statistics.median(seconds) / 1e9:.2f} GB/s |")
         ratios = [b / a for a, b in zip(*times.values(), strict=True)]
-        print(f"{statistics.median(ratios):.2f} times as many bytes; in single rounds {min(ratios):.2f} to {max(ratios):.2f}")
+        print(
+            f"{statistics.median(ratios):.2f} times as many bytes; in single rounds "
+            f"{min(ratios):.2f} to {max(ratios):.2f}"
+        )
 
 
 def steps_of(begun: tuple[Any, Any, Any], sample_s: float = 0.0) -> Callable[[int], None]:
-    """Return a function that makes so many steps. begun: from `replica_of`; sample_s: seconds that a sample takes besides."""
+    """Return a function that makes so many steps.
+
+    begun: from `replica_of`; sample_s: seconds that a sample takes besides.
+    """
     from hpcai.train.planning import from_options
     from hpcai.train.step import train_step
     from hpcai.train.training import batch_of, sample_buffer
@@ -122,14 +131,19 @@ def steps_of(begun: tuple[Any, Any, Any], sample_s: float = 0.0) -> Callable[[in
 def copies(comm: Communicator) -> None:
     """Print the time of a step with and without copies of the servers' slices."""
     flags = "--strategy ps:async --servers 2 --hidden 1024,1024 --batch 256 --optimizer adam"
-    works = [steps_of(replica_of(f"{flags} --redundancy {copied}", comm, 1024)) for copied in (0, 1)]
-    sides: dict[str, Callable[[], None]] = {str(copied): functools.partial(work, FEW) for copied, work in enumerate(works)}
+    works = [
+        steps_of(replica_of(f"{flags} --redundancy {copied}", comm, 1024)) for copied in (0, 1)
+    ]
+    sides: dict[str, Callable[[], None]] = {
+        str(copied): functools.partial(work, FEW) for copied, work in enumerate(works)
+    }
     without, kept = interleaved(comm, sides, ROUNDS, 1).values()
     if comm.rank == 0:
         ratios = sorted(b / a for a, b in zip(without, kept, strict=True))
         times = [f"{1000 * statistics.median(seconds) / FEW:.1f}" for seconds in (without, kept)]
         print(
-            f"a step takes {times[0]} ms without copies, {times[1]} ms with them: {statistics.median(ratios):.2f} times as long"
+            f"a step takes {times[0]} ms without copies, {times[1]} ms with them: "
+            f"{statistics.median(ratios):.2f} times as long"
         )
         print(f"in single rounds {', '.join(f'{ratio:.2f}' for ratio in ratios)}")
 
@@ -155,9 +169,15 @@ def main() -> None:
     import hpcai
 
     parser = argparse.ArgumentParser(prog="bench.servers", description=__doc__.splitlines()[0])
-    parser.add_argument("--carry", action="store_true", help="bytes a second between workers and a server")
-    parser.add_argument("--slow", type=float, default=0.0, help="worker 0 needs so many times as long for a sample")
-    parser.add_argument("--copies", action="store_true", help="the cost of copies of the servers' slices")
+    parser.add_argument(
+        "--carry", action="store_true", help="bytes a second between workers and a server"
+    )
+    parser.add_argument(
+        "--slow", type=float, default=0.0, help="worker 0 needs so many times as long for a sample"
+    )
+    parser.add_argument(
+        "--copies", action="store_true", help="the cost of copies of the servers' slices"
+    )
     arguments = parser.parse_args()
     comm = hpcai.init()
     if arguments.carry:

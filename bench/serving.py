@@ -2,9 +2,10 @@
 
     mpirun -n 2 python -m bench.serving [--part steps|lengths|arrivals] [--no-transformers]
 
-A gpt of 26 million parameters with random weights, f32. transformers has the same weights, and a thread on each core; hpcai has a
-rank of one thread on each. Sides take turns. steps: the time of a token. lengths: a queue of requests whose answers have
-exponentially distributed lengths, 16 at once. arrivals: latencies of requests that come at random.
+A gpt of 26 million parameters with random weights, f32. transformers has the same weights, and a
+thread on each core; hpcai has a rank of one thread on each. Sides take turns. steps: the time of a
+token. lengths: a queue of requests whose answers have exponentially distributed lengths, 16 at
+once. arrivals: latencies of requests that come at random.
 """
 
 from __future__ import annotations
@@ -48,7 +49,12 @@ class Transformers:
         self.torch = torch
         self.cache = DynamicCache
         torch.set_num_threads(os.cpu_count() or 1)
-        sizes = {"n_embd": SHAPE.width, "n_layer": SHAPE.layers, "n_head": SHAPE.heads, "n_positions": SHAPE.context}
+        sizes = {
+            "n_embd": SHAPE.width,
+            "n_layer": SHAPE.layers,
+            "n_head": SHAPE.heads,
+            "n_positions": SHAPE.context,
+        }
         config = GPT2Config(
             vocab_size=SHAPE.tokens,
             bos_token_id=0,
@@ -63,17 +69,29 @@ class Transformers:
     def _fill(self) -> None:
         """Copy the weights of random_gpt. torch has no other initial values to offer than ours."""
         restored = random_gpt.restored(shape=SHAPE)
-        ours = {layer.name: params for layer, params in zip(restored.model.layers, restored.params, strict=True)}
+        ours = {
+            layer.name: params
+            for layer, params in zip(restored.model.layers, restored.params, strict=True)
+        }
         put = self.torch.from_numpy
-        state = {"transformer.wte.weight": ours["embedding"]["token"], "transformer.wpe.weight": ours["embedding"]["position"]}
+        state = {
+            "transformer.wte.weight": ours["embedding"]["token"],
+            "transformer.wpe.weight": ours["embedding"]["position"],
+        }
         state |= {f"transformer.ln_f.{key}": x for key, x in ours["head/norm"].items()}
         state["lm_head.weight"] = ours["head"]["token"]
-        names = {"attention/norm": "ln_1", "attention/qkv": "attn.c_attn", "attention/out": "attn.c_proj"}
+        names = {
+            "attention/norm": "ln_1",
+            "attention/qkv": "attn.c_attn",
+            "attention/out": "attn.c_proj",
+        }
         names |= {"hidden/norm": "ln_2", "hidden/up": "mlp.c_fc", "hidden/down": "mlp.c_proj"}
         for i in range(SHAPE.layers):
             for name, theirs in names.items():
                 for key, x in ours[f"block{i + 1}/{name}"].items():
-                    state[f"transformer.h.{i}.{theirs}.{key}"] = x.T if name.endswith(("qkv", "up")) and x.ndim == 2 else x
+                    state[f"transformer.h.{i}.{theirs}.{key}"] = (
+                        x.T if name.endswith(("qkv", "up")) and x.ndim == 2 else x
+                    )
         self.model.load_state_dict({key: put(np.ascontiguousarray(x)) for key, x in state.items()})
 
     def begin(self, count: int) -> None:
@@ -94,7 +112,10 @@ def engines(comm: Communicator) -> tuple[Engine, Engine]:
     single = comm.split(comm.rank)
     assert single is not None
     alike = [meshes.mesh(group, meshes.Sizes(tp=group.size)) for group in (comm, single)]
-    both, alone = (Engine(random_gpt.restored(mesh, SHAPE), slots=SLOTS, cache_tokens=SLOTS * SHAPE.context) for mesh in alike)
+    both, alone = (
+        Engine(random_gpt.restored(mesh, SHAPE), slots=SLOTS, cache_tokens=SLOTS * SHAPE.context)
+        for mesh in alike
+    )
     return both, alone
 
 
@@ -118,7 +139,8 @@ def steps(comm: Communicator, rounds: int, compared: bool) -> None:
         sides: dict[str, Callable[[], Any]] = {
             "hpcai, 2 ranks": both.step,
             "hpcai, 1 rank": nothing if comm.rank else alone.step,
-            "hpcai, 1 rank on each core": alone.step,  # how much slower each core is while the others work too
+            # how much slower each core is while the others work too
+            "hpcai, 1 rank on each core": alone.step,
             "memory": nothing if comm.rank else lambda: np.dot(read, read),
         }
         if compared:
@@ -134,24 +156,45 @@ def steps(comm: Communicator, rounds: int, compared: bool) -> None:
 def _print_steps(count: int, times: dict[str, list[float]], read_bytes: int) -> None:
     weights = 4 * 12 * SHAPE.layers * SHAPE.width**2 + 4 * SHAPE.tokens * SHAPE.width
     speed = [read_bytes / seconds for seconds in times.pop("memory")]
-    print(f"\n{count} at once; memory is read at {statistics.median(speed) / 1e9:.1f} GB/s by one core\n")
-    print("| | ms a step | tokens/s | of 1 rank's time | weights read at, of the memory's speed |\n|---|---|---|---|---|")
+    print(
+        "\n"
+        f"{count} at once; memory is read at {statistics.median(speed) / 1e9:.1f} GB/s by one "
+        "core\n"
+    )
+    print(
+        "| | ms a step | tokens/s | of 1 rank's time | weights read at, of the memory's speed |\n"
+        "|---|---|---|---|---|"
+    )
     for name, values in times.items():
-        ratio = statistics.median(seconds / other for seconds, other in zip(values, times["hpcai, 1 rank"], strict=True))
-        share = statistics.median(weights / seconds / other for seconds, other in zip(values, speed, strict=True))
+        ratio = statistics.median(
+            seconds / other for seconds, other in zip(values, times["hpcai, 1 rank"], strict=True)
+        )
+        share = statistics.median(
+            weights / seconds / other for seconds, other in zip(values, speed, strict=True)
+        )
         middle = statistics.median(values)
-        print(f"| {name} | {1e3 * middle:.2f} | {count / middle:,.0f} | {ratio:.2f} | {share:.0%} |", flush=True)
+        print(
+            f"| {name} | {1e3 * middle:.2f} | {count / middle:,.0f} | {ratio:.2f} | {share:.0%} |",
+            flush=True,
+        )
 
 
 def lengths(comm: Communicator, rounds: int, compared: bool) -> None:
-    """Print tokens a second for answers of exponential lengths, in continuous and in static batches.
+    """Print tokens a second for answers of exponential lengths, in continuous and in static
+    batches.
 
-    A static batch ends when its longest answer does. Elsewhere, as in transformers, rows of answers that have ended are computed
-    until then; hpcai can also leave them out.
+    A static batch ends when its longest answer does. Elsewhere, as in transformers, rows of answers
+    that have ended are computed until then; hpcai can also leave them out.
     """
     both, _ = engines(comm)
     rival = Transformers() if compared and comm.rank == 0 else None
-    counts = np.random.default_rng(0).exponential(MEAN, 3 * SLOTS).clip(1, SHAPE.context - PROMPT).astype(int).tolist()
+    counts = (
+        np.random.default_rng(0)
+        .exponential(MEAN, 3 * SLOTS)
+        .clip(1, SHAPE.context - PROMPT)
+        .astype(int)
+        .tolist()
+    )
 
     def served(at_once: int, whole: bool = False) -> None:
         for start in range(0, len(counts), at_once):
@@ -174,26 +217,40 @@ def lengths(comm: Communicator, rounds: int, compared: bool) -> None:
     }
     if compared:
         sides["transformers, static"] = (theirs if rival else nothing, sum(counts[:SLOTS]))
-    times = interleaved(comm, {name: call for name, (call, _) in sides.items()}, rounds, 1, uncounted=0)
+    times = interleaved(
+        comm, {name: call for name, (call, _) in sides.items()}, rounds, 1, uncounted=0
+    )
     if comm.rank == 0:
         print("\n| | tokens/s | continuous is faster by |\n|---|---|---|")
-        speeds = {name: [sides[name][1] / seconds for seconds in values] for name, values in times.items()}
+        speeds = {
+            name: [sides[name][1] / seconds for seconds in values] for name, values in times.items()
+        }
         for name, values in speeds.items():
-            ratio = statistics.median(a / b for a, b in zip(speeds["hpcai, continuous"], values, strict=True))
+            ratio = statistics.median(
+                a / b for a, b in zip(speeds["hpcai, continuous"], values, strict=True)
+            )
             print(f"| {name} | {statistics.median(values):,.0f} | {ratio:.2f} |", flush=True)
 
 
 def arrivals(comm: Communicator, rounds: int, compared: bool) -> None:
-    """Print latencies at several arrival rates, for some seconds each. transformers' static batches sustain none of them."""
+    """Print latencies at several arrival rates, for some seconds each.
+
+    transformers' static batches sustain none of them.
+    """
     both, _ = engines(comm)
     if comm.rank == 0:
         print(
-            "\n| requests/s | first token, ms: p50 | p99 | between tokens, ms: p50 | p99 | tokens/s |\n|---|---|---|---|---|---|"
+            "\n"
+            "| requests/s | first token, ms: p50 | p99 | between tokens, ms: p50 | p99 | tokens/s "
+            "|\n"
+            "|---|---|---|---|---|---|"
         )
     for rate in (3, 8, 13):
         rng = np.random.default_rng(rate)
         due = np.cumsum(rng.exponential(1 / rate, rate * rounds))
-        counts = rng.exponential(MEAN, len(due)).clip(1, SHAPE.context - PROMPT).astype(int).tolist()
+        counts = (
+            rng.exponential(MEAN, len(due)).clip(1, SHAPE.context - PROMPT).astype(int).tolist()
+        )
         last = due.copy()
         first = list[float]()
         between = list[float]()
@@ -211,8 +268,14 @@ def arrivals(comm: Communicator, rounds: int, compared: bool) -> None:
                 last[output.id] = now
                 seen.add(output.id)
         if comm.rank == 0:
-            middle = [f"{1e3 * np.percentile(some, p):.1f}" for some in (first, between) for p in (50, 99)]
-            print(f"| {rate} | {' | '.join(middle)} | {sum(counts) / (perf_counter() - begin):,.0f} |", flush=True)
+            middle = [
+                f"{1e3 * np.percentile(some, p):.1f}" for some in (first, between) for p in (50, 99)
+            ]
+            print(
+                f"| {rate} | {' | '.join(middle)} | {sum(counts) / (perf_counter() - begin):,.0f} "
+                "|",
+                flush=True,
+            )
 
 
 PARTS = {"steps": (steps, 15), "lengths": (lengths, 3), "arrivals": (arrivals, 12)}

@@ -1,8 +1,10 @@
-"""hpcai's schedules on a simulated fat tree of 1,024 nodes: whether "auto" chooses well, and the weak scaling of GPT-2 small.
+"""hpcai's schedules on a simulated fat tree of 1,024 nodes: whether "auto" chooses well, and the
+weak scaling of GPT-2 small.
 
     nice python -m bench.simulated        # needs SimGrid: Debian's python3-simgrid
 
-It writes bench/results/simulated.md and simulated.png, and ends with exit code 1 if "auto" takes over 1.3 times the best time.
+It writes bench/results/simulated.md and simulated.png, and ends with exit code 1 if "auto" takes
+over 1.3 times the best time.
 """
 
 from __future__ import annotations
@@ -85,7 +87,10 @@ def algorithms_for(nbytes: int) -> list[str]:
 def allreduce_seconds(tree: FatTree, sizes: tuple[int, ...] = SIZES) -> dict[int, dict[str, float]]:
     """Return the simulated seconds of an all-reduce on the whole tree, by bytes and algorithm."""
     cases = [(nbytes, name) for nbytes in sizes for name in algorithms_for(nbytes)]
-    replays = [simulated_replay.lockstep(tree.nodes, Call("allreduce", nbytes // 4, 4), name) for nbytes, name in cases]
+    replays = [
+        simulated_replay.lockstep(tree.nodes, Call("allreduce", nbytes // 4, 4), name)
+        for nbytes, name in cases
+    ]
     times: dict[int, dict[str, float]] = {nbytes: {} for nbytes in sizes}
     for (nbytes, name), seconds in zip(cases, simulate(tree, replays), strict=True):
         times[nbytes][name] = seconds
@@ -94,22 +99,41 @@ def allreduce_seconds(tree: FatTree, sizes: tuple[int, ...] = SIZES) -> dict[int
 
 def auto_ratio(nodes: int, nbytes: int, seconds: dict[str, float]) -> float:
     """Return the time of the algorithm that an untuned run chooses, divided by the best time."""
-    return seconds[cost_model.choose(nbytes, WorldShape(nodes, 1, nodes), Constants())] / min(seconds.values())
+    return seconds[cost_model.choose(nbytes, WorldShape(nodes, 1, nodes), Constants())] / min(
+        seconds.values()
+    )
 
 
 def lockstep_errors(tree: FatTree, sizes: tuple[int, ...]) -> list[float]:
-    """Return by how much replays in lockstep differ from full ones, for all-reduces and for the calls of int8."""
-    cases = [(Call("allreduce", nbytes // 4, 4), name) for nbytes in sizes for name in algorithms_for(nbytes)]
-    cases += [(Call(kind, tree.nodes * 50_000), name) for kind in ("alltoall", "allgather") for name in ALGORITHMS[1:]]
+    """Return by how much replays in lockstep differ from full ones, for all-reduces and for the
+    calls of int8.
+    """
+    cases = [
+        (Call("allreduce", nbytes // 4, 4), name)
+        for nbytes in sizes
+        for name in algorithms_for(nbytes)
+    ]
+    cases += [
+        (Call(kind, tree.nodes * 50_000), name)
+        for kind in ("alltoall", "allgather")
+        for name in ALGORITHMS[1:]
+    ]
     ways = (simulated_replay.full, simulated_replay.lockstep)
     seconds = simulate(tree, [replay(tree.nodes, *case) for case in cases for replay in ways])
-    return [abs(lockstep / full - 1) for full, lockstep in zip(seconds[::2], seconds[1::2], strict=True)]
+    return [
+        abs(lockstep / full - 1) for full, lockstep in zip(seconds[::2], seconds[1::2], strict=True)
+    ]
 
 
-def allreduce_table(times: dict[int, dict[str, float]], tapered: dict[int, dict[str, float]]) -> list[str]:
+def allreduce_table(
+    times: dict[int, dict[str, float]], tapered: dict[int, dict[str, float]]
+) -> list[str]:
     """Return the table of algorithms."""
     shape = WorldShape(TREE.nodes, 1, TREE.nodes)
-    lines = [f"| bytes | {' | '.join(ALGORITHMS)} | auto | auto / best | with 16 spines |", "|---" * 7 + "|"]
+    lines = [
+        f"| bytes | {' | '.join(ALGORITHMS)} | auto | auto / best | with 16 spines |",
+        "|---" * 7 + "|",
+    ]
     for nbytes, seconds in times.items():
         cells = [format_size(nbytes)]
         for name in ALGORITHMS:
@@ -119,7 +143,9 @@ def allreduce_table(times: dict[int, dict[str, float]], tapered: dict[int, dict[
             else:
                 cells.append("")
         cells.append(cost_model.choose(nbytes, shape, Constants()))
-        cells += [f"{auto_ratio(TREE.nodes, nbytes, of_tree[nbytes]):.2f}" for of_tree in (times, tapered)]
+        cells += [
+            f"{auto_ratio(TREE.nodes, nbytes, of_tree[nbytes]):.2f}" for of_tree in (times, tapered)
+        ]
         lines.append(f"| {' | '.join(cells)} |")
     return lines
 
@@ -129,11 +155,20 @@ def gpt2_trace(nodes: int, compress: str) -> StepTrace:
     options = parse([*GPT2.split(), "--batch", str(nodes), "--compress", compress])
     tokens = np.zeros(4 * options.context, np.uint16)
     no_labels = np.zeros(0, np.int64)
-    dataset = Dataset("zeros", tokens, no_labels, tokens, no_labels, (options.context,), TOKENS, context=options.context)
-    speed = RankSpeed(cores=2, computing_s=COMPUTING_S, coding_s=0.0)
-    return StepRehearsal(plan_of(options, dataset, nodes), dataset, WorldShape(nodes, 1, nodes), Constants(), speed).trace(
-        threads.alone()
+    dataset = Dataset(
+        "zeros",
+        tokens,
+        no_labels,
+        tokens,
+        no_labels,
+        (options.context,),
+        TOKENS,
+        context=options.context,
     )
+    speed = RankSpeed(cores=2, computing_s=COMPUTING_S, coding_s=0.0)
+    return StepRehearsal(
+        plan_of(options, dataset, nodes), dataset, WorldShape(nodes, 1, nodes), Constants(), speed
+    ).trace(threads.alone())
 
 
 def weak_scaling() -> tuple[np.ndarray, np.ndarray]:
@@ -141,7 +176,10 @@ def weak_scaling() -> tuple[np.ndarray, np.ndarray]:
     codecs = dict.fromkeys(series.compress for series in SERIES)
     traces = {(nodes, codec): gpt2_trace(nodes, codec) for nodes in NODE_COUNTS for codec in codecs}
     calls = list(dict.fromkeys(call for trace in traces.values() for call in trace.all_calls))
-    replays = [simulated_replay.lockstep(c.shape.nodes, c.call, forecast_cost.algorithm_of(c, Constants())) for c in calls]
+    replays = [
+        simulated_replay.lockstep(c.shape.nodes, c.call, forecast_cost.algorithm_of(c, Constants()))
+        for c in calls
+    ]
     simulated_s = dict(zip(calls, simulate(TREE, replays), strict=True))
 
     def by_simgrid(call: RecordedCall) -> CallTime:
@@ -154,15 +192,23 @@ def weak_scaling() -> tuple[np.ndarray, np.ndarray]:
     for row, series in enumerate(SERIES):
         for column, nodes in enumerate(NODE_COUNTS):
             trace = with_coding(traces[nodes, series.compress], series.coding_s)
-            steps[:, row, column] = [forecast_cost.step_time(trace, way, True).step_s for way in (by_simgrid, by_counter)]
+            steps[:, row, column] = [
+                forecast_cost.step_time(trace, way, True).step_s for way in (by_simgrid, by_counter)
+            ]
     return steps[0], steps[1]
 
 
 def scaling_table(simulated: np.ndarray, counted: np.ndarray) -> list[str]:
     """Return the table of the weak scaling."""
-    lines = [f"| nodes | {' | '.join(series.name for series in SERIES)} |", "|---" * (1 + len(SERIES)) + "|"]
+    lines = [
+        f"| nodes | {' | '.join(series.name for series in SERIES)} |",
+        "|---" * (1 + len(SERIES)) + "|",
+    ]
     for nodes, *pairs in zip(NODE_COUNTS, simulated.T, counted.T, strict=True):
-        cells = [f"{1e3 * by_simgrid:.1f} ({1e3 * by_counter:.1f})" for by_simgrid, by_counter in zip(*pairs, strict=True)]
+        cells = [
+            f"{1e3 * by_simgrid:.1f} ({1e3 * by_counter:.1f})"
+            for by_simgrid, by_counter in zip(*pairs, strict=True)
+        ]
         lines.append(f"| {nodes:,} | {' | '.join(cells)} |")
     return lines
 
@@ -176,10 +222,19 @@ def plot(path: Path, simulated: np.ndarray, counted: np.ndarray) -> None:
     for series, by_simgrid, by_counter in zip(SERIES, simulated, counted, strict=True):
         (line,) = axes.plot(NODE_COUNTS, 1e3 * by_simgrid, marker="o", label=series.name)
         axes.plot(NODE_COUNTS, 1e3 * by_counter, linestyle="--", color=line.get_color())
-    axes.axhline(1e3 * COMPUTING_S, color="gray", linestyle=":", label=f"computing alone (assumed: {1e3 * COMPUTING_S:.0f} ms)")
+    axes.axhline(
+        1e3 * COMPUTING_S,
+        color="gray",
+        linestyle=":",
+        label=f"computing alone (assumed: {1e3 * COMPUTING_S:.0f} ms)",
+    )
     axes.set_xscale("log", base=2)
     axes.set_xticks(NODE_COUNTS, [f"{nodes:,}" for nodes in NODE_COUNTS])
-    axes.set(xlabel="nodes, one rank each", ylabel="ms a step", ylim=(0, 1.1e3 * max(simulated.max(), counted.max())))
+    axes.set(
+        xlabel="nodes, one rank each",
+        ylabel="ms a step",
+        ylim=(0, 1.1e3 * max(simulated.max(), counted.max())),
+    )
     axes.set_title("SIMULATED: weak scaling of GPT-2 small on a fat tree, 200 Gbit/s, 2 us")
     axes.legend(title="solid: SimGrid; dashed: the counter", loc="lower right", ncols=2)
     figure.savefig(path, dpi=100)
@@ -188,7 +243,10 @@ def plot(path: Path, simulated: np.ndarray, counted: np.ndarray) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="bench.simulated", description=__doc__.splitlines()[0])
     parser.add_argument(
-        "--output", type=Path, default=Path(__file__).parent / "results", help="folder for the table and the plot"
+        "--output",
+        type=Path,
+        default=Path(__file__).parent / "results",
+        help="folder for the table and the plot",
     )
     folder = parser.parse_args().output
     errors = lockstep_errors(CHECK_TREE, (*SIZES[:-1], 64 << 20))
@@ -212,7 +270,9 @@ def main() -> int:
     print(text)
     (folder / "simulated.md").write_text(text)
     plot(folder / "simulated.png", simulated, counted)
-    return int(max(auto_ratio(TREE.nodes, nbytes, seconds) for nbytes, seconds in times.items()) > LIMIT)
+    return int(
+        max(auto_ratio(TREE.nodes, nbytes, seconds) for nbytes, seconds in times.items()) > LIMIT
+    )
 
 
 if __name__ == "__main__":

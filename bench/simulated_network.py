@@ -1,6 +1,9 @@
-"""Runs replays on a fat tree in SimGrid. It needs neither numpy nor hpcai, since SimGrid's module belongs to the system's Python.
+"""Runs replays on a fat tree in SimGrid.
 
-Reads {"tree": ..., "replays": [...]} on stdin, as simulated_replay.py writes it, and prints the seconds of each replay as JSON.
+It needs neither numpy nor hpcai, since SimGrid's module belongs to the system's Python.
+
+Reads {"tree": ..., "replays": [...]} on stdin, as simulated_replay.py writes it, and prints the
+seconds of each replay as JSON.
 """
 
 from __future__ import annotations
@@ -12,8 +15,16 @@ from typing import Any
 
 import simgrid  # type: ignore[import-not-found]
 
-SETTINGS = ("network/model:CM02", "network/TCP-gamma:0", "network/crosstraffic:0", "surf/precision:1e-12")
-"""Flows share links fairly. The default model would add TCP's window, acknowledgments, and factors of 13 and 0.97."""
+SETTINGS = (
+    "network/model:CM02",
+    "network/TCP-gamma:0",
+    "network/crosstraffic:0",
+    "surf/precision:1e-12",
+)
+"""Flows share links fairly.
+
+The default model would add TCP's window, acknowledgments, and factors of 13 and 0.97.
+"""
 
 PEERS: dict[str, Callable[[int, int, int], int]] = {
     "xor": lambda node, peer, nodes: node ^ peer,
@@ -24,7 +35,9 @@ PEERS: dict[str, Callable[[int, int, int], int]] = {
 
 
 def build_tree(tree: dict[str, Any]) -> list[Any]:
-    """Return the hosts of a fat tree of two levels, on which all pairs of hosts have the same latency."""
+    """Return the hosts of a fat tree of two levels, on which all pairs of hosts have the same
+    latency.
+    """
     hosts = []
 
     def create_host(zone: Any, coordinates: list[int], number: int) -> tuple[Any, None]:
@@ -32,27 +45,43 @@ def build_tree(tree: dict[str, Any]) -> list[Any]:
         return hosts[-1].netpoint, None
 
     leaves = tree["nodes"] // tree["nodes_per_leaf"]
-    levels = simgrid.FatTreeParams(2, [tree["nodes_per_leaf"], leaves], [1, tree["uplinks"]], [1, 1])
+    levels = simgrid.FatTreeParams(
+        2, [tree["nodes_per_leaf"], leaves], [1, tree["uplinks"]], [1, 1]
+    )
     callbacks = simgrid.ClusterCallbacks(create_host, None, None)
     duplex = simgrid.Link.SharingPolicy.SPLITDUPLEX
-    simgrid.NetZone.create_fatTree_zone("tree", None, levels, callbacks, tree["bytes_per_s"], 0, duplex).seal()
+    simgrid.NetZone.create_fatTree_zone(
+        "tree", None, levels, callbacks, tree["bytes_per_s"], 0, duplex
+    ).seal()
     for number, host in enumerate(hosts):
-        links, _ = host.route_to(hosts[number ^ 1])  # up to the leaf switch, and down to the neighbor
+        # up to the leaf switch, and down to the neighbor
+        links, _ = host.route_to(hosts[number ^ 1])
         for link in links:
             link.set_latency(tree["latency_s"] / 2)
     return hosts
 
 
 def in_lockstep(hosts: list[Any], program: list[list[Any]]) -> float:
-    """Let all hosts run one program, and return its seconds with those of the steps that it leaves out."""
+    """Let all hosts run one program, and return its seconds with those of the steps that it leaves
+    out.
+    """
     began = marked = simgrid.Engine.clock
     skipped_s = 0.0
     messages: list[list[Any]] = []
     for action, *values in program:
         if action == "start":
             pattern, peer, nbytes = values
-            pairs = [(host, hosts[PEERS[pattern](node, peer, len(hosts))]) for node, host in enumerate(hosts)]
-            messages.append([simgrid.Comm.sendto_async(source, to, nbytes) for source, to in pairs if source is not to])
+            pairs = [
+                (host, hosts[PEERS[pattern](node, peer, len(hosts))])
+                for node, host in enumerate(hosts)
+            ]
+            messages.append(
+                [
+                    simgrid.Comm.sendto_async(source, to, nbytes)
+                    for source, to in pairs
+                    if source is not to
+                ]
+            )
         elif action == "wait":
             if values[0] < len(messages):  # an older one was left out, and has ended long ago
                 _wait(messages[-1 - values[0]])
@@ -75,7 +104,10 @@ def _wait(flows: list[Any]) -> None:
 def in_full(hosts: list[Any], schedules: list[list[list[Any]]]) -> float:
     """Let each host run its own schedule, and return the seconds until the last has ended."""
     began = simgrid.Engine.clock
-    actors = [simgrid.Actor.create("rank", hosts[rank], _run_schedule, rank, steps) for rank, steps in enumerate(schedules)]
+    actors = [
+        simgrid.Actor.create("rank", hosts[rank], _run_schedule, rank, steps)
+        for rank, steps in enumerate(schedules)
+    ]
     for actor in actors:
         actor.join()
     return simgrid.Engine.clock - began
@@ -98,7 +130,9 @@ def _run_schedule(rank: int, steps: list[list[Any]]) -> None:
 
 def main() -> None:
     request = json.load(sys.stdin)
-    engine = simgrid.Engine(["simulated", "--log=root.thres:warning", *(f"--cfg={setting}" for setting in SETTINGS)])
+    engine = simgrid.Engine(
+        ["simulated", "--log=root.thres:warning", *(f"--cfg={setting}" for setting in SETTINGS)]
+    )
     hosts = build_tree(request["tree"])
     seconds = []
 

@@ -1,7 +1,9 @@
-"""Turns hpcai's schedules into replays for SimGrid (simulated_network.py), with one rank on each node.
+"""Turns hpcai's schedules into replays for SimGrid (simulated_network.py), with one rank on each
+node.
 
-A *full* replay runs every rank's schedule. A replay in *lockstep* runs rank 0's schedule on all nodes at once, with the peers
-moved along, and extrapolates long runs of equal steps. That needs a number of nodes that is a power of two.
+A *full* replay runs every rank's schedule. A replay in *lockstep* runs rank 0's schedule on all
+nodes at once, with the peers moved along, and extrapolates long runs of equal steps. That needs a
+number of nodes that is a power of two.
 """
 
 from __future__ import annotations
@@ -16,7 +18,18 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpcai.comm.algorithms import table
-from hpcai.comm.algorithms.schedule import Await, Call, Check, Copy, Fold, Pack, Receive, Schedule, Send, ceil_div
+from hpcai.comm.algorithms.schedule import (
+    Await,
+    Call,
+    Check,
+    Copy,
+    Fold,
+    Pack,
+    Receive,
+    Schedule,
+    Send,
+    ceil_div,
+)
 from hpcai.comm.cost_model import Constants
 from hpcai.comm.layout import NodeLayout
 from hpcai.core import strict_json
@@ -37,7 +50,10 @@ Replay = dict[str, Any]
 
 
 class FatTree(NamedTuple):
-    """Two levels of switches. uplinks: from each leaf switch; as many as it has nodes give full bisection bandwidth."""
+    """Two levels of switches.
+
+    uplinks: from each leaf switch; as many as it has nodes give full bisection bandwidth.
+    """
 
     nodes: int = 1024
     nodes_per_leaf: int = 32
@@ -56,7 +72,9 @@ def find_simgrid() -> tuple[str, str] | None:
     """Return a Python that has SimGrid, and SimGrid's version; None if there is none."""
     for python in filter(lambda path: Path(path).exists(), PYTHONS):
         program = "import simgrid; print(simgrid.simgrid_version)"
-        found = subprocess.run([python, "-I", "-c", program], capture_output=True, text=True, timeout=60)
+        found = subprocess.run(
+            [python, "-I", "-c", program], capture_output=True, text=True, timeout=60
+        )
         if found.returncode == 0:
             return python, found.stdout.strip()
     return None
@@ -65,7 +83,9 @@ def find_simgrid() -> tuple[str, str] | None:
 def simulate(tree: FatTree, replays: Sequence[Replay]) -> list[float]:
     """Return the simulated seconds of each replay."""
     if (found := find_simgrid()) is None:
-        raise SystemExit("expected a Python with SimGrid, got none; on Debian install python3-simgrid")
+        raise SystemExit(
+            "expected a Python with SimGrid, got none; on Debian install python3-simgrid"
+        )
     command = [found[0], "-I", str(Path(__file__).with_name("simulated_network.py"))]
     request = strict_json.dumps({"tree": tree._asdict(), "replays": replays})
     ended = subprocess.run(command, input=request, capture_output=True, text=True, timeout=LIMIT_S)
@@ -78,7 +98,11 @@ def simulate(tree: FatTree, replays: Sequence[Replay]) -> list[float]:
 def full(nodes: int, call: Call, algorithm: str) -> Replay:
     """Return the replay of every rank's schedule."""
     layout = NodeLayout(range(nodes))
-    return {"schedules": [list(_own_actions(table.build(layout, rank, call, algorithm))) for rank in range(nodes)]}
+    return {
+        "schedules": [
+            list(_own_actions(table.build(layout, rank, call, algorithm))) for rank in range(nodes)
+        ]
+    }
 
 
 def _own_actions(schedule: Schedule) -> Iterator[Action]:
@@ -99,14 +123,17 @@ def lockstep(nodes: int, call: Call, algorithm: str) -> Replay:
     schedule = table.build(NodeLayout(range(nodes)), 0, call, algorithm)
     is_tournament = call.kind == "alltoall" and algorithm == "hierarchical"
     steps = _steps(schedule, "mirror" if is_tournament else "shift")
-    return {"nodes": nodes, "program": [action for run in _runs(steps) for action in _shortened(run)]}
+    return {
+        "nodes": nodes,
+        "program": [action for run in _runs(steps) for action in _shortened(run)],
+    }
 
 
 def _steps(schedule: Schedule, later_pattern: str) -> list[list[Action]]:
     """Return the actions of a schedule, cut before each send.
 
-    In lockstep a rank's n-th send and its n-th receive end together, so they are one message. A wait names it by its age: the
-    number of messages that were started after it.
+    In lockstep a rank's n-th send and its n-th receive end together, so they are one message. A
+    wait names it by its age: the number of messages that were started after it.
     """
     steps: list[list[Action]] = [[]]
     pattern = "xor"  # of the opening
@@ -144,7 +171,10 @@ def _runs(steps: list[list[Action]]) -> list[list[list[Action]]]:
 
 
 def _is_alike(a: Action, b: Action) -> bool:
-    """Return whether two actions take equally long. Chunks may differ by an element, and a tournament's peers always do."""
+    """Return whether two actions take equally long.
+
+    Chunks may differ by an element, and a tournament's peers always do.
+    """
     if a[0] != b[0] or a[0] == "wait":
         return a == b
     if a[0] == "work":
@@ -154,7 +184,9 @@ def _is_alike(a: Action, b: Action) -> bool:
 
 
 def _shortened(run: list[list[Action]]) -> list[Action]:
-    """Return a run's actions. Of a long run the first steps warm up, the next are timed, and that time stands for most others.
+    """Return a run's actions.
+
+    Of a long run the first steps warm up, the next are timed, and that time stands for most others.
 
     Messages in flight together may end together, so all counts are multiples of their number.
     """
@@ -164,5 +196,11 @@ def _shortened(run: list[list[Action]]) -> list[Action]:
     has_waits = any(action[0] == "wait" for action in run[0])
     if skipped > 0 and has_waits:
         end = window + timed
-        run = [*run[:window], [("mark",)], *run[window:end], [("extrapolate", skipped / timed)], *run[end + skipped :]]
+        run = [
+            *run[:window],
+            [("mark",)],
+            *run[window:end],
+            [("extrapolate", skipped / timed)],
+            *run[end + skipped :],
+        ]
     return [action for step in run for action in step]

@@ -1,11 +1,13 @@
-"""Peak memory and time of every command at 1, 3 and 10 times its usual size: `python -m bench.sizes`.
+"""Peak memory and time of every command at 1, 3 and 10 times its usual size: `python -m
+bench.sizes`.
 
     python -m bench.sizes --only classes,text     # what grows has one of these words in its name
 
-One thing grows at a time: rows, classes, text, weights, steps, versions. Memory is the peak of the process less that of a
-process that only imports hpcai and starts MPI; time is that of processors. Commands run one after the other, on one rank, below a
-limit of address space. A command grows faster than its input if what it takes at 10 times the size lies above the line through
-what it takes at 1 and 3 times.
+One thing grows at a time: rows, classes, text, weights, steps, versions. Memory is the peak of the
+process less that of a process that only imports hpcai and starts MPI; time is that of processors.
+Commands run one after the other, on one rank, below a limit of address space. A command grows
+faster than its input if what it takes at 10 times the size lies above the line through what it
+takes at 1 and 3 times.
 """
 
 from __future__ import annotations
@@ -45,7 +47,9 @@ if not child:
 _, status, used = os.wait4(child, 0)
 print(os.waitstatus_to_exitcode(status), used.ru_maxrss / 1024, used.ru_utime + used.ru_stime)
 """
-"""A small process that starts the command: a child's peak begins with the memory of the process that started it."""
+"""A small process that starts the command: a child's peak begins with the memory of the process
+that started it.
+"""
 
 
 class Used(NamedTuple):
@@ -56,10 +60,16 @@ class Used(NamedTuple):
 
 
 def used(command: list[str], log: Path) -> Used:
-    """Run a command and return what it used. Raises: RuntimeError, with the end of its output, if it fails."""
+    """Run a command and return what it used.
+
+    Raises: RuntimeError, with the end of its output, if it fails.
+    """
     measured = [sys.executable, "-S", "-c", MEASURE, str(LIMIT), str(log), sys.executable, *command]
     environment = os.environ | {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
-    code, mb, seconds = map(float, subprocess.run(measured, check=True, capture_output=True, env=environment).stdout.split())
+    code, mb, seconds = map(
+        float,
+        subprocess.run(measured, check=True, capture_output=True, env=environment).stdout.split(),
+    )
     if code:
         raise RuntimeError(f"exit code {code:g}: {log.read_text(errors='replace').strip()[-600:]}")
     return Used(mb, seconds)
@@ -67,7 +77,9 @@ def used(command: list[str], log: Path) -> Used:
 
 def hpcai(arguments: str) -> None:
     """Run a command of hpcai whose use is not measured: it makes another one's input."""
-    subprocess.run([sys.executable, "-m", *f"hpcai.{arguments}".split()], check=True, capture_output=True)
+    subprocess.run(
+        [sys.executable, "-m", *f"hpcai.{arguments}".split()], check=True, capture_output=True
+    )
 
 
 def table(path: Path, rows: int, classes: int = 0) -> None:
@@ -82,19 +94,28 @@ def table(path: Path, rows: int, classes: int = 0) -> None:
 
 def text(path: Path, nbytes: int, line: int = 12) -> None:
     """Write words, so many in a line."""
-    words = [f"{a}{b}{c}" for a in ("ka", "to", "mi", "re") for b in ("na", "lu", "so", "") for c in ("n", "r", "s", "")]
+    words = [
+        f"{a}{b}{c}"
+        for a in ("ka", "to", "mi", "re")
+        for b in ("na", "lu", "so", "")
+        for c in ("n", "r", "s", "")
+    ]
     with path.open("w") as file:
         size = 0
         i = 0
         while size < nbytes:
             i += 1
-            size += file.write(words[(i * i * 31 + i // 7) % len(words)] + ("\n" if i % line == 0 else " "))
+            size += file.write(
+                words[(i * i * 31 + i // 7) % len(words)] + ("\n" if i % line == 0 else " ")
+            )
 
 
 def images(path: Path, count: int) -> None:
     """Write images of 28 x 28 bytes in 10 classes."""
     make = "import sys, numpy as np; r = np.random.default_rng(0); n = int(sys.argv[2]); "
-    make += "np.savez(sys.argv[1], x=r.integers(0, 256, (n, 28, 28), np.uint8), y=np.arange(n) % 10)"
+    make += (
+        "np.savez(sys.argv[1], x=r.integers(0, 256, (n, 28, 28), np.uint8), y=np.arange(n) % 10)"
+    )
     subprocess.run([sys.executable, "-c", make, str(path), str(count)], check=True)
 
 
@@ -102,8 +123,19 @@ def tokenizer(path: Path, size: int) -> None:
     """Write a tokenizer.json of words with so many tokens."""
     known = {"[UNK]": 0} | {f"{i}": i for i in range(1, size)}
     model = {"type": "WordLevel", "vocab": known, "unk_token": "[UNK]"}
-    whole: dict[str, Any] = {"version": "1.0", "truncation": None, "padding": None, "added_tokens": [], "normalizer": None}
-    whole |= {"pre_tokenizer": {"type": "Whitespace"}, "post_processor": None, "decoder": None, "model": model}
+    whole: dict[str, Any] = {
+        "version": "1.0",
+        "truncation": None,
+        "padding": None,
+        "added_tokens": [],
+        "normalizer": None,
+    }
+    whole |= {
+        "pre_tokenizer": {"type": "Whitespace"},
+        "post_processor": None,
+        "decoder": None,
+        "model": model,
+    }
     path.write_text(strict_json.dumps(whole))
 
 
@@ -182,13 +214,22 @@ def _steps(folder: Path, times: int) -> None:
 
 def _versions(folder: Path, times: int) -> None:
     _trained(folder, "--data digits --model softmax --steps 1")
-    register = "import sys; from hpcai.registry.__main__ import main; [main(sys.argv[2:]) for _ in range(int(sys.argv[1]))]"
+    register = (
+        "import sys; from hpcai.registry.__main__ import main; [main(sys.argv[2:]) for _ in "
+        "range(int(sys.argv[1]))]"
+    )
     arguments = f"--folder {folder}/models register digits {folder}/run".split()
-    subprocess.run([sys.executable, "-c", register, str(20 * times), *arguments], check=True, capture_output=True)
+    subprocess.run(
+        [sys.executable, "-c", register, str(20 * times), *arguments],
+        check=True,
+        capture_output=True,
+    )
 
 
 class Group(NamedTuple):
-    """Commands on the same input. grows: the part of the input that grows; prepare(folder, times) writes the input.
+    """Commands on the same input.
+
+    grows: the part of the input that grows; prepare(folder, times) writes the input.
 
     In a command, {} is the folder, NEW a new path in it, and TIMES the size.
     """
@@ -210,7 +251,11 @@ GROUPS = [
             "shrink": "shrink {}/run --structured 0.5 --data csv:{}/t.csv --output NEW",
         },
     ),
-    Group("rows of 1,000 classes", _named_rows, {"train, mostly evaluation": f"train --run-dir NEW {NAMES} {QUICK} --steps 5"}),
+    Group(
+        "rows of 1,000 classes",
+        _named_rows,
+        {"train, mostly evaluation": f"train --run-dir NEW {NAMES} {QUICK} --steps 5"},
+    ),
     Group(
         "classes",
         _classes,
@@ -249,11 +294,18 @@ GROUPS = [
             "registry register": "registry --folder {}/models register new {}/run",
         },
     ),
-    Group("steps of a run", _steps, {"report": "report {}/run", "report --text": "report {}/run --text"}),
+    Group(
+        "steps of a run",
+        _steps,
+        {"report": "report {}/run", "report --text": "report {}/run --text"},
+    ),
     Group(
         "versions",
         _versions,
-        {name: name.replace(" ", " --folder {}/models ") for name in ("registry list", "registry audit", "registry gc")},
+        {
+            name: name.replace(" ", " --folder {}/models ")
+            for name in ("registry list", "registry audit", "registry gc")
+        },
     ),
 ]
 
@@ -265,9 +317,15 @@ def measured(group: Group, empty: Used) -> dict[str, list[Used]]:
         with tempfile.TemporaryDirectory(prefix="bench-") as place:
             group.prepare(Path(place), times)
             for i, (name, command) in enumerate(group.commands.items()):
-                filled = command.replace("{}", place).replace("NEW", f"{place}/new{i}").replace("TIMES", str(times))
+                filled = (
+                    command.replace("{}", place)
+                    .replace("NEW", f"{place}/new{i}")
+                    .replace("TIMES", str(times))
+                )
                 usage = used(["-m", *f"hpcai.{filled}".split()], Path(place) / "log")
-                usages[name].append(Used(max(0.0, usage.mb - empty.mb), max(0.0, usage.seconds - empty.seconds)))
+                usages[name].append(
+                    Used(max(0.0, usage.mb - empty.mb), max(0.0, usage.seconds - empty.seconds))
+                )
     return usages
 
 
@@ -279,19 +337,31 @@ def faster(values: list[float], flat: float) -> bool:
     """
     small, medium, large = SIZES
     first = max(0.0, values[1] - values[0]) / (medium - small)
-    return values[2] - values[1] > max(flat, TOLERANCE * max(first, values[1] / medium) * (large - medium))
+    return values[2] - values[1] > max(
+        flat, TOLERANCE * max(first, values[1] / medium) * (large - medium)
+    )
 
 
 def main() -> int:
     """Print a row of the table for each command; return 1 if one grows faster than its input."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", default="", help="words between commas: what grows has one of them in its name (all)")
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--only",
+        default="",
+        help="words between commas: what grows has one of them in its name (all)",
+    )
     words = parser.parse_args().only.split(",")
     wrong = 0
     with tempfile.TemporaryDirectory(prefix="bench-") as place:
         empty = used(["-c", "import hpcai; hpcai.init()"], Path(place) / "log")
     print(f"{processor()}\nan empty start: {empty.mb:.0f} MB, {empty.seconds:.1f} s\n")
-    print("| what grows | command | MB at 1, 3, 10 times | seconds | faster than the input |\n|---|---|---|---|---|", flush=True)
+    print(
+        "| what grows | command | MB at 1, 3, 10 times | seconds | faster than the input |\n"
+        "|---|---|---|---|---|",
+        flush=True,
+    )
     for group in (group for group in GROUPS if any(word in group.grows for word in words)):
         try:
             rows = measured(group, empty)
@@ -304,13 +374,22 @@ def main() -> int:
             mb = [usage.mb for usage in usages]
             seconds = [usage.seconds for usage in usages]
             superlinear = [
-                name for name, is_faster in (("memory", faster(mb, FLAT_MB)), ("time", faster(seconds, FLAT_S))) if is_faster
+                name
+                for name, is_faster in (
+                    ("memory", faster(mb, FLAT_MB)),
+                    ("time", faster(seconds, FLAT_S)),
+                )
+                if is_faster
             ]
             wrong += bool(superlinear)
             figures = (
-                f"{', '.join(f'{megabytes:.0f}' for megabytes in mb)} | {', '.join(f'{duration:.1f}' for duration in seconds)}"
+                f"{', '.join(f'{megabytes:.0f}' for megabytes in mb)} | "
+                f"{', '.join(f'{duration:.1f}' for duration in seconds)}"
             )
-            print(f"| {group.grows} | {command} | {figures} | {' and '.join(superlinear) or 'no'} |", flush=True)
+            print(
+                f"| {group.grows} | {command} | {figures} | {' and '.join(superlinear) or 'no'} |",
+                flush=True,
+            )
     return int(wrong > 0)
 
 

@@ -1,4 +1,6 @@
-"""The models that bench/smaller.py compares: each is trained for a while, becomes smaller, and learns as long again."""
+"""The models that bench/smaller.py compares: each is trained for a while, becomes smaller, and
+learns as long again.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +25,10 @@ from hpcai.shrink.structured import sizes_of
 class Task(NamedTuple):
     """A dense model, and how it learns.
 
-    options: of hpcai.fit, for each half of the training; sizes: of the dense model, by default those of hpcai.train; student:
-    those of a small one, that learns with a teacher and alone; batches: sizes of those whose latency is measured; images: of
-    Fashion-MNIST for training, by default all.
+    options: of hpcai.fit, for each half of the training; sizes: of the dense model, by default
+    those of hpcai.train; student: those of a small one, that learns with a teacher and alone;
+    batches: sizes of those whose latency is measured; images: of Fashion-MNIST for training, by
+    default all.
     """
 
     options: dict[str, Any]
@@ -38,7 +41,11 @@ class Task(NamedTuple):
 TASKS = {
     "mlp": Task({"epochs": 3}, {"hidden": (768, 768)}, {"hidden": (64,)}, images=12_000),
     "cnn": Task({"epochs": 3}),
-    "gpt": Task({"steps": 300, "batch": 16, "context": 64}, {"layers": 4, "width": 128, "heads": 8}, batches=(1, 8)),
+    "gpt": Task(
+        {"steps": 300, "batch": 16, "context": 64},
+        {"layers": 4, "width": 128, "heads": 8},
+        batches=(1, 8),
+    ),
 }
 """The name of a model -> what it does."""
 
@@ -48,7 +55,10 @@ def _by_shrink(**methods: Any) -> Callable[[str, Path, str], object]:
 
 
 class Method(NamedTuple):
-    """How a model becomes smaller. shrink(path, output, data) does it; after: whether it learns further; options: of that."""
+    """How a model becomes smaller.
+
+    shrink(path, output, data) does it; after: whether it learns further; options: of that.
+    """
 
     shrink: Callable[[str, Path, str], object] | None
     after: bool = True
@@ -68,7 +78,9 @@ if not torch_pruning.is_installed():
 
 
 def data(folder: Path, model: str, text: str) -> str:
-    """Return the name of the data: a text, or Fashion-MNIST, of which a part is written at the first call."""
+    """Return the name of the data: a text, or Fashion-MNIST, of which a part is written at the
+    first call.
+    """
     images = TASKS[model].images
     path = folder / "fashion.npz"
     if model == "gpt":
@@ -87,13 +99,20 @@ def _trained(run: Path, model: str, source: str, **options: Any) -> str:
     """Return the run's folder, after training if it is not there yet."""
     if not (run / "summary.json").exists():
         with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
-            hpcai.fit(model, source, run_dir=str(run), checkpoint_steps=0, lr_schedule="cosine", **options)
+            hpcai.fit(
+                model, source, run_dir=str(run), checkpoint_steps=0, lr_schedule="cosine", **options
+            )
         print(f"trained: {run.name}", flush=True)
     return str(run)
 
 
-def models(folder: Path, model: str, source: str, seed: int, names: Sequence[str]) -> dict[str, str]:
-    """Return the checkpoints of these methods by name, after training what is not there yet. The first one is dense."""
+def models(
+    folder: Path, model: str, source: str, seed: int, names: Sequence[str]
+) -> dict[str, str]:
+    """Return the checkpoints of these methods by name, after training what is not there yet.
+
+    The first one is dense.
+    """
     task = TASKS[model]
     paths = dict[str, str]()
     half = task.options | {"seed": seed}
@@ -111,19 +130,33 @@ def models(folder: Path, model: str, source: str, seed: int, names: Sequence[str
                 method.shrink(begin, output, source)
             begin = str(output)
         options = task.sizes | sizes_of(weights.read(begin).identity) | method.options
-        paths[name] = _trained(run(name), model, source, weights=begin, **half, **options) if method.after else begin
+        paths[name] = (
+            _trained(run(name), model, source, weights=begin, **half, **options)
+            if method.after
+            else begin
+        )
     if task.student:
         alone = half | {"epochs": 2 * half["epochs"]} | task.student
         paths["small, alone"] = _trained(run("alone"), model, source, **alone)
-        paths["small, distilled"] = _trained(run("distilled"), model, source, teacher=paths["dense"], **alone)
+        paths["small, distilled"] = _trained(
+            run("distilled"), model, source, teacher=paths["dense"], **alone
+        )
     return paths
 
 
 def figures(path: str, source: str) -> dict[str, float]:
-    """Return the accuracy on the test rows in percent, and for a text the bits a byte. They are kept beside the checkpoint."""
+    """Return the accuracy on the test rows in percent, and for a text the bits a byte.
+
+    They are kept beside the checkpoint.
+    """
     kept = Path(path) / "figures.json"
     if not kept.exists():
         summary = hpcai.predictions(path, source, rows="test").summary
-        names = {"accuracy, %": 100 * summary["test_accuracy"], "bits a byte": summary.get("bits_per_byte")}
-        kept.write_text(strict_json.dumps({name: value for name, value in names.items() if value is not None}))
+        names = {
+            "accuracy, %": 100 * summary["test_accuracy"],
+            "bits a byte": summary.get("bits_per_byte"),
+        }
+        kept.write_text(
+            strict_json.dumps({name: value for name, value in names.items() if value is not None})
+        )
     return dict(json.loads(kept.read_text()))

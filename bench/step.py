@@ -1,4 +1,5 @@
-"""Step time of data-parallel training against PyTorch DDP and JAX, both over Gloo, interleaved in the same processes.
+"""Step time of data-parallel training against PyTorch DDP and JAX, both over Gloo, interleaved in
+the same processes.
 
     mpirun -n 2 python -m bench.step            # MLP 784-1024-1024-10, batch 128 a rank, SGD with momentum, f32, one thread
     mpirun -n 2 python -m bench.step --model gpt   # 4 blocks of width 128, 8 windows of 128 bytes a rank, AdamW
@@ -6,11 +7,12 @@
     mpirun -n 1 python -m bench.step --against '' --profile    # hpcai alone, and the time of each operation
     mpirun -n 1 python -m bench.step --device cuda    # against PyTorch on the same GPU, eager and compiled
 
-All sides train the same layers on the same batch from the same initial parameters, and the losses of the first steps are compared
-before anything is timed. Then blocks of steps alternate; a block's time is the slowest rank's; medians are reported. PyTorch runs
-eagerly, on images in both memory formats, and compiled (torch.compile). Libraries that are not installed are skipped. Each rank
-binds itself to a core. The arithmetic limit is the time of the step's products at the speed that numpy's BLAS reaches on large
-matrices in the same run.
+All sides train the same layers on the same batch from the same initial parameters, and the losses
+of the first steps are compared before anything is timed. Then blocks of steps alternate; a block's
+time is the slowest rank's; medians are reported. PyTorch runs eagerly, on images in both memory
+formats, and compiled (torch.compile). Libraries that are not installed are skipped. Each rank binds
+itself to a core. The arithmetic limit is the time of the step's products at the speed that numpy's
+BLAS reaches on large matrices in the same run.
 """
 
 from __future__ import annotations
@@ -82,14 +84,24 @@ def parser() -> argparse.ArgumentParser:
     parser.add_argument("--batch", type=int, help="samples a rank (gpt 8, else 128)")
     parser.add_argument("--steps", type=int, help="steps in a block (mlp 10, else 4)")
     parser.add_argument("--blocks", type=int, default=30, help="blocks of each side")
-    parser.add_argument("--device", choices=("cpu", "cuda"), default="cpu", help="cuda: one rank, without Gloo")
-    parser.add_argument("--against", default=",".join(RIVALS), type=some_of(*RIVALS), help="some of %(default)s")
-    parser.add_argument("--profile", action="store_true", help="also print the time of each operation of hpcai")
+    parser.add_argument(
+        "--device", choices=("cpu", "cuda"), default="cpu", help="cuda: one rank, without Gloo"
+    )
+    parser.add_argument(
+        "--against", default=",".join(RIVALS), type=some_of(*RIVALS), help="some of %(default)s"
+    )
+    parser.add_argument(
+        "--profile", action="store_true", help="also print the time of each operation of hpcai"
+    )
     return parser
 
 
-def compared(arguments: argparse.Namespace, comm: Communicator) -> tuple[dict[str, list[float]], list[tuple[float, ...]]]:
-    """Return the seconds of a step of each side, block by block, and where hpcai's time goes. Collective.
+def compared(
+    arguments: argparse.Namespace, comm: Communicator
+) -> tuple[dict[str, list[float]], list[tuple[float, ...]]]:
+    """Return the seconds of a step of each side, block by block, and where hpcai's time goes.
+
+    Collective.
 
     Adds to `arguments` the step's `operations`, and with --profile the `seconds` of each operation.
     Raises: SystemExit if a side computes something else.
@@ -97,7 +109,9 @@ def compared(arguments: argparse.Namespace, comm: Communicator) -> tuple[dict[st
     arguments.batch = arguments.batch or (8 if arguments.model == "gpt" else 128)
     arguments.steps = arguments.steps or (10 if arguments.model == "mlp" else 4)
     options = chosen(arguments)
-    x, y, dataset = random_batch(comm, arguments.batch, arguments.context if arguments.model == "gpt" else 0)
+    x, y, dataset = random_batch(
+        comm, arguments.batch, arguments.context if arguments.model == "gpt" else 0
+    )
     if arguments.model in CHANNELS:
         x = x.reshape(-1, 28, 28)
         dataset = dataset._replace(shape=(28, 28))
@@ -113,16 +127,22 @@ def compared(arguments: argparse.Namespace, comm: Communicator) -> tuple[dict[st
     losses = {name: [step() for _ in range(5)] for name, step in sides.items()}
     for name, values in losses.items():
         if not np.allclose(values, losses["hpcai"], rtol=1e-4):
-            raise SystemExit(f"{name} computes something else: losses {values}, hpcai {losses['hpcai']}")
+            raise SystemExit(
+                f"{name} computes something else: losses {values}, hpcai {losses['hpcai']}"
+            )
     if arguments.profile:
         arguments.seconds = step_limit.profile(ours, arguments.blocks * arguments.steps)
     parts.clear()
     if arguments.device != "cpu":
         return interleaved(comm, sides, arguments.blocks, arguments.steps), parts
-    arguments.operations = step_limit.operations(build_model(from_options.model(options), dataset), x)
+    arguments.operations = step_limit.operations(
+        build_model(from_options.model(options), dataset), x
+    )
     product, operations = step_limit.large_product()
     times = interleaved(comm, sides | {LIMIT: product}, arguments.blocks, arguments.steps)
-    return times | {LIMIT: [seconds * arguments.operations / operations for seconds in times[LIMIT]]}, parts
+    return times | {
+        LIMIT: [seconds * arguments.operations / operations for seconds in times[LIMIT]]
+    }, parts
 
 
 def ratio(times: dict[str, list[float]], name: str) -> float:
@@ -137,26 +157,38 @@ def chosen(arguments: argparse.Namespace) -> Options:
     if arguments.model == "mlp":
         return parse([*where, "--hidden", arguments.hidden, *sgd])
     if arguments.model in CHANNELS:
-        return parse([*where, "--model", arguments.model, "--channels", CHANNELS[arguments.model], *sgd])
-    shape = [f"--{name}={getattr(arguments, name)}" for name in ("layers", "width", "heads", "context")]
-    return parse([*where, "--data", "text:random", *shape, "--optimizer", "adamw", "--lr", str(ADAM_LR)])
+        return parse(
+            [*where, "--model", arguments.model, "--channels", CHANNELS[arguments.model], *sgd]
+        )
+    shape = [
+        f"--{name}={getattr(arguments, name)}" for name in ("layers", "width", "heads", "context")
+    ]
+    return parse(
+        [*where, "--data", "text:random", *shape, "--optimizer", "adamw", "--lr", str(ADAM_LR)]
+    )
 
 
 def random_batch(comm: Communicator, batch: int, context: int = 0) -> tuple[Any, Any, Dataset]:
-    """Return this rank's samples and targets, windows of text with a context, and the data set that they could be from."""
+    """Return this rank's samples and targets, windows of text with a context, and the data set that
+    they could be from.
+    """
     if not context:
         return random_samples(comm.rank, batch)
     rng = np.random.default_rng(comm.rank)
     none = np.zeros(0, np.int64)
     content = np.zeros(0, np.uint8)
-    dataset = Dataset("random", content, none, content, none, shape=(context,), classes=256, context=context)
+    dataset = Dataset(
+        "random", content, none, content, none, shape=(context,), classes=256, context=context
+    )
     return rng.integers(0, 256, (batch, context)), rng.integers(0, 256, (batch, context)), dataset
 
 
 def hpcai_side(
     options: Options, comm: Communicator, x: Any, y: Any, dataset: Dataset
 ) -> tuple[Callable[[], float], list[tuple[float, ...]]]:
-    """Return a function that makes a step of hpcai, and a list that collects the step's time by phase."""
+    """Return a function that makes a step of hpcai, and a list that collects the step's time by
+    phase.
+    """
     replica = new_replica(from_options.plan_of(options, dataset, comm.size), dataset, comm)
     parts: list[tuple[float, ...]] = []
     base = find_state(replica.state, Sharded)
@@ -189,12 +221,17 @@ def hpcai_side(
 def torch_sides(
     options: Options, comm: Communicator, x: Any, y: Any, dataset: Dataset, against: str
 ) -> dict[str, Callable[[], float]]:
-    """Return the steps of PyTorch: the same layers from the same parameters; none where torch is not installed."""
+    """Return the steps of PyTorch: the same layers from the same parameters; none where torch is
+    not installed.
+    """
     torch = start_gloo(comm) if options.device == "cpu" else torch_on_gpu(comm)
     if torch is None:
         return {}
     model = build_model(from_options.model(options), dataset)
-    initial = {key: torch.from_numpy(value.copy()) for key, value in views(models.initialise(model, 0), model.layout).items()}
+    initial = {
+        key: torch.from_numpy(value.copy())
+        for key, value in views(models.initialise(model, 0), model.layout).items()
+    }
     if options.model in CHANNELS:
         net = torch_images(torch, model, initial)
         optimize = momentum
@@ -213,7 +250,9 @@ def torch_sides(
     if "torch" not in against:
         sides.clear()
     if "compile" in against:
-        sides[f"{name}, compiled"] = torch_step(torch, net, comm, x, y, optimize, where, torch.compile)
+        sides[f"{name}, compiled"] = torch_step(
+            torch, net, comm, x, y, optimize, where, torch.compile
+        )
     return sides
 
 
@@ -228,13 +267,19 @@ def torch_on_gpu(comm: Communicator) -> Any:
     return torch if torch.cuda.is_available() else None
 
 
-def jax_side(options: Options, comm: Communicator, x: Any, y: Any, dataset: Dataset) -> dict[str, Callable[[], float]]:
-    """Return a step of JAX: the same layers from the same parameters; none where JAX is not installed."""
+def jax_side(
+    options: Options, comm: Communicator, x: Any, y: Any, dataset: Dataset
+) -> dict[str, Callable[[], float]]:
+    """Return a step of JAX: the same layers from the same parameters; none where JAX is not
+    installed.
+    """
     jax = jax_models.load(comm)
     if jax is None:
         return {}
     model = build_model(from_options.model(options), dataset)
-    initial = {key: value.copy() for key, value in views(models.initialise(model, 0), model.layout).items()}
+    initial = {
+        key: value.copy() for key, value in views(models.initialise(model, 0), model.layout).items()
+    }
     name = f"JAX {jax.__version__}{' over Gloo' * (comm.size > 1)}"
     return {name: jax_models.step(jax, options, comm, model, initial, x, y)}
 
@@ -262,7 +307,14 @@ def torch_mlp(torch: Any, options: Options, initial: dict[str, Any]) -> Any:
 
 
 def torch_step(
-    torch: Any, net: Any, comm: Communicator, x: Any, y: Any, optimize: Any, where: str, compiled: Any = lambda net: net
+    torch: Any,
+    net: Any,
+    comm: Communicator,
+    x: Any,
+    y: Any,
+    optimize: Any,
+    where: str,
+    compiled: Any = lambda net: net,
 ) -> Callable[[], float]:
     """Return one step of a network, on CPUs in DDP."""
     net = net.to(where)
@@ -282,33 +334,56 @@ def torch_step(
 
 
 def report(
-    arguments: argparse.Namespace, comm: Communicator, times: dict[str, list[float]], parts: list[tuple[float, ...]]
+    arguments: argparse.Namespace,
+    comm: Communicator,
+    times: dict[str, list[float]],
+    parts: list[tuple[float, ...]],
 ) -> None:
     """Print a table in Markdown."""
     name = f"MLP 784-{arguments.hidden.replace(',', '-')}-10"
     if arguments.model == "gpt":
-        name = f"gpt of {arguments.layers} blocks, width {arguments.width}, {arguments.heads} heads, context {arguments.context}"
+        name = (
+            f"gpt of {arguments.layers} blocks, width {arguments.width}, {arguments.heads} heads, "
+            f"context {arguments.context}"
+        )
     if arguments.model in CHANNELS:
         name = f"{arguments.model} with channels {CHANNELS[arguments.model]} on 28 x 28 pixels"
     print(f"{name}, batch {arguments.batch} a rank, {comm.size} ranks, f32, one thread")
-    print(f"a rank, {arguments.blocks} interleaved blocks of {arguments.steps} steps. {machine(comm)}.\n")
+    print(
+        f"a rank, {arguments.blocks} interleaved blocks of {arguments.steps} steps. "
+        f"{machine(comm)}.\n"
+    )
     print("| | median | fastest block | slowest block | ratio to hpcai |\n|---|---|---|---|---|")
     for name, values in times.items():
-        milliseconds = " | ".join(f"{1e3 * f(values):.2f} ms" for f in (statistics.median, min, max))
+        milliseconds = " | ".join(
+            f"{1e3 * f(values):.2f} ms" for f in (statistics.median, min, max)
+        )
         print(f"| {name} | {milliseconds} | {ratio(times, name):.2f} |")
     if LIMIT in times:
         speed = arguments.operations / statistics.median(times[LIMIT])
         print(
-            f"\nThe products have {arguments.operations / 1e9:.2f} GFLOP a rank; BLAS reaches {speed / 1e9:.0f} GFLOP/s. ", end=""
+            "\n"
+            f"The products have {arguments.operations / 1e9:.2f} GFLOP a rank; BLAS reaches "
+            f"{speed / 1e9:.0f} GFLOP/s. ",
+            end="",
         )
         print(f"hpcai runs at {ratio(times, LIMIT):.0%} of the limit.")
-    step, communication, update = (1e3 * statistics.median(column) for column in zip(*parts, strict=True))
-    print(f"\nhpcai's step on rank 0: forward, backward and gradient norm {step - communication - update:.2f} ms,")
+    step, communication, update = (
+        1e3 * statistics.median(column) for column in zip(*parts, strict=True)
+    )
+    print(
+        "\n"
+        "hpcai's step on rank 0: forward, backward and gradient norm "
+        f"{step - communication - update:.2f} ms,"
+    )
     print(f"communication (with waiting) {communication:.2f} ms, optimizer {update:.2f} ms.")
     if arguments.profile:
         print("\n| operation | time | share |\n|---|---|---|")
         for name, seconds in arguments.seconds.items():
-            print(f"| {name} | {1e3 * seconds:.2f} ms | {seconds / sum(arguments.seconds.values()):.0%} |")
+            print(
+                f"| {name} | {1e3 * seconds:.2f} ms | "
+                f"{seconds / sum(arguments.seconds.values()):.0%} |"
+            )
 
 
 if __name__ == "__main__":

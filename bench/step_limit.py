@@ -22,8 +22,8 @@ SIDE = 1024
 def operations(model: models.Model, x: Any) -> int:
     """Return the multiplications and additions in the products of a step on these samples.
 
-    A convolution counts as a direct one, padding included, and causal attention as half of its squares. Nothing is computed
-    twice, and the first layer computes no gradient of its input.
+    A convolution counts as a direct one, padding included, and causal attention as half of its
+    squares. Nothing is computed twice, and the first layer computes no gradient of its input.
     """
     params = models.per_layer(model, models.initialise(model, 0))
     total = 0
@@ -41,13 +41,19 @@ def operations(model: models.Model, x: Any) -> int:
 
 
 def large_product() -> tuple[Callable[[], Any], int]:
-    """Return a function that multiplies large matrices by numpy's BLAS, and its number of operations."""
+    """Return a function that multiplies large matrices by numpy's BLAS, and its number of
+    operations.
+    """
     a, b, out = np.random.default_rng(0).random((3, SIDE, SIDE), np.float32)
     return lambda: np.matmul(a, b, out=out), 2 * SIDE**3
 
 
 def profile(step: Callable[[], Any], steps: int) -> dict[str, float]:
-    """Return the median seconds that a step spends in each operation, longest first, and in everything else. Collective."""
+    """Return the median seconds that a step spends in each operation, longest first, and in
+    everything else.
+
+    Collective.
+    """
     spent: dict[str, list[float]] = defaultdict(lambda: [0.0] * steps)
 
     def timed(name: str, operation: Callable[..., Any]) -> Callable[..., Any]:
@@ -57,16 +63,26 @@ def profile(step: Callable[[], Any], steps: int) -> dict[str, float]:
             spent[name][len(rest)] += perf_counter() - begin
             return result
 
-        call.__dict__.update({key: getattr(operation, key) for key in ("trusted", "unchecked") if hasattr(operation, key)})
+        call.__dict__.update(
+            {
+                key: getattr(operation, key)
+                for key in ("trusted", "unchecked")
+                if hasattr(operation, key)
+            }
+        )
         return call
 
     rest: list[float] = []
     names = [name for name in ops.__all__ if name.endswith("_into") or name == "sum_of_squares"]
-    timers: dict[str, Any] = {name: timed(name.removesuffix("_into"), getattr(ops, name)) for name in names}
+    timers: dict[str, Any] = {
+        name: timed(name.removesuffix("_into"), getattr(ops, name)) for name in names
+    }
     with mock.patch.multiple(ops, **timers):
         for i in range(steps):
             begin = perf_counter()
             step()
             rest.append(perf_counter() - begin - sum(seconds[i] for seconds in spent.values()))
     medians = {name: statistics.median(seconds) for name, seconds in spent.items()}
-    return dict(sorted(medians.items(), key=lambda item: -item[1])) | {"Python and communication": statistics.median(rest)}
+    return dict(sorted(medians.items(), key=lambda item: -item[1])) | {
+        "Python and communication": statistics.median(rest)
+    }

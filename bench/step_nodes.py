@@ -1,10 +1,12 @@
-"""The training step across simulated nodes, against the step on one node and the step with MPI_Allreduce, interleaved.
+"""The training step across simulated nodes, against the step on one node and the step with
+MPI_Allreduce, interleaved.
 
     mpirun -n 2 python -m bench.step_nodes --data-dir FOLDER_WITH_MNIST
 
-Each rank counts as a node, as under HPCAI_RANKS_PER_NODE=1, so MPI's shared memory stands in for a fast fabric. A step is timed
-as in the summary of hpcai.train: forward, backward, the sums over ranks and the update, with the default options. Each rank binds
-itself to a core. A ratio is the median over the rounds.
+Each rank counts as a node, as under HPCAI_RANKS_PER_NODE=1, so MPI's shared memory stands in for a
+fast fabric. A step is timed as in the summary of hpcai.train: forward, backward, the sums over
+ranks and the update, with the default options. Each rank binds itself to a core. A ratio is the
+median over the rounds.
 """
 
 from __future__ import annotations
@@ -32,7 +34,10 @@ from hpcai.train.planning import from_options
 from hpcai.train.replica import new_replica
 from hpcai.train.step import train_step
 
-MODELS = {"softmax": ("--model softmax", 200), "MLP 1024,1024": ("--model mlp --hidden 1024,1024", 10)}
+MODELS = {
+    "softmax": ("--model softmax", 200),
+    "MLP 1024,1024": ("--model mlp --hidden 1024,1024", 10),
+}
 """The options of each model, and its steps in a turn."""
 
 BATCHES = 32
@@ -51,7 +56,9 @@ class Side:
         self.steps = itertools.count()
         self.batches = []
         for step in range(BATCHES):
-            samples = sharding.global_batch(dataset.train_samples, options.batch, options.seed, step)
+            samples = sharding.global_batch(
+                dataset.train_samples, options.batch, options.seed, step
+            )
             index = sharding.shard(samples, comm.rank, comm.size)
             rows = np.empty((len(index), dataset.x_train.shape[-1]), self.replica.params.dtype)
             self.batches.append(take(dataset, index, rows))
@@ -77,7 +84,9 @@ def main() -> None:
     arguments = parser.parse_args()
     one_node = hpcai.init()
     if one_node.size == 1 or not one_node.shares_memory:
-        parser.error("expected several ranks that share memory; start it by mpirun -n 2 on one machine")
+        parser.error(
+            "expected several ranks that share memory; start it by mpirun -n 2 on one machine"
+        )
     bind_to_core(one_node)
     dataset = sources.load(arguments.data, arguments.data_dir)
     flags = {name: f"{model} {arguments.options}" for name, (model, _) in MODELS.items()}
@@ -99,11 +108,20 @@ def main() -> None:
         times = interleaved(one_node, sides, arguments.rounds, steps, uncounted=3)
         cells = [name, *(f"{1e3 * statistics.median(times[side]):.3f} ms" for side in sides)]
         cells += [f"{median_ratio(times['across'], times[rival]):.2f}" for rival in ("one", "mpi")]
-        cells += [str(len(across.replica.buckets)), "yes" if isinstance(across.replica.carrier, Background) else "no"]
+        cells += [
+            str(len(across.replica.buckets)),
+            "yes" if isinstance(across.replica.carrier, Background) else "no",
+        ]
         rows.append(f"| {' | '.join(cells)} |")
     if one_node.rank == 0:
-        print(f"{arguments.data}, batch {across.batch}; {nodes.layout}, simulated. {machine(one_node)}\n")
-        print("| model | one node | across nodes | with MPI_Allreduce | across / one | across / MPI | buckets | overlap |")
+        print(
+            f"{arguments.data}, batch {across.batch}; {nodes.layout}, simulated. "
+            f"{machine(one_node)}\n"
+        )
+        print(
+            "| model | one node | across nodes | with MPI_Allreduce | across / one | across / MPI "
+            "| buckets | overlap |"
+        )
         print("|---|---|---|---|---|---|---|---|", *rows, sep="\n")
 
 

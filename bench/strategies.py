@@ -4,9 +4,10 @@
     bench/two_hosts.sh 100mbit 2 python -m bench.strategies --link runs/links.jsonl --rate 100mbit
     python -m bench.strategies --report runs/learned.jsonl runs/links.jsonl
 
-The loss curve depends only on the strategy; the time of a step also depends on the link. So steps to the target are counted
-once, and a step's seconds and bytes are measured over each link. Both use the steps of `python -m hpcai.train` with these
-options. An existing file is continued: finished runs are skipped.
+The loss curve depends only on the strategy; the time of a step also depends on the link. So steps
+to the target are counted once, and a step's seconds and bytes are measured over each link. Both use
+the steps of `python -m hpcai.train` with these options. An existing file is continued: finished
+runs are skipped.
 """
 
 from __future__ import annotations
@@ -89,7 +90,10 @@ def steps(options: Any, dataset: Any, replica: Any, numbers: range) -> None:
 
 
 def make_steps(replica: Any, compute: Callable[[int], Any], numbers: range) -> None:
-    """Make these steps without a training loop. compute(step): makes a step on this rank's part of the batch."""
+    """Make these steps without a training loop.
+
+    compute(step): makes a step on this rank's part of the batch.
+    """
     from hpcai.strategies.decentralised.push_sum import PushSum
     from hpcai.strategies.parameter_server.asynchronous import Stale
     from hpcai.strategies.strategy import find_state
@@ -111,7 +115,9 @@ def learn(comm: Communicator, choice: str, seed: int, data: str, epochs: int) ->
     """Return the loss and accuracy on the test data as a run goes on."""
     from hpcai.train.epoch import evaluate
 
-    options, dataset, replica = begun(f"--data {data} {COMMON} --seed {seed} --strategy {choice}", comm)
+    options, dataset, replica = begun(
+        f"--data {data} {COMMON} --seed {seed} --strategy {choice}", comm
+    )
     curve = []
     for first in range(0, epochs * EPOCH, EVERY):
         steps(options, dataset, replica, range(first, first + EVERY))
@@ -122,7 +128,9 @@ def learn(comm: Communicator, choice: str, seed: int, data: str, epochs: int) ->
 
 
 def link(comm: Communicator, choice: str, rate: str, data: str) -> dict[str, Any]:
-    """Return the seconds and bytes of a step: of the slowest rank, and of what the first host sends."""
+    """Return the seconds and bytes of a step: of the slowest rank, and of what the first host
+    sends.
+    """
     begun_with = begun(f"--data {data} {COMMON} --strategy {choice}", comm)
     steps(*begun_with, range(WARM))
     comm.barrier()
@@ -135,12 +143,27 @@ def link(comm: Communicator, choice: str, rate: str, data: str) -> dict[str, Any
 
 
 def sent_bytes(device: str = "eth0") -> int:
-    """Return the bytes that this host has sent through a network device; 0 if it has none of that name."""
+    """Return the bytes that this host has sent through a network device; 0 if it has none of that
+    name.
+    """
     lines = Path("/proc/net/dev").read_text().splitlines()
-    return next((int(line.partition(":")[2].split()[8]) for line in lines if line.strip().startswith(f"{device}:")), 0)
+    return next(
+        (
+            int(line.partition(":")[2].split()[8])
+            for line in lines
+            if line.strip().startswith(f"{device}:")
+        ),
+        0,
+    )
 
 
-def collect(out: Path, cells: Iterator[tuple[Any, ...]], names: tuple[str, ...], measure: Any, minutes: float) -> None:
+def collect(
+    out: Path,
+    cells: Iterator[tuple[Any, ...]],
+    names: tuple[str, ...],
+    measure: Any,
+    minutes: float,
+) -> None:
     """Measure the cells that the file lacks, until the time is over."""
     import hpcai
 
@@ -156,7 +179,13 @@ def collect(out: Path, cells: Iterator[tuple[Any, ...]], names: tuple[str, ...],
         if comm.rank == 0:
             with out.open("a") as file:
                 file.write(strict_json.dumps(new_record) + "\n")
-            print({name: value if name != "curve" else value[-1] for name, value in new_record.items()}, flush=True)
+            print(
+                {
+                    name: value if name != "curve" else value[-1]
+                    for name, value in new_record.items()
+                },
+                flush=True,
+            )
 
 
 def read(path: Path) -> list[dict[str, Any]]:
@@ -165,7 +194,9 @@ def read(path: Path) -> list[dict[str, Any]]:
 
 
 def to_target(records: list[dict[str, Any]], choice: str, target: float) -> float | None:
-    """Return the steps until the test loss is at the target, the mean of the seeds; None if a seed does not come to it."""
+    """Return the steps until the test loss is at the target, the mean of the seeds; None if a seed
+    does not come to it.
+    """
     counts = []
     for record in (run for run in records if run["choice"] == choice):
         at = next((step for step, loss, _ in record["curve"] if loss <= target), None)
@@ -177,24 +208,43 @@ def to_target(records: list[dict[str, Any]], choice: str, target: float) -> floa
 
 def accuracy(records: list[dict[str, Any]], choice: str) -> float:
     """Return the final accuracy in per cent, the mean of the seeds."""
-    return 100 * statistics.mean(record["curve"][-1][2] for record in records if record["choice"] == choice)
+    return 100 * statistics.mean(
+        record["curve"][-1][2] for record in records if record["choice"] == choice
+    )
 
 
-def table(learned: list[dict[str, Any]], links: list[dict[str, Any]], target: float) -> Iterator[str]:
-    """Yield the lines of a table in Markdown: accuracy, steps to the target loss, and what steps take over each link."""
+def table(
+    learned: list[dict[str, Any]], links: list[dict[str, Any]], target: float
+) -> Iterator[str]:
+    """Yield the lines of a table in Markdown: accuracy, steps to the target loss, and what steps
+    take over each link.
+    """
     rates = list(dict.fromkeys(record["rate"] for record in links))
     over = "".join(f" {rate}: ms a step | MB a step | s to that loss |" for rate in rates)
     yield f"| `--strategy` | accuracy, % | against sync | steps to a test loss of {target} |{over}"
     yield "|---" * (4 + 3 * len(rates)) + "|"
     known = {(record["choice"], record["rate"]): record for record in links}
     plain = accuracy(learned, "sync")
-    for choice in (choice for choice in CHOICES if any(record["choice"] == choice for record in learned)):
+    for choice in (
+        choice for choice in CHOICES if any(record["choice"] == choice for record in learned)
+    ):
         here = accuracy(learned, choice)
         count = to_target(learned, choice, target)
-        cells = [f"`{choice}`", f"{here:.2f}", f"{here - plain:+.2f}", "not reached" if count is None else f"{count:.0f}"]
+        cells = [
+            f"`{choice}`",
+            f"{here:.2f}",
+            f"{here - plain:+.2f}",
+            "not reached" if count is None else f"{count:.0f}",
+        ]
         for timing in (known.get((choice, rate)) for rate in rates):
-            step_s, step_bytes = (timing["step_s"], timing["step_bytes"]) if timing else (math.nan, math.nan)
-            cells += [f"{1e3 * step_s:.0f}", f"{step_bytes / 1e6:.2f}", "" if count is None else f"{count * step_s:.0f}"]
+            step_s, step_bytes = (
+                (timing["step_s"], timing["step_bytes"]) if timing else (math.nan, math.nan)
+            )
+            cells += [
+                f"{1e3 * step_s:.0f}",
+                f"{step_bytes / 1e6:.2f}",
+                "" if count is None else f"{count * step_s:.0f}",
+            ]
         yield f"| {' | '.join(cells)} |"
 
 
@@ -207,15 +257,28 @@ def plot(learned: list[dict[str, Any]], links: list[dict[str, Any]], path: Path)
 
     rates = list(dict.fromkeys(record["rate"] for record in links))
     seconds = {(record["choice"], record["rate"]): record["step_s"] for record in links}
-    figure, parts = pyplot.subplots(1, 1 + len(rates), figsize=(4.5 * (1 + len(rates)), 4.5), layout="constrained", sharey=True)
-    for number, choice in enumerate(choice for choice in CHOICES if any(record["choice"] == choice for record in learned)):
+    figure, parts = pyplot.subplots(
+        1, 1 + len(rates), figsize=(4.5 * (1 + len(rates)), 4.5), layout="constrained", sharey=True
+    )
+    for number, choice in enumerate(
+        choice for choice in CHOICES if any(record["choice"] == choice for record in learned)
+    ):
         curves = [record["curve"] for record in learned if record["choice"] == choice]
-        means = [100 * statistics.mean(at[2] for at in points) for points in zip(*curves, strict=True)]
+        means = [
+            100 * statistics.mean(at[2] for at in points) for points in zip(*curves, strict=True)
+        ]
         steps = np.array([step for step, *_ in curves[0]])
         for axes, rate in zip(parts, ["", *rates], strict=True):
-            axes.plot(steps * (seconds[choice, rate] if rate else 1), means, label=choice, color=f"C{number}")
+            axes.plot(
+                steps * (seconds[choice, rate] if rate else 1),
+                means,
+                label=choice,
+                color=f"C{number}",
+            )
     for axes, rate in zip(parts, ["", *rates], strict=True):
-        axes.set(xlabel=f"seconds over {rate}" if rate else "steps", xscale="log" if rate else "linear")
+        axes.set(
+            xlabel=f"seconds over {rate}" if rate else "steps", xscale="log" if rate else "linear"
+        )
         axes.grid(alpha=0.3)
     parts[0].set(ylabel="test accuracy, %")
     parts[0].legend(fontsize=8)
@@ -226,9 +289,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="bench.strategies", description=__doc__.splitlines()[0])
     parser.add_argument("--data", default="mnist", help="mnist or fashion-mnist")
     parser.add_argument("--epochs", type=int, default=2, help="of --learn (2)")
-    parser.add_argument("--target", type=float, default=TARGET, help=f"the test loss to reach ({TARGET})")
-    parser.add_argument("--learn", type=Path, help="file of JSON lines: how the loss falls, one line a run")
-    parser.add_argument("--link", type=Path, help="file of JSON lines: seconds and bytes of a step over this link")
+    parser.add_argument(
+        "--target", type=float, default=TARGET, help=f"the test loss to reach ({TARGET})"
+    )
+    parser.add_argument(
+        "--learn", type=Path, help="file of JSON lines: how the loss falls, one line a run"
+    )
+    parser.add_argument(
+        "--link", type=Path, help="file of JSON lines: seconds and bytes of a step over this link"
+    )
     parser.add_argument("--rate", default="", help="the link's name in the file")
     parser.add_argument("--minutes", type=float, default=9.0, help="begin no run after so long")
     parser.add_argument("--report", type=Path, nargs=2, help="print a table of the two files")
@@ -244,7 +313,13 @@ def main() -> None:
         )
     if arguments.link:
         cells = ((choice, arguments.rate) for choice in CHOICES)
-        collect(arguments.link, cells, ("choice", "rate"), partial(link, data=arguments.data), arguments.minutes)
+        collect(
+            arguments.link,
+            cells,
+            ("choice", "rate"),
+            partial(link, data=arguments.data),
+            arguments.minutes,
+        )
     if arguments.report:
         learned, links = map(read, arguments.report)
         print(*table(learned, links, arguments.target), sep="\n")

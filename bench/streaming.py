@@ -1,8 +1,10 @@
-"""Streaming DiLoCo over a slow link: how long replicas wait for an exchange, and how many bytes leave a host in a step.
+"""Streaming DiLoCo over a slow link: how long replicas wait for an exchange, and how many bytes
+leave a host in a step.
 
     bench/two_hosts.sh 100mbit 1 python -m bench.streaming --data text:input.txt
 
-The strategies take turns in the same run, each for as many steps as a round has. Turns end when no fragment is under way.
+The strategies take turns in the same run, each for as many steps as a round has. Turns end when no
+fragment is under way.
 """
 
 from __future__ import annotations
@@ -18,11 +20,15 @@ from bench.strategies import begun, sent_bytes
 
 EVERY = 16
 CHOICES = (f"diloco:{EVERY}", f"diloco:{EVERY} --fragments 4 --delay 3")
-MODEL = "--layers 2 --width 64 --heads 2 --context 64 --batch 64 --optimizer adamw --checkpoint-steps 0"
+MODEL = (
+    "--layers 2 --width 64 --heads 2 --context 64 --batch 64 --optimizer adamw --checkpoint-steps 0"
+)
 
 
 def stepping(comm: Any, flags: str) -> Callable[[int], tuple[float, int]]:
-    """Return a function that makes a step of a fresh replica: it returns the seconds of waiting and the bytes sent."""
+    """Return a function that makes a step of a fresh replica: it returns the seconds of waiting and
+    the bytes sent.
+    """
     from hpcai.train.planning import from_options
     from hpcai.train.step import train_step
     from hpcai.train.training import batch_of, sample_buffer
@@ -32,7 +38,12 @@ def stepping(comm: Any, flags: str) -> Callable[[int], tuple[float, int]]:
 
     def step(at: int) -> tuple[float, int]:
         before = sent_bytes()
-        report = train_step(replica, *batch_of(dataset, from_options.batching(options), replica, at, rows), at, options.lr)
+        report = train_step(
+            replica,
+            *batch_of(dataset, from_options.batching(options), replica, at, rows),
+            at,
+            options.lr,
+        )
         return report.comm_s, sent_bytes() - before
 
     return step
@@ -46,22 +57,33 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=12)
     arguments = parser.parse_args()
     comm = hpcai.init()
-    sides = {choice: stepping(comm, f"--data {arguments.data} {MODEL} --strategy {choice}") for choice in CHOICES}
+    sides = {
+        choice: stepping(comm, f"--data {arguments.data} {MODEL} --strategy {choice}")
+        for choice in CHOICES
+    }
     waited = {choice: list[float]() for choice in CHOICES}
     most = dict.fromkeys(CHOICES, 0)
     for turn in range(arguments.rounds):
         for choice, step in sides.items():
             comm.barrier()
-            costs = np.array([step(at) for at in range(max(0, turn * EVERY - 1), (turn + 1) * EVERY - 1)], float)
+            costs = np.array(
+                [step(at) for at in range(max(0, turn * EVERY - 1), (turn + 1) * EVERY - 1)], float
+            )
             comm.allreduce(costs, "max")
             if turn:  # in the first one memory is new
                 waited[choice].append(float(costs[:, 0].sum()))
                 most[choice] = max(most[choice], int(costs[:, 1].max()))
     if comm.rank == 0:
         typical = {choice: statistics.median(seconds) for choice, seconds in waited.items()}
-        print("| | ms waited in a round | bytes in a step | share of the first: waited | bytes |\n|---|---|---|---|---|")
+        print(
+            "| | ms waited in a round | bytes in a step | share of the first: waited | bytes |\n"
+            "|---|---|---|---|---|"
+        )
         for choice in CHOICES:
-            shares = f"{typical[choice] / typical[CHOICES[0]]:.3f} | {most[choice] / most[CHOICES[0]]:.3f}"
+            shares = (
+                f"{typical[choice] / typical[CHOICES[0]]:.3f} | "
+                f"{most[choice] / most[CHOICES[0]]:.3f}"
+            )
             print(f"| `{choice}` | {1e3 * typical[choice]:.1f} | {most[choice]:,} | {shares} |")
 
 

@@ -32,10 +32,14 @@ READERS = {
     ),
     "hpcai": (
         "from hpcai.data import sources; import hpcai.data.table.reader",
-        "data = sources.load(f'csv:{path}', label='y'); size = sum(array.nbytes for array in data[1:5])",
+        "data = sources.load(f'csv:{path}', label='y'); size = sum(array.nbytes for array in "
+        "data[1:5])",
     ),
 }
-"""By name: the import, and the statement that reads `path`. hpcai's also splits and standardizes the rows."""
+"""By name: the import, and the statement that reads `path`.
+
+hpcai's also splits and standardizes the rows.
+"""
 
 _MEASURED = """
 import resource, sys, time, numpy
@@ -48,14 +52,23 @@ print(imported - began, time.perf_counter() - imported, size, 1024 * resource.ge
 
 
 def write_table(path: Path, rows: int, numbers: int, texts: int) -> None:
-    """Write a table whose last column is a regression target. Its texts have 10, 500 or as many values as rows."""
+    """Write a table whose last column is a regression target.
+
+    Its texts have 10, 500 or as many values as rows.
+    """
     rng = np.random.default_rng(0)
     count = min(rows, 50_000)
     columns: list[np.ndarray] = [
-        rng.normal(100, 30, count).round(4) if i % 3 else rng.integers(0, 5000, count) for i in range(numbers)
+        rng.normal(100, 30, count).round(4) if i % 3 else rng.integers(0, 5000, count)
+        for i in range(numbers)
     ]
-    columns += [np.char.add("text ", rng.integers(0, [10, 500, 10**9][i % 3], count).astype(str)) for i in range(texts)]
-    cells = zip(*(column.tolist() for column in (*columns, rng.normal(size=count).round(4))), strict=True)
+    columns += [
+        np.char.add("text ", rng.integers(0, [10, 500, 10**9][i % 3], count).astype(str))
+        for i in range(texts)
+    ]
+    cells = zip(
+        *(column.tolist() for column in (*columns, rng.normal(size=count).round(4))), strict=True
+    )
     block = "".join(",".join(map(str, row)) + "\n" for row in cells)
     with path.open("w") as file:
         file.write(",".join([*(f"c{i}" for i in range(len(columns))), "y"]) + "\n")
@@ -68,19 +81,29 @@ def compare_reading(path: Path, repeats: int) -> None:
     for _ in range(repeats):
         for name, statements in READERS.items():
             output = subprocess.run(
-                [sys.executable, "-c", _MEASURED.format(*statements), path], check=True, stdout=subprocess.PIPE
+                [sys.executable, "-c", _MEASURED.format(*statements), path],
+                check=True,
+                stdout=subprocess.PIPE,
             )
             runs[name].append([*map(float, output.stdout.split())])
-    print(f"{path.stat().st_size / 1e6:,.0f} MB\n| reader | import | reading | result | peak memory |\n|---|---|---|---|---|")
+    print(
+        f"{path.stat().st_size / 1e6:,.0f} MB\n"
+        "| reader | import | reading | result | peak memory |\n"
+        "|---|---|---|---|---|"
+    )
     for name, measured in runs.items():
         import_s, read_s, size, peak = map(statistics.median, zip(*measured, strict=True))
         print(
-            f"| {name} | {import_s:.2f} s | {read_s:.1f} s | {size / 1e6:,.0f} MB | {peak / 1e6:,.0f} MB ({peak / size:.2f}x) |"
+            f"| {name} | {import_s:.2f} s | {read_s:.1f} s | {size / 1e6:,.0f} MB | "
+            f"{peak / 1e6:,.0f} MB ({peak / size:.2f}x) |"
         )
 
 
 def compare_accuracy(folder: Path, scratch: Path) -> None:
-    """Print the test accuracy or R2 of each table, as the mean of 3 seeds. scikit-learn gets hpcai's features and test rows."""
+    """Print the test accuracy or R2 of each table, as the mean of 3 seeds.
+
+    scikit-learn gets hpcai's features and test rows.
+    """
     from sklearn import linear_model, neural_network
 
     print("| table | rows | linear | MLP | hpcai | to the better |\n|---|---|---|---|---|---|")
@@ -90,7 +113,12 @@ def compare_accuracy(folder: Path, scratch: Path) -> None:
         data = sources.load(spec, None, table["label"], table["ignore"], task=task, impute="mean")
         linear = linear_model.LogisticRegression if data.classes else linear_model.Ridge
         mlp = neural_network.MLPClassifier if data.classes else neural_network.MLPRegressor
-        options = {"label_column": table["label"], "ignore_columns": table["ignore"], "task": task, "impute": "mean"}
+        options = {
+            "label_column": table["label"],
+            "ignore_columns": table["ignore"],
+            "task": task,
+            "impute": "mean",
+        }
         ours = []
         theirs = []
         with (
@@ -99,20 +127,40 @@ def compare_accuracy(folder: Path, scratch: Path) -> None:
             contextlib.redirect_stderr(io.StringIO()),
         ):
             for model in (linear(), *(mlp(random_state=seed) for seed in range(3))):
-                theirs.append(model.fit(data.x_train, data.y_train.ravel()).score(data.x_test, data.y_test.ravel()))
+                theirs.append(
+                    model.fit(data.x_train, data.y_train.ravel()).score(
+                        data.x_test, data.y_test.ravel()
+                    )
+                )
             for seed in range(3):
-                trained = hpcai.fit("mlp", spec, threads.alone(), **options, seed=seed, run_dir=scratch, checkpoint_steps=0)
+                trained = hpcai.fit(
+                    "mlp",
+                    spec,
+                    threads.alone(),
+                    **options,
+                    seed=seed,
+                    run_dir=scratch,
+                    checkpoint_steps=0,
+                )
                 ours.append(trained.summary["test_accuracy" if data.classes else "test_r2"])
         scores = theirs[0], statistics.mean(theirs[1:]), statistics.mean(ours)
         rows = len(data.x_train) + len(data.x_test)
         listed = " | ".join(f"{score:.3f}" for score in scores)
-        print(f"| {Path(table['file']).stem} | {rows:,} | {listed} | {scores[2] - max(scores[:2]):+.3f} |", flush=True)
+        print(
+            f"| {Path(table['file']).stem} | {rows:,} | {listed} | "
+            f"{scores[2] - max(scores[:2]):+.3f} |",
+            flush=True,
+        )
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--rows", type=int, default=1_000_000)
-    parser.add_argument("--numbers", type=int, default=19, help="columns of numbers beside the label")
+    parser.add_argument(
+        "--numbers", type=int, default=19, help="columns of numbers beside the label"
+    )
     parser.add_argument("--texts", type=int, default=0, help="columns of texts")
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--accuracy", type=Path, metavar="FOLDER")

@@ -1,12 +1,13 @@
-"""The backend "hpcai" of torch.distributed against Gloo, interleaved in the same processes, one thread each.
+"""The backend "hpcai" of torch.distributed against Gloo, interleaved in the same processes, one
+thread each.
 
     mpirun -n 2 python -m bench.torch_backend          # all-reduce from 1 KiB to 64 MiB, steps of DDP, FSDP2 and Trainer
     mpirun -n 4 python -m bench.torch_backend --only steps    # one row for each kind of step; Trainer needs transformers
     mpirun -n 1 python -m bench.torch_backend --only calls
     GLIBC_TUNABLES= mpirun -n 2 python -m bench.torch_backend --only ddp    # malloc as without `import hpcai.torch`
 
-Sums and losses are compared before anything is timed. A block's time is the slowest rank's; ratios are medians over blocks that
-followed each other.
+Sums and losses are compared before anything is timed. A block's time is the slowest rank's; ratios
+are medians over blocks that followed each other.
 """
 
 from __future__ import annotations
@@ -35,7 +36,13 @@ import hpcai.torch
 from bench.harness import interleaved, machine
 from hpcai.torch.work import CompletedWork
 
-SIZES = {"1 KiB": 1 << 10, "64 KiB": 1 << 16, "1 MiB": 1 << 20, "16 MiB": 1 << 24, "64 MiB": 1 << 26}
+SIZES = {
+    "1 KiB": 1 << 10,
+    "64 KiB": 1 << 16,
+    "1 MiB": 1 << 20,
+    "16 MiB": 1 << 24,
+    "64 MiB": 1 << 26,
+}
 WIDTHS = (784, 1024, 1024, 10)
 BATCH = 128
 MANY_SMALL = (784, *[64] * 199, 10)
@@ -46,7 +53,9 @@ Sides = dict[str, Callable[[], Any]]
 
 def main() -> None:
     """Compare, and print the tables."""
-    parser = argparse.ArgumentParser(prog="bench.torch_backend", description=__doc__.splitlines()[0])
+    parser = argparse.ArgumentParser(
+        prog="bench.torch_backend", description=__doc__.splitlines()[0]
+    )
     parser.add_argument("--blocks", type=int, default=15)
     parser.add_argument("--only", choices=("calls", "steps", "ddp", "fsdp"))
     arguments = parser.parse_args()
@@ -69,10 +78,17 @@ def main() -> None:
 def calls(comm: Any, gloo: Any, blocks: int) -> None:
     """Time the all-reduce of f32 tensors."""
     if comm.rank == 0:
-        print("| all_reduce | Gloo | hpcai | ratio | in symmetric memory | ratio |\n|---|---|---|---|---|---|")
+        print(
+            "| all_reduce | Gloo | hpcai | ratio | in symmetric memory | ratio |\n"
+            "|---|---|---|---|---|---|"
+        )
     ratios: list[tuple[float, float]] = []
     for name, nbytes in SIZES.items():
-        tensors = [torch.zeros(nbytes // 4), torch.zeros(nbytes // 4), hpcai.torch.symmetric_empty(nbytes // 4)]
+        tensors = [
+            torch.zeros(nbytes // 4),
+            torch.zeros(nbytes // 4),
+            hpcai.torch.symmetric_empty(nbytes // 4),
+        ]
         for x, group in zip(tensors, (gloo, None, None), strict=True):
             x.copy_(torch.arange(nbytes // 4) % 1000 + comm.rank)
             dist.all_reduce(x, group=group)
@@ -90,9 +106,14 @@ def calls(comm: Any, gloo: Any, blocks: int) -> None:
         if comm.rank == 0:
             gloo_s, ours_s, symmetric_s = (1e6 * statistics.median(times[side]) for side in sides)
             plain, symmetric = ratios[-1]
-            print(f"| {name} | {gloo_s:.1f} us | {ours_s:.1f} us | {plain:.1f} | {symmetric_s:.1f} us | {symmetric:.1f} |")
+            print(
+                f"| {name} | {gloo_s:.1f} us | {ours_s:.1f} us | {plain:.1f} | {symmetric_s:.1f} "
+                f"us | {symmetric:.1f} |"
+            )
     if comm.rank == 0:
-        plain, symmetric = (statistics.geometric_mean(column) for column in zip(*ratios, strict=True))
+        plain, symmetric = (
+            statistics.geometric_mean(column) for column in zip(*ratios, strict=True)
+        )
         print(f"| geometric mean | | | {plain:.1f} | | {symmetric:.1f} |\n")
 
 
@@ -111,7 +132,10 @@ def network(widths: Sequence[int] = WIDTHS) -> torch.nn.Sequential:
 
 
 def step_of(net: Any, keep: bool = False, batch: int = BATCH) -> Callable[[], float]:
-    """A step of SGD with momentum on this rank's batch; returns the loss. keep: whether gradients are set to 0, not dropped."""
+    """A step of SGD with momentum on this rank's batch; returns the loss.
+
+    keep: whether gradients are set to 0, not dropped.
+    """
     optimizer = torch.optim.SGD(net.parameters(), 0.01, 0.9)
     source = torch.Generator().manual_seed(dist.get_rank())
     x = torch.randn(batch, WIDTHS[0], generator=source)
@@ -153,7 +177,9 @@ def meeting(step: Callable[[], Any]) -> Callable[[], Any]:
 
 
 def copies(step: Callable[[], Any]) -> int:
-    """Return how many gradients a step copies: into buckets, which may divide them on the way, and back."""
+    """Return how many gradients a step copies: into buckets, which may divide them on the way, and
+    back.
+    """
     lengths = {a * b for a, b in itertools.pairwise(WIDTHS)}  # those of the matrices
     with torch.profiler.profile(record_shapes=True) as seen:
         step()
@@ -162,14 +188,18 @@ def copies(step: Callable[[], Any]) -> int:
 
 
 def ddp_sides(gloo: Any) -> Sides:
-    """DistributedDataParallel as it is, with gradients as views of buckets, with these in symmetric memory; no exchange."""
+    """DistributedDataParallel as it is, with gradients as views of buckets, with these in symmetric
+    memory; no exchange.
+    """
     return {
         "DDP, Gloo": step_of(DistributedDataParallel(network(), process_group=gloo)),
         "DDP, Gloo, gradients as views": step_of(
             DistributedDataParallel(network(), process_group=gloo, gradient_as_bucket_view=True)
         ),
         "DDP, hpcai": step_of(DistributedDataParallel(network())),
-        "DDP, hpcai, gradients as views": step_of(DistributedDataParallel(network(), gradient_as_bucket_view=True)),
+        "DDP, hpcai, gradients as views": step_of(
+            DistributedDataParallel(network(), gradient_as_bucket_view=True)
+        ),
         "DDP, hpcai, buckets in symmetric memory": step_of(in_symmetric_memory()),
         "DDP, hpcai, the same, gradients set to 0": step_of(in_symmetric_memory(), keep=True),
         "DDP that reduces nothing": step_of(reducing_nothing(views=False)),
@@ -191,13 +221,18 @@ def sharded(group: Any) -> Any:
 
 def fsdp_sides(gloo: Any) -> Sides:
     """FSDP2 over both backends."""
-    return {"FSDP2, Gloo": step_of(sharded(gloo)), "FSDP2, hpcai": step_of(sharded(dist.group.WORLD))}
+    return {
+        "FSDP2, Gloo": step_of(sharded(gloo)),
+        "FSDP2, hpcai": step_of(sharded(dist.group.WORLD)),
+    }
 
 
 def overview(comm: Any, gloo: Any, blocks: int) -> None:
-    """Time each kind of step over Gloo, over hpcai, and over a fake group, which reduces and gathers no tensors.
+    """Time each kind of step over Gloo, over hpcai, and over a fake group, which reduces and
+    gathers no tensors.
 
-    The fake group's time over hpcai's is the share of a step that is PyTorch's own, which no backend can shorten.
+    The fake group's time over hpcai's is the share of a step that is PyTorch's own, which no
+    backend can shorten.
     """
     fake = dist.new_group()
     fake.allreduce = lambda tensors, options: CompletedWork(tensors)
@@ -205,7 +240,10 @@ def overview(comm: Any, gloo: Any, blocks: int) -> None:
     unsharding = groups | {"fake": fake_backend()}
 
     def ddp(widths: Sequence[int], batch: int) -> Sides:
-        nets = {side: DistributedDataParallel(network(widths), process_group=group) for side, group in groups.items()}
+        nets = {
+            side: DistributedDataParallel(network(widths), process_group=group)
+            for side, group in groups.items()
+        }
         for side in ("gloo", "hpcai"):
             nets[f"{side}, views"] = DistributedDataParallel(
                 network(widths), process_group=groups[side], gradient_as_bucket_view=True
@@ -214,35 +252,51 @@ def overview(comm: Any, gloo: Any, blocks: int) -> None:
         return {side: step_of(net, batch=batch) for side, net in nets.items()}
 
     def show(name: str, times: dict[str, list[float]]) -> None:
-        symmetric = f"{ratio(times, 'gloo, views', 'hpcai, views'):.2f}" if "gloo, views" in times else ""
+        symmetric = (
+            f"{ratio(times, 'gloo, views', 'hpcai, views'):.2f}" if "gloo, views" in times else ""
+        )
         gloo_ms = 1e3 * statistics.median(times["gloo"])
         share = ratio(times, "fake", "hpcai")
         if comm.rank == 0:
             print(
-                f"| {name} | {gloo_ms:.1f} ms | {ratio(times, 'gloo', 'hpcai'):.2f} | {symmetric} | {100 * share:.0f} % |",
+                f"| {name} | {gloo_ms:.1f} ms | {ratio(times, 'gloo', 'hpcai'):.2f} | {symmetric} "
+                f"| {100 * share:.0f} % |",
                 flush=True,
             )
 
     if comm.rank == 0:
-        print("| step | Gloo | ratio | `--symmetric`, against views | PyTorch's share |\n|---|---|---|---|---|")
+        print(
+            "| step | Gloo | ratio | `--symmetric`, against views | PyTorch's share |\n"
+            "|---|---|---|---|---|"
+        )
     rows: dict[str, Callable[[], Sides]] = {
         "DDP, MLP, batch 128": lambda: ddp(WIDTHS, BATCH),
         "DDP, MLP, batch 8 (communication-bound)": lambda: ddp(WIDTHS, 8),
         "DDP, 400 small tensors, batch 8": lambda: ddp(MANY_SMALL, 8),
-        "FSDP2, MLP, batch 128": lambda: {side: step_of(sharded(group)) for side, group in unsharding.items()},
+        "FSDP2, MLP, batch 128": lambda: {
+            side: step_of(sharded(group)) for side, group in unsharding.items()
+        },
     }
     for name, make in rows.items():
         sides = make()
-        require_same_losses(name, {side: [step() for _ in range(3)] for side, step in sides.items()})
+        require_same_losses(
+            name, {side: [step() for _ in range(3)] for side, step in sides.items()}
+        )
         show(name, interleaved(comm, sides, blocks, 2))
     if importlib.util.find_spec("transformers") and importlib.util.find_spec("accelerate"):
-        show("Trainer, GPT-2 of 3.7 M parameters, 32 tokens", trainer_times(comm, groups, max(3, blocks // 3)))
+        show(
+            "Trainer, GPT-2 of 3.7 M parameters, 32 tokens",
+            trainer_times(comm, groups, max(3, blocks // 3)),
+        )
     if comm.rank == 0:
         print()
 
 
 def fake_backend() -> Any:
-    """Return a group of PyTorch's backend that sends nothing. FSDP2 runs on it, but DistributedDataParallel does not."""
+    """Return a group of PyTorch's backend that sends nothing.
+
+    FSDP2 runs on it, but DistributedDataParallel does not.
+    """
     import torch.testing._internal.distributed.fake_pg  # noqa: F401 (registers the backend)
 
     return dist.new_group(backend="fake")
@@ -251,12 +305,19 @@ def fake_backend() -> Any:
 def require_same_losses(name: str, losses: dict[str, list[float]]) -> None:
     """End the benchmark if a side that exchanges gradients has other losses than Gloo's."""
     for side, values in losses.items():
-        if side != "fake" and not torch.allclose(torch.tensor(values), torch.tensor(losses["gloo"]), rtol=1e-4):
-            raise SystemExit(f"{name}: {side} computes something else: {values}, not {losses['gloo']}")
+        if side != "fake" and not torch.allclose(
+            torch.tensor(values), torch.tensor(losses["gloo"]), rtol=1e-4
+        ):
+            raise SystemExit(
+                f"{name}: {side} computes something else: {values}, not {losses['gloo']}"
+            )
 
 
 def trainer_times(comm: Any, groups: dict[str, Any], blocks: int) -> dict[str, list[float]]:
-    """Return the seconds of a Trainer's step in each block. A block is a new Trainer, whose first two steps are not counted."""
+    """Return the seconds of a Trainer's step in each block.
+
+    A block is a new Trainer, whose first two steps are not counted.
+    """
     import transformers
 
     class Clock(transformers.TrainerCallback):
@@ -264,11 +325,22 @@ def trainer_times(comm: Any, groups: dict[str, Any], blocks: int) -> dict[str, l
             ends.append(time.perf_counter())
 
     config = transformers.GPT2Config(
-        vocab_size=2048, n_positions=32, n_embd=256, n_layer=4, n_head=4, bos_token_id=0, eos_token_id=0
+        vocab_size=2048,
+        n_positions=32,
+        n_embd=256,
+        n_layer=4,
+        n_head=4,
+        bos_token_id=0,
+        eos_token_id=0,
     )
     tokens = torch.randint(2048, (64, 32), generator=torch.Generator().manual_seed(0))
     samples = [{"input_ids": row, "labels": row} for row in tokens]
-    options = {"per_device_train_batch_size": 1, "save_strategy": "no", "disable_tqdm": True, "ddp_find_unused_parameters": False}
+    options = {
+        "per_device_train_batch_size": 1,
+        "save_strategy": "no",
+        "disable_tqdm": True,
+        "ddp_find_unused_parameters": False,
+    }
     times: dict[str, list[float]] = {side: [] for side in groups}
     losses: dict[str, list[float]] = {side: [] for side in groups}
     for side in [*groups] * blocks:
@@ -276,9 +348,14 @@ def trainer_times(comm: Any, groups: dict[str, Any], blocks: int) -> dict[str, l
         dist.group.WORLD = groups[side]  # Trainer takes the default group
         torch.manual_seed(0)
         with tempfile.TemporaryDirectory() as folder:
-            arguments = transformers.TrainingArguments(folder, max_steps=8, use_cpu=True, report_to="none", **options)
+            arguments = transformers.TrainingArguments(
+                folder, max_steps=8, use_cpu=True, report_to="none", **options
+            )
             trainer = transformers.Trainer(
-                transformers.GPT2LMHeadModel(config), arguments, train_dataset=samples, callbacks=[Clock()]
+                transformers.GPT2LMHeadModel(config),
+                arguments,
+                train_dataset=samples,
+                callbacks=[Clock()],
             )
             trainer.remove_callback(transformers.PrinterCallback)
             losses[side].append(trainer.train().training_loss)
@@ -292,18 +369,27 @@ def steps(comm: Any, sides: Sides, blocks: int) -> None:
     """Time training steps with a batch of 128 per rank."""
     losses = {side: [step() for _ in range(5)] for side, step in sides.items()}
     first, *_ = sides
-    exchanging = {side: values for side, values in losses.items() if "no exchange" not in side and "nothing" not in side}
+    exchanging = {
+        side: values
+        for side, values in losses.items()
+        if "no exchange" not in side and "nothing" not in side
+    }
     for side, values in exchanging.items():
         if not torch.allclose(torch.tensor(values), torch.tensor(losses[first]), rtol=1e-4):
             raise SystemExit(f"{side} computes something else: {values}, not {losses[first]}")
     copied = {side: copies(step) for side, step in sides.items()}
     times = interleaved(comm, sides, blocks, 2)
     if comm.rank == 0:
-        print(f"| MLP {'-'.join(map(str, WIDTHS))}, step | median | {first} takes so many times as long | matrices copied |")
+        print(
+            f"| MLP {'-'.join(map(str, WIDTHS))}, step | median | {first} takes so many times as "
+            "long | matrices copied |"
+        )
         print("|---|---|---|---|")
         for side, values in times.items():
             median = 1e3 * statistics.median(values)
-            print(f"| {side} | {median:.2f} ms | {ratio(times, first, side):.2f} | {copied[side]} |")
+            print(
+                f"| {side} | {median:.2f} ms | {ratio(times, first, side):.2f} | {copied[side]} |"
+            )
         print()
 
 

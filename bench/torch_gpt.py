@@ -1,4 +1,6 @@
-"""hpcai's gpt in PyTorch, as its users write it: fused attention, one product for queries, keys and values."""
+"""hpcai's gpt in PyTorch, as its users write it: fused attention, one product for queries, keys and
+values.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,11 @@ def torch_gpt(options: Options, initial: dict[str, Any]) -> Any:
 
         def forward(self, x: Any) -> Any:
             batch, context, _ = x.shape
-            q, k, v = self.qkv(self.norm1(x)).view(batch, context, 3, heads, width // heads).permute(2, 0, 3, 1, 4)
+            q, k, v = (
+                self.qkv(self.norm1(x))
+                .view(batch, context, 3, heads, width // heads)
+                .permute(2, 0, 3, 1, 4)
+            )
             y = functional.scaled_dot_product_attention(q, k, v, is_causal=True)
             x = x + self.out(y.transpose(1, 2).reshape(x.shape))
             return x + self.down(functional.gelu(self.up(self.norm2(x))))

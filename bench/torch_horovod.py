@@ -1,8 +1,10 @@
-"""A step by Horovod's DistributedOptimizer as hpcai has it, against PyTorch's DistributedDataParallel over Gloo and over hpcai.
+"""A step by Horovod's DistributedOptimizer as hpcai has it, against PyTorch's
+DistributedDataParallel over Gloo and over hpcai.
 
     mpirun -n 2 python -m bench.torch_horovod
 
-All sides train one MLP on the same samples in turn, with one thread a rank. Their losses are compared first.
+All sides train one MLP on the same samples in turn, with one thread a rank. Their losses are
+compared first.
 """
 
 from __future__ import annotations
@@ -27,7 +29,9 @@ from bench.torch_backend import BATCH, WIDTHS, network, step_of, steps
 
 def main() -> None:
     """Compare, and print the table."""
-    parser = argparse.ArgumentParser(prog="bench.torch_horovod", description=__doc__.splitlines()[0])
+    parser = argparse.ArgumentParser(
+        prog="bench.torch_horovod", description=__doc__.splitlines()[0]
+    )
     parser.add_argument("--blocks", type=int, default=15)
     arguments = parser.parse_args()
     torch.set_num_threads(1)
@@ -52,7 +56,9 @@ def step_of_horovod(compression: Any) -> Callable[[], float]:
     """Return a step as `step_of` makes it, of a program for Horovod."""
     net = network()
     optimizer = hvd.DistributedOptimizer(
-        torch.optim.SGD(net.parameters(), 0.01, 0.9), named_parameters=net.named_parameters(), compression=compression
+        torch.optim.SGD(net.parameters(), 0.01, 0.9),
+        named_parameters=net.named_parameters(),
+        compression=compression,
     )
     source = torch.Generator().manual_seed(hvd.rank())
     x = torch.randn(BATCH, WIDTHS[0], generator=source)

@@ -9,7 +9,10 @@ from hpcai.nn.models import Model
 
 
 def torch_images(torch: Any, model: Model, initial: dict[str, Any]) -> Any:
-    """Return the module, which takes images of (batch, height, width). initial: the parameters as tensors, by hpcai's names."""
+    """Return the module, which takes images of (batch, height, width).
+
+    initial: the parameters as tensors, by hpcai's names.
+    """
 
     class Residual(torch.nn.Module):
         def __init__(self, *branches: list[Any]):
@@ -39,15 +42,20 @@ def _module(nn: Any, layer: Layer, parameters: dict[str, Any], channels: int) ->
     """Return one layer's module. channels: the outputs of the last layer with parameters."""
     if not parameters:
         mean = nn.Sequential(nn.AdaptiveAvgPool2d(1), nn.Flatten())
-        return {"relu": nn.ReLU(inplace=True), "max_pool": nn.MaxPool2d(2), "reshape": nn.Flatten(), "global_avg_pool": mean}[
-            layer.kind
-        ]
+        return {
+            "relu": nn.ReLU(inplace=True),
+            "max_pool": nn.MaxPool2d(2),
+            "reshape": nn.Flatten(),
+            "global_avg_pool": mean,
+        }[layer.kind]
     weight = parameters["weight"]
     outputs = len(parameters["bias"])
     if layer.kind == "conv2d":
         kernel = layer.settings["kernel"]
         weight = weight.reshape(kernel, kernel, -1, outputs).permute(3, 2, 0, 1)
-        module = nn.Conv2d(weight.shape[1], outputs, kernel, layer.settings["stride"], layer.settings["pad"])
+        module = nn.Conv2d(
+            weight.shape[1], outputs, kernel, layer.settings["stride"], layer.settings["pad"]
+        )
     elif layer.kind == "linear":  # hpcai flattens images pixel by pixel, PyTorch channel by channel
         weight = weight.reshape(-1, channels, outputs).permute(2, 1, 0).reshape(outputs, -1)
         module = nn.Linear(weight.shape[1], outputs)

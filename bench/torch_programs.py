@@ -1,4 +1,5 @@
-"""Step times of PyTorch programs, each variant in its own job, since models in one process affect what malloc releases.
+"""Step times of PyTorch programs, each variant in its own job, since models in one process affect
+what malloc releases.
 
     python -m bench.torch_programs          # 2 ranks a job; jobs take turns of a few steps
 
@@ -41,7 +42,9 @@ LIMIT_S = 600
 
 def main() -> None:
     """Start the jobs, and print the table."""
-    parser = argparse.ArgumentParser(prog="bench.torch_programs", description=__doc__.splitlines()[0])
+    parser = argparse.ArgumentParser(
+        prog="bench.torch_programs", description=__doc__.splitlines()[0]
+    )
     parser.add_argument("--turns", type=int, default=40)
     parser.add_argument("--job", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
@@ -53,7 +56,9 @@ def main() -> None:
         np.zeros(1, np.int64).tofile(file.name)
         jobs = [started(number, file.name, arguments.turns) for number in range(len(WAYS))]
         try:
-            times = [json.loads(job.communicate(timeout=LIMIT_S)[0].splitlines()[-1]) for job in jobs]
+            times = [
+                json.loads(job.communicate(timeout=LIMIT_S)[0].splitlines()[-1]) for job in jobs
+            ]
         finally:
             for process in jobs:
                 process.terminate()
@@ -63,10 +68,22 @@ def main() -> None:
 def started(number: int, turn: str, turns: int) -> subprocess.Popen[str]:
     """Start the job of one variant, on 2 ranks."""
     way, keeps = list(WAYS.values())[number]
-    environment = {key: value for key, value in os.environ.items() if key != MALLOC} | ({} if keeps else {MALLOC: ""})
-    call = [sys.executable, "-m", "bench.torch_programs", "--turns", str(turns), "--job", strict_json.dumps([way, number, turn])]
+    environment = {key: value for key, value in os.environ.items() if key != MALLOC} | (
+        {} if keeps else {MALLOC: ""}
+    )
+    call = [
+        sys.executable,
+        "-m",
+        "bench.torch_programs",
+        "--turns",
+        str(turns),
+        "--job",
+        strict_json.dumps([way, number, turn]),
+    ]
     mpirun = Path(sys.executable).parent / "mpirun"
-    return subprocess.Popen([mpirun, "-n", "2", *call], env=environment, stdout=subprocess.PIPE, text=True)
+    return subprocess.Popen(
+        [mpirun, "-n", "2", *call], env=environment, stdout=subprocess.PIPE, text=True
+    )
 
 
 def job(way: str, number: int, file: str, turns: int) -> None:
@@ -115,7 +132,11 @@ def step_of(way: str) -> Any:
 def show(times: dict[str, list[float]]) -> None:
     """Print the table."""
     first = next(iter(WAYS))
-    print(f"| MLP 784-1024-1024-10, batch 128 a rank, step | median | {first} takes so many times as long |\n|---|---|---|")
+    print(
+        f"| MLP 784-1024-1024-10, batch 128 a rank, step | median | {first} takes so many times "
+        "as long |\n"
+        "|---|---|---|"
+    )
     for way, values in times.items():
         ratio = statistics.median(a / b for a, b in zip(times[first], values, strict=True))
         print(f"| {way} | {1e3 * statistics.median(values):.2f} ms | {ratio:.2f} |")

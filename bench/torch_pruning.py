@@ -1,7 +1,8 @@
 """Torch-Pruning, the usual library for structured pruning, on the weights of a checkpoint.
 
-It says which half of the units it would remove, by its defaults. They are then removed as hpcai.shrink removes its own, so that
-nothing but the choice differs. Source: Fang et al., arXiv:2301.12900.
+It says which half of the units it would remove, by its defaults. They are then removed as
+hpcai.shrink removes its own, so that nothing but the choice differs.
+Source: Fang et al., arXiv:2301.12900.
 """
 
 from __future__ import annotations
@@ -28,8 +29,10 @@ def is_installed() -> bool:
 class Network(NamedTuple):
     """A model in PyTorch, as far as it has units.
 
-    roots: for each of shrink.units the layer by which Torch-Pruning names them, and how many numbers a unit
-    has there. heads: how many the layers with heads have. kept: layers whose outputs stay whole. example: an input.
+    roots: for each of shrink.units the layer by which Torch-Pruning names them, and how many
+    numbers a unit
+    has there. heads: how many the layers with heads have. kept: layers whose outputs stay whole.
+    example: an input.
     """
 
     net: Any
@@ -42,7 +45,13 @@ class Network(NamedTuple):
 def halved(path: str, output: Path) -> None:
     """Write the checkpoint without the units that Torch-Pruning would remove."""
     checkpoint = weights.read(path)
-    model = Shrunken(checkpoint.arrays, checkpoint.identity, checkpoint.inputs, checkpoint.encoding, checkpoint.path)
+    model = Shrunken(
+        checkpoint.arrays,
+        checkpoint.identity,
+        checkpoint.inputs,
+        checkpoint.encoding,
+        checkpoint.path,
+    )
     parts = units(model)
     small = without_units(model, parts, _kept(checkpoint, parts))
     weights.write(checkpoint._replace(arrays=small.arrays, identity=small.identity), output)
@@ -52,10 +61,19 @@ def _kept(checkpoint: weights.Weights, parts: Sequence[UnitGroup]) -> list[Array
     """Return the numbers of the units that Torch-Pruning keeps."""
     import torch_pruning
 
-    net, roots, heads, kept, example = (_blocks if checkpoint.identity["model"] == "gpt" else _layers)(checkpoint)
+    net, roots, heads, kept, example = (
+        _blocks if checkpoint.identity["model"] == "gpt" else _layers
+    )(checkpoint)
     importance = torch_pruning.importance.GroupMagnitudeImportance()
-    of_heads: dict[str, Any] = {"prune_num_heads": True, "prune_head_dims": False, "head_pruning_ratio": 0.5, "num_heads": heads}
-    pruner = torch_pruning.BasePruner(net, example, importance, pruning_ratio=0.5, ignored_layers=kept, **of_heads)
+    of_heads: dict[str, Any] = {
+        "prune_num_heads": True,
+        "prune_head_dims": False,
+        "head_pruning_ratio": 0.5,
+        "num_heads": heads,
+    }
+    pruner = torch_pruning.BasePruner(
+        net, example, importance, pruning_ratio=0.5, ignored_layers=kept, **of_heads
+    )
     stays = [np.ones(part.size, bool) for part in parts]
     places = {layer: (some, each) for (layer, each), some in zip(roots, stays, strict=True)}
     for group in pruner.step(interactive=True):
@@ -63,7 +81,9 @@ def _kept(checkpoint: weights.Weights, parts: Sequence[UnitGroup]) -> list[Array
         some, each = places[dependency.target.module]
         some[np.asarray(gone) // each] = False
         group.prune()
-    assert all(some.sum() == some.size // 2 for some in stays), "Torch-Pruning did not remove half of the units"
+    assert all(some.sum() == some.size // 2 for some in stays), (
+        "Torch-Pruning did not remove half of the units"
+    )
     return [np.flatnonzero(some) for some in stays]
 
 
@@ -77,7 +97,9 @@ def _layers(checkpoint: weights.Weights) -> Network:
     channels = 1
     pixels = checkpoint.inputs["shape"][0]
     for name in names:
-        weight, bias = (torch.tensor(checkpoint.arrays[f"{name}.{key}"]) for key in ("weight", "bias"))
+        weight, bias = (
+            torch.tensor(checkpoint.arrays[f"{name}.{key}"]) for key in ("weight", "bias")
+        )
         if name.startswith("conv"):
             layer: Any = nn.Conv2d(channels, len(bias), 3, padding=1)
             weight = weight.reshape(3, 3, channels, -1).permute(3, 2, 0, 1)
@@ -87,15 +109,22 @@ def _layers(checkpoint: weights.Weights) -> Network:
         else:
             layer = nn.Linear(*weight.shape)
             more = [nn.ReLU()]
-            if name == "linear1":  # pixels with all their channels become channels with all their pixels
+            if name == "linear1":
+                # pixels with all their channels become channels with all their pixels
                 parts.append(nn.Flatten())
-                weight = weight.reshape(pixels * pixels, channels, -1).transpose(0, 1).reshape(weight.shape)
+                weight = (
+                    weight.reshape(pixels * pixels, channels, -1)
+                    .transpose(0, 1)
+                    .reshape(weight.shape)
+                )
             weight = weight.T
         layer.weight.data, layer.bias.data = weight.contiguous(), bias
         parts += [layer, *more]
     learned = [part for part in parts if hasattr(part, "weight")]
     example = torch.zeros(1, 1, *checkpoint.inputs["shape"][:2])
-    return Network(nn.Sequential(*parts), [(layer, 1) for layer in learned[:-1]], {}, learned[-1:], example)
+    return Network(
+        nn.Sequential(*parts), [(layer, 1) for layer in learned[:-1]], {}, learned[-1:], example
+    )
 
 
 def _blocks(checkpoint: weights.Weights) -> Network:
@@ -113,19 +142,29 @@ def _blocks(checkpoint: weights.Weights) -> Network:
     class Block(nn.Module):
         def __init__(self, name: str) -> None:
             super().__init__()
-            weight, bias = (checkpoint.arrays[f"{name}/attention/qkv.{key}"] for key in ("weight", "bias"))
+            weight, bias = (
+                checkpoint.arrays[f"{name}/attention/qkv.{key}"] for key in ("weight", "bias")
+            )
             self.norm1 = nn.LayerNorm(width)
             self.norm2 = nn.LayerNorm(width)
-            self.q, self.k, self.v = (linear(weight[i].reshape(-1, width), bias[i].reshape(-1)) for i in range(3))
+            self.q, self.k, self.v = (
+                linear(weight[i].reshape(-1, width), bias[i].reshape(-1)) for i in range(3)
+            )
             self.out, self.down = (
-                linear(checkpoint.arrays[f"{name}/{key}.weight"].T, checkpoint.arrays[f"{name}/{key}.bias"])
+                linear(
+                    checkpoint.arrays[f"{name}/{key}.weight"].T,
+                    checkpoint.arrays[f"{name}/{key}.bias"],
+                )
                 for key in ("attention/out", "hidden/down")
             )
-            self.up = linear(*(checkpoint.arrays[f"{name}/hidden/up.{key}"] for key in ("weight", "bias")))
+            self.up = linear(
+                *(checkpoint.arrays[f"{name}/hidden/up.{key}"] for key in ("weight", "bias"))
+            )
 
         def forward(self, x: Any) -> Any:
             q, k, v = (
-                projection(self.norm1(x)).view(*x.shape[:2], heads, -1).transpose(1, 2) for projection in (self.q, self.k, self.v)
+                projection(self.norm1(x)).view(*x.shape[:2], heads, -1).transpose(1, 2)
+                for projection in (self.q, self.k, self.v)
             )
             y = nn.functional.scaled_dot_product_attention(q, k, v, is_causal=True)
             x = x + self.out(y.transpose(1, 2).flatten(2))

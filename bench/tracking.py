@@ -1,4 +1,5 @@
-"""What tracked state costs: the copy before each step of an elastic `Run.repeat`, and the capture of a checkpoint.
+"""What tracked state costs: the copy before each step of an elastic `Run.repeat`, and the capture
+of a checkpoint.
 
     mpirun -n 2 python -m bench.tracking
 
@@ -34,7 +35,10 @@ def seconds(comm: Communicator, leaves: int, elements: int, rounds: int) -> dict
             copies[name][...] = x
 
     sides = {"copy": copy, "remember": state.remember, "capture": lambda: state.capture(0)}
-    return {side: statistics.median(times) for side, times in interleaved(comm, sides, rounds, 1).items()}
+    return {
+        side: statistics.median(times)
+        for side, times in interleaved(comm, sides, rounds, 1).items()
+    }
 
 
 def main() -> None:
@@ -42,7 +46,11 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=9)
     arguments = parser.parse_args()
     comm = hpcai.init()
-    lines = [f"{comm.size} ranks, f32. {machine(comm)}.\n", "| arrays | one copy | remember | capture |", "|---|---|---|---|"]
+    lines = [
+        f"{comm.size} ranks, f32. {machine(comm)}.\n",
+        "| arrays | one copy | remember | capture |",
+        "|---|---|---|---|",
+    ]
     for leaves, elements in SIZES:
         times = seconds(comm, leaves, elements, arguments.rounds)
         cells = [f"{1e3 * time:.1f} ms ({time / times['copy']:.1f}x)" for time in times.values()]

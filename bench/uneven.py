@@ -1,10 +1,12 @@
-"""Steps with one rank at half speed, with equal shares of the batch and with shares by speed (--balance auto).
+"""Steps with one rank at half speed, with equal shares of the batch and with shares by speed
+(--balance auto).
 
     mpirun -n 2 python -m bench.uneven
 
-The last rank waits after forward and backward, and after each update, for as long as they took. A run of some steps finds the
-shares. Then steps with these shares, steps with equal shares, and training of each rank for itself take turns. The ideal step is
-the batch divided by the sum of the speeds of ranks that train for themselves in the same turn: so it has no communication.
+The last rank waits after forward and backward, and after each update, for as long as they took. A
+run of some steps finds the shares. Then steps with these shares, steps with equal shares, and
+training of each rank for itself take turns. The ideal step is the batch divided by the sum of the
+speeds of ranks that train for themselves in the same turn: so it has no communication.
 """
 
 from __future__ import annotations
@@ -53,14 +55,18 @@ def balanced_shares(comm: Communicator, flags: str, count: int) -> tuple[int, ..
     """Return the shares after a run of this many steps."""
     with tempfile.TemporaryDirectory() as folder:
         of_all = comm.allgather_object(folder)[0]
-        summary = fit(parse(f"{flags} --balance auto --steps {count} --run-dir {of_all}/run".split()), comm)
+        summary = fit(
+            parse(f"{flags} --balance auto --steps {count} --run-dir {of_all}/run".split()), comm
+        )
     return tuple(comm.allgather_object(summary)[0]["shares"])
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="bench.uneven", description=__doc__.splitlines()[0])
     parser.add_argument("--batch", type=int, default=1024)
-    parser.add_argument("--steps", type=int, default=50, help="steps of the run that finds the shares")
+    parser.add_argument(
+        "--steps", type=int, default=50, help="steps of the run that finds the shares"
+    )
     parser.add_argument("--rounds", type=int, default=15)
     arguments = parser.parse_args()
     comm = hpcai.init()
@@ -89,15 +95,25 @@ def main() -> None:
         comm.barrier()
         begin = perf_counter()
         count = 0
-        while perf_counter() - begin < INNER * times["equal"][-1]:  # the same time on all ranks, since cores slow each other
+        while perf_counter() - begin < INNER * times["equal"][-1]:
+            # the same time on all ranks, since cores slow each other
             steps(*alone, at[:1])
             count += 1
-        times["ideal"].append(arguments.batch / sum(comm.allgather_object(each * count / (perf_counter() - begin))))
+        times["ideal"].append(
+            arguments.batch / sum(comm.allgather_object(each * count / (perf_counter() - begin)))
+        )
     if comm.rank == 0:
-        print(f"\n{machine(comm)}\nshares after {arguments.steps} steps: {' '.join(map(str, shares))}\n")
+        print(
+            "\n"
+            f"{machine(comm)}\n"
+            f"shares after {arguments.steps} steps: {' '.join(map(str, shares))}\n"
+        )
         print("| `--balance` | ms a step | of the ideal step |\n|---|---|---|")
         for name, values in times.items():
-            ratio = statistics.median(seconds / ideal for seconds, ideal in zip(values[1:], times["ideal"][1:], strict=True))
+            ratio = statistics.median(
+                seconds / ideal
+                for seconds, ideal in zip(values[1:], times["ideal"][1:], strict=True)
+            )
             print(f"| {name} | {1e3 * statistics.median(values[1:]):.1f} | {ratio:.2f} |")
 
 

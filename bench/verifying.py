@@ -2,8 +2,8 @@
 
     mpirun -n 2 python -m bench.verifying      # 64 MiB in the page cache
 
-`hashlib` reads the same file in one go, as sha256sum does. Processor time is that of the slowest rank; unlike the time on the
-clock it says little of what else the machine does.
+`hashlib` reads the same file in one go, as sha256sum does. Processor time is that of the slowest
+rank; unlike the time on the clock it says little of what else the machine does.
 """
 
 from __future__ import annotations
@@ -52,7 +52,10 @@ def written(folder: Path, size: int) -> Pieces:
 
 
 def measured(comm: Communicator, folder: Path, listed: Pieces, rounds: int) -> Measured:
-    """Return the seconds of each side, and its median processor time. The first two work on rank 0 alone."""
+    """Return the seconds of each side, and its median processor time.
+
+    The first two work on rank 0 alone.
+    """
 
     def by_hashlib() -> None:
         with (folder / "model/shard").open("rb") as file:
@@ -74,21 +77,36 @@ def measured(comm: Communicator, folder: Path, listed: Pieces, rounds: int) -> M
 
         return timed
 
-    calls = {name: counted(name, call) for name, call in (first | {"all ranks": lambda: check(comm)}).items()}
+    calls = {
+        name: counted(name, call)
+        for name, call in (first | {"all ranks": lambda: check(comm)}).items()
+    }
     times = interleaved(comm, calls, rounds, 1, 0)
-    return times, {name: max(comm.allgather_object(statistics.median(values))) for name, values in spent.items()}
+    return times, {
+        name: max(comm.allgather_object(statistics.median(values)))
+        for name, values in spent.items()
+    }
 
 
 def report(comm: Communicator, size: int, measured: Measured) -> None:
     if comm.rank:
         return
     times, spent = measured
-    print(f"{size >> 20} MiB, {comm.size} ranks; {machine(comm)}\n\n| | median GB/s | fastest GB/s | processor time |")
+    print(
+        f"{size >> 20} MiB, {comm.size} ranks; {machine(comm)}\n"
+        "\n"
+        "| | median GB/s | fastest GB/s | processor time |"
+    )
     print("|---|---|---|---|")
     for name, seconds in times.items():
         speeds = size / statistics.median(seconds) / 1e9, size / min(seconds) / 1e9
         print(f"| {name} | {speeds[0]:.2f} | {speeds[1]:.2f} | {1e3 * spent[name]:.1f} ms |")
-    print(f"\nBy processor time: one rank {spent['hashlib'] / spent['one rank']:.2f} of hashlib's speed, ", end="")
+    print(
+        "\n"
+        f"By processor time: one rank {spent['hashlib'] / spent['one rank']:.2f} of hashlib's "
+        "speed, ",
+        end="",
+    )
     print(f"all ranks {spent['one rank'] / spent['all ranks']:.2f} times as fast as one.")
 
 

@@ -2,15 +2,17 @@
 
     python -m bench.versions ../before . --run 'step mlp' --run 'step gpt' --run 'allreduce 64K'
 
-Each checkout has its kernels built in its own hpcai/. Both jobs live at the same time, bound to the same cores; while one works
-through a block, the other sleeps in a read. Blocks alternate in random order, so that both see the same machine. A block's time
-is the slowest rank's; reported are medians, and the median of the ratios of neighboring blocks with its 95 % interval, from a
-bootstrap over pairs.
+Each checkout has its kernels built in its own hpcai/. Both jobs live at the same time, bound to the
+same cores; while one works through a block, the other sleeps in a read. Blocks alternate in random
+order, so that both see the same machine. A block's time is the slowest rank's; reported are
+medians, and the median of the ratios of neighboring blocks with its 95 % interval, from a bootstrap
+over pairs.
 
     step mlp|gpt [options]         one training step of bench.step's model, with more options of hpcai.train
     allreduce BYTES [symmetric | staged | reached]
-                                   f32, in place, as for the other collectives; BYTES may end in K or M; the latter two: an
-                                   ordinary array through shared segments, or by cross-memory attach
+                                   f32, in place, as for the other collectives; BYTES may end in K
+                                   or M; the latter two: an ordinary array through shared segments,
+                                   or by cross-memory attach
     gpu-step MODEL [options]       the host's part of a step of gpt or llama, on a simulated GPU that runs no kernel
     decode REQUESTS                64 tokens for each of so many prompts, by a small random gpt on each rank
     torch CALL BYTES               all_reduce, all_gather, reduce_scatter, all_to_all or send of PyTorch's backend
@@ -36,7 +38,9 @@ from time import perf_counter
 from typing import Any
 
 WARM_S = 0.05
-"""Seconds that a side works before its block is timed, so that its caches and the cores' clocks are as in a long run."""
+"""Seconds that a side works before its block is timed, so that its caches and the cores' clocks are
+as in a long run.
+"""
 
 
 def main() -> None:
@@ -47,26 +51,43 @@ def main() -> None:
     parser.add_argument("--ranks", type=int, default=2)
     parser.add_argument("--blocks", type=int, default=60, help="blocks of each side")
     parser.add_argument("--block-s", type=float, default=0.15, help="seconds of a block, about")
-    parser.add_argument("--launcher", default="mpirun -bind-to core", help="launcher and its options, without -n")
-    parser.add_argument("--path", action="append", default=[], help="a folder of packages that only the first checkout needs")
+    parser.add_argument(
+        "--launcher", default="mpirun -bind-to core", help="launcher and its options, without -n"
+    )
+    parser.add_argument(
+        "--path",
+        action="append",
+        default=[],
+        help="a folder of packages that only the first checkout needs",
+    )
     arguments = parser.parse_args()
     print("| | before | now | now / before (95 %) |\n|---|---|---|---|")
     for run in arguments.run or ["step mlp", "step gpt", "allreduce 8"]:
         before, now = compared(arguments, run)
         ratio, low, high = interval([b / a for a, b in zip(before, now, strict=True)])
         a, b = (1e6 * statistics.median(values) for values in (before, now))
-        print(f"| {run} | {a:.2f} us | {b:.2f} us | {ratio:.4f} ({low:.4f} to {high:.4f}) |", flush=True)
+        print(
+            f"| {run} | {a:.2f} us | {b:.2f} us | {ratio:.4f} ({low:.4f} to {high:.4f}) |",
+            flush=True,
+        )
 
 
 def compared(arguments: argparse.Namespace, run: str) -> tuple[list[float], list[float]]:
     """Return the seconds per call of both sides, block by block."""
     with tempfile.TemporaryDirectory() as folder:
         sides = [
-            Side(Path(folder) / str(i), arguments, run, [str(path.resolve()), *arguments.path * (i == 0)])
+            Side(
+                Path(folder) / str(i),
+                arguments,
+                run,
+                [str(path.resolve()), *arguments.path * (i == 0)],
+            )
             for i, path in enumerate((arguments.before, arguments.now))
         ]
         try:
-            count = max(1, round(arguments.block_s / statistics.median(sides[0].block(1) for _ in range(9))))
+            count = max(
+                1, round(arguments.block_s / statistics.median(sides[0].block(1) for _ in range(9)))
+            )
             rng, order = random.Random(0), [0, 1]
             times: tuple[list[float], list[float]] = ([], [])
             for _ in range(arguments.blocks):
@@ -80,7 +101,9 @@ def compared(arguments: argparse.Namespace, run: str) -> tuple[list[float], list
 
 
 def interval(ratios: list[float]) -> tuple[float, float, float]:
-    """Return the median, and the range that holds 95 % of the medians of samples drawn from the same ratios."""
+    """Return the median, and the range that holds 95 % of the medians of samples drawn from the
+    same ratios.
+    """
     rng = random.Random(0)
     drawn = sorted(statistics.median(rng.choices(ratios, k=len(ratios))) for _ in range(2000))
     return statistics.median(ratios), drawn[50], drawn[-51]
@@ -90,14 +113,32 @@ class Side:
     """A job of one checkout, and a socket to each of its ranks."""
 
     def __init__(self, address: Path, arguments: argparse.Namespace, run: str, path: list[str]):
-        environment = {k: v for k, v in os.environ.items() if k not in ("OPENBLAS_CORETYPE", "OPENBLAS_L2_SIZE")}
-        environment |= {"PYTHONPATH": os.pathsep.join(path), "OMP_NUM_THREADS": "1", "HPCAI_KERNELS": "required"}
-        launcher = [*shlex.split(arguments.launcher), "-n", str(arguments.ranks), sys.executable, __file__]
+        environment = {
+            k: v
+            for k, v in os.environ.items()
+            if k not in ("OPENBLAS_CORETYPE", "OPENBLAS_L2_SIZE")
+        }
+        environment |= {
+            "PYTHONPATH": os.pathsep.join(path),
+            "OMP_NUM_THREADS": "1",
+            "HPCAI_KERNELS": "required",
+        }
+        launcher = [
+            *shlex.split(arguments.launcher),
+            "-n",
+            str(arguments.ranks),
+            sys.executable,
+            __file__,
+        ]
         with socket.socket(socket.AF_UNIX) as listener:
             listener.bind(str(address))
             listener.listen()
             listener.settimeout(60)
-            self.job = subprocess.Popen([*launcher, "--serve", str(address), *shlex.split(run)], env=environment, cwd=path[0])
+            self.job = subprocess.Popen(
+                [*launcher, "--serve", str(address), *shlex.split(run)],
+                env=environment,
+                cwd=path[0],
+            )
             self.ranks = [listener.accept()[0] for _ in range(arguments.ranks)]
 
     def block(self, count: int) -> float:
@@ -121,7 +162,11 @@ def serve(address: str, kind: str, *options: str) -> None:
     if kind == "gpu-step":
         in_a_gpu_run(comm, partial(answer, comm, address), *options)
         return
-    makers: dict[str, Callable[..., Any]] = {"step": a_step, "decode": a_generation, "torch": a_torch_call}
+    makers: dict[str, Callable[..., Any]] = {
+        "step": a_step,
+        "decode": a_generation,
+        "torch": a_torch_call,
+    }
     answer(comm, address, makers.get(kind, partial(a_collective, kind))(comm, *options))
 
 
@@ -172,8 +217,12 @@ class Timed(Exception):
     """Ends a run whose steps have been timed."""
 
 
-def in_a_gpu_run(comm: Any, time_steps: Callable[[Callable[[], Any]], None], model: str, *options: str) -> None:
-    """Start a run of the model's default size, and give its whole step, from the batch to the report, to `time_steps`."""
+def in_a_gpu_run(
+    comm: Any, time_steps: Callable[[Callable[[], Any]], None], model: str, *options: str
+) -> None:
+    """Start a run of the model's default size, and give its whole step, from the batch to the
+    report, to `time_steps`.
+    """
     root = Path(__file__).resolve().parents[1]
     os.environ["STANDIN_DRY"] = "1"
     sys.path[:0] = [str(root / "tests/standin"), str(root)]
@@ -188,10 +237,20 @@ def in_a_gpu_run(comm: Any, time_steps: Callable[[Callable[[], Any]], None], mod
         raise Timed
 
     vars(loop)["_train"] = train
-    with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stdout(sys.stderr), contextlib.suppress(Timed):
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        contextlib.redirect_stdout(sys.stderr),
+        contextlib.suppress(Timed),
+    ):
         text = Path(folder, "text.txt")
         text.write_text("to be or not to be " * 100_000)
-        flags = [f"--data=text:{text}", f"--model={model}", "--device=cuda", "--steps=1000000", f"--run-dir={folder}/run"]
+        flags = [
+            f"--data=text:{text}",
+            f"--model={model}",
+            "--device=cuda",
+            "--steps=1000000",
+            f"--run-dir={folder}/run",
+        ]
         loop.fit(comm.on_root(lambda: parse([*flags, *options])), comm)
 
 
@@ -200,7 +259,11 @@ def a_generation(comm: Any, requests: str) -> Callable[[], Any]:
     from hpcai.inference.engine import Engine, GenerationRequest
 
     shape = random_gpt.SHAPE._replace(layers=4, width=128, context=128)
-    engine = Engine(random_gpt.restored(shape=shape), slots=int(requests), cache_tokens=int(requests) * shape.context)
+    engine = Engine(
+        random_gpt.restored(shape=shape),
+        slots=int(requests),
+        cache_tokens=int(requests) * shape.context,
+    )
 
     def generate() -> None:
         for index in range(int(requests)):
@@ -242,7 +305,9 @@ def a_collective(name: str, comm: Any, size: str, way: str = "") -> Callable[[],
     from bench.harness import size_of
 
     symmetric = getattr(comm, "symmetric_empty", None) or comm.empty  # as versions before called it
-    x = (symmetric if way == "symmetric" else np.empty)((comm.size, size_of(size) // 4 // comm.size), np.float32)
+    x = (symmetric if way == "symmetric" else np.empty)(
+        (comm.size, size_of(size) // 4 // comm.size), np.float32
+    )
     x[:] = 0
     if way in ("staged", "reached"):
         comm.staged_up_to(1 << 40 if way == "staged" else 0).__enter__()

@@ -12,23 +12,36 @@ author = "the hpcai contributors"
 copyright = "the hpcai contributors; Apache-2.0"
 version = release = hpcai.__version__
 
-extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx_design", "sphinx_copybutton", "extension"]
+extensions = [
+    "myst_parser",
+    "sphinx.ext.autodoc",
+    "sphinx_design",
+    "sphinx_copybutton",
+    "extension",
+]
 myst_enable_extensions = ["colon_fence", "deflist"]
 myst_heading_anchors = 3
-exclude_patterns = ["requirements.txt", "notes"]  # the design notes are for developers, and would crowd the search
+# the design notes are for developers, and would crowd the search
+exclude_patterns = ["requirements.txt", "notes"]
 
 nitpicky = True
 # What other projects document, aliases, and the inner names that signatures show.
 nitpick_ignore_regex = [
     ("py:.*", r"(?!hpcai\.).*"),
     ("py:.*", r"hpcai\..*\.[A-Z]"),
-    ("py:.*", r"hpcai\.(core|ops|parallel|checkpoint|train\.options|nn\.split|comm\.(protocols|transport|cost_model))\..*"),
+    (
+        "py:.*",
+        r"hpcai\.(core|ops|parallel|checkpoint|train\.options|nn\.split|comm\.(protocols|transport|cost_model))\..*",
+    ),
     (
         "py:class",
         r"hpcai\.(comm\.background\.Deferred|comm\.layout\.NodeLayout|data\.text\.Tokens|reduce\.combine\.ErrorFeedbackState)",
     ),
     ("py:class", r"hpcai\.registry\.(history\.HistoryEntry|reproducing\.Reproduced)"),
-    ("py:class", r"hpcai\.(nn\.transformer\.Transformer|run\.tracked\.declarations\.Declared|data\.source\.SampleSource)"),
+    (
+        "py:class",
+        r"hpcai\.(nn\.transformer\.Transformer|run\.tracked\.declarations\.Declared|data\.source\.SampleSource)",
+    ),
 ]
 
 autodoc_typehints_format = "short"

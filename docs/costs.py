@@ -1,4 +1,6 @@
-"""Communication costs of algorithms and reducers, for the page of algorithms. tests/test_docs.py checks them by counting.
+"""Communication costs of algorithms and reducers, for the page of algorithms.
+
+tests/test_docs.py checks them by counting.
 
 An array has n bytes (f32). Collectives run on N nodes; reducers on P ranks of one node.
 """
@@ -10,7 +12,9 @@ from typing import NamedTuple
 
 
 class Collective(NamedTuple):
-    """A long collective, and the bytes that leave the busiest of N nodes of L ranks for an f32 array of n bytes."""
+    """A long collective, and the bytes that leave the busiest of N nodes of L ranks for an f32
+    array of n bytes.
+    """
 
     kind: str
     between_nodes: str
@@ -34,9 +38,19 @@ COLLECTIVES = (
         "Patarasuk & Yuan, JPDC 69(2), 2009; Träff, arXiv:2410.14234",
         lambda N, L, n: n * (N - 1) / N,
     ),
-    Collective("allgather", "a lap of the ring, or recursive doubling", "`n(N-1)/N`", "", lambda N, L, n: n * (N - 1) / N),
     Collective(
-        "broadcast", "a chain; medium arrays are scattered and gathered", "n; for medium arrays 2n at most", "", lambda N, L, n: n
+        "allgather",
+        "a lap of the ring, or recursive doubling",
+        "`n(N-1)/N`",
+        "",
+        lambda N, L, n: n * (N - 1) / N,
+    ),
+    Collective(
+        "broadcast",
+        "a chain; medium arrays are scattered and gathered",
+        "n; for medium arrays 2n at most",
+        "",
+        lambda N, L, n: n,
     ),
     Collective(
         "alltoall",
@@ -49,7 +63,9 @@ COLLECTIVES = (
 
 
 class Compression(NamedTuple):
-    """A choice of --compress: its error, its collective, and the bytes that a rank sends for m f32 elements on P ranks."""
+    """A choice of --compress: its error, its collective, and the bytes that a rank sends for m f32
+    elements on P ranks.
+    """
 
     choice: str
     error: str
@@ -60,14 +76,23 @@ class Compression(NamedTuple):
 
 
 def _scattered(per_element: float) -> Callable[[int, int], float]:
-    """Return the byte count of a scattered reduction: one payload on two ranks, 2(P-1)/P of a payload on more."""
+    """Return the byte count of a scattered reduction: one payload on two ranks, 2(P-1)/P of a
+    payload on more.
+    """
     return lambda P, m: per_element * m * (1 if P <= 2 else 2 * (P - 1) / P)
 
 
 COMPRESSIONS = (
     Compression("none", "none", "all-reduce", "`8m(P-1)/P`", "", lambda P, m: 8 * m * (P - 1) / P),
     Compression("bf16", "2^-9 of each value", "scatter", "`4m(P-1)/P`", "", _scattered(2)),
-    Compression("fp16", "2^-12 of each value; beyond 65504 infinite", "scatter", "`4m(P-1)/P`", "", _scattered(2)),
+    Compression(
+        "fp16",
+        "2^-12 of each value; beyond 65504 infinite",
+        "scatter",
+        "`4m(P-1)/P`",
+        "",
+        _scattered(2),
+    ),
     Compression(
         "fp8",
         "1/16 of each value",
@@ -147,6 +172,12 @@ def table(name: str) -> tuple[tuple[str, ...], list[tuple[str, ...]]]:
     """Return the header and the rows of the table "collectives" or "compression"."""
     if name == "collectives":
         head = ("call", "between the nodes", "bytes from a node", "source")
-        return head, [(f"`{row.kind}`", row.between_nodes, row.bytes_in_words, row.source) for row in COLLECTIVES]
+        return head, [
+            (f"`{row.kind}`", row.between_nodes, row.bytes_in_words, row.source)
+            for row in COLLECTIVES
+        ]
     head = ("`--compress`", "what is lost", "how it travels", "bytes of a rank", "source")
-    return head, [(f"`{row.choice}`", row.error, row.by, row.bytes_in_words, row.source) for row in COMPRESSIONS]
+    return head, [
+        (f"`{row.choice}`", row.error, row.by, row.bytes_in_words, row.source)
+        for row in COMPRESSIONS
+    ]

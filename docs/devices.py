@@ -1,4 +1,7 @@
-"""The table of what runs where in how-to/gpu.md, from the rules that refuse a GPU. `python docs/devices.py` rewrites it."""
+"""The table of what runs where in how-to/gpu.md, from the rules that refuse a GPU.
+
+`python docs/devices.py` rewrites it.
+"""
 
 from __future__ import annotations
 
@@ -20,19 +23,34 @@ TABLES = {"model": MODELS, "optimizer": OPTIMIZERS, "compress": CODECS, "strateg
 
 
 def rows() -> Iterator[tuple[str, str, str]]:
-    """Yield a row for each option that names a choice, and one for each other option that needs the CPU."""
+    """Yield a row for each option that names a choice, and one for each other option that needs the
+    CPU.
+    """
     for option, table in TABLES.items():
         anywhere = []
         by_reason = collections.defaultdict(list)
         for name, choice in table.items():
-            names = by_reason[_reason(choice.requires)] if compatibility.needs_cpu(choice.requires) else anywhere
+            names = (
+                by_reason[_reason(choice.requires)]
+                if compatibility.needs_cpu(choice.requires)
+                else anywhere
+            )
             names.append(f"`{name}`")
         only_cpu = "; ".join(f"{', '.join(names)}: {reason}" for reason, names in by_reason.items())
         yield f"`--{option}`", ", ".join(anywhere), only_cpu
     for conditions, requires in compatibility.RULES:
         if compatibility.needs_cpu(requires):
-            given = {name: True if value is compatibility.ON else value for name, value in conditions.items()}
-            yield " with ".join(f"`{compatibility.spelled(name, value)}`" for name, value in given.items()), "", _reason(requires)
+            given = {
+                name: True if value is compatibility.ON else value
+                for name, value in conditions.items()
+            }
+            yield (
+                " with ".join(
+                    f"`{compatibility.spelled(name, value)}`" for name, value in given.items()
+                ),
+                "",
+                _reason(requires),
+            )
 
 
 def _reason(requires: Requirements) -> str:

@@ -1,11 +1,24 @@
-"""From the project's docstrings to reStructuredText: sections become fields, and what is no markup is escaped."""
+"""From the project's docstrings to reStructuredText: sections become fields, and what is no markup
+is escaped.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
 
-SECTIONS = ("Args", "Attributes", "Yields", "Returns", "Raises", "Cost", "Source", "Sources", "State", "Payload")
+SECTIONS = (
+    "Args",
+    "Attributes",
+    "Yields",
+    "Returns",
+    "Raises",
+    "Cost",
+    "Source",
+    "Sources",
+    "State",
+    "Payload",
+)
 _BEGINS = re.compile(rf"({'|'.join(SECTIONS)}): *(.*)")
 _INLINE = re.compile(rf"(?<=[.)]) +(?=(?:{'|'.join(SECTIONS)}): )")
 _ENTRY = re.compile(r"(\w+(?:, \w+)*): (.*)")
@@ -14,7 +27,9 @@ _EMPHASIS = re.compile(r"(?<![\w*])\*(\w[\w -]*)\*(?![\w*])")
 
 
 def to_rst(lines: Sequence[str]) -> list[str]:
-    """Return a docstring as reStructuredText. Sections such as "Cost: ..." become fields; paragraphs and doctests stay.
+    """Return a docstring as reStructuredText.
+
+    Sections such as "Cost: ..." become fields; paragraphs and doctests stay.
 
     >>> to_rst(["Sum `x`, of 2*n.", "", "Args: x: of any dtype.", "      op: sum or max.", "Cost: n."])
     ['Sum ``x``, of 2\\\\*n.', '', ':Args:', '    * **x**: of any dtype.', '    * **op**: sum or max.', ':Cost: n.', '']
@@ -38,7 +53,9 @@ def _paragraphs(lines: Sequence[str]) -> Iterator[list[str]]:
     """Yield the paragraphs; a doctest is a paragraph of its own."""
     paragraph: list[str] = []
     for line in [*lines, ""]:
-        if paragraph and (not line.strip() or (line.startswith(">>>") and not paragraph[0].startswith(">>>"))):
+        if paragraph and (
+            not line.strip() or (line.startswith(">>>") and not paragraph[0].startswith(">>>"))
+        ):
             yield paragraph
             paragraph = []
         if line.strip():
@@ -50,7 +67,9 @@ def _parted(paragraph: Sequence[str]) -> tuple[list[str], list[tuple[str, list[s
     text: list[str] = []
     sections: list[tuple[str, list[str]]] = []
     for line in [part for whole in paragraph for part in _INLINE.split(whole)]:
-        if begins := _BEGINS.fullmatch(line.strip() if sections or not line.startswith(" ") else ""):
+        if begins := _BEGINS.fullmatch(
+            line.strip() if sections or not line.startswith(" ") else ""
+        ):
             sections.append((begins[1], [begins[2]] if begins[2] else []))
         elif sections:
             sections[-1][1].append(line)
@@ -62,7 +81,9 @@ def _parted(paragraph: Sequence[str]) -> tuple[list[str], list[tuple[str, list[s
 def _field(name: str, body: Sequence[str]) -> list[str]:
     entries: list[str] = []
     if name in ("Args", "Attributes"):
-        least = min((len(line) - len(line.lstrip()) for line in body if line.startswith(" ")), default=0)
+        least = min(
+            (len(line) - len(line.lstrip()) for line in body if line.startswith(" ")), default=0
+        )
         for line in body:
             indent = len(line) - len(line.lstrip())
             if (entry := _ENTRY.fullmatch(line.strip())) and indent in (0, least):
@@ -75,7 +96,8 @@ def _field(name: str, body: Sequence[str]) -> list[str]:
 
 
 def escaped(text: str) -> str:
-    """Return prose as reStructuredText: `code` becomes a literal, *emphasis* stays, and other markup is escaped.
+    """Return prose as reStructuredText: `code` becomes a literal, *emphasis* stays, and other
+    markup is escaped.
 
     >>> escaped("`a_` of x_ and *b*, (b, *shape)")
     '``a_`` of x\\\\_ and *b*, (b, \\\\*shape)'

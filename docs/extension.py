@@ -1,4 +1,6 @@
-"""Sphinx extension: turns docstrings into fields, and builds the tables of options, choices, exit codes, costs and metrics."""
+"""Sphinx extension: turns docstrings into fields, and builds the tables of options, choices, exit
+codes, costs and metrics.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,9 @@ def setup(app: Sphinx) -> dict[str, Any]:
     return {"parallel_read_safe": True}
 
 
-def _on_docstring(app: Any, kind: str, name: str, member: Any, options: Any, lines: list[str]) -> None:
+def _on_docstring(
+    app: Any, kind: str, name: str, member: Any, options: Any, lines: list[str]
+) -> None:
     lines[:] = docstrings.to_rst(lines)
 
 
@@ -64,13 +68,18 @@ class Table(SphinxDirective):
 
     def table(self, head: tuple[str, ...], rows: list[tuple[str, ...]]) -> list[nodes.Node]:
         """Parsed as the page is."""
-        cells = [[cell.replace("|", "\\|") for cell in row] for row in (head, tuple("---" for _ in head), *rows)]
+        cells = [
+            [cell.replace("|", "\\|") for cell in row]
+            for row in (head, tuple("---" for _ in head), *rows)
+        ]
         return self.parsed("\n".join(f"| {' | '.join(row)} |" for row in cells))
 
     def parsed(self, text: str) -> list[nodes.Node]:
         """Nodes of a text in the page's language."""
         holder = nodes.Element()
-        self.state.nested_parse(StringList(text.split("\n"), source=self.get_location()), self.content_offset, holder)
+        self.state.nested_parse(
+            StringList(text.split("\n"), source=self.get_location()), self.content_offset, holder
+        )
         return holder.children
 
 
@@ -85,8 +94,14 @@ class OptionsTable(Table):
         """One for each field."""
         group = self.arguments[0]
         if group not in GROUPS:
-            raise self.error(f"there is no group of options {group!r}; there are {', '.join(GROUPS)}")
-        return [_option_row(field) for field in dataclasses.fields(Options) if field.metadata["group"] == group]
+            raise self.error(
+                f"there is no group of options {group!r}; there are {', '.join(GROUPS)}"
+            )
+        return [
+            _option_row(field)
+            for field in dataclasses.fields(Options)
+            if field.metadata["group"] == group
+        ]
 
 
 def _option_row(field: Any) -> tuple[str, ...]:
@@ -143,13 +158,18 @@ class EntriesTable(Table):
         rows = [_entry_row(name, choice) for name, choice in ENTRIES[self.arguments[0]].items()]
         head = (self.arguments[0], "description", "options and defaults", "source")
         filled = [i for i in range(len(head)) if any(row[i] for row in rows)]
-        return self.table(tuple(head[i] for i in filled), [tuple(row[i] for i in filled) for row in rows])
+        return self.table(
+            tuple(head[i] for i in filled), [tuple(row[i] for i in filled) for row in rows]
+        )
 
 
 def _entry_row(name: str, choice: Any) -> tuple[str, ...]:
     options = getattr(choice, "options", {})  # a data source lists only names
     defaults = options if isinstance(options, Mapping) else dict.fromkeys(options)
-    flags = [f"--{key.replace('_', '-')} {_default(value).strip('`')}".strip() for key, value in defaults.items()]
+    flags = [
+        f"--{key.replace('_', '-')} {_default(value).strip('`')}".strip()
+        for key, value in defaults.items()
+    ]
     return (
         f"`{name}`",
         as_markdown(choice.about),
@@ -166,7 +186,10 @@ class RenamedTable(Table):
 
     def rows(self) -> list[tuple[str, ...]]:
         """One for each."""
-        return [(f"`--{old.replace('_', '-')}`", f"`--{new.replace('_', '-')}`") for old, new in sorted(RENAMED.items())]
+        return [
+            (f"`--{old.replace('_', '-')}`", f"`--{new.replace('_', '-')}`")
+            for old, new in sorted(RENAMED.items())
+        ]
 
 
 class ExitCodesTable(Table):
@@ -177,9 +200,16 @@ class ExitCodesTable(Table):
 
     def rows(self) -> list[tuple[str, ...]]:
         """One for each code. A Preempted has its own: 85 after a signal, 130 after Ctrl-C."""
-        kinds = [kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, errors.HpcaiError)]
+        kinds = [
+            kind
+            for kind in vars(errors).values()
+            if isinstance(kind, type) and issubclass(kind, errors.HpcaiError)
+        ]
         codes = sorted({kind.exit_code for kind in kinds})
-        return [(str(code), ", ".join(f"`{kind.__name__}`" for kind in kinds if kind.exit_code == code)) for code in codes]
+        return [
+            (str(code), ", ".join(f"`{kind.__name__}`" for kind in kinds if kind.exit_code == code))
+            for code in codes
+        ]
 
 
 class CostsTable(Table):
@@ -204,4 +234,7 @@ class MetricsTable(Table):
     def rows(self) -> list[tuple[str, ...]]:
         """One for each."""
         table = {"training": metrics.TRAINING, "serving": metrics.SERVING}[self.arguments[0]]
-        return [(f"`{name}`", metric.kind, as_markdown(metric.about), ", ".join(metric.labels)) for name, metric in table.items()]
+        return [
+            (f"`{name}`", metric.kind, as_markdown(metric.about), ", ".join(metric.labels))
+            for name, metric in table.items()
+        ]

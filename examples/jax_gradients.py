@@ -1,4 +1,6 @@
-"""Variational Monte Carlo in JAX, with complex gradients summed by hpcai: mpirun -n 2 python examples/jax_gradients.py"""
+"""Variational Monte Carlo in JAX, with complex gradients summed by hpcai: mpirun -n 2 python
+examples/jax_gradients.py
+"""
 
 import jax
 import jax.numpy as jnp
@@ -12,15 +14,20 @@ rng, a = np.random.default_rng(comm.rank), np.complex64(2 + 1j)  # each rank dra
 
 @jax.jit
 def moments(a, x):
-    """Return this rank's means of E, O* and O* E for psi = exp(-a x^2) in a harmonic well, where O = d log psi / da."""
-    log_derivative = jax.vmap(jax.grad(lambda a, x: -a * x**2, holomorphic=True), (None, 0))(a, x).conj()
+    """Return this rank's means of E, O* and O* E for psi = exp(-a x^2) in a harmonic well, where O
+    = d log psi / da.
+    """
+    log_derivative = jax.vmap(jax.grad(lambda a, x: -a * x**2, holomorphic=True), (None, 0))(
+        a, x
+    ).conj()
     energy = a + x**2 * (0.5 - 2 * a**2)
     return jnp.stack([energy.mean(), log_derivative.mean(), (log_derivative * energy).mean()])
 
 
 for _ in range(200):
     x = rng.normal(0, 0.5 / np.sqrt(a.real), 1000)  # from |psi|^2
-    energy, log_derivative, product = comm.allreduce(np.array(moments(a, x)), "mean")  # np.array: JAX's arrays are read-only
+    # np.array: JAX's arrays are read-only
+    energy, log_derivative, product = comm.allreduce(np.array(moments(a, x)), "mean")
     a -= 0.5 * (product - log_derivative * energy)  # the same complex gradient on every rank
 if comm.rank == 0:
     print(f"{comm.size} ranks: energy {energy.real:.2f} at a = {a:.3f}")

@@ -1,8 +1,10 @@
-"""A codec of 2 bits an element, as Numba CUDA kernels on cupy arrays (pip install 'numba-cuda[cu13]'):
+"""A codec of 2 bits an element, as Numba CUDA kernels on cupy arrays (pip install
+'numba-cuda[cu13]'):
 
     mpirun -n 2 python -m hpcai.train --device cuda --compress examples/numba_cuda_codec.py:make
 
-A block of 256 elements has a scale, its mean magnitude. Each element is rounded to the nearest of -2, -0.5, 0.5 and 2 scales.
+A block of 256 elements has a scale, its mean magnitude. Each element is rounded to the nearest of
+-2, -0.5, 0.5 and 2 scales.
 """
 
 import warnings
@@ -15,7 +17,8 @@ from hpcai.compress.codec import Codec
 warnings.filterwarnings("ignore", ".*Grid size")  # Numba warns of each short array
 
 THREADS = 64
-# Thread t takes the elements t, t + 64, t + 128 and t + 192, so that loads are coalesced, and writes one byte.
+# Thread t takes the elements t, t + 64, t + 128 and t + 192, so that loads are coalesced, and
+# writes one byte.
 BLOCK = 4 * THREADS
 
 
@@ -55,10 +58,16 @@ def add_kernel(acc, scales, codes, weight):
 
 
 def launch(kernel, blocks, *arguments):
-    """Queue a kernel on cupy's current stream, which orders it with hpcai's work. With sync=False the host does not wait."""
+    """Queue a kernel on cupy's current stream, which orders it with hpcai's work.
+
+    With sync=False the host does not wait.
+    """
     if blocks:  # a rank's chunk may be empty
         stream = cuda.external_stream(cupy.cuda.get_current_stream().ptr)
-        views = [cuda.as_cuda_array(x, sync=False) if isinstance(x, cupy.ndarray) else x for x in arguments]
+        views = [
+            cuda.as_cuda_array(x, sync=False) if isinstance(x, cupy.ndarray) else x
+            for x in arguments
+        ]
         kernel[blocks, THREADS, stream](*views)
 
 

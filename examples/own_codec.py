@@ -23,4 +23,7 @@ delivered = np.zeros_like(gradient)
 for _step in range(100):
     delivered += reducer.mean(gradient.copy())
 if comm.rank == 0:
-    print(f"true sum of means {0.05 * (comm.size + 1):.3f}, delivered {delivered[0]:.3f}: what is left out comes later")
+    print(
+        f"true sum of means {0.05 * (comm.size + 1):.3f}, delivered {delivered[0]:.3f}: what is "
+        "left out comes later"
+    )

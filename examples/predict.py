@@ -1,4 +1,6 @@
-"""Predictions from a run's parameters, with only numpy, after examples/own_model.py: python examples/predict.py [RUN]"""
+"""Predictions from a run's parameters, with only numpy, after examples/own_model.py: python
+examples/predict.py [RUN]
+"""
 
 import sys
 

@@ -26,5 +26,6 @@ def train(steps: int = 50) -> float:
 
 if __name__ == "__main__":
     dist.init_process_group("hpcai")
-    print(f"rank {dist.get_rank()} of {dist.get_world_size()}: loss {train():.2f}\n", end="")  # one write, so lines do not mix
+    # one write, so lines do not mix
+    print(f"rank {dist.get_rank()} of {dist.get_world_size()}: loss {train():.2f}\n", end="")
     dist.destroy_process_group()

@@ -14,7 +14,8 @@ if __name__ == "__main__":
     net = torch.nn.Sequential(torch.nn.Linear(5, 64), torch.nn.ReLU(), torch.nn.Linear(64, 5))
     mesh = init_device_mesh("cpu", (dist.get_world_size(),))
     for layer in (net[0], net[2], net):
-        fully_shard(layer, mesh=mesh)  # each rank keeps its part of parameters, gradients and moments
+        # each rank keeps its part of parameters, gradients and moments
+        fully_shard(layer, mesh=mesh)
     optimizer = torch.optim.Adam(net.parameters(), 0.01)
     for _ in range(50):
         x = torch.rand(64, 5)

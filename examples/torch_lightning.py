@@ -14,7 +14,9 @@ class Largest(lightning.LightningModule):
 
     def __init__(self):
         super().__init__()
-        self.net = torch.nn.Sequential(torch.nn.Linear(5, 64), torch.nn.ReLU(), torch.nn.Linear(64, 5))
+        self.net = torch.nn.Sequential(
+            torch.nn.Linear(5, 64), torch.nn.ReLU(), torch.nn.Linear(64, 5)
+        )
 
     def training_step(self, x):  # noqa: D102
         self.loss = torch.nn.functional.cross_entropy(self.net(x), x.argmax(1))
@@ -24,7 +26,10 @@ class Largest(lightning.LightningModule):
         return torch.optim.Adam(self.parameters(), 0.01)
 
 
-model, trainer = Largest(), lightning.Trainer(devices=os.environ["LOCAL_WORLD_SIZE"], max_epochs=3, barebones=True)
+model, trainer = (
+    Largest(),
+    lightning.Trainer(devices=os.environ["LOCAL_WORLD_SIZE"], max_epochs=3, barebones=True),
+)
 trainer.fit(model, torch.utils.data.DataLoader(torch.rand(2048, 5), batch_size=64))
 if trainer.is_global_zero:
     print(f"{dist.get_world_size()} ranks over {dist.get_backend()}: loss {model.loss.item():.2f}")

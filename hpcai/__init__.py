@@ -5,7 +5,8 @@
 >>> comm.rank < comm.size
 True
 
-Importing the package starts neither MPI nor CUDA nor Numba: each name below imports its module at its first use.
+Importing the package starts neither MPI nor CUDA nor Numba: each name below imports its module at
+its first use.
 """
 
 from __future__ import annotations

@@ -33,7 +33,9 @@ def script() -> int:
 
 
 def main(arguments: Sequence[str], prefix: str = "python -m hpcai") -> int:
-    """Run the command that the first argument names, and return the exit code. A command may also raise SystemExit.
+    """Run the command that the first argument names, and return the exit code.
+
+    A command may also raise SystemExit.
 
     prefix: what the user has typed before the arguments.
     """
@@ -55,9 +57,11 @@ def main(arguments: Sequence[str], prefix: str = "python -m hpcai") -> int:
 
 
 def _run_module(module: str, arguments: Sequence[str]) -> None:
-    """Run a module by the function that `python -m` calls, so that it finds the same sys.argv and __main__.
+    """Run a module by the function that `python -m` calls, so that it finds the same sys.argv and
+    __main__.
 
-    runpy.run_module would restore both at its end, before the exit functions and threads of a user's program have run.
+    runpy.run_module would restore both at its end, before the exit functions and threads of a
+    user's program have run.
     """
     fresh = types.ModuleType("__main__")
     vars(fresh).update(__builtins__=builtins)
@@ -75,18 +79,22 @@ def _overview(prefix: str) -> str:
         "",
         *(f"  {name:<15}{purpose}" for name, purpose in COMMANDS.items()),
         "",
-        f"{prefix} help COMMAND shows a command's options. python -m hpcai.COMMAND runs the same command.",
+        f"{prefix} help COMMAND shows a command's options. python -m hpcai.COMMAND runs the same "
+        "command.",
     ]
     return "\n".join(lines)
 
 
 def _refuse(word: str, prefix: str) -> int:
     """Say once in a job that there is no such command, and return the exit code."""
-    from hpcai.comm.launch import launcher, mismatch  # here, since the list of commands needs neither
+    # here, since the list of commands needs neither
+    from hpcai.comm.launch import launcher, mismatch
 
     hint = did_you_mean(word.removeprefix("hpcai."), COMMANDS)
     if mismatch.takes_turn(launcher.launch(), everywhere=True):
-        message = f"expected a command, got {short_repr(word)}{hint}; {prefix} --help lists the commands"
+        message = (
+            f"expected a command, got {short_repr(word)}{hint}; {prefix} --help lists the commands"
+        )
         print(f"hpcai: error: {message}", file=sys.stderr, flush=True)
     return UsageError.exit_code
 

@@ -11,8 +11,8 @@ from typing import Any
 class HpcaiError(Exception):
     """The base of all errors of hpcai.
 
-    `exit_code` is the exit code of a program that ends with the error. `everywhere` is True if all ranks raise the error, so that
-    they can end together.
+    `exit_code` is the exit code of a program that ends with the error. `everywhere` is True if all
+    ranks raise the error, so that they can end together.
     """
 
     exit_code = 1
@@ -26,7 +26,10 @@ class UsageError(HpcaiError):
 
 
 class AccessDenied(HpcaiError):
-    """A policy does not allow this user the action. The exit code is that of sysexits.h for "permission denied"."""
+    """A policy does not allow this user the action.
+
+    The exit code is that of sysexits.h for "permission denied".
+    """
 
     exit_code = 77
 
@@ -40,17 +43,24 @@ class CheckpointError(HpcaiError):
 
 
 class LaunchError(HpcaiError, RuntimeError):
-    """MPI cannot start: its library is absent or does not belong to the launcher; or new ranks cannot be started."""
+    """MPI cannot start: its library is absent or does not belong to the launcher; or new ranks
+    cannot be started.
+    """
 
 
 class FolderTaken(HpcaiError):
-    """Another run writes into the folder. The exit code is that of sysexits.h for "try again later"."""
+    """Another run writes into the folder.
+
+    The exit code is that of sysexits.h for "try again later".
+    """
 
     exit_code = 75
 
 
 class RankMismatch(HpcaiError, RuntimeError):
-    """Ranks called different collectives, or the same one with different shapes, dtypes or operations."""
+    """Ranks called different collectives, or the same one with different shapes, dtypes or
+    operations.
+    """
 
 
 class RankFailed(HpcaiError, RuntimeError):
@@ -58,17 +68,28 @@ class RankFailed(HpcaiError, RuntimeError):
 
 
 class RanksLost(HpcaiError):
-    """The ranks that failed had the only copies of some state, so the run can continue only from a checkpoint."""
+    """The ranks that failed had the only copies of some state, so the run can continue only from a
+    checkpoint.
+    """
 
     exit_code = 85
 
 
 class SilentCorruption(HpcaiError):
-    """A rank computed, stored or sent wrong bits. `ranks` and `hosts` are at fault; unless `certain`, only some of them."""
+    """A rank computed, stored or sent wrong bits.
+
+    `ranks` and `hosts` are at fault; unless `certain`, only some of them.
+    """
 
     exit_code = 85
 
-    def __init__(self, message: str, ranks: tuple[int, ...] = (), hosts: tuple[str, ...] = (), certain: bool = False):
+    def __init__(
+        self,
+        message: str,
+        ranks: tuple[int, ...] = (),
+        hosts: tuple[str, ...] = (),
+        certain: bool = False,
+    ):
         super().__init__(message)
         self.ranks = ranks
         self.hosts = hosts
@@ -84,7 +105,10 @@ class IntegrityError(HpcaiError, RuntimeError):
 
 
 class Preempted(HpcaiError):
-    """A run stopped early on request, after writing everything. `exit_code` says whether to restart it."""
+    """A run stopped early on request, after writing everything.
+
+    `exit_code` says whether to restart it.
+    """
 
     run_size = 0
     """The number of the run's ranks, which all raise the error; 0 if it is not known."""

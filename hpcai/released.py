@@ -1,7 +1,9 @@
-"""An import finder that keeps the module paths and names of released versions working. The table is released.txt.
+"""An import finder that keeps the module paths and names of released versions working.
 
-An old path or name gives today's object and a DeprecationWarning. A method or an argument that was renamed has its alias in its
-own class or function instead.
+The table is released.txt.
+
+An old path or name gives today's object and a DeprecationWarning. A method or an argument that was
+renamed has its alias in its own class or function instead.
 """
 
 from __future__ import annotations
@@ -37,7 +39,10 @@ def _read_table() -> tuple[dict[str, str], dict[str, str]]:
 
 
 MOVED, _RENAMED = _read_table()
-"""MOVED maps the old path of a module to today's. Names are parsed only when a program asks for one."""
+"""MOVED maps the old path of a module to today's.
+
+Names are parsed only when a program asks for one.
+"""
 
 _PARENTS = {path.rpartition(".")[0] for path in MOVED}
 
@@ -62,7 +67,10 @@ def old_attribute(module: str, name: str) -> Any:
         return importlib.import_module(f"{module}.{name}")
     home, new = locate(module, name)
     if new == REMOVED:
-        raise AttributeError(f"{module}.{name} was internal and has been removed; the reference lists the public names")
+        raise AttributeError(
+            f"{module}.{name} was internal and has been removed; the reference lists the public "
+            "names"
+        )
     if name in renamed(module):
         _warn(f"{module}.{name} is now {home}.{new}")
     elif home == module or not hasattr(importlib.import_module(home), new):
@@ -74,8 +82,13 @@ def _warn(message: str) -> None:
     """Warn at the line of the program that used the old name."""
     frame = sys._getframe()
     level = 1
-    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in ("hpcai", "importlib", "_frozen_importlib"):
-        level += "_bootstrap" not in frame.f_code.co_filename  # warnings.warn does not count the import system's frames
+    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in (
+        "hpcai",
+        "importlib",
+        "_frozen_importlib",
+    ):
+        # warnings.warn does not count the import system's frames
+        level += "_bootstrap" not in frame.f_code.co_filename
         frame = frame.f_back
     warnings.warn(message, DeprecationWarning, stacklevel=level)
 
@@ -94,11 +107,16 @@ class _MovedModule(ModuleType):
         else:
             home, new = locate(self.__name__, name)
             module = importlib.import_module(home)
-            self.__dict__.setdefault("__replaced__", {}).setdefault(name, getattr(module, new, None))
+            self.__dict__.setdefault("__replaced__", {}).setdefault(
+                name, getattr(module, new, None)
+            )
             setattr(module, new, value)
 
     def __delattr__(self, name: str) -> None:
-        """Put back the value that __setattr__ replaced. mock.patch and pytest undo a patch by this call."""
+        """Put back the value that __setattr__ replaced.
+
+        mock.patch and pytest undo a patch by this call.
+        """
         if name not in self.__dict__.get("__replaced__", ()):
             return super().__delattr__(name)
         home, new = locate(self.__name__, name)
@@ -121,7 +139,11 @@ class _MovedLoader:
 
     def get_code(self, name: str) -> CodeType:
         """Return the code for `python -m OLD_PATH`."""
-        return compile(f"import runpy; runpy.run_module({MOVED[name]!r}, run_name='__main__', alter_sys=True)", name, "exec")
+        return compile(
+            f"import runpy; runpy.run_module({MOVED[name]!r}, run_name='__main__', alter_sys=True)",
+            name,
+            "exec",
+        )
 
 
 class _RenamedLoader(SourceFileLoader):
@@ -135,8 +157,12 @@ class _RenamedLoader(SourceFileLoader):
 class Finder:
     """Finds the modules that the table names. It stands first in sys.meta_path."""
 
-    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        """Return how to import a module that has moved or has old names; None for all other modules."""
+    def find_spec(
+        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        """Return how to import a module that has moved or has old names; None for all other
+        modules.
+        """
         if name in MOVED:
             return ModuleSpec(name, _MovedLoader(), is_package=name in _PARENTS)  # type: ignore[arg-type]
         if name not in _RENAMED and name not in _PARENTS:

@@ -19,7 +19,9 @@ from tests import owned
 
 PR_SET_PDEATHSIG = 1
 MPIRUN = Path(sys.executable).parent / "mpirun"
-needs_mpirun = pytest.mark.skipif(not MPIRUN.exists(), reason="there is no mpirun beside this Python")
+needs_mpirun = pytest.mark.skipif(
+    not MPIRUN.exists(), reason="there is no mpirun beside this Python"
+)
 
 
 def environment(**more):
@@ -35,17 +37,23 @@ def environment(**more):
 
 @functools.cache
 def folder_of_launchers():
-    """Return a private TMPDIR: Open MPI's launcher fails on a folder left by a killed launcher with the same process ID."""
+    """Return a private TMPDIR: Open MPI's launcher fails on a folder left by a killed launcher with
+    the same process ID.
+    """
     return owned.folder("launchers")
 
 
 @functools.cache
 def console_script():
-    """Return a script `hpcai` as pip writes it from pyproject.toml, since an environment that is older than the script has none."""
+    """Return a script `hpcai` as pip writes it from pyproject.toml, since an environment that is
+    older than the script has none.
+    """
     project = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]
     module, function = project["scripts"]["hpcai"].split(":")
     path = owned.folder("scripts") / "hpcai"
-    path.write_text(f"#!{sys.executable}\nimport sys\nfrom {module} import {function}\nsys.exit({function}())\n")
+    path.write_text(
+        f"#!{sys.executable}\nimport sys\nfrom {module} import {function}\nsys.exit({function}())\n"
+    )
     path.chmod(stat.S_IRWXU)
     return path
 
@@ -60,11 +68,16 @@ def pretend(monkeypatch, folder, **programs):
 
 
 def start(ranks, *arguments, program=("-m", "hpcai.train"), launcher=(), errors=None, **more):
-    """Start the launcher, which ends with this process. Its stderr goes to a pipe, or to the file `errors`."""
+    """Start the launcher, which ends with this process.
+
+    Its stderr goes to a pipe, or to the file `errors`.
+    """
     command = [MPIRUN, *launcher, "-n", str(ranks), sys.executable, *program, *map(str, arguments)]
     how = {"env": environment(**more), "preexec_fn": end_with_this_process}
     if errors is None:
-        return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, **how)
+        return subprocess.Popen(
+            command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, **how
+        )
     with errors.open("w") as file:
         return subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=file, **how)
 
@@ -73,8 +86,12 @@ LIBC = ctypes.CDLL(None)
 
 
 def end_with_this_process(how=signal.SIGTERM):
-    """Make the calling child receive a signal when its parent ends. On SIGTERM a launcher ends its ranks too."""
-    for number in (signal.SIGINT, signal.SIGHUP):  # a shell cannot trap what it finds ignored, as below nohup
+    """Make the calling child receive a signal when its parent ends.
+
+    On SIGTERM a launcher ends its ranks too.
+    """
+    # a shell cannot trap what it finds ignored, as below nohup
+    for number in (signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_DFL)
     if hasattr(LIBC, "prctl"):
         LIBC.prctl(PR_SET_PDEATHSIG, how)
@@ -99,8 +116,14 @@ def run(ranks, *arguments, limit=150, **more):
 
 
 def children(process, program=b"hpcai.train"):
-    """Return the process IDs of the ranks that a launcher started, recognized by their command line."""
-    return [pid for pid in descendants(process.pid) if program in (line := command_line(pid)) and not LAUNCHERS.search(line)]
+    """Return the process IDs of the ranks that a launcher started, recognized by their command
+    line.
+    """
+    return [
+        pid
+        for pid in descendants(process.pid)
+        if program in (line := command_line(pid)) and not LAUNCHERS.search(line)
+    ]
 
 
 LAUNCHERS = re.compile(rb"mpirun|mpiexec|proxy|prterun")
@@ -113,7 +136,9 @@ def descendants(pid):
     while tasks:
         task = tasks.pop()
         with contextlib.suppress(OSError):  # it has ended
-            kids = [int(kid) for kid in Path(f"/proc/{task}/task/{task}/children").read_text().split()]
+            kids = [
+                int(kid) for kid in Path(f"/proc/{task}/task/{task}/children").read_text().split()
+            ]
             tasks += kids
             pids += kids
     return pids
@@ -126,14 +151,19 @@ def command_line(pid):
 
 
 def trains(run):
-    """Return whether a run has made its first step: its metrics have a line. (The empty file exists earlier, as a write test.)"""
+    """Return whether a run has made its first step: its metrics have a line. (The empty file exists
+    earlier, as a write test.)
+    """
     with contextlib.suppress(FileNotFoundError):
         return (run / "metrics.jsonl").stat().st_size > 0
     return False
 
 
 def wait_for(condition, limit=120):
-    """Wait until condition() is true. The limit only catches hangs, so it is far above the time that a slow machine takes."""
+    """Wait until condition() is true.
+
+    The limit only catches hangs, so it is far above the time that a slow machine takes.
+    """
     end = time.monotonic() + limit
     while not condition():
         assert time.monotonic() < end, "timed out"

@@ -1,8 +1,8 @@
 """pytest under a launcher: `mpirun -n 4 pytest` runs the tests marked `mpi`, on all ranks together.
 
-pytest-mpi supplies the markers; this file enables them automatically. Rank 0 reports; other ranks report only failures. One
-rank's failure ends the job, since the other ranks would wait for it in their next collective. pytest-timeout ends the job if a
-test is stuck.
+pytest-mpi supplies the markers; this file enables them automatically. Rank 0 reports; other ranks
+report only failures. One rank's failure ends the job, since the other ranks would wait for it in
+their next collective. pytest-timeout ends the job if a test is stuck.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ from tests import owned, share
 LAUNCHED = launch()
 UNDER_LAUNCHER = bool(LAUNCHED.name)
 
-# A test that opens an s3:// URL without a server of its own must reach neither a cloud nor a machine's metadata service.
+# A test that opens an s3:// URL without a server of its own must reach neither a cloud nor a
+# machine's metadata service.
 os.environ |= {"AWS_EC2_METADATA_DISABLED": "true", "AWS_ENDPOINT_URL": "http://127.0.0.1:9"}
 
 
@@ -33,28 +34,43 @@ def pytest_configure(config):
         return
     config.option.with_mpi = True
     if config.option.basetemp is None:
-        config.option.basetemp = str(owned.folder("rank", Path(config.rootpath) / ".pytest_cache") / "tmp")
+        config.option.basetemp = str(
+            owned.folder("rank", Path(config.rootpath) / ".pytest_cache") / "tmp"
+        )
     reporter = config.pluginmanager.getplugin("terminalreporter")
     if LAUNCHED.rank > 0 and reporter is not None:
         reporter._tw._file = open(os.devnull, "w")  # noqa: SIM115
 
 
 def pytest_ignore_collect(collection_path):
-    """Under a launcher, skip files without MPI tests: importing them would take longer than running all MPI tests."""
-    if UNDER_LAUNCHER and collection_path.suffix == ".py" and "mark.mpi" not in collection_path.read_text():
+    """Under a launcher, skip files without MPI tests: importing them would take longer than running
+    all MPI tests.
+    """
+    if (
+        UNDER_LAUNCHER
+        and collection_path.suffix == ".py"
+        and "mark.mpi" not in collection_path.read_text()
+    ):
         return True
     return None
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items):
-    if hidden := next((item for item in items if "mpi" in item.keywords and not item.get_closest_marker("mpi")), None):
-        raise pytest.UsageError(f"pytest-mpi would skip {hidden.nodeid} for the word mpi as a folder or a case; rename that")
+    if hidden := next(
+        (item for item in items if "mpi" in item.keywords and not item.get_closest_marker("mpi")),
+        None,
+    ):
+        raise pytest.UsageError(
+            f"pytest-mpi would skip {hidden.nodeid} for the word mpi as a folder or a case; "
+            "rename that"
+        )
     marks = config.getoption("-m")
     selected = [item for item in items if not UNDER_LAUNCHER or "mpi" in item.keywords]
     selected = [item for item in selected if "big" not in item.keywords or "big" in marks]
     selected = share.drawn(selected)
-    os.environ.pop("HPCAI_SHARE_AFTER_QUICK", None)  # not for a pytest that a test starts: it runs the cases another way
+    # not for a pytest that a test starts: it runs the cases another way
+    os.environ.pop("HPCAI_SHARE_AFTER_QUICK", None)
     if len(selected) < len(items):
         config.hook.pytest_deselected(items=[item for item in items if item not in selected])
         items[:] = selected
@@ -64,7 +80,9 @@ HALF_INSTALLED = re.compile(r"could not import '(?!hpcai|tests)(\w+).*?': No mod
 
 
 def require_whole(report):
-    """Fail where a test would be skipped although its package is installed: an extra lacks what the package imports."""
+    """Fail where a test would be skipped although its package is installed: an extra lacks what the
+    package imports.
+    """
     match = HALF_INSTALLED.search(str(report.longrepr)) if report.skipped else None
     if match and match[1] != match[2]:
         report.outcome = "failed"
@@ -83,7 +101,11 @@ def pytest_runtest_makereport(item, call):
     report = outcome.get_result()
     require_whole(report)
     if UNDER_LAUNCHER and report.failed:
-        text = f"\n[rank {LAUNCHED.rank}] {item.nodeid} failed in {report.when}\n{report.longreprtext}\n"
+        text = (
+            "\n"
+            f"[rank {LAUNCHED.rank}] {item.nodeid} failed in {report.when}\n"
+            f"{report.longreprtext}\n"
+        )
         os.write(2, text.encode())
         from mpi4py import MPI
 
@@ -100,16 +122,21 @@ def comm():
 
 @pytest.fixture(autouse=True)
 def limits_end_with_their_test(monkeypatch):
-    """Restore the timeout: comm.set_timeout applies to all communicators that the process creates later."""
+    """Restore the timeout: comm.set_timeout applies to all communicators that the process creates
+    later.
+    """
     monkeypatch.setattr(timeouts.policy, "limit_s", timeouts.policy.limit_s)
 
 
 @pytest.fixture(autouse=True)
 def signals_end_with_their_test():
-    """Restore signal handlers: a command in this process ignores signals at its end, and later tests' programs would inherit
-    that.
+    """Restore signal handlers: a command in this process ignores signals at its end, and later
+    tests' programs would inherit that.
     """
-    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1)}
+    handlers = {
+        number: signal.getsignal(number)
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1)
+    }
     yield
     for number, handler in handlers.items():
         if signal.getsignal(number) is not handler:
@@ -118,7 +145,9 @@ def signals_end_with_their_test():
 
 @pytest.fixture(autouse=True)
 def warnings_reach_stderr():
-    """Remove the root logger's handlers, which a library may have added in an earlier test: they would get hpcai's warnings."""
+    """Remove the root logger's handlers, which a library may have added in an earlier test: they
+    would get hpcai's warnings.
+    """
     logging.root.handlers.clear()
 
 

@@ -1,7 +1,7 @@
 """Device arrays for tests: cupy on the simulated GPU of tests/standin.
 
-HPCAI_CUPY=real takes the installed cupy and a real GPU. With HPCAI_CUPY=required, tests fail where the simulated GPU cannot run,
-instead of being skipped.
+HPCAI_CUPY=real takes the installed cupy and a real GPU. With HPCAI_CUPY=required, tests fail where
+the simulated GPU cannot run, instead of being skipped.
 """
 
 from __future__ import annotations
@@ -31,7 +31,11 @@ PROBLEM = "" if REAL else wheel.problem()
 needs_gpu = pytest.mark.skipif(bool(PROBLEM) and not REQUIRED, reason=PROBLEM)
 """For tests that start processes with cupy. `library` skips the others."""
 
-only_standin = pytest.mark.skipif(REAL, reason="a real GPU counts no calls, and has no faults on request") if REAL else needs_gpu
+only_standin = (
+    pytest.mark.skipif(REAL, reason="a real GPU counts no calls, and has no faults on request")
+    if REAL
+    else needs_gpu
+)
 
 
 def library(name: str) -> Any:
@@ -48,9 +52,11 @@ def library(name: str) -> Any:
 
 @contextmanager
 def guarded(side: str = "end", alignment: int = 16) -> Iterator[None]:
-    """Let each array that this thread makes "end" or "begin" at a guard page, so that a kernel that reads beside it fails.
+    """Let each array that this thread makes "end" or "begin" at a guard page, so that a kernel that
+    reads beside it fails.
 
-    alignment: of an array's first byte. With its itemsize, nothing lies between its end and the page. A real GPU has no guards.
+    alignment: of an array's first byte. With its itemsize, nothing lies between its end and the
+    page. A real GPU has no guards.
     """
     cupy = library("cupy")
     if REAL:
@@ -65,16 +71,29 @@ def guarded(side: str = "end", alignment: int = 16) -> Iterator[None]:
 def pretend_capability(monkeypatch: pytest.MonkeyPatch, capability: str) -> None:
     """Let `cupy.cuda.Device` report another compute capability, such as "75"."""
     cuda = library("cupy").cuda
-    monkeypatch.setattr(cuda, "Device", type("Device", (cuda.device.Device,), {"compute_capability": capability}))
+    monkeypatch.setattr(
+        cuda, "Device", type("Device", (cuda.device.Device,), {"compute_capability": capability})
+    )
 
 
 def on(xp: Any, x: Any) -> Any:
-    """Move arrays, also within lists, tuples and dicts, to the library `xp`. Other values stay unchanged."""
+    """Move arrays, also within lists, tuples and dicts, to the library `xp`.
+
+    Other values stay unchanged.
+    """
     if isinstance(x, dict):
         return {key: on(xp, value) for key, value in x.items()}
     if isinstance(x, (list, tuple)):
-        return type(x)(*map(partial(on, xp), x)) if hasattr(x, "_fields") else type(x)(map(partial(on, xp), x))
-    return to_library(x, xp) if hasattr(x, "dtype") and hasattr(x, "reshape") and not isinstance(x, np.generic) else x
+        return (
+            type(x)(*map(partial(on, xp), x))
+            if hasattr(x, "_fields")
+            else type(x)(map(partial(on, xp), x))
+        )
+    return (
+        to_library(x, xp)
+        if hasattr(x, "dtype") and hasattr(x, "reshape") and not isinstance(x, np.generic)
+        else x
+    )
 
 
 def off(x: Any) -> Any:
@@ -83,12 +102,15 @@ def off(x: Any) -> Any:
 
 
 def across(thing: Any) -> Any:
-    """Wrap a function to run on a device while it takes, writes and returns numpy arrays, for laws that are written in numpy.
+    """Wrap a function to run on a device while it takes, writes and returns numpy arrays, for laws
+    that are written in numpy.
 
     For a codec, a layer and the like, wrap all its functions.
     """
     if hasattr(thing, "_fields"):
-        return thing._replace(**{name: across(field) for name, field in thing._asdict().items() if callable(field)})
+        return thing._replace(
+            **{name: across(field) for name, field in thing._asdict().items() if callable(field)}
+        )
 
     def called(*args: Any) -> Any:
         device_args = on(library("cupy"), list(args))
@@ -139,7 +161,8 @@ class Call(NamedTuple):
         "kernel", with its name;
         "gemm", with the types as cuBLAS numbers them, such as "a=14 b=14 c=0 compute=68";
         "memset", or a copy "to host", "to device" or "on device";
-        "wait" for a "stream", an "event", the "device" or a "copy"; "poll" of a "stream" or an "event";
+        "wait" for a "stream", an "event", the "device" or a "copy"; "poll" of a "stream" or an
+        "event";
         "allocation" of "device" or "pinned" memory.
     """
 
@@ -151,7 +174,10 @@ class Call(NamedTuple):
 
 @contextmanager
 def calls(dry: bool = False) -> Iterator[list[Call]]:
-    """Yield a list that holds, after the body, the calls of all threads. dry: count kernels and products, but run none."""
+    """Yield a list that holds, after the body, the calls of all threads.
+
+    dry: count kernels and products, but run none.
+    """
     if REAL:
         pytest.skip("a real GPU counts no calls")
     library("cupy")

@@ -2,10 +2,11 @@
 
     python -m tests.dist [--to FOLDER] [PYTHON ...]
 
-builds the sdist of this tree and from it a wheel for each Python (3.11 to 3.14, if installed), checks their lists of files,
-installs each wheel into its own environment, and trains the digits on 2 ranks: by mpirun, and by the batch script that hpcai.submit
-writes, from a staged copy. Wheels are built and installed from a folder of wheels alone, as at a site without internet. With the
-first Python it also installs from a git URL, without a compiler.
+builds the sdist of this tree and from it a wheel for each Python (3.11 to 3.14, if installed),
+checks their lists of files, installs each wheel into its own environment, and trains the digits on
+2 ranks: by mpirun, and by the batch script that hpcai.submit writes, from a staged copy. Wheels are
+built and installed from a folder of wheels alone, as at a site without internet. With the first
+Python it also installs from a git URL, without a compiler.
 """
 
 import argparse
@@ -35,10 +36,16 @@ BUILD_TOOLS = ("cmake", "ninja")
 def main():
     """Build and test everything; exit at the first failure."""
     parser = argparse.ArgumentParser(prog="tests.dist")
-    parser.add_argument("--to", type=Path, default=ROOT / "dist", help="where the sdist and wheels go (dist)")
-    parser.add_argument("pythons", nargs="*", help="interpreters (python3.11 to python3.14 that run)")
+    parser.add_argument(
+        "--to", type=Path, default=ROOT / "dist", help="where the sdist and wheels go (dist)"
+    )
+    parser.add_argument(
+        "pythons", nargs="*", help="interpreters (python3.11 to python3.14 that run)"
+    )
     chosen = parser.parse_args()
-    pythons = chosen.pythons or [f"python{version}" for version in VERSIONS if runs(f"python{version}", version)]
+    pythons = chosen.pythons or [
+        f"python{version}" for version in VERSIONS if runs(f"python{version}", version)
+    ]
     if not pythons:
         raise SystemExit(f"none of python{', python'.join(VERSIONS)} runs here")
     with tempfile.TemporaryDirectory(prefix="hpcai-dist-") as folder:
@@ -58,20 +65,33 @@ def say(text):
 
 
 def run(*command, fails=False, **more):
-    """Run a command and return its output. Exit with the output if the command fails, or if it should fail and does not."""
+    """Run a command and return its output.
+
+    Exit with the output if the command fails, or if it should fail and does not.
+    """
     words = [str(word) for word in command]
-    environment = {k: v for k, v in os.environ.items() if not k.startswith(("HPCAI_", "PYTHON", "VIRTUAL_ENV", "SLURM_"))}
+    environment = {
+        k: v
+        for k, v in os.environ.items()
+        if not k.startswith(("HPCAI_", "PYTHON", "VIRTUAL_ENV", "SLURM_"))
+    }
     environment |= more.pop("env", {})
-    done = subprocess.run(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env=environment, **more)
+    done = subprocess.run(
+        words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env=environment, **more
+    )
     if bool(done.returncode) != fails:
         raise SystemExit(f"{done.stdout}\n{' '.join(words)} ended with {done.returncode}")
     return done.stdout
 
 
 def runs(python, version):
-    """Return whether this interpreter exists and has the version in its name: some names only redirect."""
+    """Return whether this interpreter exists and has the version in its name: some names only
+    redirect.
+    """
     try:
-        done = subprocess.run([python, "-c", "import sys, venv; print(sys.version)"], capture_output=True, text=True)
+        done = subprocess.run(
+            [python, "-c", "import sys, venv; print(sys.version)"], capture_output=True, text=True
+        )
     except OSError:
         return False
     return done.stdout.startswith(f"{version}.")
@@ -109,7 +129,16 @@ def offline(wheels):
 def make_repository(tree, folder):
     """Commit the unpacked sdist to a new repository, and return its URL for pip."""
     run("git", "init", "-q", folder)
-    git = ("git", "-C", folder, f"--work-tree={tree}", "-c", "user.name=test", "-c", "user.email=test@example.invalid")
+    git = (
+        "git",
+        "-C",
+        folder,
+        f"--work-tree={tree}",
+        "-c",
+        "user.name=test",
+        "-c",
+        "user.email=test@example.invalid",
+    )
     run(*git, "add", "--all")
     run(*git, "commit", "-q", "--no-gpg-sign", "-m", "sdist")
     return f"git+{folder.as_uri()}"
@@ -123,7 +152,11 @@ def make_sdist(scratch, to, python):
     sdist = max(to.glob("hpcai-*.tar.gz"), key=lambda path: path.stat().st_mtime)
     with tarfile.open(sdist) as archive:
         top = sdist.name.removesuffix(".tar.gz")
-        names = [member.name.removeprefix(f"{top}/") for member in archive.getmembers() if member.isfile()]
+        names = [
+            member.name.removeprefix(f"{top}/")
+            for member in archive.getmembers()
+            if member.isfile()
+        ]
     run("tar", "xzf", sdist, "-C", scratch)
     packed = [name for name in names if not name.startswith(GENERATED)]
     same(sdist.name, packed, [name for name in tracked() if not name.startswith(LEFT_OUT)])
@@ -141,14 +174,32 @@ def make_wheel(python, tree, folder, to):
     wheel = next((folder / "made").glob("*.whl"))
     with zipfile.ZipFile(wheel) as archive:
         names = archive.namelist()
-        kernels = [name for name in names if name.startswith("hpcai/_native.") and name.endswith(".so")]
+        kernels = [
+            name for name in names if name.startswith("hpcai/_native.") and name.endswith(".so")
+        ]
         if len(kernels) != 1 or str(tree).encode() in archive.read(kernels[0]):
-            raise SystemExit(f"{wheel.name} should have one kernel file without build paths, got {kernels}")
-    about, data = (next(name.split("/")[0] for name in names if f".{kind}/" in name) for kind in ("dist-info", "data"))
+            raise SystemExit(
+                f"{wheel.name} should have one kernel file without build paths, got {kernels}"
+            )
+    about, data = (
+        next(name.split("/")[0] for name in names if f".{kind}/" in name)
+        for kind in ("dist-info", "data")
+    )
     expected = {str(path.relative_to(tree)) for path in files(tree / "hpcai")}
-    expected |= {f"hpcai/{path.relative_to(tree)}" for part in ("cuda", "include") for path in files(tree / "kernels" / part)}
-    expected |= {f"{data}/data/share/hpcai/{path.relative_to(tree)}" for name in SHARED for path in (tree / name).iterdir()}
-    expected |= {f"{about}/{name}" for name in ("METADATA", "WHEEL", "RECORD", "top_level.txt", "entry_points.txt")}
+    expected |= {
+        f"hpcai/{path.relative_to(tree)}"
+        for part in ("cuda", "include")
+        for path in files(tree / "kernels" / part)
+    }
+    expected |= {
+        f"{data}/data/share/hpcai/{path.relative_to(tree)}"
+        for name in SHARED
+        for path in (tree / name).iterdir()
+    }
+    expected |= {
+        f"{about}/{name}"
+        for name in ("METADATA", "WHEEL", "RECORD", "top_level.txt", "entry_points.txt")
+    }
     expected |= {f"{about}/licenses/{name}" for name in ("LICENSE", "hpcai/data/digits.LICENSE")}
     same(wheel.name, names, expected | set(kernels))
     wheel.replace(to / wheel.name)
@@ -157,7 +208,9 @@ def make_wheel(python, tree, folder, to):
 
 
 def try_wheel(python, wheel, folder):
-    """Install the wheel into an empty environment and train in an empty folder, by mpirun and by the batch script."""
+    """Install the wheel into an empty environment and train in an empty folder, by mpirun and by
+    the batch script.
+    """
     tool = environment(python, folder)
     wheels = folder.with_name(f"{folder.name}-wheels")
     run(tool, "-m", "pip", "wheel", "-q", "-w", wheels, f"{wheel}[mpich]")
@@ -165,8 +218,22 @@ def try_wheel(python, wheel, folder):
     here = folder / "here"
     here.mkdir()
     path = {"PATH": f"{folder / 'bin'}:{os.environ['PATH']}"}
-    output = run("mpirun", "-n", "2", folder / "bin/hpcai", "train", "--steps", STEPS, cwd=here, env=path, timeout=120)
-    trained(output, "kernels are not built" not in output and (here / "runs/digits-mlp/summary.json").is_file())
+    output = run(
+        "mpirun",
+        "-n",
+        "2",
+        folder / "bin/hpcai",
+        "train",
+        "--steps",
+        STEPS,
+        cwd=here,
+        env=path,
+        timeout=120,
+    )
+    trained(
+        output,
+        "kernels are not built" not in output and (here / "runs/digits-mlp/summary.json").is_file(),
+    )
     submit = (
         "python",
         "-m",
@@ -182,11 +249,18 @@ def try_wheel(python, wheel, folder):
     )
     (here / "train.sbatch").write_text(run(*submit, cwd=here, env=path))
     disk = folder.with_name(f"{folder.name}-disk")
-    settings = {"HPCAI_LAUNCHER_OPTIONS": "-n 2", "HPCAI_STAGE": str(disk), "HPCAI_CACHE": str(here / "cache")}
+    settings = {
+        "HPCAI_LAUNCHER_OPTIONS": "-n 2",
+        "HPCAI_STAGE": str(disk),
+        "HPCAI_CACHE": str(here / "cache"),
+    }
     output = run("bash", "train.sbatch", cwd=here, env=path | settings, timeout=300)
     trained(output, f"{disk}/hpcai-" in output and "not staged" not in output)
     site = str(folder / "share/hpcai/slurm/site.sh")
-    trained(output, (here / "by-script/summary.json").is_file() and site in (here / "train.sbatch").read_text())
+    trained(
+        output,
+        (here / "by-script/summary.json").is_file() and site in (here / "train.sbatch").read_text(),
+    )
     say(f"{wheel.name} trains on 2 ranks, by mpirun and by a batch script from a staged copy")
     listed = re.findall(r"^  (\w+) ", run(folder / "bin/hpcai", cwd=here, env=path), re.MULTILINE)
     if "train" not in listed:
@@ -204,17 +278,26 @@ def trained(output, also):
 
 
 def without_compiler(python, url, folder):
-    """Install from a git URL. Check that a failing compiler gives a one-line warning, or a one-line error if kernels are required."""
+    """Install from a git URL.
+
+    Check that a failing compiler gives a one-line warning, or a one-line error if kernels are
+    required.
+    """
     tool = environment(python, folder)
     none = {"CXX": "/nonexistent/c++"}
     install = (tool, "-m", "pip", "install", "--no-deps", "--no-cache-dir", url)
     output = run(*install, env=none | {"HPCAI_KERNELS": "required"}, fails=True)
-    once(output, "hpcai: HPCAI_KERNELS=required, but the native kernels could not be built (Could not find")
-    output = run(*install, "-v", env={"CXXFLAGS": "-Wfatal-errors -Dsize_t=@"})  # which no C++ header survives
+    once(
+        output,
+        "hpcai: HPCAI_KERNELS=required, but the native kernels could not be built (Could not find",
+    )
+    # which no C++ header survives
+    output = run(*install, "-v", env={"CXXFLAGS": "-Wfatal-errors -Dsize_t=@"})
     once(output, "hpcai: installing without native kernels: numpy does their work, slower")
     once(next(folder.glob("lib/*/site-packages/hpcai/build_error.txt")).read_text(), " error: ")
     say(
-        "from a git URL: if the compiler fails it installs, and keeps the first error; where kernels are required it ends with one line"
+        "from a git URL: if the compiler fails it installs, and keeps the first error; where "
+        "kernels are required it ends with one line"
     )
 
 

@@ -1,7 +1,8 @@
-"""The law of argument checks: an invalid argument is refused by name before anything is written, and no guard byte is touched.
+"""The law of argument checks: an invalid argument is refused by name before anything is written,
+and no guard byte is touched.
 
-Every array of a call lies between guard bytes. `assert_checked(call, arrays)` makes the right call and then, for each array, calls with
-that one wrong in every way that people report.
+Every array of a call lies between guard bytes. `assert_checked(call, arrays)` makes the right call
+and then, for each array, calls with that one wrong in every way that people report.
 """
 
 from __future__ import annotations
@@ -16,7 +17,10 @@ MARK = 0xA5
 
 
 FORMS = ("other dtype", "not contiguous", "not aligned")
-"""What `ops.signature.converting` converts in floats that are only read. In integers it converts lists, but no floats."""
+"""What `ops.signature.converting` converts in floats that are only read.
+
+In integers it converts lists, but no floats.
+"""
 
 
 class Guarded:
@@ -48,18 +52,27 @@ def wrong(x: np.ndarray, written: bool, limit: int | None) -> Iterator[tuple[str
     for axis in range(x.ndim):
         where = "first" if axis == 0 else f"{axis}."
         if x.shape[axis]:
-            yield f"{where} dim short", np.ascontiguousarray(np.take(x, range(x.shape[axis] - 1), axis))
+            yield (
+                f"{where} dim short",
+                np.ascontiguousarray(np.take(x, range(x.shape[axis] - 1), axis)),
+            )
         yield f"{where} dim long", np.concatenate([x, np.take(x, [0], axis)], axis)
     yield "empty", np.empty((0,) * x.ndim, x.dtype)
     yield "one dim more", x.reshape(*x.shape, 1)
     yield "0-d", np.array(flat[0])
     yield (
         "complex",
-        x.astype(np.complex64) if x.dtype.itemsize > 2 or x.dtype.kind in "uf" else x.astype(np.float32).astype(np.complex64),
+        x.astype(np.complex64)
+        if x.dtype.itemsize > 2 or x.dtype.kind in "uf"
+        else x.astype(np.float32).astype(np.complex64),
     )
     yield (
         "other dtype",
-        x.astype({"f4": "f8", "f8": "f4", "i8": "f8", "u4": "i8", "u1": "i2", "u2": "i4"}.get(x.dtype.str[1:], "i2")),
+        x.astype(
+            {"f4": "f8", "f8": "f4", "i8": "f8", "u4": "i8", "u1": "i2", "u2": "i4"}.get(
+                x.dtype.str[1:], "i2"
+            )
+        ),
     )
     if x.dtype.kind in "iu":
         yield "NaN", np.full(x.shape, np.nan)
@@ -115,7 +128,9 @@ def assert_checked(
     skip: Collection[tuple[str, str]] = (),
     partly: bool = False,
 ) -> int:
-    """Check that `call(**arrays)` succeeds and is refused if one array is invalid. Return the number of refused calls.
+    """Check that `call(**arrays)` succeeds and is refused if one array is invalid.
+
+    Return the number of refused calls.
 
     right: (name, defect) pairs that this operation accepts. skip: pairs that are not tried.
     partly: the call consists of several operations, so some may have written before one refuses.
@@ -133,14 +148,20 @@ def assert_checked(
             pair = overlapping(arrays[name], arrays[other]) if other != name else None
             if pair is not None:
                 calls.append(
-                    (f"{name} overlaps {other}", dict(zip((name, other), pair, strict=True)), (name, f"overlaps {other}"))
+                    (
+                        f"{name} overlaps {other}",
+                        dict(zip((name, other), pair, strict=True)),
+                        (name, f"overlaps {other}"),
+                    )
                 )
     refused = 0
     for fault, changed, case in calls:
         if case in skip:
             continue
         guard = Guarded()
-        passed = {name: guard(x) if name not in changed else changed[name] for name, x in arrays.items()}
+        passed = {
+            name: guard(x) if name not in changed else changed[name] for name, x in arrays.items()
+        }
         before = {name: x.copy() for name, x in passed.items() if isinstance(x, np.ndarray)}
         if case in right:
             call(**passed)
@@ -151,9 +172,9 @@ def assert_checked(
         except (TypeError, ValueError) as error:
             words = str(error)
             assert "\n" not in words, f"{fault}: {words}"
-            assert any(word in words for word in (" got ", "cannot reshape", "could not broadcast")), (
-                f"{fault} does not say what it got: {words}"
-            )
+            assert any(
+                word in words for word in (" got ", "cannot reshape", "could not broadcast")
+            ), f"{fault} does not say what it got: {words}"
             refused += 1
         else:
             raise AssertionError(f"{fault} was accepted")

@@ -27,7 +27,9 @@ exec ip netns exec "$PREFIX-$host" unshare --uts sh -c \\
 
 
 def ip(line):
-    return subprocess.run(["ip", *line.split()], check=True, capture_output=True, text=True, timeout=60).stdout
+    return subprocess.run(
+        ["ip", *line.split()], check=True, capture_output=True, text=True, timeout=60
+    ).stdout
 
 
 def signal_all(namespace, number):
@@ -39,7 +41,10 @@ def signal_all(namespace, number):
 
 @pytest.fixture
 def prefix(tmp_path):
-    """The start of the names of the hosts' namespaces. Their bridge has a namespace too, so their subnet meets no other."""
+    """The start of the names of the hosts' namespaces.
+
+    Their bridge has a namespace too, so their subnet meets no other.
+    """
     if why := refused():
         pytest.skip(why)
     name = f"hosts-{uuid.uuid4().hex[:8]}"
@@ -56,7 +61,10 @@ def prefix(tmp_path):
         for i in range(HOSTS):
             host = f"{name}-host{i}"
             add(host)
-            ip(f"-n {switch} link add name port{i} up master switch0 type veth peer name eth0 netns {host}")
+            ip(
+                f"-n {switch} link add name port{i} up master switch0 type veth peer name eth0 "
+                f"netns {host}"
+            )
             ip(f"-n {host} addr add 10.91.3.{i + 1}/24 dev eth0")
             ip(f"-n {host} link set eth0 up")
             ip(f"-n {host} link set lo up")
@@ -66,19 +74,60 @@ def prefix(tmp_path):
 
 @contextlib.contextmanager
 def job(prefix, folder, hosts, per_host, *arguments):
-    """Start Python with these arguments on the first hosts, and yield mpirun's process. Its stderr goes to FOLDER/errors."""
+    """Start Python with these arguments on the first hosts, and yield mpirun's process.
+
+    Its stderr goes to FOLDER/errors.
+    """
     agent = folder / "agent"
     agent.write_text(AGENT)
     agent.chmod(0o700)
     command = [
-        *(agent, "host0", "exec", MPIRUN, "--prtemca", "plm_ssh_agent", agent, "--prtemca", "plm_ssh_no_tree_spawn", 1),
-        *("--host", ",".join(f"host{i}:{per_host}" for i in range(hosts)), "--map-by", f"ppr:{per_host}:node"),
-        *("--bind-to", "none", "--mca", "mpi_yield_when_idle", 1, "--mca", "pml", "ob1", "--mca", "btl", "tcp,self,sm"),
-        *("--mca", "btl_tcp_if_include", "eth0", "-n", hosts * per_host, sys.executable, *arguments),
+        *(
+            agent,
+            "host0",
+            "exec",
+            MPIRUN,
+            "--prtemca",
+            "plm_ssh_agent",
+            agent,
+            "--prtemca",
+            "plm_ssh_no_tree_spawn",
+            1,
+        ),
+        *(
+            "--host",
+            ",".join(f"host{i}:{per_host}" for i in range(hosts)),
+            "--map-by",
+            f"ppr:{per_host}:node",
+        ),
+        *(
+            "--bind-to",
+            "none",
+            "--mca",
+            "mpi_yield_when_idle",
+            1,
+            "--mca",
+            "pml",
+            "ob1",
+            "--mca",
+            "btl",
+            "tcp,self,sm",
+        ),
+        *(
+            "--mca",
+            "btl_tcp_if_include",
+            "eth0",
+            "-n",
+            hosts * per_host,
+            sys.executable,
+            *arguments,
+        ),
     ]
     variables = environment(PREFIX=prefix, FOLDER=str(folder))
     with (folder / "errors").open("w") as file:
-        process = subprocess.Popen(list(map(str, command)), stderr=file, env=variables, preexec_fn=end_with_this_process)
+        process = subprocess.Popen(
+            list(map(str, command)), stderr=file, env=variables, preexec_fn=end_with_this_process
+        )
     try:
         yield process
     finally:

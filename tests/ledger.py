@@ -1,7 +1,9 @@
-"""Logs of what each replica did in a run with diverging replicas, and a check that the logs are consistent.
+"""Logs of what each replica did in a run with diverging replicas, and a check that the logs are
+consistent.
 
-Every process writes a line at once for each step that it has made (`made STEP SAMPLES`), for each outer step (`outer STEP START DIGEST`
-of the outer parameters from START on), and for each step whose samples all count (`counted STEP SAMPLES`).
+Every process writes a line at once for each step that it has made (`made STEP SAMPLES`), for each
+outer step (`outer STEP START DIGEST` of the outer parameters from START on), and for each step
+whose samples all count (`counted STEP SAMPLES`).
 """
 
 import hashlib
@@ -42,7 +44,12 @@ def keep(folder):
     def applied(state, plan, i, *arguments):
         apply(state, plan, i, *arguments)
         where = plan.fragments[i]
-        note("outer", state.replicas.step, where.start, hashlib.sha256(state.anchor[where].tobytes()).hexdigest()[:16])
+        note(
+            "outer",
+            state.replicas.step,
+            where.start,
+            hashlib.sha256(state.anchor[where].tobytes()).hexdigest()[:16],
+        )
 
     def counted(run, outcome):
         note("counted", run.progress.step, outcome.targets)
@@ -56,8 +63,9 @@ def keep(folder):
 def wrong(folder, steps):
     """Describe the inconsistencies after `steps` steps; return "" if there are none.
 
-    A replica makes each step once, from its first to its last. After an outer step all replicas have the same parameters. The samples
-    of a step count once for each replica that lives when they are counted, and for no other.
+    A replica makes each step once, from its first to its last. After an outer step all replicas
+    have the same parameters. The samples of a step count once for each replica that lives when they
+    are counted, and for no other.
     """
     ledgers = [_read(path) for path in sorted(folder.glob(f"{LEDGER}*"))]
     whole = [ledger for ledger in ledgers if steps - 1 in ledger["counted"]]
@@ -76,9 +84,16 @@ def wrong(folder, steps):
         ended = [
             ledger["made"][at] for ledger in ledgers if ledger not in lived and at in ledger["made"]
         ]  # some as it was counted
-        may = {sure + sum(some) for n in range(len(ended) + 1) for some in itertools.combinations(ended, n)}
+        may = {
+            sure + sum(some)
+            for n in range(len(ended) + 1)
+            for some in itertools.combinations(ended, n)
+        }
         if len(known) != 1 or not known <= may:
-            problems.append(f"step {at} counts {known} samples, of which replicas that lived made {sure}, others {ended}")
+            problems.append(
+                f"step {at} counts {known} samples, of which replicas that lived made {sure}, "
+                f"others {ended}"
+            )
     return "\n".join(problems[:9])
 
 

@@ -1,7 +1,9 @@
-"""Parameters that tell which gradients they have: the law of parameter servers that outlive ranks (hpcai/strategies/parameter_server/ledger.py).
+"""Parameters that tell which gradients they have: the law of parameter servers that outlive ranks
+(hpcai/strategies/parameter_server/ledger.py).
 
-Instead of a gradient the servers add to each parameter a number that belongs to the part of the batch alone. At the end each must
-be the sum of the numbers of all parts: one that was lost, or applied twice, to any slice, changes the sum.
+Instead of a gradient the servers add to each parameter a number that belongs to the part of the
+batch alone. At the end each must be the sum of the numbers of all parts: one that was lost, or
+applied twice, to any slice, changes the sum.
 """
 
 import os
@@ -26,7 +28,9 @@ def mark(task):
 
 
 def leave(folder):
-    """Make this process's ranks push marks, and log in `folder` into how many parts each step's batch was cut."""
+    """Make this process's ranks push marks, and log in `folder` into how many parts each step's
+    batch was cut.
+    """
     folder.mkdir(parents=True, exist_ok=True)
     file = os.open(folder / f"parts-{os.getpid()}", os.O_CREAT | os.O_APPEND | os.O_WRONLY)
     push = ParameterWorker.push
@@ -48,16 +52,27 @@ def leave(folder):
 
 
 def wrong(folder, run, steps):
-    """Describe the errors in the parameters of a run's last checkpoint after `steps` steps; "" if there are none."""
-    lines = {tuple(map(int, line.split())) for path in folder.glob("parts-*") for line in path.read_text().splitlines()}
-    cut = [(step, parts) for first, count, parts in sorted(lines) for step in range(first, first + count)]
+    """Describe the errors in the parameters of a run's last checkpoint after `steps` steps; "" if
+    there are none.
+    """
+    lines = {
+        tuple(map(int, line.split()))
+        for path in folder.glob("parts-*")
+        for line in path.read_text().splitlines()
+    }
+    cut = [
+        (step, parts)
+        for first, count, parts in sorted(lines)
+        for step in range(first, first + count)
+    ]
     if [step for step, _ in cut] != list(range(steps)):
         return f"the steps were made in {sorted(lines)}"
     params = format.read(resume.newest(run))[1].arrays["params"]
     expected = sum(mark(BatchPart(step, part)) for step, parts in cut for part in range(parts))
     off = np.flatnonzero(params != expected)
     return (
-        f"{len(off)} of {params.size} parameters differ from {expected}, by {set(params[off] - expected)}"[:500]
+        f"{len(off)} of {params.size} parameters differ from {expected}, by "
+        f"{set(params[off] - expected)}"[:500]
         if len(off)
         else ""
     )

@@ -16,10 +16,14 @@ LAYOUTS = {
 
 
 def on_nodes(hosts, program):
-    """Return program(comm) of each rank of a communicator whose ranks are on the nodes that the letters of `hosts` name."""
+    """Return program(comm) of each rank of a communicator whose ranks are on the nodes that the
+    letters of `hosts` name.
+    """
     names = list(dict.fromkeys(hosts))
     per_node = max(map(hosts.count, names))
-    world_ranks = [names.index(host) * per_node + hosts[:rank].count(host) for rank, host in enumerate(hosts)]
+    world_ranks = [
+        names.index(host) * per_node + hosts[:rank].count(host) for rank, host in enumerate(hosts)
+    ]
 
     def member(world):
         is_member = world.rank in world_ranks

@@ -1,7 +1,8 @@
-"""Temporary folders and mounts whose names identify their owner, so that the next process removes the leftovers of a killed one.
+"""Temporary folders and mounts whose names identify their owner, so that the next process removes
+the leftovers of a killed one.
 
-A process is identified by the machine's boot ID, its PID namespace, its PID and its start time. Folders of another machine's
-processes, as on a shared file system, are not touched.
+A process is identified by the machine's boot ID, its PID namespace, its PID and its start time.
+Folders of another machine's processes, as on a shared file system, are not touched.
 """
 
 import atexit
@@ -18,7 +19,9 @@ from hpcai.comm.launch import host
 
 
 def folder(kind, below=None):
-    """Create a folder that this process removes at exit, and remove the folders of this kind that dead processes left."""
+    """Create a folder that this process removes at exit, and remove the folders of this kind that
+    dead processes left.
+    """
     below = Path(below or tempfile.gettempdir())
     below.mkdir(parents=True, exist_ok=True)
     for old in below.glob(f"hpcai-{kind}-*"):
@@ -36,7 +39,9 @@ def disk(below, size):
         if is_left(Path(line.split()[1]).name):
             subprocess.run(["umount", "-l", line.split()[1]], capture_output=True)
     path = folder("disk", below)
-    if subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", path], capture_output=True).returncode:
+    if subprocess.run(
+        ["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", path], capture_output=True
+    ).returncode:
         yield None
         return
     try:

@@ -15,7 +15,10 @@ MARKS = ("not run", "file")
 
 
 class Block(NamedTuple):
-    """A code block of a page. mark and value come from a comment above it: "not run: REASON" or "file: NAME"."""
+    """A code block of a page.
+
+    mark and value come from a comment above it: "not run: REASON" or "file: NAME".
+    """
 
     language: str
     text: str
@@ -24,7 +27,8 @@ class Block(NamedTuple):
 
 
 _BLOCK = re.compile(
-    r"(?:<!-- (?P<mark>[a-z ]+): (?P<value>[^\n]+) -->\n+)?^```(?P<language>\w+)\n(?P<text>.*?)^```$", re.DOTALL | re.MULTILINE
+    r"(?:<!-- (?P<mark>[a-z ]+): (?P<value>[^\n]+) -->\n+)?^```(?P<language>\w+)\n(?P<text>.*?)^```$",
+    re.DOTALL | re.MULTILINE,
 )
 
 
@@ -44,7 +48,8 @@ def blocks(path):
 
 
 def programs(path):
-    """Return a page's programs: consecutive Python blocks form one program, and each shell block is one.
+    """Return a page's programs: consecutive Python blocks form one program, and each shell block is
+    one.
 
     A file that the page shows is returned as ("file", (name, text)).
     """
@@ -68,15 +73,28 @@ def run_page(path, folder):
             (folder / source[0]).write_text(source[1])
             continue
         (folder / "page.py").write_text(source)
-        command = [sys.executable, "page.py"] if kind == "python" else ["bash", "-euo", "pipefail", "-c", source]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=250, env=with_this_python(), cwd=folder)
+        command = (
+            [sys.executable, "page.py"]
+            if kind == "python"
+            else ["bash", "-euo", "pipefail", "-c", source]
+        )
+        done = subprocess.run(
+            command, capture_output=True, text=True, timeout=250, env=with_this_python(), cwd=folder
+        )
         if done.returncode:
-            return f"{source}\nended with {done.returncode}\n{done.stdout[-2000:]}\n{done.stderr[-4000:]}"
+            return (
+                f"{source}\n"
+                f"ended with {done.returncode}\n"
+                f"{done.stdout[-2000:]}\n"
+                f"{done.stderr[-4000:]}"
+            )
     return ""
 
 
 def with_this_python():
-    """Return an environment in which `python`, `hpcai` and `mpirun` are this Python's, and hpcai is this tree's, warnings being errors."""
+    """Return an environment in which `python`, `hpcai` and `mpirun` are this Python's, and hpcai is
+    this tree's, warnings being errors.
+    """
     paths = {
         "PATH": f"{Path(sys.executable).parent}:{console_script().parent}:{os.environ['PATH']}",
         "PYTHONPATH": f"{ROOT}:{os.environ.get('PYTHONPATH', '')}",

@@ -1,4 +1,7 @@
-"""Free ports for programs that need a port number. The system may give a port of its ephemeral range to any connection meanwhile."""
+"""Free ports for programs that need a port number.
+
+The system may give a port of its ephemeral range to any connection meanwhile.
+"""
 
 import contextlib
 import random
@@ -10,7 +13,11 @@ EPHEMERAL_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 def free_ports(count):
     """Return distinct unused ports, outside the ephemeral range if possible."""
-    first, last = map(int, EPHEMERAL_RANGE.read_text().split()) if EPHEMERAL_RANGE.exists() else (32768, 60999)
+    first, last = (
+        map(int, EPHEMERAL_RANGE.read_text().split())
+        if EPHEMERAL_RANGE.exists()
+        else (32768, 60999)
+    )
     ports = range(10_000, 1 << 16)
     left = [port for port in ports if not first <= port <= last] or list(ports)
     free = []

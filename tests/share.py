@@ -58,7 +58,8 @@ def _test_name(item):
 def draw(seed, name):
     """Return a number from 0 to below 1, the same for the same seed and name.
 
-    A checksum will not do: CRC32 is linear, so similar names would be drawn together whatever the seed.
+    A checksum will not do: CRC32 is linear, so similar names would be drawn together whatever the
+    seed.
     """
     digest = hashlib.blake2b(f"{seed} {name}".encode(), digest_size=4).digest()
     return int.from_bytes(digest) / 2**32

@@ -1,4 +1,8 @@
-"""Faults injected into the ranks of a real run: kill, freeze (and perhaps thaw later), or cut connections. See torture.py."""
+"""Faults injected into the ranks of a real run: kill, freeze (and perhaps thaw later), or cut
+connections.
+
+See torture.py.
+"""
 
 import contextlib
 import os
@@ -17,7 +21,9 @@ NEW_S = 5.0
 
 
 class Strike(NamedTuple):
-    """The time of the last hit on a training rank, the number of training ranks hit, and the number of spare ranks hit."""
+    """The time of the last hit on a training rank, the number of training ranks hit, and the number
+    of spare ranks hit.
+    """
 
     at: float
     struck: int
@@ -29,9 +35,11 @@ class Strike(NamedTuple):
 
 
 def chosen(process, rng, count, training, spares, first=False):
-    """Choose `count` of the `training` ranks, and sometimes a spare rank, leaving at least one training rank.
+    """Choose `count` of the `training` ranks, and sometimes a spare rank, leaving at least one
+    training rank.
 
-    Return the victims and those victims that train. first: include the first rank. Ranks that are already frozen do not count.
+    Return the victims and those victims that train. first: include the first rank. Ranks that are
+    already frozen do not count.
     """
     able = [pid for pid in children(process) if state((pid, host.started(pid))) not in ("T", "t")]
     ranks = sorted(able, key=rank_of) if spares else sorted(able)
@@ -42,7 +50,8 @@ def chosen(process, rng, count, training, spares, first=False):
     if waiting and rng.random() < 0.2:
         victims.insert(rng.randrange(len(victims) + 1), rng.choice(waiting))
     left = [pid for pid in ranks if pid not in victims]
-    if victims and not spares and all(is_new(pid) for pid in left):  # and may not be a rank yet: then nobody would be left
+    if victims and not spares and all(is_new(pid) for pid in left):
+        # and may not be a rank yet: then nobody would be left
         victims[victims.index(min(victims))] = left[0]
     return victims, [pid for pid in victims if pid in ranks]
 
@@ -62,7 +71,9 @@ def kill(victims, train, rng):
 
 
 def freeze(victims, train, rng, thaw_s):
-    """SIGSTOP them, at once or a moment apart, and SIGCONT them after so many seconds, if that is not None."""
+    """SIGSTOP them, at once or a moment apart, and SIGCONT them after so many seconds, if that is
+    not None.
+    """
     struck = []
     at = time.time()
     for victim in victims:
@@ -82,12 +93,32 @@ def freeze(victims, train, rng, thaw_s):
 
 
 def cut(victims, train, ranks):
-    """Break all connections from the victims to other ranks, like a firewall that has forgotten them. Needs root."""
-    listing = subprocess.run(["ss", "-tnpH", "state", "established"], capture_output=True, text=True, check=True).stdout
-    owners = {tuple(ends): int(pid) for *ends, pid in re.findall(r"(\S+):(\d+) +(\S+):(\d+) +users:.*pid=(\d+)", listing)}
+    """Break all connections from the victims to other ranks, like a firewall that has forgotten
+    them.
+
+    Needs root.
+    """
+    listing = subprocess.run(
+        ["ss", "-tnpH", "state", "established"], capture_output=True, text=True, check=True
+    ).stdout
+    owners = {
+        tuple(ends): int(pid)
+        for *ends, pid in re.findall(r"(\S+):(\d+) +(\S+):(\d+) +users:.*pid=(\d+)", listing)
+    }
     for (here, port, peer, peer_port), pid in owners.items():
         if pid in victims and owners.get((peer, peer_port, here, port)) in ranks:
-            chosen = ["src", here, "sport", "=", f":{port}", "dst", peer, "dport", "=", f":{peer_port}"]
+            chosen = [
+                "src",
+                here,
+                "sport",
+                "=",
+                f":{port}",
+                "dst",
+                peer,
+                "dport",
+                "=",
+                f":{peer_port}",
+            ]
             subprocess.run(["ss", "-K", "-tn", *chosen], stdout=subprocess.DEVNULL, check=True)
     training = sum(victim in train for victim in victims)
     return Strike(time.time(), training, len(victims) - training)

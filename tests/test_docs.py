@@ -1,4 +1,6 @@
-"""The docs: every public name is documented and in the reference, tables say what the code does, and questions are near the first page."""
+"""The docs: every public name is documented and in the reference, tables say what the code does,
+and questions are near the first page.
+"""
 
 import dataclasses
 import doctest
@@ -28,13 +30,28 @@ sys.path.append(str(pages.DOCS))
 PACKAGES = ("data", "monitor", "nn", "optim", "registry", "rl")
 """Packages whose __all__ lists their public names."""
 
-MAKES = {"Codec", "Layer", "tuple[Layer, ...]", "Loss", "Model", "Optimizer", "Reducer", "Schedule", "Sink"}
+MAKES = {
+    "Codec",
+    "Layer",
+    "tuple[Layer, ...]",
+    "Loss",
+    "Model",
+    "Optimizer",
+    "Reducer",
+    "Schedule",
+    "Sink",
+}
 """A function that returns one of these types belongs in the reference, unless INNER lists it."""
 
 INNER = {
     "comm.algorithms.table.build",
     *("comm.algorithms.node_messages.build", "comm.algorithms.node_messages.replace_steps"),
-    *("nn.lora.adapted", "nn.lora.numbered_like", "nn.token_rows.with_trained_rows", "nn.packed.packed"),
+    *(
+        "nn.lora.adapted",
+        "nn.lora.numbered_like",
+        "nn.token_rows.with_trained_rows",
+        "nn.packed.packed",
+    ),
     "nn.losses.with_sample_weights",
     *(f"nn.grouped.{name}" for name in ("attention", "capped", "gate", "head_norm", "scaled")),
     "nn.layers.product",
@@ -91,10 +108,18 @@ def listed():
 
 def public():
     """Public names: module and name."""
-    yield from (("hpcai", name) for name in hpcai.__all__ if name != "__version__" and not inspect.ismodule(getattr(hpcai, name)))
+    yield from (
+        ("hpcai", name)
+        for name in hpcai.__all__
+        if name != "__version__" and not inspect.ismodule(getattr(hpcai, name))
+    )
     for package in PACKAGES:
         module = importlib.import_module(f"hpcai.{package}")
-        yield from ((module.__name__, name) for name in module.__all__ if not inspect.ismodule(getattr(module, name)))
+        yield from (
+            (module.__name__, name)
+            for name in module.__all__
+            if not inspect.ismodule(getattr(module, name))
+        )
     yield from (
         ("hpcai.errors", name)
         for name, member in vars(errors).items()
@@ -109,8 +134,12 @@ def makers():
         if path.relative_to(package).parts[0] in ("train", "strategies"):
             continue
         text = path.read_text()
-        module = ".".join(path.relative_to(Path(hpcai.__file__).parents[1]).with_suffix("").parts).removesuffix(".__init__")
-        for name, gives in re.findall(r"^def ([a-z]\w*)\((?:[^()]|\([^()]*\))*\) -> ([^\n]+):$", text, re.MULTILINE):
+        module = ".".join(
+            path.relative_to(Path(hpcai.__file__).parents[1]).with_suffix("").parts
+        ).removesuffix(".__init__")
+        for name, gives in re.findall(
+            r"^def ([a-z]\w*)\((?:[^()]|\([^()]*\))*\) -> ([^\n]+):$", text, re.MULTILINE
+        ):
             if gives in MAKES:
                 yield module, name
 
@@ -128,7 +157,9 @@ def reached(name):
 def test_every_public_name_is_in_the_reference(listed):
     documented = {id(member) for member in resolved(listed)}
     lacking = [
-        f"{module}.{name}" for module, name in public() if id(getattr(importlib.import_module(module), name)) not in documented
+        f"{module}.{name}"
+        for module, name in public()
+        if id(getattr(importlib.import_module(module), name)) not in documented
     ]
     lacking += [
         f"{module}.{name}"
@@ -148,16 +179,29 @@ def test_the_table_of_what_runs_on_gpus_follows_the_rules():
 
 def test_makers_are_found():
     names = {name for _, name in makers()}
-    assert {"top_k", "error_feedback", "adam", "linear", "gpt", "cosine", "mean_squared_error", "residual"} <= names
+    assert {
+        "top_k",
+        "error_feedback",
+        "adam",
+        "linear",
+        "gpt",
+        "cosine",
+        "mean_squared_error",
+        "residual",
+    } <= names
 
 
 def test_every_public_name_is_documented(listed):
     for name in listed:
         target = reached(name)
         assert (target.__doc__ or "").strip(), name
-        assert not target.__doc__.startswith(f"{target.__name__}("), f"{name} has only what NamedTuple writes"
+        assert not target.__doc__.startswith(f"{target.__name__}("), (
+            f"{name} has only what NamedTuple writes"
+        )
         for key, member in vars(target).items() if isinstance(target, type) else ():
-            if not key.startswith("_") and (inspect.isfunction(member) or isinstance(member, property)):
+            if not key.startswith("_") and (
+                inspect.isfunction(member) or isinstance(member, property)
+            ):
                 assert (inspect.getdoc(member) or "").strip(), f"{name}.{key}"
 
 
@@ -167,7 +211,9 @@ def test_every_group_of_options_is_on_the_page():
 
 
 def test_pages_name_no_option_that_there_is_not():
-    """Nor one by an earlier name; options of other programs stand in blocks of code or behind their program's name."""
+    """Nor one by an earlier name; options of other programs stand in blocks of code or behind their
+    program's name.
+    """
     known = {field.name.replace("_", "-") for field in dataclasses.fields(Options)} | {
         "config",
         "print-config",
@@ -181,7 +227,10 @@ def test_pages_name_no_option_that_there_is_not():
         if "notes" in path.parts:
             continue
         for name in COMMAND.findall(re.sub(r"<!--.*?-->", "", path.read_text())):
-            assert name in known, f"{path.name}: --{name}{' has another name now' if name.replace('-', '_') in RENAMED else ''}"
+            assert name in known, (
+                f"{path.name}: "
+                f"--{name}{' has another name now' if name.replace('-', '_') in RENAMED else ''}"
+            )
 
 
 OTHERS = (
@@ -205,8 +254,17 @@ OTHERS = (
     *("scheduler", "sbatch", "qsub", "select", "queue", "gpus-per-rank"),
     # hpcai.bench
     *("parts", "collectives", "seconds", "forecast"),
-    *("batch-per-rank", "cores-per-rank", "link-gbit", "latency-us", "link-file", "compute-ms", "coding-ms"),
-    *("force-reinstall", "no-binary", "no-cache-dir", "mpi-lib-version", "system-site-packages"),  # pip, mpi4py and venv
+    *(
+        "batch-per-rank",
+        "cores-per-rank",
+        "link-gbit",
+        "latency-us",
+        "link-file",
+        "compute-ms",
+        "coding-ms",
+    ),
+    # pip, mpi4py and venv
+    *("force-reinstall", "no-binary", "no-cache-dir", "mpi-lib-version", "system-site-packages"),
     "cpu-bind",  # srun
     # hpcai.serve
     *(
@@ -222,7 +280,18 @@ OTHERS = (
         "ssl-keyfile",
     ),
     # hpcai.registry, and its options of hpcai.serve
-    *("folder", "key", "public-key", "head", "keep", "json", "registry", "audit", "identity", "policy"),
+    *(
+        "folder",
+        "key",
+        "public-key",
+        "head",
+        "keep",
+        "json",
+        "registry",
+        "audit",
+        "identity",
+        "policy",
+    ),
     # hpcai.generate
     *("prompt", "most", "top-k", "top-p", "temperature", "stop", "chat", "system", "name"),
     # hpcai.predict, hpcai.export
@@ -234,7 +303,17 @@ OTHERS = (
     # hpcai.report, node_exporter
     *("text", "collector"),
     # hpcai.torch
-    *("compare", "threads", "symmetric", "cuda-as-cpu", "backend", "pass-local-rank", "local", "bind-to", "cpus-per-task"),
+    *(
+        "compare",
+        "threads",
+        "symmetric",
+        "cuda-as-cpu",
+        "backend",
+        "pass-local-rank",
+        "local",
+        "bind-to",
+        "cpus-per-task",
+    ),
     # mpirun, srun, torchrun, pip
     *(
         "with-ft",
@@ -275,15 +354,27 @@ def test_pages_are_shallow_and_all_in_a_tree():
     for path in {*pages.DOCS.rglob("*.md")} - {*pages.DOCS.glob("notes/*")}:
         place = path.relative_to(pages.DOCS)
         assert len(place.parts) <= 2, place
-        index = pages.DOCS / "index.md" if path.name == "index.md" or len(place.parts) == 1 else path.parent / "index.md"
+        index = (
+            pages.DOCS / "index.md"
+            if path.name == "index.md" or len(place.parts) == 1
+            else path.parent / "index.md"
+        )
         tree = "\n".join(re.findall(r"```\{toctree\}\n(.*?)```", index.read_text(), re.DOTALL))
         entry = str(place.with_suffix("")) if index.parent == pages.DOCS else path.stem
-        assert path == pages.DOCS / "index.md" or re.search(rf"^(.*<)?{re.escape(entry)}>?$", tree, re.MULTILINE), place
+        assert path == pages.DOCS / "index.md" or re.search(
+            rf"^(.*<)?{re.escape(entry)}>?$", tree, re.MULTILINE
+        ), place
 
 
 def test_links_between_files_lead_somewhere():
     """In README, CONTRIBUTING and what Sphinx does not see; it checks its pages itself."""
-    for name in ("README.md", "CONTRIBUTING.md", "SECURITY.md", "slurm/README.md", "docs/notes/README.md"):
+    for name in (
+        "README.md",
+        "CONTRIBUTING.md",
+        "SECURITY.md",
+        "slurm/README.md",
+        "docs/notes/README.md",
+    ):
         path = pages.ROOT / name
         for target in re.findall(r"\]\(([^)#:]+)(?:#[^)]*)?\)", path.read_text()):
             assert (path.parent / target).exists(), f"{name} links to {target}"
@@ -314,14 +405,22 @@ def test_collectives_send_what_their_page_says(nodes, per_node, monkeypatch, cle
     sent = []
 
     def send(transport, x, to, lane=0, plain=ThreadTransport.send):
-        sent.append((transport.rank // per_node, x.nbytes if lane == 0 else 0))  # other lanes make the communicator
+        # other lanes make the communicator
+        sent.append((transport.rank // per_node, x.nbytes if lane == 0 else 0))
         return plain(transport, x, to, lane)
 
     monkeypatch.setattr(ThreadTransport, "send", send)
     for row in costs.COLLECTIVES:
         sent.clear()
-        threads.run(size, lambda comm, kind=row.kind: getattr(comm, kind)(np.zeros((size, nbytes // 4 // size), np.float32)))
-        busiest = max(sum(count for source, count in sent if source == node) for node in range(nodes))
+        threads.run(
+            size,
+            lambda comm, kind=row.kind: getattr(comm, kind)(
+                np.zeros((size, nbytes // 4 // size), np.float32)
+            ),
+        )
+        busiest = max(
+            sum(count for source, count in sent if source == node) for node in range(nodes)
+        )
         assert busiest == pytest.approx(row.nbytes(nodes, per_node, nbytes), abs=64), row.kind
 
 
@@ -339,7 +438,9 @@ def test_reducers_send_what_their_page_says(size):
             reducer.reduce(x, counting, reducer.init(x))
             return sum(sent_bytes(call, size) for call in counting.calls)
 
-        assert max(threads.run(size, program)) == pytest.approx(row.nbytes(size, n), rel=0.001), row.choice
+        assert max(threads.run(size, program)) == pytest.approx(row.nbytes(size, n), rel=0.001), (
+            row.choice
+        )
 
 
 def test_every_choice_of_compression_is_in_the_table():
@@ -353,7 +454,9 @@ def test_docstrings_become_fields():
     import docstrings
 
     assert doctest.testmod(docstrings).failed == 0
-    rst = "\n".join(docstrings.to_rst((inspect.getdoc(hpcai.Communicator.allreduce) or "").splitlines()))
+    rst = "\n".join(
+        docstrings.to_rst((inspect.getdoc(hpcai.Communicator.allreduce) or "").splitlines())
+    )
     for name in ("Args", "Returns", "Raises", "Cost"):
         assert f":{name}:" in rst
     assert "* **algorithm**: " in rst
@@ -369,12 +472,20 @@ def test_every_table_that_an_option_names_is_on_the_page():
     defined = []
     for path in Path(hpcai.__file__).parent.rglob("*.py"):
         defined += re.findall(
-            r"^([A-Z]+) = \{\n(?:    # .*\n)*    \"[^\"]+\": (?:Choice|Source|Algorithm)\(", path.read_text(), re.MULTILINE
+            r"^([A-Z]+) = \{\n(?:    # .*\n)*    \"[^\"]+\": (?:Choice|Source|Algorithm)\(",
+            path.read_text(),
+            re.MULTILINE,
         )
-    assert sorted(defined) == sorted(re.findall(r'^    "[a-z-]+": ([A-Z]+),$', source, re.MULTILINE))
+    assert sorted(defined) == sorted(
+        re.findall(r'^    "[a-z-]+": ([A-Z]+),$', source, re.MULTILINE)
+    )
 
 
 def test_the_version_is_one():
-    project = re.search(r'^version = "(.*)"$', (pages.ROOT / "pyproject.toml").read_text(), re.MULTILINE)[1]
-    cited = re.search(r"^version: (.*)$", (pages.ROOT / "CITATION.cff").read_text(), re.MULTILINE)[1]
+    project = re.search(
+        r'^version = "(.*)"$', (pages.ROOT / "pyproject.toml").read_text(), re.MULTILINE
+    )[1]
+    cited = re.search(r"^version: (.*)$", (pages.ROOT / "CITATION.cff").read_text(), re.MULTILINE)[
+        1
+    ]
     assert project == cited == hpcai.__version__

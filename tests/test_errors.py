@@ -22,7 +22,10 @@ def test_an_error_is_one_line_that_can_be_printed(message, expected):
 def test_memory_that_ran_out_is_told_with_what_helps():
     helps = "take less data or a smaller model, more ranks, or more memory"
     assert one_line(MemoryError()) == f"memory ran out; {helps}"
-    assert one_line(MemoryError("Unable to allocate 1 GiB")) == f"memory ran out (Unable to allocate 1 GiB); {helps}"
+    assert (
+        one_line(MemoryError("Unable to allocate 1 GiB"))
+        == f"memory ran out (Unable to allocate 1 GiB); {helps}"
+    )
 
 
 def test_a_long_one_keeps_its_ends():
@@ -39,7 +42,10 @@ NOUNS = (
 
 
 def test_a_count_that_may_be_one_is_written_by_the_function_that_knows_the_singular():
-    """`{n} ranks` in a message is "1 ranks" some day. Names in capitals are constants, and what is known to be more is listed."""
+    """`{n} ranks` in a message is "1 ranks" some day.
+
+    Names in capitals are constants, and what is known to be more is listed.
+    """
     known = {
         "sweep.py: {count:,} runs",  # more than MOST
         "stages.py: {count} pipeline stages",
@@ -62,7 +68,9 @@ def test_a_count_that_may_be_one_is_written_by_the_function_that_knows_the_singu
         "combine.py: {nodes} nodes",  # two at least
         "by_node.py: {longest} elements",  # the end of a range
         "external.py: {functions.reduction} over samples",  # no count
-        'energy.py: {"joules_per_step": joules / steps, "joules_per_sample": joules / samples} if steps',  # no message
+        # no message
+        'energy.py: {"joules_per_step": joules / steps, "joules_per_sample": joules / samples} if '
+        "steps",
         "page.py: {len(runs)} runs",  # two at least
         "timeline.py: {event.get('of')} ranks",  # one of them failed, and others went on
         "calls.py: {kind} joins rows",  # no count
@@ -79,6 +87,10 @@ def test_a_count_that_may_be_one_is_written_by_the_function_that_knows_the_singu
     for path in sorted((Path(__file__).parent.parent / "hpcai").rglob("*.py")):
         for match in re.finditer(rf"\{{([^{{}}]+)\}} ([a-z]+[ -])?({NOUNS})\b", path.read_text()):
             expression = match[1].partition(":")[0]
-            if not expression.isupper() and not expression.startswith("counted(") and match[2] not in ("has ", "counts "):
+            if (
+                not expression.isupper()
+                and not expression.startswith("counted(")
+                and match[2] not in ("has ", "counts ")
+            ):
                 occurrences.add(f"{path.name}: {match[0]}")
     assert occurrences == known

@@ -1,4 +1,8 @@
-"""Some of the random histories, and some of the planted missing waits; `make gpu-histories` runs many. HPCAI_TORTURE=N runs N."""
+"""Some of the random histories, and some of the planted missing waits; `make gpu-histories` runs
+many.
+
+HPCAI_TORTURE=N runs N.
+"""
 
 import os
 
@@ -31,9 +35,14 @@ def test_on_two_nodes_of_two_processes():
     assert "6 histories gave the CPU's results" in stdout
 
 
-@pytest.mark.parametrize("function", ["SideStream.after", "SideStream.join", "NodeGpus.in_place", "GpuDestination.join"])
+@pytest.mark.parametrize(
+    "function", ["SideStream.after", "SideStream.join", "NodeGpus.in_place", "GpuDestination.join"]
+)
 def test_a_dropped_wait_shows(function):
     mixes = [seed for seed in range(100) if seed % history.TRAINS_EVERY]
-    with plants.ignoring(lambda site: site.endswith(function)), pytest.raises(AssertionError, match="history"):
+    with (
+        plants.ignoring(lambda site: site.endswith(function)),
+        pytest.raises(AssertionError, match="history"),
+    ):
         for seed in mixes:
             history.check(seed)

@@ -1,4 +1,6 @@
-"""`hpcai`, `python -m hpcai` and `python -m hpcai.NAME` are alike; and the warning about another project of the same name."""
+"""`hpcai`, `python -m hpcai` and `python -m hpcai.NAME` are alike; and the warning about another
+project of the same name.
+"""
 
 import importlib.metadata
 import importlib.util
@@ -21,18 +23,30 @@ PACKAGE = Path(hpcai.__file__).parent
 
 def python(*arguments, folder=PACKAGE.parent):
     variables = os.environ | {"PYTHONPATH": str(folder)}
-    return subprocess.run([sys.executable, *arguments], cwd=folder, env=variables, capture_output=True, text=True, timeout=120)
+    return subprocess.run(
+        [sys.executable, *arguments],
+        cwd=folder,
+        env=variables,
+        capture_output=True,
+        text=True,
+        timeout=120,
+    )
 
 
 def test_every_command_is_listed():
-    packages = {".".join(path.parent.relative_to(PACKAGE).parts) for path in PACKAGE.glob("*/**/__main__.py")}
+    packages = {
+        ".".join(path.parent.relative_to(PACKAGE).parts)
+        for path in PACKAGE.glob("*/**/__main__.py")
+    }
     assert set(COMMANDS) == packages | {"generate"}
 
 
 def test_the_list_has_a_line_for_each_command_and_loads_no_library():
     process = python("-X", "importtime", "-m", "hpcai")
     assert process.returncode == 0
-    assert [line.split()[0] for line in process.stdout.splitlines() if line.startswith("  ")] == list(COMMANDS)
+    assert [
+        line.split()[0] for line in process.stdout.splitlines() if line.startswith("  ")
+    ] == list(COMMANDS)
     imported = {line.rpartition("|")[2].strip() for line in process.stderr.splitlines()}
     assert "hpcai.core" in imported
     assert not imported & {"numpy", "mpi4py", "numba"}
@@ -44,7 +58,10 @@ def test_the_version_is_printed(capsys):
     assert capsys.readouterr().out == f"hpcai {hpcai.__version__}\n"
 
 
-@pytest.mark.parametrize("word, advice", [("hpcai.train", "(is train"), ("trian", "(is train"), ("--lr", "expected a command")])
+@pytest.mark.parametrize(
+    "word, advice",
+    [("hpcai.train", "(is train"), ("trian", "(is train"), ("--lr", "expected a command")],
+)
 def test_an_unknown_command_is_an_error_with_advice(word, advice, capsys):
     assert main([word, "--epochs", "1"]) == 2
     output = capsys.readouterr()
@@ -52,10 +69,14 @@ def test_an_unknown_command_is_an_error_with_advice(word, advice, capsys):
     assert advice in output.err
 
 
-@pytest.mark.parametrize("command", [["hpcai"], ["hpcai.report", "--help"]], ids=lambda command: command[0])
+@pytest.mark.parametrize(
+    "command", [["hpcai"], ["hpcai.report", "--help"]], ids=lambda command: command[0]
+)
 def test_another_project_installed_over_this_one_is_named_once(command, tmp_path):
     shutil.copytree(PACKAGE, tmp_path / "hpcai", ignore=shutil.ignore_patterns("__pycache__"))
-    (tmp_path / "hpcai/__init__.py").write_text('"""A client of some service."""\n__version__ = "0.2.0"\n')
+    (tmp_path / "hpcai/__init__.py").write_text(
+        '"""A client of some service."""\n__version__ = "0.2.0"\n'
+    )
     process = python("-m", *command, folder=tmp_path)
     assert process.returncode == 0
     (message,) = process.stderr.splitlines()
@@ -82,7 +103,9 @@ def start(way, command, *arguments, folder, launcher=(), **variables):
     program = console_script() if first == "hpcai" else sys.executable
     variables = environment(PYTHONPATH=str(PACKAGE.parent), **variables)
     line = [*launcher, program, *words, *arguments]
-    return subprocess.run(line, cwd=folder, env=variables, capture_output=True, text=True, timeout=150)
+    return subprocess.run(
+        line, cwd=folder, env=variables, capture_output=True, text=True, timeout=150
+    )
 
 
 def add_checkout(folder):
@@ -93,10 +116,14 @@ def add_checkout(folder):
 
 def test_the_installed_script_runs_a_command(tmp_path):
     installed = importlib.metadata.entry_points(group="console_scripts", name="hpcai")
-    if not installed:  # `make` reinstalls after each change of pyproject.toml, and `make dist` runs the script of a wheel
+    if not installed:
+        # `make` reinstalls after each change of pyproject.toml, and `make dist` runs the script of
+        # a wheel
         pytest.skip("this environment is older than the script hpcai; pip install -e . adds it")
     script = Path(sys.executable).with_name("hpcai")
-    done = subprocess.run([script, "coupling"], cwd=tmp_path, capture_output=True, text=True, check=True, timeout=120)
+    done = subprocess.run(
+        [script, "coupling"], cwd=tmp_path, capture_output=True, text=True, check=True, timeout=120
+    )
     assert (Path(done.stdout.strip()) / "hpcai.h").is_file()
 
 
@@ -106,10 +133,25 @@ def test_all_ways_train_a_model_from_the_working_folder_alike(tmp_path):
     (tmp_path / "mine.py").write_text(MODEL)
     results = []
     for way in WAYS:
-        done = start(way, "train", "--model", "mine:make", "--steps", "2", folder=tmp_path, launcher=[MPIRUN, "-n", "2"])
+        done = start(
+            way,
+            "train",
+            "--model",
+            "mine:make",
+            "--steps",
+            "2",
+            folder=tmp_path,
+            launcher=[MPIRUN, "-n", "2"],
+        )
         assert done.returncode == 0, done.stderr
         summary = json.loads((tmp_path / "runs/digits-make/summary.json").read_text())
-        results.append((json.loads((tmp_path / "seen.json").read_text()), summary["ranks"], summary["test_loss"]))
+        results.append(
+            (
+                json.loads((tmp_path / "seen.json").read_text()),
+                summary["ranks"],
+                summary["test_loss"],
+            )
+        )
     assert results[0] == results[1] == results[2]
     assert results[0][1] == 2
 
@@ -120,7 +162,9 @@ def test_advice_repeats_the_command_as_it_was_typed(way, tmp_path):
     done = start(way, "train", "--bucket-byte", "1", folder=tmp_path)
     assert done.returncode == 2
     assert done.stderr.startswith("hpcai.train: error: ")
-    assert done.stderr.endswith(f"(is --bucket-bytes meant?) ({way.format('train')} --help-all lists the options)\n")
+    assert done.stderr.endswith(
+        f"(is --bucket-bytes meant?) ({way.format('train')} --help-all lists the options)\n"
+    )
 
 
 @pytest.mark.slow

@@ -10,11 +10,16 @@ import pytest
 
 from tests import owned
 
-OWNER = "import sys, time; from tests import owned; print(owned.folder('try', sys.argv[1]), flush=True); time.sleep(float(sys.argv[2]))"
+OWNER = (
+    "import sys, time; from tests import owned; print(owned.folder('try', sys.argv[1]), "
+    "flush=True); time.sleep(float(sys.argv[2]))"
+)
 
 
 def made_by(below, seconds):
-    process = subprocess.Popen([sys.executable, "-c", OWNER, below, str(seconds)], stdout=subprocess.PIPE, text=True)
+    process = subprocess.Popen(
+        [sys.executable, "-c", OWNER, below, str(seconds)], stdout=subprocess.PIPE, text=True
+    )
     return process, Path(process.stdout.readline().strip())
 
 

@@ -8,7 +8,10 @@ import pytest
 from tests import pages
 from tests.command import needs_mpirun, run
 
-pytestmark = [needs_mpirun, pytest.mark.skipif(not pages.DOCS.exists(), reason="installed without docs")]
+pytestmark = [
+    needs_mpirun,
+    pytest.mark.skipif(not pages.DOCS.exists(), reason="installed without docs"),
+]
 EXAMPLES = pages.ROOT / "examples"
 RUN = {
     "allreduce": ((), "2 ranks: sum of means 3, largest rank 1, a chunk of 500,000"),
@@ -75,7 +78,9 @@ def test_all_examples_are_run_and_short():
     names = {path.stem for path in EXAMPLES.glob("*.py")}
     assert names == {*RUN, "predict", *RUN_ELSEWHERE}
     for path in EXAMPLES.glob("*.py"):
-        assert len(path.read_text().splitlines()) <= (90 if path.stem == "numba_cuda_codec" else 30), path.name
+        assert len(path.read_text().splitlines()) <= (
+            90 if path.stem == "numba_cuda_codec" else 30
+        ), path.name
 
 
 def test_a_page_that_fails_is_noticed(tmp_path):
@@ -83,7 +88,14 @@ def test_a_page_that_fails_is_noticed(tmp_path):
         (tmp_path / "page.md").write_text(text)
         assert "ended with 1" in pages.run_page(tmp_path / "page.md", tmp_path)
     (tmp_path / "page.md").write_text(
-        "<!-- file: mine.py -->\n```python\nX = 3\n```\n```python\nfrom mine import X\nassert X == 3\n```\n"
+        "<!-- file: mine.py -->\n"
+        "```python\n"
+        "X = 3\n"
+        "```\n"
+        "```python\n"
+        "from mine import X\n"
+        "assert X == 3\n"
+        "```\n"
     )
     assert not pages.run_page(tmp_path / "page.md", tmp_path)
     assert shutil.which("mpirun", path=pages.with_this_python()["PATH"])

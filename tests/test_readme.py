@@ -16,7 +16,9 @@ pytestmark = pytest.mark.skipif(not README.exists(), reason="installed without R
 def test_it_is_short():
     lines = README.read_text().splitlines()
     assert len(lines) <= 70
-    for program in (block.text.splitlines() for block in pages.blocks(README) if block.language == "python"):
+    for program in (
+        block.text.splitlines() for block in pages.blocks(README) if block.language == "python"
+    ):
         assert len(program) <= 12
 
 
@@ -35,11 +37,17 @@ def test_its_programs_run_one_after_the_other(tmp_path):
 
 
 def test_its_figures_are_in_the_files_that_it_names():
-    rows = [row for row in README.read_text().splitlines() if row.startswith("| ") and "](bench/results/" in row]
+    rows = [
+        row
+        for row in README.read_text().splitlines()
+        if row.startswith("| ") and "](bench/results/" in row
+    ]
     assert len(rows) >= 5
     for row in rows:
         figures = re.findall(r"([0-9.]+)(?:-([0-9.]+))?x\b", row.split("|")[3])
         text = (README.parent / re.search(r"\]\((bench/results/[^)]*)\)", row)[1]).read_text()
         assert figures, row
         for figure in [bound for pair in figures for bound in pair if bound]:
-            assert re.search(rf"(?<![0-9.]){re.escape(figure)}", text), f"{figure} is not in the file that {row} names"
+            assert re.search(rf"(?<![0-9.]){re.escape(figure)}", text), (
+                f"{figure} is not in the file that {row} names"
+            )

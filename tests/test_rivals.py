@@ -30,7 +30,10 @@ def test_it_lets_right_results_through_and_no_wrong_ones(collective, dtype, size
             checks.append(rival_ranks.checked(library, collective, x, lambda: None, result))
         return checks
 
-    wrong = [f"{collective} of {10 * size * DTYPES[dtype].itemsize} bytes is wrong on rank {rank}" for rank in range(size)]
+    wrong = [
+        f"{collective} of {10 * size * DTYPES[dtype].itemsize} bytes is wrong on rank {rank}"
+        for rank in range(size)
+    ]
     for rank, checks in enumerate(threads.run(size, program)):
         idle = "ok" if collective == "broadcast" and rank == 0 else wrong[rank]
         assert checks == ["ok", wrong[rank], idle] * 2

@@ -53,7 +53,10 @@ def test_one_case_of_each_test_is_kept_where_that_is_asked_for(items, monkeypatc
     for seed in range(30):
         monkeypatch.setenv("HPCAI_SHARE_SEED", str(seed))
         kept = names(share.drawn(items))
-        assert [name.partition("[")[0] for name in kept] == ["test_many"] * 3 + ["test_one", "test_two"]
+        assert [name.partition("[")[0] for name in kept] == ["test_many"] * 3 + [
+            "test_one",
+            "test_two",
+        ]
 
 
 def test_another_seed_draws_others_and_in_time_all(items, monkeypatch):
@@ -92,7 +95,9 @@ def test_the_quick_tests_and_the_run_after_them_make_all_cases_once(items, monke
     slow = collected("tests/test_b.py", NAMES, keywords=("slow",))
     makefile = (Path(__file__).parents[1] / "Makefile").read_text()
     with monkeypatch.context() as patch:
-        for name, value in re.findall(r"(\w+)=(\S+)", re.search("^ONE_CASE := (.*)", makefile, re.MULTILINE)[1]):
+        for name, value in re.findall(
+            r"(\w+)=(\S+)", re.search("^ONE_CASE := (.*)", makefile, re.MULTILINE)[1]
+        ):
             patch.setenv(name, value)
         quick = share.drawn(items)
     monkeypatch.setenv("HPCAI_SHARE_AFTER_QUICK", "1")

@@ -1,4 +1,7 @@
-"""The Spack recipe asks for what pyproject.toml asks for. Spack itself is not run: its directives are recorded."""
+"""The Spack recipe asks for what pyproject.toml asks for.
+
+Spack itself is not run: its directives are recorded.
+"""
 
 import contextlib
 import runpy
@@ -19,7 +22,9 @@ pytestmark = pytest.mark.skipif(not RECIPE.exists(), reason="installed without t
 
 @pytest.fixture
 def recipe(monkeypatch):
-    """The recipe's class, its variants, its conflicts, and its dependencies as {(name, type, when): least version}."""
+    """The recipe's class, its variants, its conflicts, and its dependencies as {(name, type, when):
+    least version}.
+    """
     found = SimpleNamespace(dependencies={}, variants=[], conflicts=[])
     types = []
 
@@ -41,7 +46,11 @@ def recipe(monkeypatch):
         version=lambda name, branch: None,
     )
     monkeypatch.setitem(sys.modules, "spack.package", directives)
-    monkeypatch.setitem(sys.modules, "spack_repo.builtin.build_systems.python", SimpleNamespace(PythonPackage=object))
+    monkeypatch.setitem(
+        sys.modules,
+        "spack_repo.builtin.build_systems.python",
+        SimpleNamespace(PythonPackage=object),
+    )
     found.package = runpy.run_path(str(RECIPE))["PyHpcai"]
     return found
 
@@ -51,7 +60,11 @@ def test_the_recipe_has_each_requirement_with_its_least_version(recipe):
     project = settings["project"]
     wanted = [(text, "build", "") for text in settings["build-system"]["requires"]]
     wanted += [(text, "run", "") for text in project["dependencies"]]
-    wanted += [(text, "run", f"+{extra}") for extra in recipe.variants for text in project["optional-dependencies"][extra]]
+    wanted += [
+        (text, "run", f"+{extra}")
+        for extra in recipe.variants
+        for text in project["optional-dependencies"][extra]
+    ]
     names = set()
     for text, type, when in wanted:
         requirement = Requirement(text)

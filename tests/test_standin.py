@@ -1,4 +1,6 @@
-"""The simulated GPU shows the faults that it is there to show, and behaves as CUDA does where programs rely on it."""
+"""The simulated GPU shows the faults that it is there to show, and behaves as CUDA does where
+programs rely on it.
+"""
 
 import signal
 import subprocess
@@ -174,7 +176,9 @@ def test_a_read_beside_a_guarded_array_is_an_error(xp, kernels, side, inside, ou
     kernels("read_at", out, x, inside)
     assert out.get()[0] == inside
     kernels("read_at", out, x, outside)
-    assert_fails(xp, "read_at: block 0, thread 0: uses memory at .*, which is outside of its arrays")
+    assert_fails(
+        xp, "read_at: block 0, thread 0: uses memory at .*, which is outside of its arrays"
+    )
 
 
 def test_a_read_beyond_a_placed_array_is_an_error():
@@ -185,7 +189,9 @@ def test_a_read_beyond_a_placed_array_is_an_error():
         module.launch("read_at", 1, 1, [x, x, 7])
 
 
-def test_a_kernel_follows_pointers_but_not_to_another_gpu_without_peer_access(xp, kernels, monkeypatch):
+def test_a_kernel_follows_pointers_but_not_to_another_gpu_without_peer_access(
+    xp, kernels, monkeypatch
+):
     monkeypatch.setattr(machine, "devices", 2)
     monkeypatch.setattr(machine, "peer_access", set())
     with xp.cuda.Device(1) as other:
@@ -202,10 +208,15 @@ def test_a_kernel_follows_pointers_but_not_to_another_gpu_without_peer_access(xp
 
 @pytest.mark.slow
 @pytest.mark.parametrize("faults, code", [("", -signal.SIGSEGV), ("aware", 0)])
-def test_the_host_reads_a_device_address_only_with_a_cuda_aware_mpi(faults, code, monkeypatch, tmp_path):
+def test_the_host_reads_a_device_address_only_with_a_cuda_aware_mpi(
+    faults, code, monkeypatch, tmp_path
+):
     monkeypatch.setenv("PYTHONPATH", device.STANDIN)
     monkeypatch.setenv("STANDIN_FAULTS", faults)
-    program = "import ctypes, cupy; x = cupy.ones(1, 'u1'); x.get(); assert ctypes.string_at(x.data.ptr, 1)[0] == 1"
+    program = (
+        "import ctypes, cupy; x = cupy.ones(1, 'u1'); x.get(); assert ctypes.string_at(x.data.ptr, "
+        "1)[0] == 1"
+    )
     assert subprocess.run([sys.executable, "-c", program], cwd=tmp_path).returncode == code
 
 
@@ -237,8 +248,12 @@ def test_types_of_16_bits_round_as_on_the_host(xp, dtype):
 def test_the_libraries_agree_with_numpy(xp):
     a = np.random.default_rng(0).normal(size=(5, 5))
     on_device = xp.asarray(a)
-    np.testing.assert_allclose(xp.linalg.cholesky(on_device @ on_device.T).get(), np.linalg.cholesky(a @ a.T))
-    np.testing.assert_allclose(xp.linalg.solve(on_device, on_device.T).get(), np.linalg.solve(a, a.T))
+    np.testing.assert_allclose(
+        xp.linalg.cholesky(on_device @ on_device.T).get(), np.linalg.cholesky(a @ a.T)
+    )
+    np.testing.assert_allclose(
+        xp.linalg.solve(on_device, on_device.T).get(), np.linalg.solve(a, a.T)
+    )
     np.testing.assert_array_equal(xp.sort(on_device).get(), np.sort(a))
     np.testing.assert_array_equal(xp.argsort(on_device).get(), np.argsort(a))
 

@@ -13,7 +13,11 @@ from hpcai.ops import native
 from tests.command import MPIRUN, end_with_this_process, environment, needs_mpirun
 from tests.file_calls import STRACE, calls_below, require_strace
 
-pytestmark = [pytest.mark.slow, needs_mpirun, pytest.mark.skipif(not native.is_native(), reason="the kernels are not built")]
+pytestmark = [
+    pytest.mark.slow,
+    needs_mpirun,
+    pytest.mark.skipif(not native.is_native(), reason="the kernels are not built"),
+]
 
 MAX_CALLS_TO_TRAIN = 2700
 MAX_CALLS_TO_SUM = 1900
@@ -27,8 +31,29 @@ TEXT = ("--data", "text.txt", "--layers", "1", "--width", "16", "--heads", "2", 
 STARTS = {
     "allreduce": ("-c", "import hpcai, numpy; hpcai.init().allreduce(numpy.ones(4))"),
     "int8": (*TRAIN, "--compress", "int8"),
-    "cnn": (*TRAIN, "--model", "cnn", "--channels", "4,4", "--activation", "gelu", "--optimizer", "lamb"),
-    "gpt with zero": (*TRAIN, *TEXT, "--model", "gpt", "--zero", "3", "--dropout", "0.1", "--optimizer", "adamw"),
+    "cnn": (
+        *TRAIN,
+        "--model",
+        "cnn",
+        "--channels",
+        "4,4",
+        "--activation",
+        "gelu",
+        "--optimizer",
+        "lamb",
+    ),
+    "gpt with zero": (
+        *TRAIN,
+        *TEXT,
+        "--model",
+        "gpt",
+        "--zero",
+        "3",
+        "--dropout",
+        "0.1",
+        "--optimizer",
+        "adamw",
+    ),
     "llama": (*TRAIN, *TEXT, "--model", "llama", "--clip-norm", "1"),
 }
 
@@ -40,7 +65,9 @@ def traced(folder, arguments):
     ranks = [["-n", "1", *STRACE, f"rank{rank}", sys.executable, *arguments] for rank in (0, 1)]
     variables = environment(PYTHONDONTWRITEBYTECODE="", COVERAGE_PROCESS_START="")
     how = {"cwd": folder, "env": variables, "preexec_fn": end_with_this_process, "timeout": 200}
-    done = subprocess.run([MPIRUN, *ranks[0], ":", *ranks[1]], capture_output=True, text=True, **how)
+    done = subprocess.run(
+        [MPIRUN, *ranks[0], ":", *ranks[1]], capture_output=True, text=True, **how
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     return [calls_below(folder / f"rank{rank}", *ENVIRONMENT) for rank in (0, 1)]
 
@@ -63,7 +90,11 @@ def test_a_start_makes_few_file_calls_and_writes_nothing(name, tmp_path):
     print(f"{name}: {len(first)} file calls on rank 0, {len(other)} on rank 1")
     assert 500 < len(other) <= limit
     assert len(first) <= len(other) + MAX_EXTRA_CALLS_ON_ROOT
-    packages = {match[1] for call in first + other if (match := re.search(r"site-packages/(\w+)/__init__", call.path))}
+    packages = {
+        match[1]
+        for call in first + other
+        if (match := re.search(r"site-packages/(\w+)/__init__", call.path))
+    }
     assert "numpy" in packages
     assert packages.isdisjoint(NOT_IMPORTED)
     assert not [call for call in other if ".dist-info" in call.path or "/.git" in call.path]

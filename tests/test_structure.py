@@ -1,4 +1,6 @@
-"""The structure of the package: layers, the files where outside libraries enter, and the cost of importing hpcai."""
+"""The structure of the package: layers, the files where outside libraries enter, and the cost of
+importing hpcai.
+"""
 
 import ast
 import subprocess
@@ -32,7 +34,12 @@ LIBRARIES = {
         "data/node_cache.py",
     },
     "pyarrow": {
-        *("data/table/cells.py", "data/table/csv_text.py", "data/table/formats.py", "predict/tables.py"),
+        *(
+            "data/table/cells.py",
+            "data/table/csv_text.py",
+            "data/table/formats.py",
+            "predict/tables.py",
+        ),
         *("data/loading/lazy_arrow.py", "data/loading/writing.py"),
     },
     "soundfile": {"data/loading/media.py"},
@@ -58,7 +65,12 @@ LIBRARIES = {
     "tensorboardX": {"monitor/tensorboard.py"},
     "gymnasium": {"rl/library.py"},
     "pynvml": {"monitor/nvidia.py"},
-    "matplotlib": {"bench/plot.py", "predict/confusion.py", "train/reporting/curve.py", "train/reporting/trace.py"},
+    "matplotlib": {
+        "bench/plot.py",
+        "predict/confusion.py",
+        "train/reporting/curve.py",
+        "train/reporting/trace.py",
+    },
     "torch": {str(path.relative_to(PACKAGE)) for path in (PACKAGE / "torch").rglob("*.py")},
 }
 
@@ -74,7 +86,9 @@ def imports(path):
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
 
 
-FILES = [path for path in PACKAGE.rglob("*.py") if path.parent != PACKAGE or path.name != "__init__.py"]
+FILES = [
+    path for path in PACKAGE.rglob("*.py") if path.parent != PACKAGE or path.name != "__init__.py"
+]
 
 
 @pytest.fixture(scope="module")
@@ -83,14 +97,18 @@ def modules():
 
 
 def test_a_package_imports_only_lower_layers(modules):
-    assert {path.stem for path in PACKAGE.glob("[a-z]*") if path.is_dir() or path.suffix == ".py"} - {"kernels"} == {
-        *structure.LAYERS
-    } - {"__main__"}
+    assert {
+        path.stem for path in PACKAGE.glob("[a-z]*") if path.is_dir() or path.suffix == ".py"
+    } - {"kernels"} == {*structure.LAYERS} - {"__main__"}
     assert structure.upward_imports(modules) == []
 
 
 def test_only_lazy_packages_and_old_paths_import_by_a_string(modules):
-    assert structure.string_importers(modules) == ["hpcai.__init__", "hpcai.ops.__init__", "hpcai.released"]
+    assert structure.string_importers(modules) == [
+        "hpcai.__init__",
+        "hpcai.ops.__init__",
+        "hpcai.released",
+    ]
 
 
 def test_class_names_are_unique(modules):
@@ -108,7 +126,9 @@ def test_only_the_loop_knows_of_recovery():
     for path in FILES:
         here = str(path.relative_to(PACKAGE))
         if here not in RECOVERY_IS_FOR and not here.startswith("train/elastic/"):
-            assert not any(module.startswith("hpcai.train.elastic") for module in imports(path)), here
+            assert not any(module.startswith("hpcai.train.elastic") for module in imports(path)), (
+                here
+            )
 
 
 def test_no_import_cycle_not_even_for_types(modules):
@@ -150,7 +170,9 @@ def test_every_module_has_its_mirror_or_is_tested_through_one():
 
 
 def test_no_test_file_is_skipped_from_its_middle():
-    """An importorskip outside a function skips the whole file, also the tests above it that need no such library."""
+    """An importorskip outside a function skips the whole file, also the tests above it that need no
+    such library.
+    """
     for path in Path(__file__).parent.rglob("test_*.py"):
         has_tests = False
         for statement in ast.parse(path.read_text()).body:
@@ -167,7 +189,9 @@ def test_doctests():
     count = 0
     for path in FILES:
         name = "hpcai." + ".".join(path.relative_to(PACKAGE).with_suffix("").parts)
-        if name.endswith(("__main__", "cuda")) or (name.startswith("hpcai.torch") and importlib.util.find_spec("torch") is None):
+        if name.endswith(("__main__", "cuda")) or (
+            name.startswith("hpcai.torch") and importlib.util.find_spec("torch") is None
+        ):
             continue
         try:
             module = importlib.import_module(name.removesuffix(".__init__"))

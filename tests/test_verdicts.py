@@ -19,7 +19,10 @@ def test_a_run_whose_ranks_differ_is_not_fine(tmp_path):
     assert "step 1: b" in outcome.details
     (tmp_path / "ended-2").write_text("step 1: a")
     assert verdicts.judged(drawn, 0, [], tmp_path, "", (0.5, 0.5)).how in verdicts.FINE
-    assert verdicts.judged(drawn, -signal.SIGTERM, [], tmp_path, "", (0.5, 0.5)).how not in verdicts.FINE
+    assert (
+        verdicts.judged(drawn, -signal.SIGTERM, [], tmp_path, "", (0.5, 0.5)).how
+        not in verdicts.FINE
+    )
 
 
 @pytest.mark.parametrize("ranks, fine", [(1, False), (2, True), (3, True), (4, True), (5, False)])
@@ -27,7 +30,8 @@ def test_a_spare_rank_that_is_lost_before_it_trains_is_counted_too(ranks, fine):
     """Of 4 and 3 that wait 5 are ended, of which recoveries list 3."""
     drawn = verdicts.Drawn((), "spares", False, False, True, [], thaws=(None,))
     stderr = "".join(
-        f"hpcai: process {pid} is frozen and keeps others waiting in a sum; it is ended\n" for pid in (1, 2, 3, 3, 4, 5)
+        f"hpcai: process {pid} is frozen and keeps others waiting in a sum; it is ended\n"
+        for pid in (1, 2, 3, 3, 4, 5)
     )
     summary = {"ranks": ranks, "recoveries": [{"lost": [0, 1]}, {"lost": [0]}]}
     assert (verdicts.wrong_size(drawn, [Strike(0.0, 4, 1)], summary, stderr) == "") == fine

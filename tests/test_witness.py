@@ -20,7 +20,13 @@ def test_ranks_testify_to_the_same_parameters(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(
     "reports, ranks, fine",
-    [(SAME, 2, True), (SAME, 1, True), (SAME, 3, False), (SAME | {"2": "step 9: b"}, 2, False), ({"1": "step 8: a"}, 1, False)],
+    [
+        (SAME, 2, True),
+        (SAME, 1, True),
+        (SAME, 3, False),
+        (SAME | {"2": "step 9: b"}, 2, False),
+        ({"1": "step 8: a"}, 1, False),
+    ],
 )
 def test_ranks_that_say_different_things_are_seen(tmp_path, reports, ranks, fine):
     for name, text in reports.items():

@@ -1,7 +1,9 @@
-"""What failures cost the throughput of DiLoCo: the same run with and without killed replicas, in turn.
+"""What failures cost the throughput of DiLoCo: the same run with and without killed replicas, in
+turn.
 
-`python -m tests.throughput --steps 8000 --kills 3`. Spare ranks take the places of those that die, so that four replicas train at any time. The
-samples are the same, so the share of the throughput that is kept is the ratio of the times. Needs Open MPI and an idle machine.
+`python -m tests.throughput --steps 8000 --kills 3`. Spare ranks take the places of those that die,
+so that four replicas train at any time. The samples are the same, so the share of the throughput
+that is kept is the ratio of the times. Needs Open MPI and an idle machine.
 """
 
 import argparse
@@ -17,7 +19,9 @@ RUN = Drawn(("--strategy", "diloco:50"), "spares", False, False, False, [])
 
 
 def seconds(folder, steps, kills, between_s, rng):
-    """Return the wall time of one run, after whose first steps this many replicas are killed, one after the other."""
+    """Return the wall time of one run, after whose first steps this many replicas are killed, one
+    after the other.
+    """
     for old in (folder / "run", folder / LEDGERS):
         shutil.rmtree(old, ignore_errors=True)
     process = torture.begun(RUN, folder, folder / "run", steps)
@@ -43,9 +47,15 @@ def main():
     rng = random.Random(0)
     folder = owned.folder("throughput")
     for _ in range(chosen.rounds):
-        without, with_them = (seconds(folder, chosen.steps, kills, chosen.between, rng) for kills in (0, chosen.kills))
+        without, with_them = (
+            seconds(folder, chosen.steps, kills, chosen.between, rng) for kills in (0, chosen.kills)
+        )
         cost_s = (with_them - without) / chosen.kills
-        print(f"{without:.2f} s without, {with_them:.2f} s with {chosen.kills} killed: {cost_s:.3f} s each", flush=True)
+        print(
+            f"{without:.2f} s without, {with_them:.2f} s with {chosen.kills} killed: {cost_s:.3f} "
+            "s each",
+            flush=True,
+        )
 
 
 if __name__ == "__main__":

@@ -1,4 +1,6 @@
-"""Classifies the outcome of a run whose ranks were struck (torture.py), and decides whether it is acceptable."""
+"""Classifies the outcome of a run whose ranks were struck (torture.py), and decides whether it is
+acceptable.
+"""
 
 import json
 import re
@@ -16,10 +18,13 @@ LEDGERS = "ledgers"
 MARKS = "marks"
 """The folder for the logs of runs whose parameters record their gradients (marks.py)."""
 STALL_S, STALL_FROZEN_S = 15, 8
-"""Time limits of waits in runs in which ranks are killed, or frozen: longer than others load a machine, shorter than we wait."""
+"""Time limits of waits in runs in which ranks are killed, or frozen: longer than others load a
+machine, shorter than we wait.
+"""
 STUCK = re.compile(r"the (recovery from a failure|start of new ranks) did not end within")
-"""The message of a run from which MPI did not recover, a limit of Open MPI. At most one run in STUCK_RUNS may end so, and no run
-with spare ranks.
+"""The message of a run from which MPI did not recover, a limit of Open MPI.
+
+At most one run in STUCK_RUNS may end so, and no run with spare ranks.
 """
 STUCK_RUNS = 50
 STUCK_ENDED = "ended: MPI did not get over it"
@@ -38,10 +43,11 @@ START = re.compile(r"StallError: (MPI did not start|rank \d+ waited)")
 class Drawn(NamedTuple):
     """A randomly drawn run.
 
-    replacement: what replaces dead ranks (nothing for "shrink"). apart: ranks share no memory. upon: strikes also come during
-    recoveries. strikes: (seconds after the start, the last strike or its recovery; number of victims). starting, early: the first
-    freeze comes while the run starts, or in its first step. thaws: the duration of each freeze (None: forever). cuts: ranks are
-    cut off instead. per_node: the ranks of a simulated node; None: there is one node.
+    replacement: what replaces dead ranks (nothing for "shrink"). apart: ranks share no memory.
+    upon: strikes also come during recoveries. strikes: (seconds after the start, the last strike or
+    its recovery; number of victims). starting, early: the first freeze comes while the run starts,
+    or in its first step. thaws: the duration of each freeze (None: forever). cuts: ranks are cut
+    off instead. per_node: the ranks of a simulated node; None: there is one node.
     """
 
     flags: tuple[str, ...]
@@ -58,7 +64,9 @@ class Drawn(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """How a run ended, the number of ranks struck, and the seconds from each strike to its recovery."""
+    """How a run ended, the number of ranks struck, and the seconds from each strike to its
+    recovery.
+    """
 
     how: str
     struck: int
@@ -70,13 +78,17 @@ def judged(drawn, code, struck, run, stderr, spread):
     hit = sum(strike.struck for strike in struck)
     last = log_tail(stderr)
     finished = (run / "summary.json").exists()
-    if code in (85, -signal.SIGKILL) and STUCK.search(stderr):  # the launcher may not get over it either, and is killed then
-        return Outcome(f"{STUCK_ENDED} ({UPON if drawn.upon else drawn.replacement})", hit, [], last)
+    if code in (85, -signal.SIGKILL) and STUCK.search(stderr):
+        # the launcher may not get over it either, and is killed then
+        return Outcome(
+            f"{STUCK_ENDED} ({UPON if drawn.upon else drawn.replacement})", hit, [], last
+        )
     if code == 85 and LOST in stderr and {"--zero", "--strategy"} & set(drawn.flags):
         return Outcome("ended: both copies of a shard lost", hit, [])
     if code == 85 and SINGLE_RANK in stderr and hit >= RANKS - 1:
         return Outcome("ended: a server or a worker was left, alone", hit, [])
-    if code == 85 and NOBODY in stderr and hit >= RANKS:  # by a strike upon a recovery that was not done
+    if code == 85 and NOBODY in stderr and hit >= RANKS:
+        # by a strike upon a recovery that was not done
         return Outcome("ended: all that trained were killed", hit, [])
     all_ranks = RANKS + (SPARES if drawn.replacement == "spares" and not drawn.upon else 0)
     if code == 0 and hit >= all_ranks and not finished:  # as mpirun ends when all are killed
@@ -101,25 +113,43 @@ def judged(drawn, code, struck, run, stderr, spread):
     low, high = spread or (summary["test_loss"],) * 2
     margin = 3 * (high - low) + 1e-4 * high
     if not low - margin <= summary["test_loss"] <= high + margin:
-        return Outcome("wrong loss", hit, [], f"{summary['test_loss']} not within {low - margin}..{high + margin}\n{last}")
+        return Outcome(
+            "wrong loss",
+            hit,
+            [],
+            f"{summary['test_loss']} not within {low - margin}..{high + margin}\n{last}",
+        )
     seen = [recovery["at"] for recovery in summary.get("recoveries", [])]
-    took = [min((at - strike.at for at in seen if at >= strike.at), default=None) for strike in struck if strike.struck]
+    took = [
+        min((at - strike.at for at in seen if at >= strike.at), default=None)
+        for strike in struck
+        if strike.struck
+    ]
     if None not in took and (wrong := wrong_size(drawn, struck, summary, stderr)):
         return Outcome("wrong number of ranks", hit, [], f"{wrong}\n{last}")
     took = [seconds for seconds in took if seconds is not None]
     slow = max(took, default=0) > SLOW_S + (0 if drawn.thaws is None else STALL_FROZEN_S + 2)
-    ended = "killed when it had ended" if drawn.thaws is None else "frozen when it had ended, or thawed in time"
+    ended = (
+        "killed when it had ended"
+        if drawn.thaws is None
+        else "frozen when it had ended, or thawed in time"
+    )
     return Outcome("went on" if took else ended, hit, took, f"{took}\n{last}" if slow else "")
 
 
 def ended_otherwise(drawn, code, hit, stderr, last):
-    """Classify an unfinished run that no other rule covers. Only a failure at its start or its end is acceptable."""
+    """Classify an unfinished run that no other rule covers.
+
+    Only a failure at its start or its end is acceptable.
+    """
     epochs = re.findall(r"epoch +(\d+)/(\d+) ", stderr)
     at_edge = not epochs or epochs[-1][0] == epochs[-1][1]
     if drawn.thaws is not None:
         fine = code == 85 and at_edge and START.search(stderr)
     else:
-        fine = at_edge and any(words in stderr for words in ("RankFailed", "ended while", "failed while"))
+        fine = at_edge and any(
+            words in stderr for words in ("RankFailed", "ended while", "failed while")
+        )
     if fine:
         return f"ended with a message at the {'end' if epochs else 'start'}", hit, [], last
     return f"ended with code {code}", hit, [], last
@@ -133,11 +163,15 @@ def wrong_metrics(path, steps):
         return ""
     lacking = sorted(set(expected) - set(logged))
     twice = sorted(step for step, count in Counter(logged).items() if count > 1)
-    return f"metrics lack {lacking[:9]}, have twice {twice[:9]}, in order: {logged == sorted(logged)}"
+    return (
+        f"metrics lack {lacking[:9]}, have twice {twice[:9]}, in order: {logged == sorted(logged)}"
+    )
 
 
 def wrong_size(drawn, struck, summary, stderr):
-    """Describe an unexpected number of ranks at the end of a run that survived all strikes; "" if it is right."""
+    """Describe an unexpected number of ranks at the end of a run that survived all strikes; "" if
+    it is right.
+    """
     frozen = drawn.thaws is not None or drawn.cuts
     ended = ABORTED if drawn.cuts else ENDED
     lost = (
@@ -149,10 +183,17 @@ def wrong_size(drawn, struck, summary, stderr):
     if drawn.replacement == "spares":
         beside = sum(strike.beside for strike in struck)
         high = min(RANKS, high + SPARES - (0 if frozen else beside))
-        low = min(RANKS, RANKS + SPARES - len(set(ended.findall(stderr))) if frozen else low + SPARES - beside)
+        low = min(
+            RANKS,
+            RANKS + SPARES - len(set(ended.findall(stderr))) if frozen else low + SPARES - beside,
+        )
     elif drawn.replacement == "grow":
         low = high = summary["ranks"] if "the failed ranks were not replaced" in stderr else RANKS
-    return "" if low <= summary["ranks"] <= high else f"{summary['ranks']} ranks at the end, not {low} to {high}"
+    return (
+        ""
+        if low <= summary["ranks"] <= high
+        else f"{summary['ranks']} ranks at the end, not {low} to {high}"
+    )
 
 
 def log_tail(stderr):
@@ -177,5 +218,9 @@ FINE = (
 
 def all_agree(outcomes):
     """Return whether all outcomes are acceptable and MPI got stuck rarely enough."""
-    stuck = sum(count for how, count in outcomes.items() if how.startswith(STUCK_ENDED) and UPON not in how)
-    return all(how in FINE for how in outcomes) and stuck <= max(1, sum(outcomes.values()) / STUCK_RUNS)
+    stuck = sum(
+        count for how, count in outcomes.items() if how.startswith(STUCK_ENDED) and UPON not in how
+    )
+    return all(how in FINE for how in outcomes) and stuck <= max(
+        1, sum(outcomes.values()) / STUCK_RUNS
+    )

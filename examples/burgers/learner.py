@@ -30,7 +30,16 @@ def mean_return(envs, act):
 
 comm = hpcai.init(program="learner")
 envs = rl.Environments(coupling.Channel(comm, options.group_size))
-agent = rl.ppo(envs, options.steps, rollout=128, gamma=0.8, lr=1e-3, overlap=True, run_dir="runs/burgers", resume="auto")
+agent = rl.ppo(
+    envs,
+    options.steps,
+    rollout=128,
+    gamma=0.8,
+    lr=1e-3,
+    overlap=True,
+    run_dir="runs/burgers",
+    resume="auto",
+)
 free = mean_return(envs, lambda observations: np.zeros((len(observations), 4)))
 controlled = mean_return(envs, agent.act)
 if comm.rank == 0:

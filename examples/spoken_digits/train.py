@@ -1,8 +1,10 @@
-"""Recognize spoken words: mpirun -n 2 python examples/spoken_digits/train.py FOLDER [takes|speakers] [name=value ...]
+"""Recognize spoken words: mpirun -n 2 python examples/spoken_digits/train.py FOLDER
+[takes|speakers] [name=value ...]
 
-FOLDER holds sounds named WORD_SPEAKER_TAKE, such as 7_jackson_32.wav of the Free Spoken Digit Dataset. With `takes` the takes
-0 to 4 are the test set, which is that data set's official split. With `speakers` each speaker is the test set of one run.
-Further words are options of hpcai.fit, such as epochs=30.
+FOLDER holds sounds named WORD_SPEAKER_TAKE, such as 7_jackson_32.wav of the Free Spoken Digit
+Dataset. With `takes` the takes 0 to 4 are the test set, which is that data set's official split.
+With `speakers` each speaker is the test set of one run. Further words are options of hpcai.fit,
+such as epochs=30.
 """
 
 import re
@@ -21,7 +23,9 @@ SILENCE_DB, RANGE_DB = 30, 70
 
 
 def word_alone(sample, rng):
-    """Cut the silence off both ends of a spectrogram, and standardize the rest, so that loudness does not count."""
+    """Cut the silence off both ends of a spectrogram, and standardize the rest, so that loudness
+    does not count.
+    """
     levels = sample["sound"].max(1)
     loud = np.flatnonzero(levels >= levels.max() - SILENCE_DB)
     word = np.maximum(sample["sound"][loud[0] : loud[-1] + 1], levels.max() - RANGE_DB)
@@ -48,14 +52,24 @@ OPTIONS: dict[str, Any] = {
 
 
 def load(folder, comm):
-    """Return spectrograms, words, speakers and takes, in the order of the files' names. Each rank computes its share."""
+    """Return spectrograms, words, speakers and takes, in the order of the files' names.
+
+    Each rank computes its share.
+    """
     batches = hpcai.data.loader(folder, 256, comm=comm, transform=FEATURES, shuffle=False)
-    mine = [(str(file), sound) for batch in batches for file, sound in zip(batch["file"], batch["sound"], strict=True)]
+    mine = [
+        (str(file), sound)
+        for batch in batches
+        for file, sound in zip(batch["file"], batch["sound"], strict=True)
+    ]
     sounds = dict(pair for share in comm.allgather_object(mine) for pair in share)
     files = sorted(sounds)
     names = [re.fullmatch(r"([^_]+)_(.+)_(\d+)", Path(file).stem) for file in files]
     if None in names:
-        raise DataError(f"expected names like 7_jackson_32.wav (word, speaker, take), got {files[names.index(None)]}; rename it")
+        raise DataError(
+            "expected names like 7_jackson_32.wav (word, speaker, take), got "
+            f"{files[names.index(None)]}; rename it"
+        )
     words, speakers, takes = np.array([name.groups() for name in names if name]).T
     return np.stack([sounds[file] for file in files]), words, speakers, takes.astype(int)
 
@@ -66,20 +80,39 @@ def main(words):
     options = OPTIONS | dict(word.split("=", 1) for word in words[1:] if "=" in word)
     split = [word for word in words[1:] if "=" not in word] or ["takes"]
     if not words or split not in (["takes"], ["speakers"]):
-        raise UsageError(f"expected FOLDER [takes|speakers] [name=value ...], got {' '.join(words) or 'no arguments'}")
+        raise UsageError(
+            "expected FOLDER [takes|speakers] [name=value ...], got "
+            f"{' '.join(words) or 'no arguments'}"
+        )
     x, y, speakers, takes = load(words[0], comm)
-    tests = {"takes": takes < TEST_TAKES} if split == ["takes"] else {name: speakers == name for name in np.unique(speakers)}
+    tests = (
+        {"takes": takes < TEST_TAKES}
+        if split == ["takes"]
+        else {name: speakers == name for name in np.unique(speakers)}
+    )
     if any(test.all() or not test.any() for test in tests.values()):
-        expected = f"takes below {TEST_TAKES} and takes from {TEST_TAKES}" if split == ["takes"] else "at least 2 speakers"
-        raise DataError(f"expected {expected}, got takes {takes.min()} to {takes.max()} of {len(set(speakers))}; record more")
+        expected = (
+            f"takes below {TEST_TAKES} and takes from {TEST_TAKES}"
+            if split == ["takes"]
+            else "at least 2 speakers"
+        )
+        raise DataError(
+            f"expected {expected}, got takes {takes.min()} to {takes.max()} of "
+            f"{len(set(speakers))}; record more"
+        )
     runs, correct = Path(options.pop("run_dir")), {}
     for name, test in tests.items():
-        trained = hpcai.fit(data=(x[~test], y[~test], x[test], y[test]), comm=comm, run_dir=runs / name, **options)
+        trained = hpcai.fit(
+            data=(x[~test], y[~test], x[test], y[test]), comm=comm, run_dir=runs / name, **options
+        )
         correct[name] = trained.predict(x[test]) == y[test]
     if len(correct) > 1:
         correct["all speakers"] = np.concatenate(list(correct.values()))
     for name, hits in correct.items() if comm.rank == 0 else ():
-        print(f"{name}: {hits.sum():,} of {len(hits):,} test recordings right, {100 * hits.mean():.1f} %")
+        print(
+            f"{name}: {hits.sum():,} of {len(hits):,} test recordings right, "
+            f"{100 * hits.mean():.1f} %"
+        )
 
 
 if __name__ == "__main__":

@@ -23,7 +23,8 @@ IN_PLACE = "MPI, in place"
 OUT_OF_PLACE = "MPI, out of place"
 
 REWRITTEN_BYTES = 4 << 10
-"""From this size on, an array is rewritten before each call, as a training step rewrites its gradient.
+"""From this size on, an array is rewritten before each call, as a training step rewrites its
+gradient.
 Else the other cores would still have it in their caches. Shorter calls follow each other directly.
 """
 
@@ -138,8 +139,14 @@ def mpi_entries(mpi: SiteMpi, kind: CollectiveKind, x: Array) -> dict[str, Entry
 
 
 def best_of_mpi(measured: Measured) -> tuple[SideTime, bool]:
-    """Return the time of MPI's fastest way with the wrong values of all, and whether it is in place."""
-    ways = {name: side_time(measured, name) for name in (IN_PLACE, OUT_OF_PLACE) if name in measured.samples}
+    """Return the time of MPI's fastest way with the wrong values of all, and whether it is in
+    place.
+    """
+    ways = {
+        name: side_time(measured, name)
+        for name in (IN_PLACE, OUT_OF_PLACE)
+        if name in measured.samples
+    }
     fastest = min(ways, key=lambda name: ways[name].time_s)
     wrong = sum(way.wrong for way in ways.values())
     return ways[fastest]._replace(wrong=wrong), fastest == IN_PLACE

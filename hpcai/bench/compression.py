@@ -114,7 +114,11 @@ class RepeatedMean:
 
     def withheld(self) -> Array | float:
         """Return the part of this rank's gradients that the means have not delivered yet."""
-        return total_residual(self.state, self.comm) if isinstance(self.state, ErrorFeedbackState) else 0.0
+        return (
+            total_residual(self.state, self.comm)
+            if isinstance(self.state, ErrorFeedbackState)
+            else 0.0
+        )
 
 
 def _contest(setting: BenchSetting, n: int, errors: dict[str, float]) -> Contest:

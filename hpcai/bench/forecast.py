@@ -28,7 +28,15 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import files
-from hpcai.core.arguments import Parser, argument, integer, integer_argument, local_path, number, require_file
+from hpcai.core.arguments import (
+    Parser,
+    argument,
+    integer,
+    integer_argument,
+    local_path,
+    number,
+    require_file,
+)
 from hpcai.core.text import counted, one_line
 from hpcai.data.dataset import Dataset
 from hpcai.errors import HpcaiError, UsageError
@@ -91,16 +99,26 @@ def parse(arguments: Sequence[str]) -> ForecastRequest:
     """Read and check the command line. Raises: UsageError."""
     end = arguments.index("--") if "--" in arguments else len(arguments)
     given = _parser().parse_args(arguments[:end])
-    shapes = [WorldShape(nodes, given.ranks_per_node, nodes * given.ranks_per_node) for nodes in given.nodes]
+    shapes = [
+        WorldShape(nodes, given.ranks_per_node, nodes * given.ranks_per_node)
+        for nodes in given.nodes
+    ]
     if (ranks := max(shape.ranks for shape in shapes)) > MAX_RANKS:
         raise UsageError(f"expected at most {MAX_RANKS:,} ranks, got {ranks:,}; give fewer --nodes")
     if given.json is not None:
         require_file(given.json)
     return ForecastRequest(
-        jobs={shape: _training_options(arguments[end + 1 :], shape.ranks, given.batch_per_rank) for shape in shapes},
+        jobs={
+            shape: _training_options(arguments[end + 1 :], shape.ranks, given.batch_per_rank)
+            for shape in shapes
+        },
         ranks_per_node=given.ranks_per_node,
-        speed=RankSpeed(given.cores_per_rank, _scaled(given.compute_ms, 1e-3), _scaled(given.coding_ms, 1e-3)),
-        link=GivenLink(_scaled(given.link_gbit, 1e9 / 8), _scaled(given.latency_us, 1e-6), given.link_file),
+        speed=RankSpeed(
+            given.cores_per_rank, _scaled(given.compute_ms, 1e-3), _scaled(given.coding_ms, 1e-3)
+        ),
+        link=GivenLink(
+            _scaled(given.link_gbit, 1e9 / 8), _scaled(given.latency_us, 1e-6), given.link_file
+        ),
         json=given.json,
     )
 
@@ -119,7 +137,8 @@ def _training_options(arguments: Sequence[str], ranks: int, batch_per_rank: int 
     require_modeled(options, ranks)
     if options.batch < ranks:
         raise UsageError(
-            f"expected a batch of at least {ranks:,}, a sample for each rank, got {options.batch:,}; give --batch-per-rank N"
+            f"expected a batch of at least {ranks:,}, a sample for each rank, got "
+            f"{options.batch:,}; give --batch-per-rank N"
         )
     return options
 
@@ -150,29 +169,85 @@ def _parser() -> argparse.ArgumentParser:
     from_zero = argument(number(min=0, max=1e9))
     add = parser.add_argument
     add("--forecast", action="store_true", help=argparse.SUPPRESS)
-    add("--nodes", type=argument(_node_counts), required=True, metavar="N,N,...", help="nodes of the job; several give a table")
-    add("--ranks-per-node", type=integer_argument(1, 4096), default=1, metavar="N", help="ranks on each node (default: 1)")
-    add("--cores-per-rank", type=integer_argument(1, 4096), default=1, metavar="N", help="cores of each rank (default: 1)")
-    add("--batch-per-rank", type=integer_argument(1, 1 << 24), metavar="N", help="let --batch grow with the ranks (weak scaling)")
-    add("--link-gbit", type=positive, metavar="X", help="Gbit/s that a node sends while it receives as much")
-    add("--latency-us", type=from_zero, metavar="X", help="microseconds of a short message between two nodes")
-    add("--link-file", type=_path, metavar="FILE", help="take both from the --json of hpcai.bench on several nodes")
-    add("--compute-ms", type=positive, metavar="X", help="a rank's forward, backward and update in a step (default: measured)")
-    add("--coding-ms", type=from_zero, metavar="X", help="a rank's encoding and decoding in a step (default: measured)")
+    add(
+        "--nodes",
+        type=argument(_node_counts),
+        required=True,
+        metavar="N,N,...",
+        help="nodes of the job; several give a table",
+    )
+    add(
+        "--ranks-per-node",
+        type=integer_argument(1, 4096),
+        default=1,
+        metavar="N",
+        help="ranks on each node (default: 1)",
+    )
+    add(
+        "--cores-per-rank",
+        type=integer_argument(1, 4096),
+        default=1,
+        metavar="N",
+        help="cores of each rank (default: 1)",
+    )
+    add(
+        "--batch-per-rank",
+        type=integer_argument(1, 1 << 24),
+        metavar="N",
+        help="let --batch grow with the ranks (weak scaling)",
+    )
+    add(
+        "--link-gbit",
+        type=positive,
+        metavar="X",
+        help="Gbit/s that a node sends while it receives as much",
+    )
+    add(
+        "--latency-us",
+        type=from_zero,
+        metavar="X",
+        help="microseconds of a short message between two nodes",
+    )
+    add(
+        "--link-file",
+        type=_path,
+        metavar="FILE",
+        help="take both from the --json of hpcai.bench on several nodes",
+    )
+    add(
+        "--compute-ms",
+        type=positive,
+        metavar="X",
+        help="a rank's forward, backward and update in a step (default: measured)",
+    )
+    add(
+        "--coding-ms",
+        type=from_zero,
+        metavar="X",
+        help="a rank's encoding and decoding in a step (default: measured)",
+    )
     add("--json", type=_path, metavar="FILE", help="also write the forecast to this file")
     return parser
 
 
 def make_forecast(request: ForecastRequest, comm: Communicator) -> StepForecast:
-    """Return the forecast for each job of the request. Collective. Raises: UsageError, DataError."""
+    """Return the forecast for each job of the request. Collective.
+
+    Raises: UsageError, DataError.
+    """
     machine = forecast_machine.find(comm, request.ranks_per_node, request.link)
     rows = []
     draft: TrainingPlan | None = None
     for shape, given in request.jobs.items():
         if draft is None or given.weights:  # the defaults of fine-tuning depend on the ranks
             draft, dataset = resolve.draft(given, comm, shape.ranks)
-            comm.on_all(lambda: _use_cores(request.speed))  # only now, since a user's model may have loaded a library
-        plan = draft if given.weights else draft.for_ranks(shape.ranks)._replace(batching=from_options.batching(given))
+            # only now, since a user's model may have loaded a library
+            comm.on_all(lambda: _use_cores(request.speed))
+        plan = (
+            draft
+            if given.weights
+            else draft.for_ranks(shape.ranks)._replace(batching=from_options.batching(given))
+        )
         rows.append(_row(plan, dataset, shape, request.speed, machine, comm))
     model = parts.build_model(plan.model, dataset)
     return StepForecast(
@@ -188,18 +263,27 @@ def make_forecast(request: ForecastRequest, comm: Communicator) -> StepForecast:
 
 
 def _use_cores(speed: RankSpeed) -> None:
-    """Compute on as many cores as a rank of the job has. Raises: UsageError if there are fewer, and the time is measured."""
+    """Compute on as many cores as a rank of the job has.
+
+    Raises: UsageError if there are fewer, and the time is measured.
+    """
     available = host.cores_per_rank()
     if speed.cores > available and speed.computing_s is None:
         raise UsageError(
-            f"--cores-per-rank {speed.cores}: expected as many cores here to time the computing, got "
-            f"{counted(available, 'core')}; run the forecast on a larger node, or give --compute-ms"
+            f"--cores-per-rank {speed.cores}: expected as many cores here to time the computing, "
+            f"got {counted(available, 'core')}; run the forecast on a larger node, or give "
+            "--compute-ms"
         )
     blas.limit_threads(min(speed.cores, available))
 
 
 def _row(
-    plan: TrainingPlan, dataset: Dataset, shape: WorldShape, speed: RankSpeed, machine: TargetMachine, comm: Communicator
+    plan: TrainingPlan,
+    dataset: Dataset,
+    shape: WorldShape,
+    speed: RankSpeed,
+    machine: TargetMachine,
+    comm: Communicator,
 ) -> ForecastRow:
     """Forecast one job. Collective."""
     memory = JobMemory(plan, dataset, shape)
@@ -212,7 +296,11 @@ def _row(
     trace = rehearsal.trace(comm)
     calls = trace.all_calls
     counts = {call: forecast_cost.count(call, machine.chosen_by) for call in set(calls)}
-    time = forecast_cost.step_time(trace, lambda call: forecast_cost.call_time(counts[call], machine.constants), speed.cores > 1)
+    time = forecast_cost.step_time(
+        trace,
+        lambda call: forecast_cost.call_time(counts[call], machine.constants),
+        speed.cores > 1,
+    )
 
     scratch_bytes = max((count.scratch_bytes for count in counts.values()), default=0)
     by_use = memory.by_use(rehearsal.replica, activation_bytes, scratch_bytes)

@@ -1,4 +1,6 @@
-"""The time of a rehearsed step: its collectives are counted in their schedules, and priced by the cost model."""
+"""The time of a rehearsed step: its collectives are counted in their schedules, and priced by the
+cost model.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,9 @@ from hpcai.train.buckets import CORE_BYTE_S, HANDOVER_S
 
 
 class CallCount(NamedTuple):
-    """What a collective does: rank 0's work, the bytes that leave its node, and the memory that its executor keeps."""
+    """What a collective does: rank 0's work, the bytes that leave its node, and the memory that its
+    executor keeps.
+    """
 
     work: counter.Work
     link_bytes: float
@@ -48,7 +52,10 @@ class ForecastTime(NamedTuple):
 
 
 def algorithm_of(recorded: RecordedCall, chosen_by: Constants) -> str:
-    """Return the algorithm that runs a call; "node" for shared memory. Raises: UsageError if it has no schedule."""
+    """Return the algorithm that runs a call; "node" for shared memory.
+
+    Raises: UsageError if it has no schedule.
+    """
     name = recorded.algorithm
     if name == "auto" and recorded.call.kind == "allreduce":
         name = os.environ.get("HPCAI_ALGORITHM") or "auto"
@@ -57,7 +64,10 @@ def algorithm_of(recorded: RecordedCall, chosen_by: Constants) -> str:
     if name == "auto":
         return cost_model.choose_for(recorded.call, recorded.shape, chosen_by)
     if name == "mpi" or name not in table.ALGORITHMS:
-        raise UsageError(f"expected an algorithm with a schedule between nodes, got {name}; unset HPCAI_ALGORITHM")
+        raise UsageError(
+            f"expected an algorithm with a schedule between nodes, got {name}; unset "
+            "HPCAI_ALGORITHM"
+        )
     return name
 
 
@@ -71,7 +81,14 @@ def count(recorded: RecordedCall, chosen_by: Constants) -> CallCount:
 def _count(call: Call, shape: WorldShape, algorithm: str) -> CallCount:
     if algorithm == "node":
         node_bytes = counter.bytes_on_node(call.kind, call.array.nbytes)
-        work = counter.Work(rounds=0, sent_bytes=0, folded_bytes=0, node_calls=1, node_bytes=node_bytes, opening_bytes=0)
+        work = counter.Work(
+            rounds=0,
+            sent_bytes=0,
+            folded_bytes=0,
+            node_calls=1,
+            node_bytes=node_bytes,
+            opening_bytes=0,
+        )
         return CallCount(work, link_bytes=0, scratch_bytes=0)
     layout = shape.layout()
     schedule = table.build(layout, 0, call, algorithm, cost_model.WHOLE_CHUNKS)
@@ -89,14 +106,21 @@ def call_time(counted: CallCount, constants: Constants) -> CallTime:
     return CallTime(seconds, seconds - network_s + min(network_s, work.sent_bytes * CORE_BYTE_S))
 
 
-def step_time(trace: StepTrace, time_of: Callable[[RecordedCall], CallTime], spare_core: bool) -> ForecastTime:
-    """Return the time of a step. spare_core: whether the thread that reduces early buckets has a core of its own."""
+def step_time(
+    trace: StepTrace, time_of: Callable[[RecordedCall], CallTime], spare_core: bool
+) -> ForecastTime:
+    """Return the time of a step.
+
+    spare_core: whether the thread that reduces early buckets has a core of its own.
+    """
     step_s = _step_s(trace, time_of, spare_core)
     silent_s = _step_s(trace, lambda call: CallTime(0.0, 0.0), spare_core)
     return ForecastTime(step_s, _sum(map(time_of, trace.all_calls)).seconds, step_s - silent_s)
 
 
-def _step_s(trace: StepTrace, time_of: Callable[[RecordedCall], CallTime], spare_core: bool) -> float:
+def _step_s(
+    trace: StepTrace, time_of: Callable[[RecordedCall], CallTime], spare_core: bool
+) -> float:
     thread_end_s = 0.0
     delay_s = 0.0  # of backward, while the thread has its core
     for bucket in trace.early:

@@ -1,4 +1,6 @@
-"""The constants of the machine that a forecast is for: measured, read from a file or given, and where each came from."""
+"""The constants of the machine that a forecast is for: measured, read from a file or given, and
+where each came from.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +49,8 @@ class TargetMachine(NamedTuple):
     """The machine of a forecast.
 
     constants: by which calls are priced.
-    chosen_by: the constants by which a run there chooses algorithms, buckets and overlap. It knows only the tuning file.
+    chosen_by: the constants by which a run there chooses algorithms, buckets and overlap. It knows
+    only the tuning file.
     bandwidth_source, latency_source, node_source: where `constants` come from, in words.
     """
 
@@ -58,19 +61,27 @@ class TargetMachine(NamedTuple):
     latency_source: str = ASSUMED
     node_source: str = ASSUMED
 
-    def with_link(self, bytes_per_s: float | None, latency_s: float | None, source: str) -> TargetMachine:
+    def with_link(
+        self, bytes_per_s: float | None, latency_s: float | None, source: str
+    ) -> TargetMachine:
         """Return the machine with the values that are not None."""
         machine = self
         if bytes_per_s is not None:
-            machine = machine._replace(constants=machine.constants._replace(network_byte_s=1 / bytes_per_s))
+            machine = machine._replace(
+                constants=machine.constants._replace(network_byte_s=1 / bytes_per_s)
+            )
             machine = machine._replace(bandwidth_source=source)
         if latency_s is not None:
-            machine = machine._replace(constants=machine.constants._replace(message_s=latency_s), latency_source=source)
+            machine = machine._replace(
+                constants=machine.constants._replace(message_s=latency_s), latency_source=source
+            )
         return machine
 
 
 def find(comm: Communicator, ranks_per_node: int, given: GivenLink) -> TargetMachine:
-    """Return the machine. Given values count first, then the file, a measurement, the tuning file. Collective.
+    """Return the machine.
+
+    Given values count first, then the file, a measurement, the tuning file. Collective.
 
     Raises: UsageError if the file has no link.
     """
@@ -102,12 +113,16 @@ def _read_link(path: Path) -> tuple[float, float]:
     """Return the bytes per second and the latency in the JSON of a benchmark."""
     try:
         link = json.loads(path.read_text())["link"]
-        return arguments.number(above=0)(link["bytes_per_s"]), arguments.number(min=0)(link["latency_s"])
+        return arguments.number(above=0)(link["bytes_per_s"]), arguments.number(min=0)(
+            link["latency_s"]
+        )
     except OSError as error:
         found = f"which cannot be read ({error.strerror})"
     except (ValueError, KeyError, TypeError, RecursionError):
         found = "which has no link"
-    raise UsageError(f"--link-file: expected the --json of hpcai.bench on two nodes or more, got {path}, {found}")
+    raise UsageError(
+        f"--link-file: expected the --json of hpcai.bench on two nodes or more, got {path}, {found}"
+    )
 
 
 def _with_measured_node(machine: TargetMachine, comm: Communicator) -> TargetMachine:
@@ -117,13 +132,21 @@ def _with_measured_node(machine: TargetMachine, comm: Communicator) -> TargetMac
     x[:] = 0
     constants = machine.constants._replace(
         node_call_s=_seconds(comm, lambda: node.allreduce(x[:2]), SHORT_CALLS),
-        node_byte_s=_seconds(comm, lambda: node.allreduce(x), 1) / counter.bytes_on_node("allreduce", NODE_BYTES),
+        node_byte_s=_seconds(comm, lambda: node.allreduce(x), 1)
+        / counter.bytes_on_node("allreduce", NODE_BYTES),
     )
-    return machine._replace(constants=constants, node_source=f"measured with {counted(comm.layout.largest, 'rank')} a node")
+    return machine._replace(
+        constants=constants,
+        node_source=f"measured with {counted(comm.layout.largest, 'rank')} a node",
+    )
 
 
 def _measure_link(comm: Communicator, machine: TargetMachine) -> tuple[float, float]:
-    """Return the bytes per second and the latency that explain the times of all-reduces along all rails at once. Collective."""
+    """Return the bytes per second and the latency that explain the times of all-reduces along all
+    rails at once.
+
+    Collective.
+    """
     levels = comm.levels()
     rail = comm if levels is None else levels.rail
     rails = comm.layout.smallest
@@ -131,8 +154,12 @@ def _measure_link(comm: Communicator, machine: TargetMachine) -> tuple[float, fl
 
     def timed(length: int, calls: int) -> tuple[float, forecast_cost.CallCount]:
         x = np.zeros(length, np.float32)
-        recorded = RecordedCall(Call("allreduce", length, x.itemsize), WorldShape(nodes, 1, nodes), sharers=rails)
-        return _seconds(comm, lambda: rail.allreduce(x), calls), forecast_cost.count(recorded, machine.chosen_by)
+        recorded = RecordedCall(
+            Call("allreduce", length, x.itemsize), WorldShape(nodes, 1, nodes), sharers=rails
+        )
+        return _seconds(comm, lambda: rail.allreduce(x), calls), forecast_cost.count(
+            recorded, machine.chosen_by
+        )
 
     short_s, short = timed(2, SHORT_CALLS)
     latency_s = short_s / short.work.rounds

@@ -1,4 +1,6 @@
-"""The memory that a node needs in a forecast job, and the check that one of its ranks fits into this machine."""
+"""The memory that a node needs in a forecast job, and the check that one of its ranks fits into
+this machine.
+"""
 
 from __future__ import annotations
 
@@ -36,27 +38,35 @@ class JobMemory:
 
     def activation_bytes(self) -> int:
         """Return an estimate of a rank's activations."""
-        layers = dry_run.layer_summaries(parts.build_model(self._plan.model, self._dataset), self._dataset)
-        batching = self._plan.batching._replace(size=ceil_div(self._plan.batching.size, self._shape.ranks))
+        layers = dry_run.layer_summaries(
+            parts.build_model(self._plan.model, self._dataset), self._dataset
+        )
+        batching = self._plan.batching._replace(
+            size=ceil_div(self._plan.batching.size, self._shape.ranks)
+        )
         of_rank = self._plan.for_ranks(1)._replace(batching=batching)
         return dry_run.estimate_activation_bytes(of_rank, self._dataset, layers)
 
     def require_room(self, comm: Communicator, activation_bytes: int = 0) -> None:
         """Raise UsageError if the ranks of `comm` cannot each hold a rank of the job. Collective."""
-        need = self._need._replace(by_use=self._need.by_use | {memory_check.ACTIVATIONS: activation_bytes})
+        need = self._need._replace(
+            by_use=self._need.by_use | {memory_check.ACTIVATIONS: activation_bytes}
+        )
         if memory_check.shortage(self._plan, need, comm):
             rank_bytes = sum(need.by_use.values())
             raise UsageError(
-                f"expected free memory to rehearse a rank, got less than its {in_bytes(rank_bytes)}; a node of "
-                f"{counted(self._shape.per_node, 'rank')} would need at least {in_bytes(self._shape.per_node * rank_bytes)}. "
-                "Run the forecast on a larger node, or take a smaller model or batch"
+                "expected free memory to rehearse a rank, got less than its "
+                f"{in_bytes(rank_bytes)}; a node of {counted(self._shape.per_node, 'rank')} would "
+                f"need at least {in_bytes(self._shape.per_node * rank_bytes)}. Run the forecast "
+                "on a larger node, or take a smaller model or batch"
             )
 
     def by_use(self, replica: Replica, activation_bytes: int, scratch_bytes: int) -> dict[str, int]:
         """Return the bytes of a node by their use, while it trains."""
         kept = dry_run.persistent_bytes(replica)
         of_rank = kept | {
-            "buffers": kept["buffers"] + self._need.by_use["buffers"],  # of units, and the f32 copies of 16-bit arrays
+            # of units, and the f32 copies of 16-bit arrays
+            "buffers": kept["buffers"] + self._need.by_use["buffers"],
             "activations": activation_bytes,
             "collectives": scratch_bytes,
             "Python and MPI": PROCESS_BYTES,
@@ -64,10 +74,15 @@ class JobMemory:
         ranks = self._shape.per_node
         of_node = {use: ranks * nbytes for use, nbytes in of_rank.items()}
         arrays = [array for name in ARRAYS if (array := getattr(self._dataset, name)) is not None]
-        of_node["data"] = sum(array.nbytes * (1 if array.nbytes >= SHARED_BYTES else ranks) for array in arrays)
+        of_node["data"] = sum(
+            array.nbytes * (1 if array.nbytes >= SHARED_BYTES else ranks) for array in arrays
+        )
         return {use: nbytes for use, nbytes in of_node.items() if nbytes}
 
     def start_bytes(self) -> int:
-        """Return the bytes of a node while its ranks draw the initial parameters, which --zero does not shard."""
-        of_rank = sum(nbytes for use, nbytes in self._need.by_use.items() if use != "compression")  # untouched pages
+        """Return the bytes of a node while its ranks draw the initial parameters, which --zero does
+        not shard.
+        """
+        # untouched pages
+        of_rank = sum(nbytes for use, nbytes in self._need.by_use.items() if use != "compression")
         return self._shape.per_node * (of_rank + PROCESS_BYTES)

@@ -1,4 +1,6 @@
-"""Rank 0 of a job that does not exist: a communicator that sends nothing and records what it was asked to send."""
+"""Rank 0 of a job that does not exist: a communicator that sends nothing and records what it was
+asked to send.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,8 @@ class RecordedCall(NamedTuple):
 class CallLog:
     """The calls of a rank on all its communicators.
 
-    spent_s: the seconds of standing in for the other ranks, which are no part of the rank's computing.
+    spent_s: the seconds of standing in for the other ranks, which are no part of the rank's
+    computing.
     busy_rails: how many rails send while this rank's rail does.
     """
 
@@ -52,11 +55,16 @@ class CallLog:
 
 
 class RecordingRank(SilentRank):
-    """The part of `Communicator` that data-parallel training uses. All other ranks are taken to have this rank's values."""
+    """The part of `Communicator` that data-parallel training uses.
+
+    All other ranks are taken to have this rank's values.
+    """
 
     waited_s = 0.0
 
-    def __init__(self, shape: WorldShape, constants: Constants, log: CallLog, is_rail: bool = False):
+    def __init__(
+        self, shape: WorldShape, constants: Constants, log: CallLog, is_rail: bool = False
+    ):
         """constants: by which the trainer chooses its buckets."""
         super().__init__(0, shape.ranks, shape.layout())
         self.shape = shape
@@ -74,7 +82,9 @@ class RecordingRank(SilentRank):
         """Return this rank's node and rail, which record in the same log."""
         if self._levels is None and has_two_levels(self.layout):
             nodes = self.shape.nodes
-            rail = RecordingRank(WorldShape(nodes, 1, nodes), self._constants, self.log, is_rail=True)
+            rail = RecordingRank(
+                WorldShape(nodes, 1, nodes), self._constants, self.log, is_rail=True
+            )
             self._levels = Levels(self.split_by_node(), rail, self.shape.per_node, nodes, self.size)
         return self._levels
 
@@ -92,7 +102,9 @@ class RecordingRank(SilentRank):
         """As Communicator.chunk."""
         return schedule.split(n, self.size, self.rank if rank is None else rank)
 
-    def symmetric_empty(self, shape: int | Sequence[int], dtype: Any = np.float32, xp: Any = np) -> Array:
+    def symmetric_empty(
+        self, shape: int | Sequence[int], dtype: Any = np.float32, xp: Any = np
+    ) -> Array:
         """Return zeros, since no other rank fills its part."""
         return xp.zeros(shape, dtype)
 
@@ -111,10 +123,13 @@ class RecordingRank(SilentRank):
         with self._recording("allgather", x):
             return super().allgather(x)
 
-    def exchange_each(self, arrays: Iterable[Array], own: Callable[[Array], Array]) -> Iterator[Array]:
+    def exchange_each(
+        self, arrays: Iterable[Array], own: Callable[[Array], Array]
+    ) -> Iterator[Array]:
         """Record an all-to-all and an all-gather for each array.
 
-        Each owner returns the payload that it was sent. This rank's own result would not decode as a chunk of another length.
+        Each owner returns the payload that it was sent. This rank's own result would not decode as
+        a chunk of another length.
         """
         for x in arrays:
             with self._recording("alltoall", x):
@@ -158,14 +173,20 @@ class RecordingRank(SilentRank):
 
     def _record_pickles(self, kind: str, value: object, count: int) -> None:
         if self.size > 1:
-            self.log.calls.append(RecordedCall(Call(kind, count * len(pickle.dumps(value))), self.shape))
+            self.log.calls.append(
+                RecordedCall(Call(kind, count * len(pickle.dumps(value))), self.shape)
+            )
 
     @contextmanager
-    def _recording(self, kind: str, x: Array, op: str = "", algorithm: str = "auto") -> Iterator[None]:
+    def _recording(
+        self, kind: str, x: Array, op: str = "", algorithm: str = "auto"
+    ) -> Iterator[None]:
         began = perf_counter()
         yield
         if self.size > 1:
             widens = bool(op) and self.size > 2 and accumulation_dtype(x.dtype) != x.dtype
             sharers = self.log.busy_rails if self._is_rail else 1.0
-            self.log.calls.append(RecordedCall(Call(kind, x.size, x.itemsize, widens), self.shape, algorithm, sharers))
+            self.log.calls.append(
+                RecordedCall(Call(kind, x.size, x.itemsize, widens), self.shape, algorithm, sharers)
+            )
         self.log.spent_s += perf_counter() - began

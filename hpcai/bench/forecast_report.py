@@ -18,7 +18,8 @@ class ForecastRow(NamedTuple):
     """The forecast for one number of nodes.
 
     samples: of a rank in a step.
-    communication_s: of all collectives. communication_share: the fraction of the step that they add.
+    communication_s: of all collectives. communication_share: the fraction of the step that they
+    add.
     calls, link_bytes: rank 0's collectives in a step, and the bytes that leave its node.
     memory_bytes: the most that a node needs, at the start or in a step. memory_by_use: in a step.
     """
@@ -82,13 +83,20 @@ def as_json(forecast: StepForecast) -> dict[str, Any]:
 
 def as_text(forecast: StepForecast) -> str:
     """Return the forecast for people."""
-    ranks = f"{counted(forecast.ranks_per_node, 'rank')} a node, {counted(forecast.speed.cores, 'core')} a rank"
+    ranks = (
+        f"{counted(forecast.ranks_per_node, 'rank')} a node, "
+        f"{counted(forecast.speed.cores, 'core')} a rank"
+    )
     last = forecast.rows[-1]
     uses = ", ".join(f"{use} {in_bytes(nbytes)}" for use, nbytes in last.memory_by_use.items())
     overlap = "beside backward" if last.overlap else "without overlap"
-    exchange = f"{counted(last.calls, 'collective')} a step ({', '.join(last.algorithms) or 'one rank'}), {overlap}"
+    exchange = (
+        f"{counted(last.calls, 'collective')} a step ({', '.join(last.algorithms) or 'one rank'}), "
+        f"{overlap}"
+    )
     lines = [
-        f"Forecast, not a measurement: {forecast.model}, {forecast.parameters:,} parameters; {ranks}",
+        f"Forecast, not a measurement: {forecast.model}, {forecast.parameters:,} parameters; "
+        f"{ranks}",
         "",
         *_table(forecast.rows),
         "",
@@ -109,7 +117,10 @@ def assumptions(forecast: StepForecast) -> list[str]:
     elif forecast.speed.computing_s is not None and any(row.coding_s for row in forecast.rows):
         found.append(f"coding: measured on {forecast.timed_on}")
     if (batch := max(row.batch for row in forecast.rows)) > forecast.train_samples:
-        found.append(f"full batches of {batch:,}, although these data have {counted(forecast.train_samples, 'sample')}")
+        found.append(
+            f"full batches of {batch:,}, although these data have "
+            f"{counted(forecast.train_samples, 'sample')}"
+        )
     how = "the tuning file" if forecast.machine.is_tuned else "an untuned run, whatever the link"
     return [
         *found,
@@ -125,7 +136,8 @@ def _of_network(forecast: StepForecast) -> list[str]:
     machine = forecast.machine
     bytes_per_s = 1 / machine.constants.network_byte_s
     found = [
-        f"bandwidth: {8e-9 * bytes_per_s:.4g} Gbit/s a node in each direction, {machine.bandwidth_source}",
+        f"bandwidth: {8e-9 * bytes_per_s:.4g} Gbit/s a node in each direction, "
+        f"{machine.bandwidth_source}",
         f"latency: {1e6 * machine.constants.message_s:.3g} us, {machine.latency_source}",
         "a network in which all nodes can send at once at that speed, without encryption",
     ]
@@ -141,24 +153,48 @@ def _of_node(forecast: StepForecast) -> list[str]:
         return []
     machine = forecast.machine
     gigabyte_s = 2e9 * machine.constants.node_byte_s
-    text = f"shared memory: an all-reduce on a node takes {gigabyte_s:.2g} s for 1 GB, {machine.node_source}"
+    text = (
+        f"shared memory: an all-reduce on a node takes {gigabyte_s:.2g} s for 1 GB, "
+        f"{machine.node_source}"
+    )
     if machine.node_source == ASSUMED:
-        text += f"; to measure it, launch the forecast with {counted(forecast.ranks_per_node, 'rank')} a node"
+        text += (
+            f"; to measure it, launch the forecast with {counted(forecast.ranks_per_node, 'rank')} "
+            "a node"
+        )
     return [text]
 
 
 def _of_computing(forecast: StepForecast) -> str:
     if forecast.speed.computing_s is not None:
         return "computing: given"
-    return f"computing: measured on {forecast.timed_on}; ranks that share a node's memory bandwidth may be slower"
+    return (
+        f"computing: measured on {forecast.timed_on}; ranks that share a node's memory bandwidth "
+        "may be slower"
+    )
 
 
 def _items(texts: list[str]) -> list[str]:
-    return [textwrap.fill(text, WIDTH, initial_indent="  - ", subsequent_indent="    ", break_long_words=False) for text in texts]
+    return [
+        textwrap.fill(
+            text, WIDTH, initial_indent="  - ", subsequent_indent="    ", break_long_words=False
+        )
+        for text in texts
+    ]
 
 
 def _table(rows: list[ForecastRow]) -> list[str]:
-    header = ["nodes", "batch", "step", "computing", "coding", "communication", "samples/s", "sent a node", "memory a node"]
+    header = [
+        "nodes",
+        "batch",
+        "step",
+        "computing",
+        "coding",
+        "communication",
+        "samples/s",
+        "sent a node",
+        "memory a node",
+    ]
     cells = [header, *map(_cells, rows)]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     return ["  ".join(map(str.rjust, line, widths)) for line in cells]

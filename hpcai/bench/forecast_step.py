@@ -1,4 +1,6 @@
-"""Rehearses the trainer's own step as one rank of a large job, and returns what it computed and would have sent."""
+"""Rehearses the trainer's own step as one rank of a large job, and returns what it computed and
+would have sent.
+"""
 
 from __future__ import annotations
 
@@ -50,14 +52,21 @@ MODELED: Requirements = {
     "tp": because(1, "only data parallelism and --zero are modeled"),
     "pp": because(1, "only data parallelism and --zero are modeled"),
     "strategy": because("sync", "only synchronous steps are modeled"),
-    "device": because("cpu", "leave it out, and give the time of a step on one GPU as --compute-ms"),
+    "device": because(
+        "cpu", "leave it out, and give the time of a step on one GPU as --compute-ms"
+    ),
     "compress": because(other_than("auto", "reproducible"), "name another codec, or none"),
     "optimizer": because(other_than("muon"), "its ranks do unequal work; take adamw"),
-    "allreduce_algorithm": because(("auto", *(name for name in ALGORITHMS if name != "mpi")), "others have no schedule"),
+    "allreduce_algorithm": because(
+        ("auto", *(name for name in ALGORITHMS if name != "mpi")), "others have no schedule"
+    ),
     "balance": because("equal", "all ranks are taken to be equally fast"),
     "elastic": because("never", _LEAVE_OUT),
     "redundancy": because(0, _LEAVE_OUT),
-    **dict.fromkeys(("private", "guard", "robust", "prune", "lora_rank", "dry_run", "find_lr"), because(OFF, _LEAVE_OUT)),
+    **dict.fromkeys(
+        ("private", "guard", "robust", "prune", "lora_rank", "dry_run", "find_lr"),
+        because(OFF, _LEAVE_OUT),
+    ),
 }
 """The values of options that a forecast covers."""
 
@@ -80,7 +89,8 @@ class StepTrace(NamedTuple):
 
     computing_s: forward, backward and update.
     backward_end_s: the part of that after which the rank waits for the early buckets.
-    coding_s, calls: encoding, decoding and rounding, and the collectives, both without those of the early buckets.
+    coding_s, calls: encoding, decoding and rounding, and the collectives, both without those of the
+    early buckets.
     """
 
     computing_s: float
@@ -101,7 +111,9 @@ class StepTrace(NamedTuple):
 
 
 class RankSpeed(NamedTuple):
-    """A rank's cores, and its seconds of computing and of coding in a step; None: they are measured."""
+    """A rank's cores, and its seconds of computing and of coding in a step; None: they are
+    measured.
+    """
 
     cores: int = 1
     computing_s: float | None = None
@@ -109,12 +121,17 @@ class RankSpeed(NamedTuple):
 
 
 def require_modeled(options: Options, ranks: int) -> None:
-    """Raise UsageError for options that the trainer refuses on so many ranks, or that no forecast covers."""
+    """Raise UsageError for options that the trainer refuses on so many ranks, or that no forecast
+    covers.
+    """
     checks.require_ranks(options, ranks)
     settings = vars(options) | mesh.sizes(options.mesh, ranks)._asdict()
     for name in unmet(MODELED, settings):
         expected = allowed(MODELED[name])
-        raise UsageError(f"expected options that a forecast models, got {spelled(name, settings[name])}; {expected.reason}")
+        raise UsageError(
+            f"expected options that a forecast models, got {spelled(name, settings[name])}; "
+            f"{expected.reason}"
+        )
 
 
 class StepRehearsal:
@@ -124,7 +141,14 @@ class StepRehearsal:
     overlaps: whether the trainer reduces buckets on a thread there.
     """
 
-    def __init__(self, plan: TrainingPlan, dataset: Dataset, shape: WorldShape, constants: Constants, speed: RankSpeed):
+    def __init__(
+        self,
+        plan: TrainingPlan,
+        dataset: Dataset,
+        shape: WorldShape,
+        constants: Constants,
+        speed: RankSpeed,
+    ):
         """constants: by which the trainer chooses its buckets and the thread."""
         self._plan = plan._replace(compression=plan.compression._replace(warmup_steps=0))
         self._dataset = dataset
@@ -137,13 +161,16 @@ class StepRehearsal:
         self._clock = _StepClock(self._log, self.replica.buckets)
         self.replica.carrier = self._clock if self.overlaps else Deferred()
         strategy = self.replica.strategy
-        self.replica.strategy = strategy._replace(filled=functools.partial(self._clock.reduce, strategy.filled))
+        self.replica.strategy = strategy._replace(
+            filled=functools.partial(self._clock.reduce, strategy.filled)
+        )
         _log_busy_rails(self.replica, rank.layout, self._log)
 
     def trace(self, comm: Communicator) -> StepTrace:
         """Make some steps, and return the one of median length. Collective.
 
-        comm: the real ranks. All compute at once, as they would in a run, and the slowest one's step counts.
+        comm: the real ranks. All compute at once, as they would in a run, and the slowest one's
+        step counts.
         """
         x, target = self._batch(comm)
         step = functools.partial(self._step, x, target)
@@ -160,9 +187,15 @@ class StepRehearsal:
         return trace
 
     def _batch(self, comm: Communicator) -> tuple[Array, Array]:
-        """Return a rank's samples, which repeat if the data are few; none if the time of computing is given. Collective."""
+        """Return a rank's samples, which repeat if the data are few; none if the time of computing
+        is given.
+
+        Collective.
+        """
         role = self.replica.role._replace(portion=(comm.rank, comm.size))
-        reader = dataclasses.replace(self.replica, strategy=self.replica.strategy._replace(role=lambda state: role))
+        reader = dataclasses.replace(
+            self.replica, strategy=self.replica.strategy._replace(role=lambda state: role)
+        )
         batching = self._plan.batching._replace(size=self.samples * comm.size)
         buffer = sample_buffer(self._dataset, self.samples, reader)
         first_step = 0
@@ -178,7 +211,10 @@ class StepRehearsal:
 
 
 class _StepClock(Deferred):
-    """Divides the time of a step. As a replica's carrier it reduces early buckets at once, and notes when they were full."""
+    """Divides the time of a step.
+
+    As a replica's carrier it reduces early buckets at once, and notes when they were full.
+    """
 
     def __init__(self, log: CallLog, gradient_buckets: list[slice]):
         super().__init__()
@@ -207,7 +243,11 @@ class _StepClock(Deferred):
         first = len(self._log.calls)
         call(*arguments)
         share = self._lengths[len(self._early)] / sum(self._lengths)
-        self._early.append(EarlyBucket(share, ready_s, self._coding_s - coded_before_s, tuple(self._log.calls[first:])))
+        self._early.append(
+            EarlyBucket(
+                share, ready_s, self._coding_s - coded_before_s, tuple(self._log.calls[first:])
+            )
+        )
         del self._log.calls[first:]
 
     def wait(self) -> None:
@@ -217,7 +257,13 @@ class _StepClock(Deferred):
     def end(self) -> StepTrace:
         """Return the step since `begin`."""
         coding_s = self._coding_s - sum(bucket.coding_s for bucket in self._early)
-        return StepTrace(self._computing_s(), self._backward_end_s, coding_s, tuple(self._log.calls), tuple(self._early))
+        return StepTrace(
+            self._computing_s(),
+            self._backward_end_s,
+            coding_s,
+            tuple(self._log.calls),
+            tuple(self._early),
+        )
 
     def _own_time(self) -> float:
         return perf_counter() - self._log.spent_s
@@ -231,12 +277,17 @@ def _overlaps(plan: TrainingPlan, replica: Replica, constants: Constants, cores:
     if not parts.overlaps(plan.reduction.overlap, plan.strategy, replica.zero, replica.mesh):
         return False
     sent_bytes = [replica.buffers.grads[bucket].nbytes for bucket in replica.buckets]
-    gain_s = buckets.overlap_gain_s(sent_bytes, replica.mesh.world.layout, constants, spare_core=cores > 1)
+    gain_s = buckets.overlap_gain_s(
+        sent_bytes, replica.mesh.world.layout, constants, spare_core=cores > 1
+    )
     return plan.reduction.overlap == "always" or gain_s > 0
 
 
 def _log_busy_rails(replica: Replica, layout: NodeLayout, log: CallLog) -> None:
-    """Let each reducer that compresses by node tell the log how many rails share the link. Rank 0 sees only its own."""
+    """Let each reducer that compresses by node tell the log how many rails share the link.
+
+    Rank 0 sees only its own.
+    """
 
     def telling(reduce: Callable[..., Reduced], rails: float) -> Callable[..., Reduced]:
         @functools.wraps(reduce)
@@ -253,9 +304,11 @@ def _log_busy_rails(replica: Replica, layout: NodeLayout, log: CallLog) -> None:
             if (chunks := chunks_of(reducer)) is None:
                 continue
             length = part.where.stop - part.where.start
-            rails = length / chunks(layout, length)[0].stop  # a fraction, since the last rail takes the rest
+            # a fraction, since the last rail takes the rest
+            rails = length / chunks(layout, length)[0].stop
             part.reducer = reducer._replace(
-                reduce=telling(reducer.reduce, rails), keep=telling(reducer.keep, rails) if reducer.keep else None
+                reduce=telling(reducer.reduce, rails),
+                keep=telling(reducer.keep, rails) if reducer.keep else None,
             )
 
 
@@ -277,11 +330,15 @@ def _busy_s(trace: StepTrace) -> float:
 
 
 def _with_computing(trace: StepTrace, computing_s: float, micro_batches: int) -> StepTrace:
-    """Return the trace with this time of computing. The last micro-batch's backward ends it, and fills buckets evenly."""
+    """Return the trace with this time of computing.
+
+    The last micro-batch's backward ends it, and fills buckets evenly.
+    """
     backward_s = BACKWARD_FRACTION * computing_s / micro_batches
     filled = itertools.accumulate(bucket.share for bucket in trace.early)
     early = [
-        bucket._replace(ready_s=computing_s - backward_s * (1 - share)) for bucket, share in zip(trace.early, filled, strict=True)
+        bucket._replace(ready_s=computing_s - backward_s * (1 - share))
+        for bucket, share in zip(trace.early, filled, strict=True)
     ]
     return trace._replace(computing_s=computing_s, backward_end_s=computing_s, early=tuple(early))
 

@@ -77,7 +77,10 @@ class MpiSetup:
 
 @dataclass(frozen=True)
 class JobMachine:
-    """The machine as rank 0 sees it. gpu, gpu_paths: empty on CPUs. kernels: whether all ranks have them."""
+    """The machine as rank 0 sees it.
+
+    gpu, gpu_paths: empty on CPUs. kernels: whether all ranks have them.
+    """
 
     date: str
     host: str
@@ -102,7 +105,9 @@ def processor_name() -> str:
 
 
 class HostSurvey:
-    """Questions about the hosts of a job. All methods are collective, with equal answers on all ranks.
+    """Questions about the hosts of a job.
+
+    All methods are collective, with equal answers on all ranks.
 
     MPI says which ranks share a host, since hpcai's nodes may be simulated.
     """
@@ -168,8 +173,14 @@ class HostSurvey:
         paths = []
         if comm.layout.largest > 1:
             has_neighbors = len(comm.layout.nodes[comm.layout.node_of(comm.rank)]) > 1
-            why = votes.first(comm, transfers.why if has_neighbors and transfers.peers is None else "")
-            paths.append(f"{messages} on a node, since CUDA IPC is not used ({why})" if why else "CUDA IPC on a node")
+            why = votes.first(
+                comm, transfers.why if has_neighbors and transfers.peers is None else ""
+            )
+            paths.append(
+                f"{messages} on a node, since CUDA IPC is not used ({why})"
+                if why
+                else "CUDA IPC on a node"
+            )
         if len(comm.layout.nodes) > 1:
             paths.append(messages + " between nodes")
         return ", ".join(paths)
@@ -196,10 +207,11 @@ class HostSurvey:
 def signs_of_noise(ranks_per_core: float, sharing: float, load: float, waiting: float) -> list[str]:
     """Return warnings about the worst host.
 
-    Args:   ranks_per_core: its ranks over the cores that they may use.
-            sharing: the most ranks that may run on one core.
-            load: its load average if other programs load it, else 0.
-            waiting: the fraction of the time in which a rank was ready to run but had no core.
+    Args:
+        ranks_per_core: its ranks over the cores that they may use.
+        sharing: the most ranks that may run on one core.
+        load: its load average if other programs load it, else 0.
+        waiting: the fraction of the time in which a rank was ready to run but had no core.
     """
     warnings = []
     if ranks_per_core > 1:
@@ -209,8 +221,8 @@ def signs_of_noise(ranks_per_core: float, sharing: float, load: float, waiting: 
         )
     elif sharing > 1:
         warnings.append(
-            f"Ranks are not bound to their own cores: {counted(int(sharing), 'rank')} may run on the same "
-            "one. Use mpirun --bind-to core, or srun --cpu-bind=cores.",
+            f"Ranks are not bound to their own cores: {counted(int(sharing), 'rank')} may run on "
+            "the same one. Use mpirun --bind-to core, or srun --cpu-bind=cores.",
         )
     if load:
         warnings.append(
@@ -233,7 +245,9 @@ def _ranks_by_core(on_host: Any, MPI: Any) -> np.ndarray:
 
 
 def _waited_for_core_s() -> float:
-    """Return the seconds that the main thread has spent in a run queue; 0 if Linux does not count them."""
+    """Return the seconds that the main thread has spent in a run queue; 0 if Linux does not count
+    them.
+    """
     fields = _read("/proc/self/schedstat").split()
     return 1e-9 * int(fields[1]) if len(fields) > 1 else 0.0
 

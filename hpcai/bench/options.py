@@ -10,7 +10,15 @@ from typing import NamedTuple
 
 from hpcai.bench import sizes
 from hpcai.bench.kinds import KINDS
-from hpcai.core.arguments import Parser, argument, integer, local_path, nonempty, number, require_file
+from hpcai.core.arguments import (
+    Parser,
+    argument,
+    integer,
+    local_path,
+    nonempty,
+    number,
+    require_file,
+)
 from hpcai.core.text import did_you_mean, short_repr
 from hpcai.errors import UsageError
 from hpcai.reduce.named import by_name
@@ -64,11 +72,16 @@ def parse(arguments: Sequence[str]) -> BenchOptions:
     """
     parser = _parser()
     if any(word.partition("=")[0] in ("--nodes", "--ranks-per-node") for word in arguments):
-        parser.error("expected --forecast with --nodes and --ranks-per-node; a measurement takes the ranks of its launcher")
+        parser.error(
+            "expected --forecast with --nodes and --ranks-per-node; a measurement takes the ranks "
+            "of its launcher"
+        )
     options = BenchOptions(**vars(parser.parse_args(arguments)))
     if options.begin > options.end:
         begin = sizes.label(options.begin)
-        parser.error(f"expected --end of at least --begin ({begin}), got {sizes.label(options.end)}")
+        parser.error(
+            f"expected --end of at least --begin ({begin}), got {sizes.label(options.end)}"
+        )
     for name in options.compress:
         by_name(name, ranks=2)
     if options.plot is not None:
@@ -176,7 +189,8 @@ def _names(known: Sequence[str] = ()) -> Callable[[str], tuple[str, ...]]:
 def _check_plot(plot: Path, json: Path | None) -> None:
     if plot.suffix.lower() not in PLOT_FORMATS:
         raise UsageError(
-            f"--plot: expected a name that ends in {', '.join(PLOT_FORMATS)}; got {short_repr(str(plot))}",
+            f"--plot: expected a name that ends in {', '.join(PLOT_FORMATS)}; got "
+            f"{short_repr(str(plot))}",
         )
     if json is not None and os.path.realpath(json) == os.path.realpath(plot):
         raise UsageError(

@@ -39,7 +39,10 @@ class KnownValues:
         ranks: int,
         op: str = "sum",
     ):
-        """n: the array's length. op: of a reduction. Raises: ValueError if no sum would be exact."""
+        """n: the array's length. op: of a reduction.
+
+        Raises: ValueError if no sum would be exact.
+        """
         self.kind = kind
         self.n = n
         self.dtype = dtype
@@ -65,7 +68,9 @@ class KnownValues:
         x[...] = POISON
         for block in _blocks(read.stop - read.start):
             index = np.arange(read.start + block.start, read.start + block.stop)
-            copy_into(x[read][block], self._values(index, self._weight(self.rank)).astype(self.dtype))
+            copy_into(
+                x[read][block], self._values(index, self._weight(self.rank)).astype(self.dtype)
+            )
 
     def count_wrong(self, result: Array) -> int:
         """Return the number of wrong elements. result: the part that the collective `writes`."""

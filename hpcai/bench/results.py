@@ -17,11 +17,11 @@ JSON_VERSION = 1
 """It grows when a key goes or changes its meaning."""
 
 METHOD = (
-    "The rivals take turns in shuffled order. A sample is the slowest rank's mean time of the calls "
-    "in a turn; time_s is the median of the samples, and spread their interquartile range over it. "
-    "MPI is called through mpi4py with prepared buffers, in place or out of place, whichever is "
-    "faster. From 4 KiB on, arrays are rewritten with random values before each call, untimed. "
-    "Values are checked after the timed calls. Bandwidths follow nccl-tests. "
+    "The rivals take turns in shuffled order. A sample is the slowest rank's mean time of the "
+    "calls in a turn; time_s is the median of the samples, and spread their interquartile range "
+    "over it. MPI is called through mpi4py with prepared buffers, in place or out of place, "
+    "whichever is faster. From 4 KiB on, arrays are rewritten with random values before each "
+    "call, untimed. Values are checked after the timed calls. Bandwidths follow nccl-tests. "
     "speedup is MPI's time over hpcai's."
 )
 
@@ -178,7 +178,11 @@ class BenchResults:
         machine = asdict(self.machine)
         mpi = machine.pop("mpi")
         layout = machine.pop("layout")
-        options = {name: value for name, value in self.options._asdict().items() if name not in ("json", "plot")}
+        options = {
+            name: value
+            for name, value in self.options._asdict().items()
+            if name not in ("json", "plot")
+        }
         return {
             "version": JSON_VERSION,
             "verdict": verdict,
@@ -194,5 +198,8 @@ class BenchResults:
             "collectives": [row.as_json() for row in self.collectives],
             "compression": [row.as_json() for row in self.compression],
             "step": None if self.step is None else self.step.as_json(),
-            "left_out": {name: {"from_size": nbytes, "reason": reason} for name, (nbytes, reason) in self.left_out.items()},
+            "left_out": {
+                name: {"from_size": nbytes, "reason": reason}
+                for name, (nbytes, reason) in self.left_out.items()
+            },
         }

@@ -48,7 +48,8 @@ def compare(comm: Communicator, options: BenchOptions) -> BenchResults:
     """
     if is_encrypted(comm.transport):
         raise UsageError(
-            "expected a job without encryption, since MPI's own calls have none; unset HPCAI_ENCRYPT",
+            "expected a job without encryption, since MPI's own calls have none; unset "
+            "HPCAI_ENCRYPT",
         )
     if options.plot is not None:
         comm.on_root(plot.require_matplotlib)
@@ -59,7 +60,11 @@ def compare(comm: Communicator, options: BenchOptions) -> BenchResults:
     run.show(text.header(results))
     run.measure(Budget(mpi, options.seconds))
 
-    results.warnings = [*_setup_warnings(comm, options), *survey.noise(), *verdict.unsteadiness(results)]
+    results.warnings = [
+        *_setup_warnings(comm, options),
+        *survey.noise(),
+        *verdict.unsteadiness(results),
+    ]
     judged = verdict.judge(results)
     run.show(text.ending(results, judged))
     comm.on_root(partial(_write_files, results, judged))
@@ -101,7 +106,10 @@ class BenchRun:
         if "link" in options.parts and len(comm.layout.nodes) > 1:
             stages.append(BenchStage("link", self._link))
         if "collectives" in options.parts and comm.size > 1:
-            stages += [BenchStage(name, partial(self._collective, KINDS[name])) for name in options.collectives]
+            stages += [
+                BenchStage(name, partial(self._collective, KINDS[name]))
+                for name in options.collectives
+            ]
         if "compression" in options.parts and comm.size > 1:
             stages.append(BenchStage("compression", self._compression))
         if "step" in options.parts:
@@ -136,7 +144,10 @@ class BenchRun:
 
 
 def _array_library(comm: Communicator, options: BenchOptions) -> Any:
-    """Return numpy, or cupy with this rank's GPU as its device. Raises: UsageError, on all ranks."""
+    """Return numpy, or cupy with this rank's GPU as its device.
+
+    Raises: UsageError, on all ranks.
+    """
     if options.device == "cpu":
         return np
     local_rank = comm.split_by_node().rank

@@ -26,7 +26,8 @@ class SiteMpi:
     hpcai can neither hide its wrong values nor make the ranks disagree.
 
     world: mpi4py's communicator.
-    stages: whether GPU arrays go through pinned host memory, since MPI's collectives are not known to take them.
+    stages: whether GPU arrays go through pinned host memory, since MPI's collectives are not known
+    to take them.
     """
 
     def __init__(self, comm: Communicator, xp: Any = np):
@@ -34,7 +35,9 @@ class SiteMpi:
         self.MPI = library.load()
         self.world = comm.mpi
         self.xp = xp
-        self.stages = xp is not np and not mpi_aware.collectives_take_gpus(comm.transport, len(comm.layout.nodes))
+        self.stages = xp is not np and not mpi_aware.collectives_take_gpus(
+            comm.transport, len(comm.layout.nodes)
+        )
         self._host: dict[str, tuple[Array, Pinned]] = {}
 
     def barrier(self) -> None:
@@ -50,7 +53,9 @@ class SiteMpi:
         """Return the sum of a number over the ranks."""
         return float(self.allreduce(np.array([value], np.float64), "sum")[0])
 
-    def prepare(self, kind: CollectiveKind, x: Array, out: Array | None = None) -> tuple[Work, Array]:
+    def prepare(
+        self, kind: CollectiveKind, x: Array, out: Array | None = None
+    ) -> tuple[Work, Array]:
         """Return a call of the collective on `x`, and the array that holds its result afterwards.
 
         out: the array for the result; None for in place. The caller keeps both arrays alive.

@@ -48,9 +48,14 @@ TOLERANCE = 1e-3
 
 
 def measure(setting: BenchSetting, budget: Budget) -> tuple[StepDuel | None, LeftOut | None]:
-    """Return the step of the widest model that fits, and the gradient's size that did not. Collective."""
+    """Return the step of the widest model that fits, and the gradient's size that did not.
+
+    Collective.
+    """
     options = setting.options
-    widths = {gradient_bytes(width): width for width in sizes.leading_to(options.width, FIRST_WIDTH, 2)}
+    widths = {
+        gradient_bytes(width): width for width in sizes.leading_to(options.width, FIRST_WIDTH, 2)
+    }
     activation_bytes = ACTIVATIONS * 4 * options.batch * max(INPUTS, options.width)
     setting = setting._replace(rank_bytes=setting.rank_bytes - activation_bytes)
     sweep = setting.sweep(
@@ -84,8 +89,14 @@ def random_samples(rank: int, batch: int) -> tuple[Array, Array, Dataset]:
     rng = np.random.default_rng(rank)
     samples = np.zeros((0, INPUTS), np.float32)
     targets = np.zeros(0, np.int64)
-    dataset = Dataset("random", samples, targets, samples, targets, shape=(INPUTS,), classes=CLASSES)
-    return rng.normal(size=(batch, INPUTS)).astype(np.float32), rng.integers(0, CLASSES, batch), dataset
+    dataset = Dataset(
+        "random", samples, targets, samples, targets, shape=(INPUTS,), classes=CLASSES
+    )
+    return (
+        rng.normal(size=(batch, INPUTS)).astype(np.float32),
+        rng.integers(0, CLASSES, batch),
+        dataset,
+    )
 
 
 class TrainerStep:
@@ -104,7 +115,9 @@ class TrainerStep:
         if self._queued is None:
             train_step(self.replica, self.x, self.target, global_batch, self.steps, LR)
         else:
-            self._queued.queue(Batch(self.steps, self.x, self.target, global_batch), LR, meanwhile=lambda: None)
+            self._queued.queue(
+                Batch(self.steps, self.x, self.target, global_batch), LR, meanwhile=lambda: None
+            )
         self.steps += 1
 
 
@@ -165,6 +178,8 @@ def _contest(setting: BenchSetting, width: int) -> Contest:
 
 
 def count_different(initial: Array, params: Array, reference: Array) -> int:
-    """Return the number of parameters whose update differs from the reference's by more than rounding."""
+    """Return the number of parameters whose update differs from the reference's by more than
+    rounding.
+    """
     tolerance = TOLERANCE * np.abs(reference - initial).max() + 2 * np.spacing(np.abs(reference))
     return params.size - int(np.count_nonzero(np.abs(params - reference) <= tolerance))

@@ -28,7 +28,9 @@ UNTIMED_ROUNDS = 2
 
 CALIBRATIONS = 3
 LONG_ROUND_S = 0.05
-"""The fastest of so many rounds sets a turn's calls, since one may be disturbed; one long round will do."""
+"""The fastest of so many rounds sets a turn's calls, since one may be disturbed; one long round
+will do.
+"""
 
 MAX_RATIO = 8
 """A size is predicted from one that is at most this many times smaller."""
@@ -92,10 +94,11 @@ class Sweep:
     ):
         """Measure nothing yet.
 
-        Args:   make: returns the contest for a size in bytes. Collective.
-                wanted: ascending sizes.
-                rounds: at most.
-                max_bytes: the largest size that memory allows.
+        Args:
+            make: returns the contest for a size in bytes. Collective.
+            wanted: ascending sizes.
+            rounds: at most.
+            max_bytes: the largest size that memory allows.
         """
         self.make = make
         self.wanted = wanted
@@ -116,7 +119,9 @@ class Sweep:
                 return
             reached = 0 if previous is None else previous.nbytes
             for nbytes in [*(probe for probe in probes if reached < probe < wanted), wanted]:
-                predicted_s = 0.0 if previous is None else previous.min_cost_s * nbytes / previous.nbytes
+                predicted_s = (
+                    0.0 if previous is None else previous.min_cost_s * nbytes / previous.nbytes
+                )
                 if predicted_s >= self.budget.left_s():
                     self.left_out = LeftOut(wanted, "time")
                     return

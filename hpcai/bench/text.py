@@ -45,8 +45,8 @@ def header(results: BenchResults) -> str:
     facts["MPI"] = f"called through mpi4py, with MPI_THREAD_{machine.mpi.thread_level}"
     if machine.mpi.staged_through_host:
         facts["MPI"] += (
-            ". It is not known to be CUDA-aware, so its arrays are staged through pinned host memory, and its "
-            "times include the copies. python -m hpcai.doctor tries whether it is."
+            ". It is not known to be CUDA-aware, so its arrays are staged through pinned host "
+            "memory, and its times include the copies. python -m hpcai.doctor tries whether it is."
         )
     elif machine.gpu:
         facts["MPI"] += "; CUDA-aware: it gets the GPU's addresses"
@@ -56,8 +56,9 @@ def header(results: BenchResults) -> str:
     if settings:
         facts["settings"] = " ".join(settings)
     facts["method"] = (
-        f"the rivals take turns; a time is the median of up to {counted(options.rounds, 'sample')} of the slowest "
-        f"rank; speedup is MPI's time over hpcai's, and < marks a loss; the budget is {options.seconds:g} s"
+        "the rivals take turns; a time is the median of up to "
+        f"{counted(options.rounds, 'sample')} of the slowest rank; speedup is MPI's time over "
+        f"hpcai's, and < marks a loss; the budget is {options.seconds:g} s"
     )
     lines = [_wrapped(fact, f"  {name:<10}") for name, fact in facts.items()]
     return "\n".join([f"hpcai {machine.hpcai} against {machine.mpi.library}", *lines])
@@ -67,15 +68,24 @@ def link(measured: NodeLink | None) -> str:
     """Return the line on the link between nodes."""
     if measured is None:
         return "\nLink between nodes: not measured"
-    rate = f"{measured.bytes_per_s / 1e9:.3g} GB/s ({_number(8 * measured.bytes_per_s / 1e9)} Gbit/s)"
-    return f"\nLink between nodes, by MPI: latency {_number(1e6 * measured.latency_s)} us, {rate} from a node"
+    rate = (
+        f"{measured.bytes_per_s / 1e9:.3g} GB/s ({_number(8 * measured.bytes_per_s / 1e9)} Gbit/s)"
+    )
+    return (
+        "\n"
+        f"Link between nodes, by MPI: latency {_number(1e6 * measured.latency_s)} us, {rate} from "
+        "a node"
+    )
 
 
 def collective_head(kind: CollectiveKind) -> str:
     """Return the head of a collective's table."""
     size_width = len(COLLECTIVE_SIZE.format("", "", ""))
     side_width = len(COLLECTIVE_SIDE.format("", "", "", ""))
-    rules = [f" {name} ".center(side_width - 2, "-").rjust(side_width) for name in ("hpcai", f"MPI_{kind.mpi_name}")]
+    rules = [
+        f" {name} ".center(side_width - 2, "-").rjust(side_width)
+        for name in ("hpcai", f"MPI_{kind.mpi_name}")
+    ]
     titles = COLLECTIVE_SIDE.format("time", "algbw", "busbw", "#wrong")
     units = COLLECTIVE_SIDE.format("(us)", "(GB/s)", "(GB/s)", "")
     lines = [
@@ -102,7 +112,10 @@ def collective_row(row: CollectiveDuel) -> str:
 
 def no_sizes(kind: CollectiveKind) -> str:
     """Return the note for a collective whose shortest array is longer than all sizes."""
-    return f"  No size has an element{' for each rank' if kind.is_chunked else ''}; give a larger --end."
+    return (
+        f"  No size has an element{' for each rank' if kind.is_chunked else ''}; give a larger "
+        "--end."
+    )
 
 
 def compression(rows: list[CodecDuel]) -> str:
@@ -112,7 +125,8 @@ def compression(rows: list[CodecDuel]) -> str:
     first = rows[0]
     lines = [
         "",
-        f"Compression: the mean of a gradient of {sizes.label(first.nbytes)} (f32, normally distributed, symmetric array)",
+        f"Compression: the mean of a gradient of {sizes.label(first.nbytes)} (f32, normally "
+        "distributed, symmetric array)",
         CODEC_LINE.format(
             "--compress",
             "time",
@@ -161,7 +175,8 @@ def step(duel: StepDuel | None, ranks: int) -> str:
 
     lines = [
         "",
-        f"Training step: {duel.model}, gradient of {sizes.label(duel.nbytes)}, {counted(duel.batch, 'sample')} per rank",
+        f"Training step: {duel.model}, gradient of {sizes.label(duel.nbytes)}, "
+        f"{counted(duel.batch, 'sample')} per rank",
         STEP_LINE.format("", "time (ms)", "samples/s", "#wrong", "speedup"),
         STEP_LINE.format("hand-written, MPI_Allreduce", *figures(duel.mpi), "", ""),
         STEP_LINE.format("hpcai.train", *figures(duel.hpcai), _wrong(duel.hpcai), _speedup(duel)),
@@ -171,7 +186,9 @@ def step(duel: StepDuel | None, ranks: int) -> str:
 
 def left_out(omitted: LeftOut) -> str:
     """Return the note below a table that ends early."""
-    return f"  Sizes from {sizes.label(omitted.nbytes)} on were left out for lack of {omitted.reason}."
+    return (
+        f"  Sizes from {sizes.label(omitted.nbytes)} on were left out for lack of {omitted.reason}."
+    )
 
 
 def ending(results: BenchResults, verdict: BenchVerdict) -> str:

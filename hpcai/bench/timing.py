@@ -47,7 +47,10 @@ class Budget:
         return self.seconds - self.used_s()
 
     def share(self, fraction: float) -> Budget:
-        """Return a budget with this fraction of the remaining time. What it does not use stays here."""
+        """Return a budget with this fraction of the remaining time.
+
+        What it does not use stays here.
+        """
         return Budget(self.comm, fraction * self.left_s(), self.clock)
 
 
@@ -64,11 +67,12 @@ def rounds_of(
 
     The order is shuffled, since a side may leave the cores warm or its threads awake for the next.
 
-    Args:   sides: the call of each side.
-            inner: the timed calls of a turn.
-            uncounted: the untimed calls before them.
-            prepare: a side's untimed work before each call.
-            rest_s: the pause before a turn.
+    Args:
+        sides: the call of each side.
+        inner: the timed calls of a turn.
+        uncounted: the untimed calls before them.
+        prepare: a side's untimed work before each call.
+        rest_s: the pause before a turn.
     Yields: for each round, each side's seconds per call on the slowest rank.
     """
     order = list(sides)
@@ -96,7 +100,9 @@ def interleaved(
     prepare: Mapping[str, Work] | None = None,
 ) -> dict[str, list[float]]:
     """Return each side's seconds per call in so many `rounds_of`, with a rest before each turn."""
-    timed = list(itertools.islice(rounds_of(comm, sides, inner, uncounted, prepare, REST_S), rounds))
+    timed = list(
+        itertools.islice(rounds_of(comm, sides, inner, uncounted, prepare, REST_S), rounds)
+    )
     return {name: [seconds[name] for seconds in timed] for name in sides}
 
 

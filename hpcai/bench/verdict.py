@@ -24,7 +24,9 @@ MAX_SPREAD = 0.25
 MAX_UNSTEADY = 0.2
 """A run is noisy if more than this fraction of its comparisons have an unsteady time."""
 
-NOTHING_TO_COMPARE = "The link has no rival, and a collective needs at least 4 bytes: check --parts and --end."
+NOTHING_TO_COMPARE = (
+    "The link has no rival, and a collective needs at least 4 bytes: check --parts and --end."
+)
 
 HEADLINES = {
     "faster": "hpcai is faster than {mpi} on {layout}",
@@ -61,10 +63,14 @@ def judge(results: BenchResults) -> BenchVerdict:
     layout = results.machine.layout
     if layout.ranks == 1:
         advice = "Start it as you start a training run, such as: mpirun -n 4 python -m hpcai.bench"
-        return BenchVerdict("none", "one rank sends nothing, so there is nothing to compare.", [advice])
+        return BenchVerdict(
+            "none", "one rank sends nothing, so there is nothing to compare.", [advice]
+        )
     speedups = _deciding_speedups(results)
     if not speedups:
-        return BenchVerdict("none", "nothing was compared.", list(_omissions(results)) or [NOTHING_TO_COMPARE])
+        return BenchVerdict(
+            "none", "nothing was compared.", list(_omissions(results)) or [NOTHING_TO_COMPARE]
+        )
 
     outcome = _overall({outcome_of(speedup) for speedup in speedups})
     headline = HEADLINES[outcome].format(mpi=results.machine.mpi.library, layout=layout.text)
@@ -78,7 +84,9 @@ def judge(results: BenchResults) -> BenchVerdict:
         *_omissions(results),
     ]
     if results.warnings:
-        details.append("Do not rely on these figures before you have dealt with the warnings above.")
+        details.append(
+            "Do not rely on these figures before you have dealt with the warnings above."
+        )
     return BenchVerdict(outcome, f"{headline}.", details)
 
 
@@ -88,18 +96,20 @@ def unsteadiness(results: BenchResults) -> Iterator[str]:
     unsteady = sum(max(duel.hpcai.spread, duel.mpi.spread) > MAX_SPREAD for duel in duels)
     if unsteady > MAX_UNSTEADY * len(duels):
         yield (
-            f"The machine was noisy: in {unsteady} of {counted(len(duels), 'comparison')} the middle half of "
-            f"the samples spans more than {MAX_SPREAD:.0%} of the time."
+            f"The machine was noisy: in {unsteady} of {counted(len(duels), 'comparison')} the "
+            f"middle half of the samples spans more than {MAX_SPREAD:.0%} of the time."
         )
     if scarce := sum(len(duel.hpcai.samples_s) < MIN_ROUNDS for duel in duels):
         yield (
-            f"Fewer than {MIN_ROUNDS} samples were taken in {scarce} of {counted(len(duels), 'comparison')}; "
-            "give more --seconds or --rounds."
+            f"Fewer than {MIN_ROUNDS} samples were taken in {scarce} of "
+            f"{counted(len(duels), 'comparison')}; give more --seconds or --rounds."
         )
 
 
 def _deciding_speedups(results: BenchResults) -> list[float]:
-    """Return the speedups of the collectives as a whole and of the step; without those, the best codec's."""
+    """Return the speedups of the collectives as a whole and of the step; without those, the best
+    codec's.
+    """
     speedups = [_mean_speedup(results.collectives)] if results.collectives else []
     if results.step is not None:
         speedups.append(results.step.speedup)
@@ -166,7 +176,9 @@ def _compression(rows: Sequence[CodecDuel]) -> Iterator[str]:
     uncompressed = max([1.0, *(row.speedup for row in rows if row.compress == "none")])
     paying = [row for row in codecs if outcome_of(row.speedup / uncompressed) == "faster"]
     if paying:
-        gains = ", ".join(f"{row.compress} {row.speedup:.1f}x (error {row.error:.1%})" for row in paying)
+        gains = ", ".join(
+            f"{row.compress} {row.speedup:.1f}x (error {row.error:.1%})" for row in paying
+        )
         yield f"Compression pays at {size}. Against MPI's all-reduce: {gains}."
     else:
         yield f"Compression does not pay at {size}: no codec beats the faster uncompressed all-reduce."
@@ -179,7 +191,10 @@ def _step(results: BenchResults) -> Iterator[str]:
 
 
 def _omissions(results: BenchResults) -> Iterator[str]:
-    for reason, advice in (("time", "give more --seconds"), ("memory", "start fewer ranks on a node")):
+    for reason, advice in (
+        ("time", "give more --seconds"),
+        ("memory", "start fewer ranks on a node"),
+    ):
         names = [name for name, left_out in results.left_out.items() if left_out.reason == reason]
         if names:
             titles = ", ".join(KINDS[name].title if name in KINDS else name for name in names)
@@ -194,7 +209,9 @@ def _wrong_values(results: BenchResults) -> Iterator[str]:
             if wrong_sizes:
                 places.append(f"the {kind.title} (first at {sizes.label(wrong_sizes[0])})")
         if side == "hpcai":
-            places += [f"--compress {row.compress}" for row in results.compression if row.hpcai.wrong]
+            places += [
+                f"--compress {row.compress}" for row in results.compression if row.hpcai.wrong
+            ]
         elif any(row.mpi.wrong for row in results.compression):
             places.append("the gradient's all-reduce")
         if places:

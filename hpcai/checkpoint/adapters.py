@@ -1,7 +1,9 @@
-"""Checkpoints of LoRA runs. They hold the adapters, and name the base model: the one whose parameters were frozen.
+"""Checkpoints of LoRA runs.
 
-Readers get the merged parameters, W + alpha / rank * left right (see nn/lora.py), and the rows of new tokens with their
-changes (see nn/token_rows.py).
+They hold the adapters, and name the base model: the one whose parameters were frozen.
+
+Readers get the merged parameters, W + alpha / rank * left right (see nn/lora.py), and the rows of
+new tokens with their changes (see nn/token_rows.py).
 """
 
 from __future__ import annotations
@@ -22,16 +24,22 @@ from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError
 
 IDENTITY = ("lora_rank", "lora_alpha", "lora_targets", "base", "lora_tokens")
-"""The keys that a LoRA run adds to its identity. base: the digest of the base model. lora_tokens: the tokens whose rows are
-trained, if there are any.
+"""The keys that a LoRA run adds to its identity.
+
+base: the digest of the base model. lora_tokens: the tokens whose rows are trained, if there are
+any.
 """
 
 TOKEN_MATRICES = ("embedding.token", "head.token")
-"""The parameters of a language model that have a row for each token. A tied model has only the first."""
+"""The parameters of a language model that have a row for each token.
+
+A tied model has only the first.
+"""
 
 
 def places_of(base: CheckpointReader, given: str) -> list[str]:
-    """Return where readers look for a base model: at its absolute path, then under the name that the user gave.
+    """Return where readers look for a base model: at its absolute path, then under the name that
+    the user gave.
 
     A name on the hub gets its commit, since the owner may change the model later.
     """
@@ -45,7 +53,8 @@ def places_of(base: CheckpointReader, given: str) -> list[str]:
 def base_of(source: CheckpointReader) -> CheckpointReader | None:
     """Open the base model of a checkpoint; None if it has no adapters.
 
-    The first call for a reader reads the whole base model to check it. Make that call on one rank, and send the reader on.
+    The first call for a reader reads the whole base model to check it. Make that call on one rank,
+    and send the reader on.
     Raises: CheckpointError if that model is gone or has changed.
     """
     if source.base is not None or (stored := source.described.adapters) is None:
@@ -53,7 +62,8 @@ def base_of(source: CheckpointReader) -> CheckpointReader | None:
     places = source.record.base_places or ("an unknown model",)
     problem = "is not there"
     for place in places:
-        if place != places[0] and not os.path.exists(place):  # a relative path from another folder is no name on the hub
+        if place != places[0] and not os.path.exists(place):
+            # a relative path from another folder is no name on the hub
             continue
         try:
             base = finding.newest(place)
@@ -63,14 +73,20 @@ def base_of(source: CheckpointReader) -> CheckpointReader | None:
             problem = "has changed since"
         except CheckpointError as error:
             if hub.is_name(place):
-                raise CheckpointError(f"{source.path} has only LoRA adapters, and their model {error}") from None
+                raise CheckpointError(
+                    f"{source.path} has only LoRA adapters, and their model {error}"
+                ) from None
     raise CheckpointError(
-        f"{source.path} has only LoRA adapters for the model {places[-1]}, which {problem}; put that model back at {places[0]}"
+        f"{source.path} has only LoRA adapters for the model {places[-1]}, which {problem}; put "
+        f"that model back at {places[0]}"
     )
 
 
 def merged_identity(source: CheckpointReader) -> dict[str, Any]:
-    """Return a checkpoint's identity as that of a model without adapters. Raises: CheckpointError."""
+    """Return a checkpoint's identity as that of a model without adapters.
+
+    Raises: CheckpointError.
+    """
     identity: dict[str, Any] = source.meta["identity"]
     if (base := base_of(source)) is None:
         return identity
@@ -79,7 +95,10 @@ def merged_identity(source: CheckpointReader) -> dict[str, Any]:
 
 
 def merged_model(source: CheckpointReader) -> StoredModel:
-    """Return the description of a checkpoint's model as one without adapters. Raises: CheckpointError."""
+    """Return the description of a checkpoint's model as one without adapters.
+
+    Raises: CheckpointError.
+    """
     return StoredModel.parse(merged_identity(source), source.meta.get("inputs"))
 
 
@@ -92,15 +111,21 @@ def factors(source: CheckpointReader) -> dict[str, Array]:
 
 
 def merged_array(source: CheckpointReader, name: str) -> Array:
-    """Return one whole parameter of a checkpoint, with its adapters' terms. Raises: CheckpointError."""
+    """Return one whole parameter of a checkpoint, with its adapters' terms.
+
+    Raises: CheckpointError.
+    """
     layout = arena.layout({name: merged_model(source).shapes[name]})
     flat = np.zeros(layout.size, source.dtypes["params"])
     fill_merged(flat, format.whole_layout(layout), [slice(0, flat.size)], source)
     return arena.views(flat, layout)[name]
 
 
-def fill_merged(into: Array, target: FlatLayout, slices: Sequence[slice], source: CheckpointReader) -> None:
-    """Fill these slices of a flat array with a checkpoint's parameters, and add its adapters' terms, if it has adapters.
+def fill_merged(
+    into: Array, target: FlatLayout, slices: Sequence[slice], source: CheckpointReader
+) -> None:
+    """Fill these slices of a flat array with a checkpoint's parameters, and add its adapters'
+    terms, if it has adapters.
 
     Raises: CheckpointError.
     """
@@ -120,20 +145,30 @@ def rows_name(matrix: str) -> str:
     return f"{matrix.removesuffix('.token')}.lora_rows"
 
 
-def _add_token_rows(into: Array, target: FlatLayout, by_name: Mapping[str, Array], stored: StoredAdapters, path: str) -> None:
+def _add_token_rows(
+    into: Array, target: FlatLayout, by_name: Mapping[str, Array], stored: StoredAdapters, path: str
+) -> None:
     tokens = np.array(stored.tokens, np.int64)
     for part in target.parts:
         if part.name not in TOKEN_MATRICES or not len(tokens):
             continue
         rows = by_name.get(rows_name(part.name))
-        if rows is None or rows.shape != (len(tokens), part.shape[1]) or tokens.max() >= part.shape[0]:
-            raise CheckpointError(f"{path} has rows of tokens that do not fit {part.name} of its base model")
+        if (
+            rows is None
+            or rows.shape != (len(tokens), part.shape[1])
+            or tokens.max() >= part.shape[0]
+        ):
+            raise CheckpointError(
+                f"{path} has rows of tokens that do not fit {part.name} of its base model"
+            )
         (first, stop), columns = part.box
         is_own = (first <= tokens) & (tokens < stop)
         part.view(into, part.box)[tokens[is_own] - first] += rows[is_own, slice(*columns)]
 
 
-def _add_terms(into: Array, target: FlatLayout, by_name: Mapping[str, Array], stored: StoredAdapters, path: str) -> None:
+def _add_terms(
+    into: Array, target: FlatLayout, by_name: Mapping[str, Array], stored: StoredAdapters, path: str
+) -> None:
     scale = stored.alpha / stored.rank
     for name, shape, box, start in target.parts:
         layer, _, key = name.rpartition(".")
@@ -141,8 +176,14 @@ def _add_terms(into: Array, target: FlatLayout, by_name: Mapping[str, Array], st
         right = by_name.get(f"{layer}.lora_right")
         if key != "weight" or left is None:
             continue
-        if right is None or left.shape[:-1] != shape[:-1] or right.shape != (left.shape[-1], shape[-1]):
-            raise CheckpointError(f"{path} has an adapter that does not fit {name} of its base model")
+        if (
+            right is None
+            or left.shape[:-1] != shape[:-1]
+            or right.shape != (left.shape[-1], shape[-1])
+        ):
+            raise CheckpointError(
+                f"{path} has an adapter that does not fit {name} of its base model"
+            )
         *rows, columns = (slice(*span) for span in box)
         term = (scale * left[tuple(rows)].reshape(-1, len(right))) @ right[:, columns]
         into[start : start + term.size] += term.reshape(-1)

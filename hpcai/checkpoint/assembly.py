@@ -1,8 +1,9 @@
 """Reading a checkpoint on many ranks, so that each byte is read once and in long requests.
 
-The runs of an array are dealt out to the ranks as they lie in the files, whichever ranks need them. Each rank puts its runs into
-an array of zeros, its *share*. An all-reduce of the shares then gives every rank the elements that it needs. That costs as much
-as summing one gradient, where reading by need would make a request for every bucket on every rank.
+The runs of an array are dealt out to the ranks as they lie in the files, whichever ranks need them.
+Each rank puts its runs into an array of zeros, its *share*. An all-reduce of the shares then gives
+every rank the elements that it needs. That costs as much as summing one gradient, where reading by
+need would make a request for every bucket on every rank.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ MIN_PORTION_HEADERS = 16
 """And only if each gets this many times the shard's header, which all of them read."""
 
 WINDOW_BYTES = 1 << 23
-"""Shares are summed in pieces of this size, so that a rank needs no memory for elements of others."""
+"""Shares are summed in pieces of this size, so that a rank needs no memory for elements of others.
+"""
 
 
 class Readers(NamedTuple):
@@ -42,7 +44,10 @@ ALONE = Readers(0, 1)
 
 
 class Destination(NamedTuple):
-    """An array, on the host or a GPU, that takes the elements of the flat layout from `start` on. weight: for `add_sum`."""
+    """An array, on the host or a GPU, that takes the elements of the flat layout from `start` on.
+
+    weight: for `add_sum`.
+    """
 
     start: int
     array: Array
@@ -56,23 +61,35 @@ class Summand(NamedTuple):
     slices: Sequence[slice]
 
 
-def read_share(source: CheckpointReader, array: str, target: FlatLayout, readers: Readers, like: int = 0) -> Array:
-    """Return this rank's share of an array, flat in the layout `target`. Only the pages that it fills take memory.
+def read_share(
+    source: CheckpointReader, array: str, target: FlatLayout, readers: Readers, like: int = 0
+) -> Array:
+    """Return this rank's share of an array, flat in the layout `target`.
 
-    Args:   array: a name in the checkpoint, or that of one copy. If it has a copy for each rank or node, the shares add up to
-                the sum of all copies, in f64.
-            like: the checkpoint's layout to prefer, if several equal `target`.
+    Only the pages that it fills take memory.
+
+    Args:
+        array: a name in the checkpoint, or that of one copy. If it has a copy for each rank or
+            node, the shares add up to the sum of all copies, in f64.
+        like: the checkpoint's layout to prefer, if several equal `target`.
     Raises: BrokenCheckpoint.
     """
-    dtype = np.dtype(np.float64) if has_copies(source, array) else source.dtypes[name_and_copy(array)[0]]
+    dtype = (
+        np.dtype(np.float64)
+        if has_copies(source, array)
+        else source.dtypes[name_and_copy(array)[0]]
+    )
     everything = [slice(0, target.size)]
     same = source.same_layout(target, like)
     if same is not None:
         return _read_dealt(source, array, same, everything, readers, dtype)[0]
     share = np.zeros(target.size, dtype)
     for layout, pieces in source.intersections(target, everything).items():
-        in_turn = Readers((readers.rank + layout) % readers.size, readers.size)  # not the same rank for all small layouts
-        stored, filled = _read_dealt(source, array, layout, [piece.run for piece in pieces], in_turn, dtype)
+        # not the same rank for all small layouts
+        in_turn = Readers((readers.rank + layout) % readers.size, readers.size)
+        stored, filled = _read_dealt(
+            source, array, layout, [piece.run for piece in pieces], in_turn, dtype
+        )
         for piece in pieces:
             for rows in piece.source.rows(boxes.within(filled, piece.run.start, piece.run.stop)):
                 if common := piece.restricted(rows):
@@ -86,9 +103,16 @@ def has_copies(source: CheckpointReader, array: str) -> bool:
 
 
 def _read_dealt(
-    source: CheckpointReader, array: str, layout: int, slices: Sequence[slice], readers: Readers, dtype: np.dtype
+    source: CheckpointReader,
+    array: str,
+    layout: int,
+    slices: Sequence[slice],
+    readers: Readers,
+    dtype: np.dtype,
 ) -> tuple[Array, list[slice]]:
-    """Return a flat array of that layout with this rank's runs that reach into these slices, and where it has filled it."""
+    """Return a flat array of that layout with this rank's runs that reach into these slices, and
+    where it has filled it.
+    """
     flat = np.zeros(source.layouts[layout].size, dtype)
     wanted = boxes.merged(slices)
     adds = has_copies(source, array)
@@ -101,10 +125,15 @@ def _read_dealt(
     return flat, boxes.merged(filled)
 
 
-def dealt(source: CheckpointReader, array: str, layout: int, readers: Readers) -> Iterator[tuple[Shard, list[StoredRun]]]:
-    """Yield the runs of an array that this rank reads, by shard. It reads the headers of these shards only.
+def dealt(
+    source: CheckpointReader, array: str, layout: int, readers: Readers
+) -> Iterator[tuple[Shard, list[StoredRun]]]:
+    """Yield the runs of an array that this rank reads, by shard.
 
-    Each shard's runs are cut into portions, and all portions are spread evenly over the ranks, and so over their nodes.
+    It reads the headers of these shards only.
+
+    Each shard's runs are cut into portions, and all portions are spread evenly over the ranks, and
+    so over their nodes.
     """
     spans = source.spans(array, layout)
     max_portions = max(1, readers.size // max(1, len(spans)))
@@ -125,7 +154,10 @@ def dealt(source: CheckpointReader, array: str, layout: int, readers: Readers) -
 
 
 def assemble(comm: Communicator, share: Array, destinations: Sequence[Destination]) -> None:
-    """Fill the destinations from shares of which only one has each element. All bits stay as they are. Collective."""
+    """Fill the destinations from shares of which only one has each element.
+
+    All bits stay as they are. Collective.
+    """
     as_integers = share.view(f"u{share.itemsize}")
     for window in _windows(share.size, share.itemsize):
         values = comm.allreduce(as_integers[window].copy()).view(share.dtype)
@@ -133,9 +165,17 @@ def assemble(comm: Communicator, share: Array, destinations: Sequence[Destinatio
             into[...] = to_library(values[part], namespace(into))
 
 
-def add_sum(comm: Communicator, size: int, terms: Sequence[Summand], destinations: Sequence[Destination]) -> None:
-    """Add the sum of all ranks' terms, flat arrays of this size, to the destinations, times their weights. Collective."""
-    if not votes.any_true(comm, any(share[part].any() for share, slices in terms for part in slices)):
+def add_sum(
+    comm: Communicator, size: int, terms: Sequence[Summand], destinations: Sequence[Destination]
+) -> None:
+    """Add the sum of all ranks' terms, flat arrays of this size, to the destinations, times their
+    weights.
+
+    Collective.
+    """
+    if not votes.any_true(
+        comm, any(share[part].any() for share, slices in terms for part in slices)
+    ):
         return
     for window in _windows(size, np.dtype(np.float64).itemsize):
         total = np.zeros(window.stop - window.start, np.float64)
@@ -145,7 +185,9 @@ def add_sum(comm: Communicator, size: int, terms: Sequence[Summand], destination
         comm.allreduce(total)
         for destination in destinations:
             for into, part in _overlaps([destination], window):
-                into += to_library((destination.weight * total[part]).astype(into.dtype), namespace(into))
+                into += to_library(
+                    (destination.weight * total[part]).astype(into.dtype), namespace(into)
+                )
 
 
 def _windows(size: int, itemsize: int) -> list[slice]:
@@ -154,7 +196,9 @@ def _windows(size: int, itemsize: int) -> list[slice]:
 
 
 def _overlaps(destinations: Sequence[Destination], window: slice) -> Iterator[tuple[Array, slice]]:
-    """Yield the pieces of the destinations that lie in a window of the flat layout, each with its place in the window."""
+    """Yield the pieces of the destinations that lie in a window of the flat layout, each with its
+    place in the window.
+    """
     for start, array, _ in destinations:
         common = boxes.overlap(window, slice(start, start + array.size))
         if common.start < common.stop:

@@ -1,6 +1,7 @@
 """Parts of whole arrays, and the intersections of two layouts of such parts: integers only.
 
-A rank's flat array holds parts one after the other. Each part is a box of a whole array, in row-major order.
+A rank's flat array holds parts one after the other. Each part is a box of a whole array, in
+row-major order.
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ Box = tuple[tuple[int, int], ...]
 
 
 class ArrayPart(NamedTuple):
-    """A box of a whole array, which has this name and shape. start: the part's offset in the flat array."""
+    """A box of a whole array, which has this name and shape.
+
+    start: the part's offset in the flat array.
+    """
 
     name: str
     shape: tuple[int, ...]
@@ -36,9 +40,18 @@ class ArrayPart(NamedTuple):
         return self.start + prod(self.extent)
 
     def run(self, box: Box) -> slice:
-        """Return the shortest run of the flat array that contains a box. box: within this part's box, not empty."""
-        last = self.start + sum((b - 1 - at) * step for (_, b), (at, _), step in zip(box, self.box, self._steps(), strict=True))
-        first = self.start + sum((a - at) * step for (a, _), (at, _), step in zip(box, self.box, self._steps(), strict=True))
+        """Return the shortest run of the flat array that contains a box.
+
+        box: within this part's box, not empty.
+        """
+        last = self.start + sum(
+            (b - 1 - at) * step
+            for (_, b), (at, _), step in zip(box, self.box, self._steps(), strict=True)
+        )
+        first = self.start + sum(
+            (a - at) * step
+            for (a, _), (at, _), step in zip(box, self.box, self._steps(), strict=True)
+        )
         return slice(first, last + 1)
 
     def view(self, flat: Array, box: Box) -> Array:
@@ -49,7 +62,9 @@ class ArrayPart(NamedTuple):
         return view
 
     def rows(self, slices: Sequence[slice]) -> Iterator[Box]:
-        """Yield the rows (along the first dim) that have elements in these slices of the flat array, as boxes."""
+        """Yield the rows (along the first dim) that have elements in these slices of the flat
+        array, as boxes.
+        """
         if not self.box:
             yield from ((),) * any(part.start <= self.start < part.stop for part in slices)
             return
@@ -67,7 +82,9 @@ class ArrayPart(NamedTuple):
 
 
 class Intersection(NamedTuple):
-    """The box that a part in the writer's layout (source) and a part in the reader's layout (target) have in common."""
+    """The box that a part in the writer's layout (source) and a part in the reader's layout
+    (target) have in common.
+    """
 
     source: ArrayPart
     target: ArrayPart
@@ -93,8 +110,11 @@ def part(name: str, shape: Sequence[int], box: Iterable[Sequence[int]], start: i
     return ArrayPart(name, tuple(shape), tuple((a, b) for a, b in box), start)
 
 
-def intersections(sources: Sequence[ArrayPart], targets: Sequence[ArrayPart], slices: Sequence[slice]) -> list[Intersection]:
-    """Return the intersections of source and target parts, in the rows that have elements in these slices of the target's array.
+def intersections(
+    sources: Sequence[ArrayPart], targets: Sequence[ArrayPart], slices: Sequence[slice]
+) -> list[Intersection]:
+    """Return the intersections of source and target parts, in the rows that have elements in these
+    slices of the target's array.
 
     >>> four = part("w", (4, 2), [(0, 4), (0, 2)], 0)
     >>> below = part("w", (4, 2), [(2, 4), (0, 2)], 16)

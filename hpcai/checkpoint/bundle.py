@@ -1,6 +1,7 @@
 """Named arrays of any shapes and dtypes as one array of bytes, for a checkpoint or a broadcast.
 
-The bytes are: the length of a header (8 bytes, little-endian), the header (JSON), and the arrays one after the other.
+The bytes are: the length of a header (8 bytes, little-endian), the header (JSON), and the arrays
+one after the other.
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError
 
 UNTRAINED = "untrained"
-"""The name of the bundle in which a checkpoint holds a model's untrained state (see nn/untrained.py)."""
+"""The name of the bundle in which a checkpoint holds a model's untrained state (see
+nn/untrained.py).
+"""
 
 _LENGTH_BYTES = 8
 
@@ -27,14 +30,19 @@ def pack(arrays: Mapping[str, Array]) -> Array:
     >>> unpack(pack({"mask": np.array([True, False]), "calls": np.array(7)}))
     {'mask': array([ True, False]), 'calls': array(7)}
     """
-    header = json.dumps([[name, array.dtype.name, array.shape] for name, array in arrays.items()]).encode()
+    header = json.dumps(
+        [[name, array.dtype.name, array.shape] for name, array in arrays.items()]
+    ).encode()
     start = np.frombuffer(len(header).to_bytes(_LENGTH_BYTES, "little") + header, np.int8)
     contents = [np.ascontiguousarray(array).reshape(-1).view(np.int8) for array in arrays.values()]
     return np.concatenate([start, *contents])
 
 
 def unpack(bundle: Array) -> dict[str, Array]:
-    """Return the arrays of a bundle, as views of it. Raises: CheckpointError if `pack` did not make it."""
+    """Return the arrays of a bundle, as views of it.
+
+    Raises: CheckpointError if `pack` did not make it.
+    """
     start = _LENGTH_BYTES + int.from_bytes(bundle[:_LENGTH_BYTES].tobytes(), "little")
     arrays = {}
     try:
@@ -48,5 +56,8 @@ def unpack(bundle: Array) -> dict[str, Array]:
 
 
 def untrained_of(checkpoint: CheckpointReader) -> dict[str, Array]:
-    """Return the untrained state of a checkpoint's model by name; empty if it has none. Raises: CheckpointError."""
+    """Return the untrained state of a checkpoint's model by name; empty if it has none.
+
+    Raises: CheckpointError.
+    """
     return unpack(checkpoint.whole(UNTRAINED, 0)) if UNTRAINED in checkpoint.dtypes else {}

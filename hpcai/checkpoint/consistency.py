@@ -1,6 +1,8 @@
-"""Checks of a manifest's fields against each other and against the files of its checkpoint, on integers and names only.
+"""Checks of a manifest's fields against each other and against the files of its checkpoint, on
+integers and names only.
 
-All checks run before an array is allocated or a shard is opened. Their time grows like that of sorting the manifest's entries.
+All checks run before an array is allocated or a shard is opened. Their time grows like that of
+sorting the manifest's entries.
 """
 
 from __future__ import annotations
@@ -21,13 +23,21 @@ from hpcai.core.arena import ALIGN
 from hpcai.core.text import counted
 
 PARTIAL = ("memory", "residual", "owed")
-"""The arrays that may lack elements: the residuals of compression, which only some parameters have."""
+"""The arrays that may lack elements: the residuals of compression, which only some parameters have.
+"""
 
 WITHOUT_LAYOUT = ("reducer.", "levels", "untrained", "state.")
 """The beginnings of the names of arrays that are not laid out like the parameters."""
 
-REQUIRED_FIELDS: dict[str, tuple[str, ...]] = {"number": ("mean", "deviation"), "numbers": ("values", "columns"), "hashed": ()}
-"""The fields that describe a column or label of each kind, besides its name. Other kinds need "values"."""
+REQUIRED_FIELDS: dict[str, tuple[str, ...]] = {
+    "number": ("mean", "deviation"),
+    "numbers": ("values", "columns"),
+    "hashed": (),
+}
+"""The fields that describe a column or label of each kind, besides its name.
+
+Other kinds need "values".
+"""
 
 
 def check(fields: dict[str, Any], name: str) -> None:
@@ -44,10 +54,18 @@ def check(fields: dict[str, Any], name: str) -> None:
         _progress(step, meta["progress"])
         _mesh(meta, len(layouts))
     elif len(layouts) != 1:
-        raise SchemaError(f"has {len(layouts)}; expected 1 in a checkpoint of the kind {fields['kind']}", "layouts")
+        raise SchemaError(
+            f"has {len(layouts)}; expected 1 in a checkpoint of the kind {fields['kind']}",
+            "layouts",
+        )
     _encoding(meta.get("encoding") or {"label": None})
-    if "base" in meta["identity"] and not {"lora_rank", "lora_alpha", "lora_targets"} <= meta["identity"].keys():
-        raise SchemaError("names a base model, but lacks the settings of its adapters", "meta.identity")
+    if (
+        "base" in meta["identity"]
+        and not {"lora_rank", "lora_alpha", "lora_targets"} <= meta["identity"].keys()
+    ):
+        raise SchemaError(
+            "names a base model, but lacks the settings of its adapters", "meta.identity"
+        )
     shapes = _shapes(meta["identity"]["parameters"])
     shared: dict[str, set[Box]] = {name: set() for name in shapes}
     for i, (size, parts) in enumerate(layouts):
@@ -55,23 +73,33 @@ def check(fields: dict[str, Any], name: str) -> None:
     for name, shape in shapes.items():
         if not _tiled(sorted(shared[name]), shape):
             raise SchemaError(
-                f"do not have each element of the parameter {describe_json(name)} of shape {shape} exactly once", "layouts"
+                f"do not have each element of the parameter {describe_json(name)} of shape "
+                f"{shape} exactly once",
+                "layouts",
             )
 
 
 def check_shards(manifest: Manifest) -> None:
-    """Check that the shards together hold whole arrays of the manifest's layouts. Raises: SchemaError."""
+    """Check that the shards together hold whole arrays of the manifest's layouts.
+
+    Raises: SchemaError.
+    """
     spans: dict[tuple[int, str], list[ArraySpan]] = {}
     dtypes: dict[str, str] = {}
     seen = set[str]()
     for i, shard in enumerate(manifest.shards):
         if shard.file in seen:
-            raise SchemaError(f"is {describe_json(shard.file)}, which is also an earlier shard's file", f"shards[{i}].file")
+            raise SchemaError(
+                f"is {describe_json(shard.file)}, which is also an earlier shard's file",
+                f"shards[{i}].file",
+            )
         seen.add(shard.file)
         _shard(f"shards[{i}]", shard, len(manifest.layouts))
         for span in shard.spans:
             if dtypes.setdefault(span.array, span.dtype) != span.dtype:
-                raise SchemaError(f"have {span.array} as {span.dtype} and as {dtypes[span.array]}", "shards")
+                raise SchemaError(
+                    f"have {span.array} as {span.dtype} and as {dtypes[span.array]}", "shards"
+                )
             spans.setdefault((span.layout, span.array), []).append(span)
     for (layout, _), of_array in spans.items():
         copies = _copies(of_array, learners(manifest.meta))
@@ -80,14 +108,19 @@ def check_shards(manifest: Manifest) -> None:
     filled = sum(layout.size > 0 for layout in manifest.layouts)
     for array in {"params", *dtypes}:
         if array.startswith(("params", "optimizer.")) and layout_counts[array] != filled:
-            raise SchemaError(f"have {array} of {layout_counts[array]} layouts instead of {filled}", "shards")
+            raise SchemaError(
+                f"have {array} of {layout_counts[array]} layouts instead of {filled}", "shards"
+            )
     _levels(manifest)
     if manifest.kind == "state":
         _state(manifest.meta["state"]["index"], dtypes, spans.get((0, "state.shared"), []))
 
 
 def files(shards: Sequence[Shard], sizes: dict[str, int]) -> str:
-    """Return what is wrong with the shards' files; empty if they match the manifest. sizes: bytes by name (`Store.files`)."""
+    """Return what is wrong with the shards' files; empty if they match the manifest.
+
+    sizes: bytes by name (`Store.files`).
+    """
     for shard in shards:
         file = shard.file
         expected = shard.nbytes
@@ -108,7 +141,8 @@ def _progress(step: int, progress: dict[str, Any]) -> None:
     for i, record in enumerate(progress["history"]):
         if not before < record["step"] <= step:
             raise SchemaError(
-                f"is {record['step']}; expected a step after {before}, up to {step}", f"meta.progress.history[{i}].step"
+                f"is {record['step']}; expected a step after {before}, up to {step}",
+                f"meta.progress.history[{i}].step",
             )
         before = record["step"]
 
@@ -116,31 +150,58 @@ def _progress(step: int, progress: dict[str, Any]) -> None:
 def _mesh(meta: dict[str, Any], layouts: int) -> None:
     mesh = meta["mesh"]
     if mesh["dp"] * mesh["tp"] * mesh["pp"] != meta["ranks"]:
-        raise SchemaError(f"is {meta['ranks']}, where the mesh is {mesh['dp']} x {mesh['tp']} x {mesh['pp']}", "meta.ranks")
+        raise SchemaError(
+            f"is {meta['ranks']}, where the mesh is {mesh['dp']} x {mesh['tp']} x {mesh['pp']}",
+            "meta.ranks",
+        )
     if learners(meta) < 1:
-        raise SchemaError(f"is {meta['servers']}, where the mesh has dp={mesh['dp']}", "meta.servers")
+        raise SchemaError(
+            f"is {meta['servers']}, where the mesh has dp={mesh['dp']}", "meta.servers"
+        )
     for field, count in (("layouts", layouts), ("meta.counters", len(meta["counters"]))):
         if count != mesh["tp"] * mesh["pp"]:
-            raise SchemaError(f"has {count}, where the mesh has {mesh['tp']} x {mesh['pp']} places", field)
+            raise SchemaError(
+                f"has {count}, where the mesh has {mesh['tp']} x {mesh['pp']} places", field
+            )
     end = 0
     cut = meta.get("cut") or []
     for i, (start, stop) in enumerate(cut):
         if start != end or stop <= start:
-            raise SchemaError(f"is {[start, stop]}; expected layers from {end} on", f"meta.cut[{i}]")
+            raise SchemaError(
+                f"is {[start, stop]}; expected layers from {end} on", f"meta.cut[{i}]"
+            )
         end = stop
     if len(cut) % mesh["pp"]:
-        raise SchemaError(f"has {counted(len(cut), 'stage')}, where the mesh has pp={mesh['pp']}", "meta.cut")
+        raise SchemaError(
+            f"has {counted(len(cut), 'stage')}, where the mesh has pp={mesh['pp']}", "meta.cut"
+        )
 
 
 def _encoding(encoding: dict[str, Any]) -> None:
-    if any(column and column["kind"] == "hashed" for column in encoding.get("columns") or []) and "hash_bits" not in encoding:
+    if (
+        any(column and column["kind"] == "hashed" for column in encoding.get("columns") or [])
+        and "hash_bits" not in encoding
+    ):
         raise SchemaError("is missing, but there are hashed columns", "meta.encoding.hash_bits")
     columns = [(f"columns[{i}]", column) for i, column in enumerate(encoding.get("columns") or [])]
-    columns += [(f"label.columns[{i}]", column) for i, column in enumerate((encoding["label"] or {}).get("columns", []))]
-    for field, meaning in (*columns, *([("label", encoding["label"])] if encoding["label"] else [])):
+    columns += [
+        (f"label.columns[{i}]", column)
+        for i, column in enumerate((encoding["label"] or {}).get("columns", []))
+    ]
+    for field, meaning in (
+        *columns,
+        *([("label", encoding["label"])] if encoding["label"] else []),
+    ):
         required = REQUIRED_FIELDS.get((meaning or {}).get("kind", ""), ("values",))
-        if meaning is None or (field != "label" and "name" not in meaning) or not all(name in meaning for name in required):
-            raise SchemaError(f"is not described by {' and '.join(('a name', *required))}", f"meta.encoding.{field}")
+        if (
+            meaning is None
+            or (field != "label" and "name" not in meaning)
+            or not all(name in meaning for name in required)
+        ):
+            raise SchemaError(
+                f"is not described by {' and '.join(('a name', *required))}",
+                f"meta.encoding.{field}",
+            )
         if "date" in meaning and "part" not in meaning:
             raise SchemaError("is of a date, but does not name its part", f"meta.encoding.{field}")
 
@@ -150,23 +211,32 @@ def _shapes(parameters: list[Any]) -> dict[str, list[int]]:
     for i, (name, shape) in enumerate(parameters):
         if name in shapes:
             raise SchemaError(
-                f"is {describe_json(name)}, which is also an earlier parameter's name", f"meta.identity.parameters[{i}][0]"
+                f"is {describe_json(name)}, which is also an earlier parameter's name",
+                f"meta.identity.parameters[{i}][0]",
             )
         shapes[name] = shape
     return shapes
 
 
-def _parts(field: str, size: int, parts: list[Any], shapes: dict[str, list[int]], into: dict[str, set[Box]]) -> None:
-    """Check that a layout's parts are boxes of existing parameters, placed as an arena places them; add the boxes to `into`."""
+def _parts(
+    field: str, size: int, parts: list[Any], shapes: dict[str, list[int]], into: dict[str, set[Box]]
+) -> None:
+    """Check that a layout's parts are boxes of existing parameters, placed as an arena places them;
+    add the boxes to `into`.
+    """
     end = 0
     for i, (name, shape, box, start) in enumerate(parts):
         part_field = f"{field}[1][{i}]"
         if shapes.get(name) != shape:
             qualifier = f"of shape {shapes[name]} " if name in shapes else "not "
             raise SchemaError(
-                f"is {describe_json(name)} of shape {shape}, which is {qualifier}in meta.identity.parameters", part_field
+                f"is {describe_json(name)} of shape {shape}, which is {qualifier}in "
+                "meta.identity.parameters",
+                part_field,
             )
-        if len(box) != len(shape) or not all(a <= b <= n for (a, b), n in zip(box, shape, strict=True)):
+        if len(box) != len(shape) or not all(
+            a <= b <= n for (a, b), n in zip(box, shape, strict=True)
+        ):
             raise SchemaError(f"is {box}, of shape {shape}", f"{part_field}[2]")
         if start != end:
             raise SchemaError(f"is {start}; the part before ends at {end}", f"{part_field}[3]")
@@ -177,7 +247,8 @@ def _parts(field: str, size: int, parts: list[Any], shapes: dict[str, list[int]]
 
 
 def _tiled(cut: Sequence[Box], shape: Sequence[int]) -> bool:
-    """Return whether sorted boxes cover each element of an array of this shape exactly once, cut along one dim after the other.
+    """Return whether sorted boxes cover each element of an array of this shape exactly once, cut
+    along one dim after the other.
 
     >>> _tiled([((0, 2), (0, 1)), ((0, 2), (1, 3)), ((2, 4), (0, 3))], (4, 3))
     True
@@ -197,26 +268,40 @@ def _tiled(cut: Sequence[Box], shape: Sequence[int]) -> bool:
 
 
 def _shard(field: str, shard: Shard, layouts: int) -> None:
-    """Check that a shard's spans fill its file, and that each has as many bytes as its elements need."""
+    """Check that a shard's spans fill its file, and that each has as many bytes as its elements
+    need.
+    """
     for i, span in enumerate(shard.spans):
         span_field = f"{field}.spans[{i}]"
         if span.layout >= layouts:
-            raise SchemaError(f"is {span.layout}, of {counted(layouts, 'layout')}", f"{span_field}[1]")
+            raise SchemaError(
+                f"is {span.layout}, of {counted(layouts, 'layout')}", f"{span_field}[1]"
+            )
         is_numbered = span.array in ("memory", "residual") or span.array.startswith("replica.")
         if bool(span.copies) != is_numbered or not all(span.copies):
-            raise SchemaError(f"does not number the copies of {span.array} rightly", f"{span_field}[8]")
+            raise SchemaError(
+                f"does not number the copies of {span.array} rightly", f"{span_field}[8]"
+            )
         if span.elements > (span.stop - span.start) * max(1, sum(map(len, span.copies))):
-            raise SchemaError(f"has {counted(span.elements, 'element')} from {span.start} to {span.stop}", span_field)
+            raise SchemaError(
+                f"has {counted(span.elements, 'element')} from {span.start} to {span.stop}",
+                span_field,
+            )
         fewest_bytes = (span.elements - span.zeros) * itemsize(span.dtype) + span.zeros // 8
         if span.zeros > span.elements or span.nbytes < fewest_bytes:
-            raise SchemaError(f"has {counted(span.nbytes, 'byte')} for {counted(span.elements, 'element')}", span_field)
+            raise SchemaError(
+                f"has {counted(span.nbytes, 'byte')} for {counted(span.elements, 'element')}",
+                span_field,
+            )
     end = shard.header_bytes + sum(span.nbytes for span in shard.spans)
     if shard.nbytes != end:
         raise SchemaError(f"is {shard.nbytes}; its runs end at {end}", f"{field}.bytes")
 
 
 def _copies(spans: Sequence[ArraySpan], ranks: int) -> int:
-    """Return the number of copies of one array of one layout: one, or one for each node, or for each rank that computes."""
+    """Return the number of copies of one array of one layout: one, or one for each node, or for
+    each rank that computes.
+    """
     numbers = [copies for span in spans for copies in span.copies]
     if not numbers:
         return 1
@@ -232,7 +317,9 @@ def _copies(spans: Sequence[ArraySpan], ranks: int) -> int:
 
 
 def _elements(spans: Sequence[ArraySpan], copies: int, size: int) -> None:
-    """Check that all copies of one array have equally many elements, and all of a layout of this size unless it is partial."""
+    """Check that all copies of one array have equally many elements, and all of a layout of this
+    size unless it is partial.
+    """
     array = spans[0].array
     layout = spans[0].layout
     elements = sum(span.elements for span in spans)
@@ -240,29 +327,47 @@ def _elements(spans: Sequence[ArraySpan], copies: int, size: int) -> None:
     if array.startswith(WITHOUT_LAYOUT):
         size = end
     if end > size:
-        raise SchemaError(f"have {array} up to element {end}, where layout {layout} has {size}", "shards")
-    fits = elements <= copies * size and elements % copies == 0 if array in PARTIAL else elements == copies * size
+        raise SchemaError(
+            f"have {array} up to element {end}, where layout {layout} has {size}", "shards"
+        )
+    fits = (
+        elements <= copies * size and elements % copies == 0
+        if array in PARTIAL
+        else elements == copies * size
+    )
     if not fits:
         each = f" in each of {copies} copies" if copies > 1 else ""
-        raise SchemaError(f"have {counted(elements, 'element')} of {array}, where layout {layout} has {size}{each}", "shards")
+        raise SchemaError(
+            f"have {counted(elements, 'element')} of {array}, where layout {layout} has "
+            f"{size}{each}",
+            "shards",
+        )
 
 
 def _levels(manifest: Manifest) -> None:
     """Check that the array `levels` has the bytes of the quantized parameters."""
     expected = sum(level_bytes(shape, dtype) for _, shape, dtype in manifest.meta.get("levels", []))
-    stored = sum(span.elements for shard in manifest.shards for span in shard.spans if span.array == "levels")
+    stored = sum(
+        span.elements for shard in manifest.shards for span in shard.spans if span.array == "levels"
+    )
     if stored != expected:
-        raise SchemaError(f"have {counted(stored, 'byte')} of levels, where meta.levels has {expected}", "shards")
+        raise SchemaError(
+            f"have {counted(stored, 'byte')} of levels, where meta.levels has {expected}", "shards"
+        )
 
 
 def _state(index: int, dtypes: dict[str, str], shared: Sequence[ArraySpan]) -> None:
     """Check that the arrays of tracked state are bytes, and that its index begins within them."""
     for array, dtype in dtypes.items():
         if not array.startswith("state.") or dtype != "int8":
-            raise SchemaError(f"have {array} as {dtype} in a checkpoint of the kind state", "shards")
+            raise SchemaError(
+                f"have {array} as {dtype} in a checkpoint of the kind state", "shards"
+            )
     nbytes = max((span.stop for span in shared), default=0)
     if index >= nbytes:
-        raise SchemaError(f"is {index}, where state.shared has {counted(nbytes, 'byte')}", "meta.state.index")
+        raise SchemaError(
+            f"is {index}, where state.shared has {counted(nbytes, 'byte')}", "meta.state.index"
+        )
 
 
 def level_bytes(shape: Sequence[int], dtype: str) -> int:

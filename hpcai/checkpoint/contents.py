@@ -1,4 +1,7 @@
-"""What a manifest says, as types. Its size grows with the nodes and the arrays, not with the ranks or the runs."""
+"""What a manifest says, as types.
+
+Its size grows with the nodes and the arrays, not with the ranks or the runs.
+"""
 
 from __future__ import annotations
 
@@ -20,16 +23,25 @@ class KindWords(NamedTuple):
 
 
 KINDS: dict[Kind, KindWords] = {
-    "training": KindWords("a run of hpcai.train or hpcai.fit", "use hpcai.load, or give another folder"),
+    "training": KindWords(
+        "a run of hpcai.train or hpcai.fit", "use hpcai.load, or give another folder"
+    ),
     "model": KindWords("parameters alone", "begin a run from it with --weights"),
     "agent": KindWords("an agent of hpcai.rl", "use hpcai.rl.load, or give another folder"),
-    "embeddings": KindWords("tables of hpcai.Embeddings", "use Embeddings.restore, or give another folder"),
-    "state": KindWords("the state that an hpcai.Run tracks", "resume it with its own program, or give another folder"),
+    "embeddings": KindWords(
+        "tables of hpcai.Embeddings", "use Embeddings.restore, or give another folder"
+    ),
+    "state": KindWords(
+        "the state that an hpcai.Run tracks",
+        "resume it with its own program, or give another folder",
+    ),
 }
 
 
 class FlatLayout(NamedTuple):
-    """The layout of a writer's flat arrays: their length in elements, and the parts of whole arrays in them."""
+    """The layout of a writer's flat arrays: their length in elements, and the parts of whole arrays
+    in them.
+    """
 
     size: int
     parts: tuple[ArrayPart, ...]
@@ -55,7 +67,10 @@ class ArraySpan(NamedTuple):
 
 
 class Shard(NamedTuple):
-    """A file of a checkpoint. runs: only in formats 2 to 5, whose manifests list them; else the file's header has them."""
+    """A file of a checkpoint.
+
+    runs: only in formats 2 to 5, whose manifests list them; else the file's header has them.
+    """
 
     file: str
     nbytes: int
@@ -68,7 +83,8 @@ class Shard(NamedTuple):
 class Manifest(NamedTuple):
     """The description of a checkpoint.
 
-    meta: JSON with all that is not an array. layouts: one for each position along the pipeline and tensor axes.
+    meta: JSON with all that is not an array. layouts: one for each position along the pipeline and
+    tensor axes.
     """
 
     kind: Kind
@@ -103,7 +119,9 @@ def _span(array: str, layout: int, dtype: str, runs: list[StoredRun]) -> ArraySp
 
 
 def _as_ranges(numbers: list[int]) -> tuple[range, ...]:
-    """Return ascending numbers as ranges. The ranks of a node are one range, whether they are placed in blocks or in turn.
+    """Return ascending numbers as ranges.
+
+    The ranks of a node are one range, whether they are placed in blocks or in turn.
 
     >>> _as_ranges([1, 4, 7, 8])
     (range(1, 8, 3), range(8, 9))

@@ -1,6 +1,8 @@
-"""Typed views of what a manifest's `meta` says: the model, its inputs and its adapters, and the run that made it.
+"""Typed views of what a manifest's `meta` says: the model, its inputs and its adapters, and the run
+that made it.
 
-manifest.schema.json has checked the fields. What an earlier version did not store gets its default here.
+manifest.schema.json has checked the fields. What an earlier version did not store gets its default
+here.
 """
 
 from __future__ import annotations
@@ -53,7 +55,10 @@ class ModelInputs(NamedTuple):
 
 
 class StoredAdapters(NamedTuple):
-    """The adapters of a LoRA run. tokens: those whose rows are trained. base_digest: of the model that was frozen."""
+    """The adapters of a LoRA run.
+
+    tokens: those whose rows are trained. base_digest: of the model that was frozen.
+    """
 
     rank: int
     alpha: float
@@ -93,7 +98,9 @@ class StoredModel:
         adapters = None
         if "base" in identity:
             tokens = tuple(identity.get("lora_tokens", ()))
-            adapters = StoredAdapters(identity["lora_rank"], identity["lora_alpha"], tokens, identity["base"])
+            adapters = StoredAdapters(
+                identity["lora_rank"], identity["lora_alpha"], tokens, identity["base"]
+            )
         return cls(
             name=name,
             dtype=identity["dtype"],
@@ -107,7 +114,10 @@ class StoredModel:
 
     @property
     def is_builtin(self) -> bool:
-        """Whether hpcai can build the model. The name does not tell: a user's own model may be called mlp or gpt too."""
+        """Whether hpcai can build the model.
+
+        The name does not tell: a user's own model may be called mlp or gpt too.
+        """
         return self.name in MODELS and not self.inputs.own_model
 
     @property
@@ -118,7 +128,11 @@ class StoredModel:
     @property
     def label(self) -> str:
         """The model's name, for messages."""
-        return f"{self.name} (your own)" if self.inputs.own_model and self.name in MODELS else self.name
+        return (
+            f"{self.name} (your own)"
+            if self.inputs.own_model and self.name in MODELS
+            else self.name
+        )
 
     @cached_property
     def shapes(self) -> dict[str, tuple[int, ...]]:
@@ -138,13 +152,17 @@ class StoredModel:
 
     def build(self, split: Split = WHOLE) -> Model:
         """Return a built-in model, without adapters. Raises: UsageError."""
-        return self.spec.build(self.inputs.model_shape, self.inputs.classes, split, self.inputs.targets)
+        return self.spec.build(
+            self.inputs.model_shape, self.inputs.classes, split, self.inputs.targets
+        )
 
     def with_context(self, context: int) -> StoredModel:
         """Return a language model for windows of another length. It keeps its positions."""
         architecture = self.transformer.with_context(context).architecture
         identity = {**self.identity, "context": context, "architecture": architecture.to_json()}
-        return replace(self, identity=identity, inputs=self.inputs._replace(context=context, shape=(context,)))
+        return replace(
+            self, identity=identity, inputs=self.inputs._replace(context=context, shape=(context,))
+        )
 
 
 class StoredMesh(NamedTuple):
@@ -163,9 +181,12 @@ class StoredBuckets(NamedTuple):
 
 
 class RunMetadata(NamedTuple):
-    """The run that wrote a checkpoint. A model without a run has one rank, and nothing in the other fields.
+    """The run that wrote a checkpoint.
 
-    parents: the checkpoints from which this one was made, each with `relation`, `digest` and `path`.
+    A model without a run has one rank, and nothing in the other fields.
+
+    parents: the checkpoints from which this one was made, each with `relation`, `digest` and
+    `path`.
     cut: start and stop of the layers of each pipeline stage; empty without a pipeline.
     buckets: how the gradient was cut; None in versions that did not record it.
     base_places: of a LoRA run, where its base model was; see adapters.places_of.
@@ -193,7 +214,9 @@ class RunMetadata(NamedTuple):
             mesh=StoredMesh(**meta["mesh"]) if "mesh" in meta else StoredMesh(ranks, 1, 1),
             parents=tuple(meta.get("parents") or ()),
             cut=meta.get("cut") or (),
-            buckets=StoredBuckets(meta["buckets"]["bytes"], meta["buckets"]["layout"]) if "buckets" in meta else None,
+            buckets=StoredBuckets(meta["buckets"]["bytes"], meta["buckets"]["layout"])
+            if "buckets" in meta
+            else None,
             base_places=tuple(meta.get("base") or ()),
             provenance=meta.get("provenance") or {},
             data=meta.get("data"),

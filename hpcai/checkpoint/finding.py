@@ -1,4 +1,5 @@
-"""Finds the checkpoint that a path or URL means: a run's folder, a folder of checkpoints, one checkpoint, or a pretrained model.
+"""Finds the checkpoint that a path or URL means: a run's folder, a folder of checkpoints, one
+checkpoint, or a pretrained model.
 
 If there is no checkpoint, the error says what the folder contains instead.
 """
@@ -33,7 +34,9 @@ ADVICE = "give a run's folder, its folder of checkpoints or one checkpoint (step
 
 
 def resolve(path: str) -> tuple[Store, str]:
-    """Return the store that a path or URL means, and the name of the checkpoint in it; an empty name means any."""
+    """Return the store that a path or URL means, and the name of the checkpoint in it; an empty
+    name means any.
+    """
     for candidate in (path.rstrip("/") + "/checkpoints", path):
         if (store := storage.open_store(candidate)).names():
             return store, ""
@@ -45,9 +48,9 @@ def newest(path: str) -> CheckpointReader:
 
     A folder of transformers, or the name of a model on the hub, opens as a checkpoint of step 0.
 
-    Raises: CheckpointError if there is no checkpoint or all are damaged, with the newest one's error. Also if a newer version of
-        hpcai has written the checkpoint, since the user does not mean an older checkpoint; and if it is the state of
-        an hpcai.Run.
+    Raises: CheckpointError if there is no checkpoint or all are damaged, with the newest one's
+        error. Also if a newer version of hpcai has written the checkpoint, since the user does not
+        mean an older checkpoint; and if it is the state of an hpcai.Run.
     """
     if folder := hub.folder_of(path):
         return PretrainedReader(path, folder)
@@ -62,15 +65,24 @@ def newest(path: str) -> CheckpointReader:
 
 
 def search(
-    store: Store, name: str, use: Callable[[CheckpointReader], T], comm: Communicator | None = None, warns: bool = True
+    store: Store,
+    name: str,
+    use: Callable[[CheckpointReader], T],
+    comm: Communicator | None = None,
+    warns: bool = True,
 ) -> T | None:
-    """Return the result of `use` for the newest checkpoint that is not broken; None if the store has no checkpoints.
+    """Return the result of `use` for the newest checkpoint that is not broken; None if the store
+    has no checkpoints.
 
-    Args:   name: the only checkpoint to try; empty for all of the store.
-            use: reads what the caller needs. If it raises BrokenCheckpoint on any rank, the checkpoint before is tried.
-            comm: the ranks that call, and all run `use`. Only rank 0 lists the store and reads manifests.
-            warns: whether each checkpoint that is skipped is named on rank 0's stderr.
-    Raises: BrokenCheckpoint if all are broken; NewerCheckpoint, since the user does not mean an older one. On all ranks.
+    Args:
+        name: the only checkpoint to try; empty for all of the store.
+        use: reads what the caller needs. If it raises BrokenCheckpoint on any rank, the checkpoint
+            before is tried.
+        comm: the ranks that call, and all run `use`. Only rank 0 lists the store and reads
+            manifests.
+        warns: whether each checkpoint that is skipped is named on rank 0's stderr.
+    Raises: BrokenCheckpoint if all are broken; NewerCheckpoint, since the user does not mean an
+        older one. On all ranks.
     """
 
     def on_root(work: Callable[[], R]) -> R:
@@ -94,12 +106,15 @@ def search(
             if warns and (comm is None or comm.rank == 0):
                 log.warn(f"{error}; it is skipped")
     if failures:
-        raise BrokenCheckpoint(f"all {len(failures)} checkpoints are broken; the newest: {failures[0]}")
+        raise BrokenCheckpoint(
+            f"all {len(failures)} checkpoints are broken; the newest: {failures[0]}"
+        )
     return None
 
 
 def find_file(checkpoint: str, file: str) -> Path | None:
-    """Return the nearest file of that name in a checkpoint's folder or its two parents; None if there is none, or for a URL.
+    """Return the nearest file of that name in a checkpoint's folder or its two parents; None if
+    there is none, or for a URL.
 
     Of a pretrained model only its own folder counts.
     """
@@ -108,11 +123,20 @@ def find_file(checkpoint: str, file: str) -> Path | None:
     if own := hub.folder_of(checkpoint):
         return own / file if (own / file).is_file() else None
     path = Path(checkpoint).absolute()
-    return next((folder / file for folder in (path, path.parent, path.parent.parent) if (folder / file).is_file()), None)
+    return next(
+        (
+            folder / file
+            for folder in (path, path.parent, path.parent.parent)
+            if (folder / file).is_file()
+        ),
+        None,
+    )
 
 
 def why_absent(store: Store, name: str) -> str:
-    """Return why there is no checkpoint of that name; empty if there is a checkpoint, even an incomplete one."""
+    """Return why there is no checkpoint of that name; empty if there is a checkpoint, even an
+    incomplete one.
+    """
     try:
         if isinstance(store, LocalStore):
             return _of_folder(store, store.folder / name)
@@ -135,7 +159,11 @@ def _others(store: Store) -> str:
     """Return a phrase about the other checkpoints in the store; empty if there are none."""
     names = store.names()
     several = (
-        f"{len(names)} checkpoints, {names[0]} to {names[-1]}" if names[1:] else f"the checkpoint {names[0]}" if names else ""
+        f"{len(names)} checkpoints, {names[0]} to {names[-1]}"
+        if names[1:]
+        else f"the checkpoint {names[0]}"
+        if names
+        else ""
     )
     return f", but beside it there {'are' if names[1:] else 'is'} {several}" if names else ""
 
@@ -149,4 +177,8 @@ def _nearest(folder: Path) -> str:
 def _listed(folder: Path) -> str:
     names = sorted(itertools.islice((entry.name for entry in os.scandir(folder)), 1000))
     more = f" and {len(names) - MAX_LISTED} more" if len(names) > MAX_LISTED else ""
-    return f"{', '.join(describe_json(name) for name in names[:MAX_LISTED])}{more}" if names else "nothing"
+    return (
+        f"{', '.join(describe_json(name) for name in names[:MAX_LISTED])}{more}"
+        if names
+        else "nothing"
+    )

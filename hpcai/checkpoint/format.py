@@ -1,9 +1,11 @@
-"""The format of checkpoints, and their reader: a folder step-N with a manifest, and a shard for each node that wrote something.
+"""The format of checkpoints, and their reader: a folder step-N with a manifest, and a shard for
+each node that wrote something.
 
-A shard (see shards.py) holds runs, that is contiguous ranges, of flat arrays. The manifest (see contents.py) records the layout
-of the flat arrays, one for each position along the pipeline and tensor axes, and which shards have a part of each array. So any
-number of ranks on any mesh can read the checkpoint. The manifest has checksums of itself and of the shards' headers, and these
-have checksums of all runs.
+A shard (see shards.py) holds runs, that is contiguous ranges, of flat arrays. The manifest (see
+contents.py) records the layout of the flat arrays, one for each position along the pipeline and
+tensor axes, and which shards have a part of each array. So any number of ranks on any mesh can read
+the checkpoint. The manifest has checksums of itself and of the shards' headers, and these have
+checksums of all runs.
 """
 
 from __future__ import annotations
@@ -37,20 +39,28 @@ class BrokenCheckpoint(CheckpointError):
 
 
 class NewerCheckpoint(BrokenCheckpoint):
-    """A checkpoint that a newer version has written. It is intact, so it must not be skipped or deleted."""
+    """A checkpoint that a newer version has written.
+
+    It is intact, so it must not be skipped or deleted.
+    """
 
 
 class Checkpoint(NamedTuple):
-    """Flat arrays by name, in the layout of one process, and the other data that a run needs to resume (`meta`, JSON)."""
+    """Flat arrays by name, in the layout of one process, and the other data that a run needs to
+    resume (`meta`, JSON).
+    """
 
     arrays: dict[str, Array]
     meta: dict[str, Any]
 
 
 class CheckpointReader:
-    """A checkpoint whose manifest was read. A shard's header is read when a run of that shard is first needed.
+    """A checkpoint whose manifest was read.
 
-    An array of which each rank or node has a copy is named NAME in `dtypes`, and one of its copies NAME.NUMBER.
+    A shard's header is read when a run of that shard is first needed.
+
+    An array of which each rank or node has a copy is named NAME in `dtypes`, and one of its copies
+    NAME.NUMBER.
     """
 
     def __init__(self, store: Readable, name: str, manifest: Manifest):
@@ -65,7 +75,10 @@ class CheckpointReader:
                 self._spans.setdefault((span.layout, span.array), []).append((shard, span))
         self._runs: dict[str, dict[tuple[int, str], list[StoredRun]]] = {}
         self.base: CheckpointReader | None = None
-        """Of a LoRA run: its base model, once `adapters.base_of` has checked it. It goes along to other ranks."""
+        """Of a LoRA run: its base model, once `adapters.base_of` has checked it.
+
+        It goes along to other ranks.
+        """
 
     @property
     def path(self) -> str:
@@ -92,7 +105,10 @@ class CheckpointReader:
         return digest == self.digest
 
     def fetch(self) -> CheckpointReader:
-        """Download parameters that cannot be read where they are; a checkpoint has none. Call it on one rank. Returns self."""
+        """Download parameters that cannot be read where they are; a checkpoint has none.
+
+        Call it on one rank. Returns self.
+        """
         return self
 
     def require_kind(self, *kinds: Kind) -> None:
@@ -100,28 +116,46 @@ class CheckpointReader:
         if self.kind not in kinds:
             found = KINDS[self.kind]
             raise CheckpointError(
-                f"expected a checkpoint of {KINDS[kinds[0]].holds}, got {found.holds} in {self.path}; {found.use}"
+                f"expected a checkpoint of {KINDS[kinds[0]].holds}, got {found.holds} in "
+                f"{self.path}; {found.use}"
             )
 
     def require_model(self) -> None:
-        """Raise CheckpointError for tracked state, the one kind of checkpoint that has no parameters."""
+        """Raise CheckpointError for tracked state, the one kind of checkpoint that has no
+        parameters.
+        """
         if self.kind == "state":
             self.require_kind("training")
 
     def spans(self, array: str, layout: int) -> list[tuple[Shard, ArraySpan]]:
-        """Return the shards that have a part of an array, or of one copy of it, each with its span of that array."""
+        """Return the shards that have a part of an array, or of one copy of it, each with its span
+        of that array.
+        """
         name, copy = name_and_copy(array)
         found = self._spans.get((layout, name), [])
         if copy is None:
             return found
-        return [(shard, span) for shard, span in found if any(copy in numbers for numbers in span.copies)]
+        return [
+            (shard, span)
+            for shard, span in found
+            if any(copy in numbers for numbers in span.copies)
+        ]
 
     def copies(self, array: str, layout: int) -> int:
-        """Return how many ranks or nodes of a layout have written a copy of their own of this array."""
-        return max((numbers[-1] + 1 for _, span in self.spans(array, layout) for numbers in span.copies), default=0)
+        """Return how many ranks or nodes of a layout have written a copy of their own of this
+        array.
+        """
+        return max(
+            (numbers[-1] + 1 for _, span in self.spans(array, layout) for numbers in span.copies),
+            default=0,
+        )
 
     def runs(self, shard: Shard, array: str, layout: int) -> list[StoredRun]:
-        """Return a shard's runs of an array, of one copy or of all copies, in the order of the file. Raises: BrokenCheckpoint."""
+        """Return a shard's runs of an array, of one copy or of all copies, in the order of the
+        file.
+
+        Raises: BrokenCheckpoint.
+        """
         return self._index(shard).get((layout, array), [])
 
     def values(self, shard: Shard, runs: Iterable[StoredRun]) -> Iterator[tuple[StoredRun, Array]]:
@@ -133,9 +167,17 @@ class CheckpointReader:
                 yield run, self._decoded(shard.file, run, raw[run.at - begin :][: run.nbytes])
 
     def read_into(
-        self, into: Array, array: str, layout: int, slices: Sequence[slice], partial: bool = False, offset: int = 0
+        self,
+        into: Array,
+        array: str,
+        layout: int,
+        slices: Sequence[slice],
+        partial: bool = False,
+        offset: int = 0,
     ) -> None:
-        """Fill these slices of `into`, a flat array of that layout. partial: leave elements that no run has unchanged.
+        """Fill these slices of `into`, a flat array of that layout.
+
+        partial: leave elements that no run has unchanged.
 
         offset: `into` is only the part of the flat array from this element on.
         Raises: BrokenCheckpoint if bytes are missing or differ from their checksum.
@@ -145,16 +187,28 @@ class CheckpointReader:
         for shard, span in self.spans(array, layout):
             if not boxes.within(wanted, span.start, span.stop):
                 continue
-            runs = [run for run in self.runs(shard, array, layout) if boxes.within(wanted, run.start, run.stop)]
+            runs = [
+                run
+                for run in self.runs(shard, array, layout)
+                if boxes.within(wanted, run.start, run.stop)
+            ]
             for run, values in self.values(shard, runs):
                 for part in boxes.within(wanted, run.start, run.stop):
-                    into[part.start - offset : part.stop - offset] = values[part.start - run.start : part.stop - run.start]
+                    into[part.start - offset : part.stop - offset] = values[
+                        part.start - run.start : part.stop - run.start
+                    ]
                     filled.append(part)
         if not partial and not boxes.covered(slices, filled):
             raise self._broken(f"the shards in {MANIFEST} lack a part of {array}")
 
     def fill(
-        self, into: Array, array: str, target: FlatLayout, slices: Sequence[slice], partial: bool = False, like: int = 0
+        self,
+        into: Array,
+        array: str,
+        target: FlatLayout,
+        slices: Sequence[slice],
+        partial: bool = False,
+        like: int = 0,
     ) -> None:
         """See the function `fill`."""
         same = self.same_layout(target, like)
@@ -162,23 +216,33 @@ class CheckpointReader:
             self.read_into(into, array, same, slices, partial)
             return
         for i, pieces in self.intersections(target, slices).items():
-            stored = np.zeros(self.layouts[i].size, into.dtype)  # only the pages that are filled take memory
+            # only the pages that are filled take memory
+            stored = np.zeros(self.layouts[i].size, into.dtype)
             self.read_into(stored, array, i, [piece.run for piece in pieces], partial)
             for piece in pieces:
                 piece.copy(stored, into)
 
     def same_layout(self, target: FlatLayout, like: int = 0) -> int | None:
-        """Return the index of a layout that equals `target`, preferably `like`; None if there is none."""
+        """Return the index of a layout that equals `target`, preferably `like`; None if there is
+        none.
+        """
         if like < len(self.layouts) and self.layouts[like] == target:
             return like
         return self.layouts.index(target) if target in self.layouts else None
 
-    def intersections(self, target: FlatLayout, slices: Sequence[slice]) -> dict[int, list[boxes.Intersection]]:
+    def intersections(
+        self, target: FlatLayout, slices: Sequence[slice]
+    ) -> dict[int, list[boxes.Intersection]]:
         """Return for each layout the boxes that these slices of `target` take from it.
 
-        A part that several layouts have, such as a norm under tensor parallelism, is taken from the last of them.
+        A part that several layouts have, such as a norm under tensor parallelism, is taken from the
+        last of them.
         """
-        last = {(part.name, part.box): i for i, layout in enumerate(self.layouts) for part in layout.parts}
+        last = {
+            (part.name, part.box): i
+            for i, layout in enumerate(self.layouts)
+            for part in layout.parts
+        }
         found = {}
         for i, layout in enumerate(self.layouts):
             parts = [part for part in layout.parts if last[part.name, part.box] == i]
@@ -187,14 +251,23 @@ class CheckpointReader:
         return found
 
     def whole(self, array: str, layout: int) -> Array:
-        """Return an array that is not laid out like the parameters: its runs, joined. Raises: BrokenCheckpoint."""
+        """Return an array that is not laid out like the parameters: its runs, joined.
+
+        Raises: BrokenCheckpoint.
+        """
         parts = []
         for shard, _ in self.spans(array, layout):
-            parts += [(run.start, values) for run, values in self.values(shard, self.runs(shard, array, layout))]
+            parts += [
+                (run.start, values)
+                for run, values in self.values(shard, self.runs(shard, array, layout))
+            ]
         return np.concatenate([values for _, values in sorted(parts, key=lambda part: part[0])])
 
     def check_headers(self) -> None:
-        """Read the headers of all shards, and compare them with the manifest. Raises: BrokenCheckpoint."""
+        """Read the headers of all shards, and compare them with the manifest.
+
+        Raises: BrokenCheckpoint.
+        """
         for shard in self.shards:
             self._index(shard)
 
@@ -206,7 +279,10 @@ class CheckpointReader:
                     pass
 
     def _index(self, shard: Shard) -> dict[tuple[int, str], list[StoredRun]]:
-        """Return a shard's runs by layout and array. The run of a copy stands under NAME and under NAME.NUMBER."""
+        """Return a shard's runs by layout and array.
+
+        The run of a copy stands under NAME and under NAME.NUMBER.
+        """
         if shard.file not in self._runs:
             index: dict[tuple[int, str], list[StoredRun]] = {}
             for run in self._read_header(shard):
@@ -241,7 +317,9 @@ class CheckpointReader:
         try:
             return shards.unpacked(raw, run.stop - run.start, np.dtype(run.dtype), run.nonzero)
         except ValueError:
-            raise self._broken(f"{file} has another number of elements than its bitmask, in {where}") from None
+            raise self._broken(
+                f"{file} has another number of elements than its bitmask, in {where}"
+            ) from None
 
     def _bytes(self, file: str, start: int, stop: int) -> bytes:
         try:
@@ -272,10 +350,11 @@ def _requests(runs: Iterable[StoredRun]) -> list[list[StoredRun]]:
 
 
 def open_checkpoint(place: Readable, name: str) -> CheckpointReader:
-    """Open the checkpoint of that name, and check its manifest as far as possible without reading shards.
+    """Open the checkpoint of that name, and check its manifest as far as possible without reading
+    shards.
 
-    Raises: Broken, which names file and field, if it is absent, incomplete, damaged, or of another format; Newer if a newer
-    version has written it.
+    Raises: Broken, which names file and field, if it is absent, incomplete, damaged, or of another
+        format; Newer if a newer version has written it.
     """
     path = place.path(name)
     try:
@@ -291,17 +370,22 @@ def open_checkpoint(place: Readable, name: str) -> CheckpointReader:
         manifest = manifests.decode(raw, name)
     except manifests.NewerFormat as newer:
         raise NewerCheckpoint(
-            f"checkpoint {path} was written by a newer version of hpcai: {MANIFEST} {newer}; update hpcai"
+            f"checkpoint {path} was written by a newer version of hpcai: {MANIFEST} {newer}; "
+            "update hpcai"
         ) from None
     except SchemaError as refused:
-        raise BrokenCheckpoint(f"checkpoint {path} is corrupt: {MANIFEST}{': ' if refused.field else ' '}{refused}") from None
+        raise BrokenCheckpoint(
+            f"checkpoint {path} is corrupt: {MANIFEST}{': ' if refused.field else ' '}{refused}"
+        ) from None
     if problem := consistency.files(manifest.shards, sizes):
         raise BrokenCheckpoint(f"checkpoint {path} is corrupt: {problem}")
     return CheckpointReader(place, name, manifest)
 
 
 def complete(place: Store, name: str) -> bool:
-    """Return whether there is a checkpoint of this format whose shards have the right length; their bytes are not checked."""
+    """Return whether there is a checkpoint of this format whose shards have the right length; their
+    bytes are not checked.
+    """
     try:
         open_checkpoint(place, name)
     except BrokenCheckpoint:
@@ -318,11 +402,13 @@ def fill(
     partial: bool = False,
     like: int = 0,
 ) -> None:
-    """Fill these slices of `into`, a flat array with the layout `target`, from a checkpoint's runs in any layout.
+    """Fill these slices of `into`, a flat array with the layout `target`, from a checkpoint's runs
+    in any layout.
 
-    If a writer's layout equals `target`, its bytes are copied, including the padding between arrays; `like` is the layout to
-    prefer if several are equal. Otherwise each array is copied box by box, and the padding of `into` is unchanged. Raises:
-    BrokenCheckpoint.
+    If a writer's layout equals `target`, its bytes are copied, including the padding between
+    arrays; `like` is the layout to prefer if several are equal. Otherwise each array is copied box
+    by box, and the padding of `into` is unchanged.
+    Raises: BrokenCheckpoint.
     """
     source.fill(into, array, target, slices, partial, like)
 
@@ -337,12 +423,16 @@ def digest(path: str) -> str:
 
 
 def read(path: str | Path) -> tuple[int, Checkpoint]:
-    """Return step and content of one checkpoint, a folder or a URL. Arrays of all ranks are joined, as one process lays them out.
+    """Return step and content of one checkpoint, a folder or a URL.
 
-    The residuals of compression are one array `memories` (ranks, n), a row for each data-parallel rank that computes gradients.
-    If nodes have the residuals, row k has that of node k, and the later rows are zero; the mean over rows means the same.
-    Per-replica arrays (`replica.*`) are left out.
-    Raises: CheckpointError if it is absent, incomplete, damaged, of another format, or does not fit into memory.
+    Arrays of all ranks are joined, as one process lays them out.
+
+    The residuals of compression are one array `memories` (ranks, n), a row for each data-parallel
+    rank that computes gradients. If nodes have the residuals, row k has that of node k, and the
+    later rows are zero; the mean over rows means the same. Per-replica arrays (`replica.*`) are
+    left out.
+    Raises: CheckpointError if it is absent, incomplete, damaged, of another format, or does not fit
+        into memory.
     """
     store, name = storage.locate(str(path))
     reader = open_checkpoint(store, name)
@@ -358,7 +448,8 @@ def content(reader: CheckpointReader) -> Checkpoint:
     except MemoryError:
         nbytes = sum(shard.nbytes for shard in reader.shards)
         raise CheckpointError(
-            f"checkpoint {reader.path} has {nbytes:,} bytes, for which there is not enough memory here"
+            f"checkpoint {reader.path} has {nbytes:,} bytes, for which there is not enough memory "
+            "here"
         ) from None
 
 
@@ -376,9 +467,13 @@ def _joined_arrays(reader: CheckpointReader) -> dict[str, Array]:
             arrays[name] = np.zeros(whole.size, dtype)
             fill(arrays[name], name, whole, everything, reader, partial=name == "owed")
     if residuals:
-        arrays["memories"] = np.zeros((consistency.learners(reader.meta), whole.size), reader.dtypes[residuals[0]])
+        arrays["memories"] = np.zeros(
+            (consistency.learners(reader.meta), whole.size), reader.dtypes[residuals[0]]
+        )
     for name in residuals:
-        for copy in range(max(reader.copies(name, layout) for layout in range(len(reader.layouts)))):
+        for copy in range(
+            max(reader.copies(name, layout) for layout in range(len(reader.layouts)))
+        ):
             row = np.zeros(whole.size, reader.dtypes[name])
             fill(row, f"{name}.{copy}", whole, everything, reader, partial=True)
             arrays["memories"][copy] += row
@@ -387,7 +482,12 @@ def _joined_arrays(reader: CheckpointReader) -> dict[str, Array]:
 
 def whole_layout(where: arena.Layout) -> FlatLayout:
     """Return the layout of a model that one rank holds whole."""
-    return FlatLayout(where.size, tuple(ArrayPart(s.name, s.shape, tuple((0, n) for n in s.shape), s.start) for s in where.slots))
+    return FlatLayout(
+        where.size,
+        tuple(
+            ArrayPart(s.name, s.shape, tuple((0, n) for n in s.shape), s.start) for s in where.slots
+        ),
+    )
 
 
 def all_in(folder: Path) -> list[Path]:

@@ -50,9 +50,11 @@ class ShardPlan(NamedTuple):
 
 
 def plan(extents: Sequence[Extent]) -> tuple[ShardPlan, list[int]]:
-    """Return the plan of a shard with these extents, which are not empty, and the byte at which each of them lies.
+    """Return the plan of a shard with these extents, which are not empty, and the byte at which
+    each of them lies.
 
-    Extents that touch become one run. So a node of consecutive ranks has one run for each bucket, however many ranks it has.
+    Extents that touch become one run. So a node of consecutive ranks has one run for each bucket,
+    however many ranks it has.
     Raises: CheckpointError if the header would be too long.
     """
     order = sorted(range(len(extents)), key=lambda i: _position(extents[i]))
@@ -72,14 +74,20 @@ def plan(extents: Sequence[Extent]) -> tuple[ShardPlan, list[int]]:
     begin = len(shards.header(runs))
     if begin > shards.MAX_HEADER_BYTES:
         raise CheckpointError(
-            f"a checkpoint's shard would have a header of {begin:,} bytes for {counted(len(runs), 'run')}; expected at most "
-            f"{shards.MAX_HEADER_BYTES:,}: place consecutive ranks on each node, or give a larger --bucket-bytes"
+            f"a checkpoint's shard would have a header of {begin:,} bytes for "
+            f"{counted(len(runs), 'run')}; expected at most {shards.MAX_HEADER_BYTES:,}: place "
+            "consecutive ranks on each node, or give a larger --bucket-bytes"
         )
-    return ShardPlan(shards.placed(runs, begin), begin + nbytes), [begin + offset for offset in offsets]
+    return ShardPlan(shards.placed(runs, begin), begin + nbytes), [
+        begin + offset for offset in offsets
+    ]
 
 
 def _position(extent: Extent) -> tuple[int, int, str, int]:
-    """Return the key by which extents are ordered in a file. Long elements come first, which aligns all runs."""
+    """Return the key by which extents are ordered in a file.
+
+    Long elements come first, which aligns all runs.
+    """
     return -itemsize(extent.dtype), extent.layout, extent.array, extent.start
 
 
@@ -93,23 +101,34 @@ def _cut(extent: Extent, run_bytes: int) -> list[StoredRun]:
 
 
 class ShardImage(NamedTuple):
-    """A shard's file in memory. Ranks copy their arrays into it once, and its bytes go to the store unchanged."""
+    """A shard's file in memory.
+
+    Ranks copy their arrays into it once, and its bytes go to the store unchanged.
+    """
 
     file: str
     plan: ShardPlan
     memory: Array
 
     def write(self, store: Store, name: str) -> Shard:
-        """Write the file into the checkpoint `name`, and return its entry for the manifest. Raises: OSError."""
+        """Write the file into the checkpoint `name`, and return its entry for the manifest.
+
+        Raises: OSError.
+        """
         content = self.memory.data[: self.plan.nbytes]
-        runs = [run._replace(checksum=checksum(content[run.at : run.at + run.nbytes])) for run in self.plan.runs]
+        runs = [
+            run._replace(checksum=checksum(content[run.at : run.at + run.nbytes]))
+            for run in self.plan.runs
+        ]
         header = shards.header(runs)
         content[: len(header)] = header
         store.write(name, self.file, content)
         return self.plan.describe(self.file)._replace(header_checksum=checksum(header))
 
     def sparse(self) -> ShardImage:
-        """Return an image of the same runs in other memory, in which runs that are mostly 0 have a bitmask."""
+        """Return an image of the same runs in other memory, in which runs that are mostly 0 have a
+        bitmask.
+        """
         runs = []
         contents = []
         for run in self.plan.runs:

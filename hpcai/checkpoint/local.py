@@ -1,4 +1,7 @@
-"""Checkpoints in a folder, on this machine or on a file system that nodes share. Files bypass the page cache where possible."""
+"""Checkpoints in a folder, on this machine or on a file system that nodes share.
+
+Files bypass the page cache where possible.
+"""
 
 from __future__ import annotations
 
@@ -18,17 +21,20 @@ from hpcai.checkpoint.naming import MANIFEST, OWN_FILES, in_order, next_previous
 from hpcai.core.xp import Array
 
 ALIGNED, HUGE = 4096, 1 << 21
-"""Direct writes (O_DIRECT) need lengths and addresses that are multiples of ALIGNED. HUGE: bytes of a huge page."""
+"""Direct writes (O_DIRECT) need lengths and addresses that are multiples of ALIGNED.
+
+HUGE: bytes of a huge page.
+"""
 
 
 class LocalStore:
     """A folder of checkpoints.
 
-    The files of the last removed checkpoint stay in a hidden folder, and the next checkpoint overwrites them, since freeing and
-    allocating blocks costs a file system more than writing them.
+    The files of the last removed checkpoint stay in a hidden folder, and the next checkpoint
+    overwrites them, since freeing and allocating blocks costs a file system more than writing them.
 
-    The folder may be a link. Within the folder no link is followed, as its target may be somebody else's, and only regular files
-    are opened.
+    The folder may be a link. Within the folder no link is followed, as its target may be somebody
+    else's, and only regular files are opened.
     """
 
     def __init__(self, folder: Path):
@@ -37,7 +43,11 @@ class LocalStore:
     def names(self) -> list[str]:
         """List the names of all checkpoints, oldest first."""
         try:
-            return in_order(entry.name for entry in os.scandir(self.folder) if entry.is_dir(follow_symlinks=False))
+            return in_order(
+                entry.name
+                for entry in os.scandir(self.folder)
+                if entry.is_dir(follow_symlinks=False)
+            )
         except (FileNotFoundError, NotADirectoryError):
             return []
 
@@ -46,17 +56,24 @@ class LocalStore:
         return str(self.folder / name)
 
     def files(self, name: str) -> dict[str, int]:
-        """List the checkpoint's files with their sizes in bytes; -1 for anything that is not a regular file."""
+        """List the checkpoint's files with their sizes in bytes; -1 for anything that is not a
+        regular file.
+        """
         try:
             with _opened(self.folder / name) as folder:
-                return {entry.name: _regular_size(entry.stat(follow_symlinks=False)) for entry in os.scandir(folder)}
+                return {
+                    entry.name: _regular_size(entry.stat(follow_symlinks=False))
+                    for entry in os.scandir(folder)
+                }
         except FileNotFoundError:
             return {}
 
     def read(self, name: str, file: str, start: int = 0, stop: int | None = None) -> bytes:
         """Return a file's bytes from start to stop (None: to its end). Raises: OSError."""
         with _opened(self.folder / name) as folder:
-            handle = os.open(file, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=folder)
+            handle = os.open(
+                file, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=folder
+            )
         with open(handle, "rb") as opened:
             size = _regular_size(os.fstat(handle))
             if size < 0:
@@ -77,7 +94,10 @@ class LocalStore:
             return {}
 
     def commit(self, name: str, manifest: bytes, superseded: Sequence[str] = ()) -> list[str]:
-        """Write the manifest, sync, and rename. The same sync of the folder hides superseded checkpoints; returns their names."""
+        """Write the manifest, sync, and rename.
+
+        The same sync of the folder hides superseded checkpoints; returns their names.
+        """
         staging = self._staging(name)
         path = self.folder / name
         self._write_over_spare(name, MANIFEST, memoryview(manifest))
@@ -85,7 +105,9 @@ class LocalStore:
         replaced = self.folder / f".replaced-{name}" if os.path.lexists(path) else None
         if replaced:
             if not _is_folder(path):
-                raise FileExistsError(errno.EEXIST, "something that is not a folder is in the way", str(path))
+                raise FileExistsError(
+                    errno.EEXIST, "something that is not a folder is in the way", str(path)
+                )
             _move(path, replaced)
         staging.rename(path)
         gone = []
@@ -107,13 +129,16 @@ class LocalStore:
         _delete(staging)
 
     def remove(self, name: str) -> None:
-        """Hide a checkpoint, and sync that before its files are written over, so that half a checkpoint is never found."""
+        """Hide a checkpoint, and sync that before its files are written over, so that half a
+        checkpoint is never found.
+        """
         self._drop(name)
         _sync_folder(self.folder)
 
     def set_aside(self, names: list[str]) -> str:
-        """Move checkpoints into a new folder previous-N; returns its path. The newest goes first: if the process is killed
-        meanwhile, no newer one is found.
+        """Move checkpoints into a new folder previous-N; returns its path.
+
+        The newest goes first: if the process is killed meanwhile, no newer one is found.
         """
         aside = self.folder / next_previous(path.name for path in self.folder.iterdir())
         aside.mkdir()
@@ -124,8 +149,10 @@ class LocalStore:
         return str(aside)
 
     def discard(self, name: str | None = None) -> None:
-        """Delete the files of the unfinished checkpoint `name`. None: delete those of all unfinished checkpoints and the spare
-        files, and put a checkpoint back if its replacement was not completed.
+        """Delete the files of the unfinished checkpoint `name`.
+
+        None: delete those of all unfinished checkpoints and the spare files, and put a checkpoint
+        back if its replacement was not completed.
         """
         if name is not None:
             _delete(self._staging(name))
@@ -140,7 +167,9 @@ class LocalStore:
             _delete(path)
 
     def free_bytes(self) -> int | None:
-        """Return the free bytes of the folder's file system, whatever the user's quota; None if it reports no size."""
+        """Return the free bytes of the folder's file system, whatever the user's quota; None if it
+        reports no size.
+        """
         folder = self.folder.absolute()
         status = os.statvfs(next(path for path in (folder, *folder.parents) if path.exists()))
         return status.f_bavail * status.f_frsize if status.f_blocks else None
@@ -162,17 +191,22 @@ class LocalStore:
         spare = self._spare / file
         with contextlib.suppress(OSError):
             status = spare.lstat()
-            if stat.S_ISREG(status.st_mode) and status.st_nlink == 1:  # with more links it is somebody's backup too
+            if stat.S_ISREG(status.st_mode) and status.st_nlink == 1:
+                # with more links it is somebody's backup too
                 spare.rename(path)
         _write_synced(path, content)
 
     def _drop(self, name: str) -> None:
-        """Move a checkpoint to the spare folder. If it has files of other programs, delete only hpcai's files instead."""
+        """Move a checkpoint to the spare folder.
+
+        If it has files of other programs, delete only hpcai's files instead.
+        """
         path = self.folder / name
         files = self.files(name)
         ours = [file for file in files if OWN_FILES.fullmatch(file)]
         if len(ours) == len(files):
-            with contextlib.suppress(OSError):  # the spare files may be another user's, who lets nobody delete them
+            # the spare files may be another user's, who lets nobody delete them
+            with contextlib.suppress(OSError):
                 _move(path, self._spare)
                 return
         for file in sorted(ours, key=lambda file: file != MANIFEST):
@@ -181,7 +215,9 @@ class LocalStore:
             path.rmdir()
 
     def _delete_replaced(self, old: Path) -> None:
-        """Remove a checkpoint that another one has replaced; files that others put into it move to the new one."""
+        """Remove a checkpoint that another one has replaced; files that others put into it move to
+        the new one.
+        """
         path = self.folder / old.name.removeprefix(".replaced-")
         with contextlib.suppress(OSError):
             for entry in os.scandir(old) if _is_folder(old) and _is_folder(path) else ():
@@ -222,8 +258,8 @@ def _regular_size(status: os.stat_result) -> int:
 
 
 def buffer(nbytes: int) -> Array:
-    """Return a u8 array of at least `nbytes` for direct writes: whole pages, and huge pages where available, since the kernel
-    looks up each page that goes to disk.
+    """Return a u8 array of at least `nbytes` for direct writes: whole pages, and huge pages where
+    available, since the kernel looks up each page that goes to disk.
     """
     size = max(1, -(-nbytes // HUGE)) * HUGE
     mapped = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
@@ -233,8 +269,10 @@ def buffer(nbytes: int) -> Array:
 
 
 def _write_synced(path: Path, content: memoryview) -> None:
-    """Write and sync a file. Whole pages bypass the page cache if the file system allows it; that takes a fifth of the processor
-    time, which training steps need.
+    """Write and sync a file.
+
+    Whole pages bypass the page cache if the file system allows it; that takes a fifth of the
+    processor time, which training steps need.
     """
     pages = len(content) // ALIGNED * ALIGNED
     handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666)
@@ -250,7 +288,9 @@ def _write_synced(path: Path, content: memoryview) -> None:
 
 
 def _write_direct(handle: int, content: memoryview) -> int:
-    """Write past the page cache, and return the bytes written: 0 if memory or file system do not allow direct writes."""
+    """Write past the page cache, and return the bytes written: 0 if memory or file system do not
+    allow direct writes.
+    """
     direct = getattr(os, "O_DIRECT", 0)
     done = 0
     try:

@@ -1,7 +1,8 @@
 """The manifest of a checkpoint as a file. All of it is checked before any field is used.
 
-manifest.schema.json beside this file, a JSON Schema (draft 2020-12), defines the fields. consistency.py checks them against each
-other. The last field is a checksum of all bytes before it, so that damage is found before the JSON is parsed.
+manifest.schema.json beside this file, a JSON Schema (draft 2020-12), defines the fields.
+consistency.py checks them against each other. The last field is a checksum of all bytes before it,
+so that damage is found before the JSON is parsed.
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ OLDEST_FORMAT = 2
 
 LARGEST_BYTES = 1 << 24
 MAX_VALUES = 1_000_000
-"""The limit of a manifest's JSON values. A shard takes 12 values and 11 for each array, and the record of an epoch about 12."""
+"""The limit of a manifest's JSON values.
+
+A shard takes 12 values and 11 for each array, and the record of an epoch about 12.
+"""
 
 _SEAL = ',\n "checksum": "'
 _SEALED = re.compile(rb',\n "checksum": "([0-9a-f]{32})"}\n')
@@ -44,17 +48,23 @@ def encode(manifest: Manifest) -> bytes:
     """Return the bytes of a manifest's file. Raises: CheckpointError, as `write`."""
     layouts = [[layout.size, layout.parts] for layout in manifest.layouts]
     fields = {"format": FORMAT, "kind": manifest.kind, "step": manifest.step, "meta": manifest.meta}
-    return write(fields | {"layouts": layouts, "shards": [_entry(shard) for shard in manifest.shards]})
+    return write(
+        fields | {"layouts": layouts, "shards": [_entry(shard) for shard in manifest.shards]}
+    )
 
 
 def decode(raw: bytes, name: str) -> Manifest:
     """Return the manifest of a file of any format that this version reads, checked.
 
-    raw: the file's first LARGEST_BYTES + 1 bytes; name: the checkpoint's. Raises: SchemaError, which names the field.
+    raw: the file's first LARGEST_BYTES + 1 bytes; name: the checkpoint's.
+    Raises: SchemaError, which names the field.
     """
     fields = read(raw)
     consistency.check(fields, name)
-    layouts = [FlatLayout(size, tuple(boxes.part(*part) for part in parts)) for size, parts in fields["layouts"]]
+    layouts = [
+        FlatLayout(size, tuple(boxes.part(*part) for part in parts))
+        for size, parts in fields["layouts"]
+    ]
     if fields["format"] == FORMAT:
         kind = fields["kind"]
         shards = [_shard(entry) for entry in fields["shards"]]
@@ -68,34 +78,58 @@ def decode(raw: bytes, name: str) -> Manifest:
 
 
 def _entry(shard: Shard) -> dict[str, Any]:
-    spans = [[*span[:-1], [[copies.start, copies.stop, copies.step] for copies in span.copies]] for span in shard.spans]
-    return {"file": shard.file, "bytes": shard.nbytes, "header": [shard.header_bytes, shard.header_checksum], "spans": spans}
+    spans = [
+        [*span[:-1], [[copies.start, copies.stop, copies.step] for copies in span.copies]]
+        for span in shard.spans
+    ]
+    return {
+        "file": shard.file,
+        "bytes": shard.nbytes,
+        "header": [shard.header_bytes, shard.header_checksum],
+        "spans": spans,
+    }
 
 
 def _shard(entry: dict[str, Any]) -> Shard:
-    spans = [ArraySpan(*fields)._replace(copies=tuple(range(*bounds) for bounds in copies)) for *fields, copies in entry["spans"]]
+    spans = [
+        ArraySpan(*fields)._replace(copies=tuple(range(*bounds) for bounds in copies))
+        for *fields, copies in entry["spans"]
+    ]
     header_bytes, header_checksum = entry["header"]
     return Shard(entry["file"], entry["bytes"], header_bytes, header_checksum, tuple(spans))
 
 
 def write(fields: dict[str, Any]) -> bytes:
-    """Return the file's bytes, with their checksum at the end. Raises: CheckpointError if `read` would refuse the file."""
+    """Return the file's bytes, with their checksum at the end.
+
+    Raises: CheckpointError if `read` would refuse the file.
+    """
     try:
         text = json.dumps(fields, allow_nan=False)[:-1]
     except ValueError as error:
         raise CheckpointError(f"{MANIFEST} cannot be written: {error}") from None
     raw = f'{text}{_SEAL}{checksum(text.encode())}"}}\n'.encode()
     if len(raw) > LARGEST_BYTES or _values(raw) > MAX_VALUES:
-        size = f"{len(raw):,} bytes and {_values(raw):,} values for {counted(len(fields['shards']), 'shard')}"
-        raise CheckpointError(f"{MANIFEST} would have {size}; expected at most {LARGEST_BYTES:,} and {MAX_VALUES:,}")
+        size = (
+            f"{len(raw):,} bytes and {_values(raw):,} values for "
+            f"{counted(len(fields['shards']), 'shard')}"
+        )
+        raise CheckpointError(
+            f"{MANIFEST} would have {size}; expected at most {LARGEST_BYTES:,} and {MAX_VALUES:,}"
+        )
     return raw
 
 
 def read(raw: bytes) -> dict[str, Any]:
-    """Return the fields of a manifest's file, which fit the schema. Raises: SchemaError, which names the field."""
+    """Return the fields of a manifest's file, which fit the schema.
+
+    Raises: SchemaError, which names the field.
+    """
     fields = _parsed(raw)
     if schema.depth(fields.get("meta")) > schema.MAX_DEPTH:
-        raise SchemaError(f"has more than {schema.MAX_DEPTH} levels of nested lists and objects", "meta")
+        raise SchemaError(
+            f"has more than {schema.MAX_DEPTH} levels of nested lists and objects", "meta"
+        )
     _check()(fields)
     return fields
 
@@ -112,12 +146,17 @@ def _check() -> schema.Check:
 
 
 def _values(raw: bytes) -> int:
-    """Return an upper bound of the number of JSON values, mostly exact: it bounds the cost of parsing before parsing."""
+    """Return an upper bound of the number of JSON values, mostly exact: it bounds the cost of
+    parsing before parsing.
+    """
     return raw.count(b",") + raw.count(b":") + raw.count(b"[") + raw.count(b"{")
 
 
 def _parsed(raw: bytes) -> dict[str, Any]:
-    """Return the parsed JSON, after checks of its size, checksum and format. Raises: SchemaError."""
+    """Return the parsed JSON, after checks of its size, checksum and format.
+
+    Raises: SchemaError.
+    """
     sealed = _SEALED.fullmatch(raw, max(0, len(raw) - _SEAL_BYTES))
     is_damaged = sealed is not None and checksum(raw[:-_SEAL_BYTES]) != sealed[1].decode()
     if (begins := _BEGINNING.match(raw)) and int(begins[1]) > FORMAT and not is_damaged:
@@ -127,13 +166,18 @@ def _parsed(raw: bytes) -> dict[str, Any]:
     if not raw.isascii():
         raise SchemaError("has bytes that are not ASCII")
     if sealed is None:
-        raise SchemaError(f"is damaged or of another version: it does not end with a checksum as format {OLDEST_FORMAT} does")
+        raise SchemaError(
+            "is damaged or of another version: it does not end with a checksum as format "
+            f"{OLDEST_FORMAT} does"
+        )
     if is_damaged:
         raise SchemaError("differs from its checksum")
     if _values(raw) > MAX_VALUES:
         raise SchemaError(f"has more than {MAX_VALUES:,} values")
     try:
-        fields = json.loads(raw.decode("ascii"), object_pairs_hook=_unique_fields, parse_constant=str)
+        fields = json.loads(
+            raw.decode("ascii"), object_pairs_hook=_unique_fields, parse_constant=str
+        )
     except RecursionError:
         raise SchemaError("has too many levels of nested lists or objects") from None
     except SchemaError:
@@ -143,8 +187,15 @@ def _parsed(raw: bytes) -> dict[str, Any]:
     except ValueError:
         raise SchemaError("has a number of thousands of digits") from None
     if not isinstance(fields, dict) or fields.get("format") not in range(OLDEST_FORMAT, FORMAT + 1):
-        stated = schema.describe_json(fields.get("format")) if isinstance(fields, dict) else schema.describe_json(fields)
-        raise SchemaError(f"is of another version: its manifest does not say format {OLDEST_FORMAT} to {FORMAT} but {stated}")
+        stated = (
+            schema.describe_json(fields.get("format"))
+            if isinstance(fields, dict)
+            else schema.describe_json(fields)
+        )
+        raise SchemaError(
+            f"is of another version: its manifest does not say format {OLDEST_FORMAT} to {FORMAT} "
+            f"but {stated}"
+        )
     return fields
 
 
@@ -153,5 +204,8 @@ def _unique_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     fields = dict(pairs)
     if len(fields) != len(pairs):
         names = [name for name, _ in pairs]
-        raise SchemaError(f"has the field {schema.describe_json(next(name for name in names if names.count(name) > 1))} twice")
+        raise SchemaError(
+            "has the field "
+            f"{schema.describe_json(next(name for name in names if names.count(name) > 1))} twice"
+        )
     return fields

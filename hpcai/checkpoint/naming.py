@@ -8,12 +8,17 @@ from collections.abc import Iterable
 MANIFEST = "manifest.json"
 
 NAMED = re.compile(r"step-([0-9]{9}|[1-9][0-9]{9,15})")
-"""The name of a checkpoint's folder, as `name_of` makes it: 16 digits at most, so that every JSON parser reads the same step."""
+"""The name of a checkpoint's folder, as `name_of` makes it: 16 digits at most, so that every JSON
+parser reads the same step.
+"""
 
 PREVIOUS = re.compile(r"previous-[0-9]{1,15}")
 
 OWN_FILES = re.compile(r"shard-[0-9]{5,16}-of-[0-9]{5,16}\.safetensors|manifest\.json")
-"""The names of a checkpoint's files. Folders may be shared with others, so no other file is deleted."""
+"""The names of a checkpoint's files.
+
+Folders may be shared with others, so no other file is deleted.
+"""
 
 
 def split(where: str) -> tuple[str, str]:
@@ -51,7 +56,8 @@ def step_of(name: str) -> int:
 
 
 def next_previous(names: Iterable[str]) -> str:
-    """Return a new name previous-N for checkpoints that are set aside: N follows the largest in `names`.
+    """Return a new name previous-N for checkpoints that are set aside: N follows the largest in
+    `names`.
 
     >>> next_previous(["previous-2", "previous-one", "step-000000003"])
     'previous-3'

@@ -1,7 +1,8 @@
 """The private steps that a model's weights have seen, and how this count goes with the weights.
 
-A private run's checkpoints hold its ledger (see train/private/ledger.py). Any other checkpoint that descends from them has the
-ledger's starts in the record of its parent. A folder of another library has them in the file privacy.json.
+A private run's checkpoints hold its ledger (see train/private/ledger.py). Any other checkpoint that
+descends from them has the ledger's starts in the record of its parent. A folder of another library
+has them in the file privacy.json.
 """
 
 from __future__ import annotations
@@ -25,11 +26,16 @@ MIN_NOISE_MULTIPLIER = 0.3
 MAX_NOISE_MULTIPLIER = 1000.0
 
 Start = dict[str, Any]
-"""One start of a private run: its id, its number of steps, and their sample rate and noise multiplier."""
+"""One start of a private run: its id, its number of steps, and their sample rate and noise
+multiplier.
+"""
 
 
 def read(path: Path | None) -> list[Start]:
-    """Return the starts in a ledger's file; none if there is no file. Raises: CheckpointError if it is damaged."""
+    """Return the starts in a ledger's file; none if there is no file.
+
+    Raises: CheckpointError if it is damaged.
+    """
     if path is None or not path.exists():
         return []
     ledger = None
@@ -39,7 +45,10 @@ def read(path: Path | None) -> list[Start]:
 
 
 def starts_of(ledger: Any, path: str) -> list[Start]:
-    """Return the starts of a ledger that was read from this path. Raises: CheckpointError if it is no ledger."""
+    """Return the starts of a ledger that was read from this path.
+
+    Raises: CheckpointError if it is no ledger.
+    """
     try:
         is_valid = all(
             isinstance(start["id"], str)
@@ -53,31 +62,50 @@ def starts_of(ledger: Any, path: str) -> list[Start]:
     except (KeyError, TypeError):
         is_valid = False
     if not is_valid or not ledger["starts"]:
-        raise CheckpointError(f"{path} has a damaged ledger, so the privacy that its run has spent is unknown; restore it")
+        raise CheckpointError(
+            f"{path} has a damaged ledger, so the privacy that its run has spent is unknown; "
+            "restore it"
+        )
     return list(ledger["starts"])
 
 
 def merged(*lists: Sequence[Start]) -> list[Start]:
-    """Return every start of these lists once, with the largest number of steps that a list has for it."""
+    """Return every start of these lists once, with the largest number of steps that a list has for
+    it.
+    """
     by_id: dict[str, Start] = {}
     for start in (start for starts in lists for start in starts):
-        by_id[start["id"]] = max(start, by_id.get(start["id"], start), key=lambda entry: entry["steps"])
+        by_id[start["id"]] = max(
+            start, by_id.get(start["id"], start), key=lambda entry: entry["steps"]
+        )
     return list(by_id.values())
 
 
 def spent(checkpoint: CheckpointReader) -> list[Start]:
-    """Return the starts of all private runs from which a model has learned. Raises: CheckpointError for a damaged ledger."""
+    """Return the starts of all private runs from which a model has learned.
+
+    Raises: CheckpointError for a damaged ledger.
+    """
     progress = checkpoint.meta.get("progress", {})
     records = [*checkpoint.record.parents, progress]
-    lists = [starts_of(record["privacy"], checkpoint.path) for record in records if "privacy" in record]
+    lists = [
+        starts_of(record["privacy"], checkpoint.path) for record in records if "privacy" in record
+    ]
     if "privacy" in progress or isinstance(checkpoint, PretrainedReader):
         lists.append(read(finding.find_file(checkpoint.path, FILE)))
     return merged(*lists)
 
 
 def parent(relation: str, checkpoint: CheckpointReader) -> dict[str, Any]:
-    """Return the record that a model keeps of a checkpoint from which it was made. Raises: CheckpointError."""
-    record: dict[str, Any] = {"relation": relation, "digest": checkpoint.digest, "path": checkpoint.path}
+    """Return the record that a model keeps of a checkpoint from which it was made.
+
+    Raises: CheckpointError.
+    """
+    record: dict[str, Any] = {
+        "relation": relation,
+        "digest": checkpoint.digest,
+        "path": checkpoint.path,
+    }
     if starts := spent(checkpoint):
         record["privacy"] = {"starts": starts}
     return record

@@ -1,4 +1,5 @@
-"""Checkpoints of formats 2 to 5, in which each rank wrote a shard, and the manifest lists every run.
+"""Checkpoints of formats 2 to 5, in which each rank wrote a shard, and the manifest lists every
+run.
 
 Their manifests are checked here and converted, so that the reader knows one format.
 """
@@ -16,8 +17,10 @@ from hpcai.checkpoint.shards import LONGEST_BYTES, StoredRun, itemsize
 from hpcai.core.text import counted
 
 LARGEST_PADDING_BYTES, LARGEST_ENTRY_BYTES = 4096 + 64, 200
-"""Limits of a shard's header: bytes around all entries, and of one run's entry without the array's name. The header's content is
-compared when it is read.
+"""Limits of a shard's header: bytes around all entries, and of one run's entry without the array's
+name.
+
+The header's content is compared when it is read.
 """
 
 Runs = dict[tuple[int, str], list[tuple[int, StoredRun]]]
@@ -34,7 +37,10 @@ def check(fields: dict[str, Any]) -> None:
     for i, shard in enumerate(fields["shards"]):
         _shard(f"shards[{i}]", shard, meta, runs)
         if shard["rank"] in ranks:
-            raise SchemaError(f"is {shard['rank']}, which is also the rank of an earlier shard", f"shards[{i}].rank")
+            raise SchemaError(
+                f"is {shard['rank']}, which is also the rank of an earlier shard",
+                f"shards[{i}].rank",
+            )
         ranks.add(shard["rank"])
     _arrays(runs, meta["mesh"])
     _per_rank_arrays(runs, consistency.learners(meta))
@@ -66,7 +72,9 @@ def is_header(raw: bytes, runs: Sequence[StoredRun]) -> bool:
 
 
 def _shard(field: str, shard: dict[str, Any], meta: dict[str, Any], into: Runs) -> None:
-    """Check that a shard's file name and layout belong to its rank, and that its runs fill the file; add the runs to `into`."""
+    """Check that a shard's file name and layout belong to its rank, and that its runs fill the
+    file; add the runs to `into`.
+    """
     rank = shard["rank"]
     file = shard["file"]
     ranks = meta["ranks"]
@@ -74,24 +82,40 @@ def _shard(field: str, shard: dict[str, Any], meta: dict[str, Any], into: Runs) 
     if rank >= ranks:
         raise SchemaError(f"is {rank}, of {counted(ranks, 'rank')}", f"{field}.rank")
     if file != naming.shard(rank, ranks):
-        raise SchemaError(f"is {describe_json(file)}; the file of rank {rank} is {naming.shard(rank, ranks)}", f"{field}.file")
+        raise SchemaError(
+            f"is {describe_json(file)}; the file of rank {rank} is {naming.shard(rank, ranks)}",
+            f"{field}.file",
+        )
     layout = rank // (mesh["dp"] * mesh["tp"]) * mesh["tp"] + rank % mesh["tp"]
     if shard["layout"] != layout:
-        raise SchemaError(f"is {shard['layout']}; the layout of rank {rank} is {layout}", f"{field}.layout")
+        raise SchemaError(
+            f"is {shard['layout']}; the layout of rank {rank} is {layout}", f"{field}.layout"
+        )
     runs = [StoredRun(*run) for run in shard["runs"]]
     end = shard["header"][0]
-    limit = LARGEST_PADDING_BYTES + sum((LARGEST_ENTRY_BYTES + len(run.array)) * (1 + (run.nonzero is not None)) for run in runs)
+    limit = LARGEST_PADDING_BYTES + sum(
+        (LARGEST_ENTRY_BYTES + len(run.array)) * (1 + (run.nonzero is not None)) for run in runs
+    )
     if end > limit:
-        raise SchemaError(f"is {counted(end, 'byte')}; expected {limit} at most for its runs", f"{field}.header[0]")
+        raise SchemaError(
+            f"is {counted(end, 'byte')}; expected {limit} at most for its runs",
+            f"{field}.header[0]",
+        )
     for i, run in enumerate(runs):
         run_field = f"{field}.runs[{i}]"
         nbytes = (run.stop - run.start) * itemsize(run.dtype)
         if not 0 < nbytes <= LONGEST_BYTES:
-            raise SchemaError(f"has elements {run.start} to {run.stop}; expected 1 to {LONGEST_BYTES:,} bytes", run_field)
+            raise SchemaError(
+                f"has elements {run.start} to {run.stop}; expected 1 to {LONGEST_BYTES:,} bytes",
+                run_field,
+            )
         if run.at != end:
             raise SchemaError(f"is {run.at}; the run before ends at {end}", f"{run_field}[4]")
         if run.nonzero is not None and run.nonzero > run.stop - run.start:
-            raise SchemaError(f"is {run.nonzero}, of {counted(run.stop - run.start, 'element')}", f"{run_field}[6]")
+            raise SchemaError(
+                f"is {run.nonzero}, of {counted(run.stop - run.start, 'element')}",
+                f"{run_field}[6]",
+            )
         end += run.nbytes
         into.setdefault((layout, run.array), []).append((rank, run))
     if shard["bytes"] != end:
@@ -99,14 +123,18 @@ def _shard(field: str, shard: dict[str, Any], meta: dict[str, Any], into: Runs) 
 
 
 def _arrays(runs: Runs, mesh: dict[str, int]) -> None:
-    """Check that runs of an array do not overlap, have one dtype, and come from ranks that may write them."""
+    """Check that runs of an array do not overlap, have one dtype, and come from ranks that may
+    write them.
+    """
     dtypes: dict[str, str] = {}
     for (layout, array), array_runs in runs.items():
         end = 0
         for _, run in sorted(array_runs, key=lambda pair: pair[1].start):
             if run.start < end or (run.start > end and not array.startswith(consistency.PARTIAL)):
                 raise SchemaError(
-                    f"have {array} of layout {layout} from element {run.start}, where the run before ends at {end}", "shards"
+                    f"have {array} of layout {layout} from element {run.start}, where the run "
+                    f"before ends at {end}",
+                    "shards",
                 )
             if dtypes.setdefault(array, run.dtype) != run.dtype:
                 raise SchemaError(f"have {array} as {run.dtype} and as {dtypes[array]}", "shards")
@@ -116,43 +144,67 @@ def _arrays(runs: Runs, mesh: dict[str, int]) -> None:
 
 
 def _per_rank_arrays(runs: Runs, ranks: int) -> None:
-    """Check per-rank arrays, such as residuals: either no rank of a layout has such an array, or all ranks that compute gradients
-    have it, with the same elements.
+    """Check per-rank arrays, such as residuals: either no rank of a layout has such an array, or
+    all ranks that compute gradients have it, with the same elements.
     """
     spans: dict[tuple[int, str], list[list[slice]]] = {}
     for (layout, array), array_runs in runs.items():
         if array.startswith(("memory.", "replica.")):
             name = "memories" if array.startswith("memory.") else array.rpartition(".")[0]
-            spans.setdefault((layout, name), []).append(boxes.merged(slice(run.start, run.stop) for _, run in array_runs))
+            spans.setdefault((layout, name), []).append(
+                boxes.merged(slice(run.start, run.stop) for _, run in array_runs)
+            )
     for (layout, name), rank_spans in spans.items():
         if len(rank_spans) != ranks:
             raise SchemaError(
-                f"have {name} of {counted(len(rank_spans), 'rank')} of layout {layout}, where {ranks} compute gradients",
+                f"have {name} of {counted(len(rank_spans), 'rank')} of layout {layout}, where "
+                f"{ranks} compute gradients",
                 "shards",
             )
         if any(span != rank_spans[0] for span in rank_spans):
-            raise SchemaError(f"have {name} of layout {layout} that cover different elements on different ranks", "shards")
+            raise SchemaError(
+                f"have {name} of layout {layout} that cover different elements on different ranks",
+                "shards",
+            )
 
 
 def _per_node_arrays(runs: Runs, ranks: int) -> None:
-    """Check the residuals of nodes: in each layout the nodes are numbered from 0 on, and all have the same elements."""
+    """Check the residuals of nodes: in each layout the nodes are numbered from 0 on, and all have
+    the same elements.
+    """
     spans: dict[int, dict[int, list[slice]]] = {}
     for (layout, array), array_runs in runs.items():
         kind, _, node = array.partition(".")
         if kind == "residual":
-            spans.setdefault(layout, {})[int(node)] = boxes.merged(slice(run.start, run.stop) for _, run in array_runs)
+            spans.setdefault(layout, {})[int(node)] = boxes.merged(
+                slice(run.start, run.stop) for _, run in array_runs
+            )
     for layout, by_node in spans.items():
         last = max(by_node)
         if last >= min(len(by_node), ranks):
             found = f"{counted(len(by_node), 'node')} and {counted(ranks, 'rank')}"
-            raise SchemaError(f"have residual.{last} of layout {layout}, which has residuals of {found}", "shards")
+            raise SchemaError(
+                f"have residual.{last} of layout {layout}, which has residuals of {found}", "shards"
+            )
         if any(span != by_node[0] for span in by_node.values()):
-            raise SchemaError(f"have residuals of layout {layout} that cover different elements on different nodes", "shards")
+            raise SchemaError(
+                f"have residuals of layout {layout} that cover different elements on different "
+                "nodes",
+                "shards",
+            )
 
 
 def _writer(array: str, data_parallel: int, rank: int) -> None:
-    """Check that this rank may write the array: its own residual, or a reducer's state if its index along dp is 0."""
+    """Check that this rank may write the array: its own residual, or a reducer's state if its index
+    along dp is 0.
+    """
     kind, _, number = array.partition(".")
-    owner = {"memory": number.split(".")[0], "reducer": "0", "replica": number.rpartition(".")[2]}.get(kind, str(data_parallel))
+    owner = {
+        "memory": number.split(".")[0],
+        "reducer": "0",
+        "replica": number.rpartition(".")[2],
+    }.get(kind, str(data_parallel))
     if owner != str(data_parallel):
-        raise SchemaError(f"have {array} from rank {rank}, which is rank {data_parallel} along dp", "shards")
+        raise SchemaError(
+            f"have {array} from rank {rank}, which is rank {data_parallel} along dp", "shards"
+        )

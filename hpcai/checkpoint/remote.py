@@ -14,10 +14,14 @@ BUCKETS = frozenset(("s3", "gs", "gcs", "abfs", "az", "oci", "oss"))
 
 
 class RemoteStore:
-    """Checkpoints below a URL that fsspec knows, such as s3://bucket/run (with s3fs; $AWS_ENDPOINT_URL: the address of S3)."""
+    """Checkpoints below a URL that fsspec knows, such as s3://bucket/run (with s3fs;
+    $AWS_ENDPOINT_URL: the address of S3).
+    """
 
     def __init__(self, url: str):
-        """Raises: CheckpointError if fsspec, or the package that it needs for this scheme, is not installed."""
+        """Raises: CheckpointError if fsspec, or the package that it needs for this scheme, is not
+        installed.
+        """
         try:
             from fsspec.core import url_to_fs
         except ImportError:
@@ -26,31 +30,41 @@ class RemoteStore:
         try:
             self.system, self.root = url_to_fs(self.url)
         except (ImportError, ValueError) as error:
-            raise CheckpointError(f"{url} cannot be opened: {error}; for s3:// pip install s3fs") from None
+            raise CheckpointError(
+                f"{url} cannot be opened: {error}; for s3:// pip install s3fs"
+            ) from None
 
     def names(self) -> list[str]:
         """List the checkpoints that have a manifest."""
-        return [name for name in in_order(self._names_in(self.root)) if self._call("exists", self._key(name, MANIFEST))]
+        return [
+            name
+            for name in in_order(self._names_in(self.root))
+            if self._call("exists", self._key(name, MANIFEST))
+        ]
 
     def path(self, name: str) -> str:
         """Return the checkpoint's URL, for messages."""
         return f"{self.url}/{name}"
 
     def files(self, name: str) -> dict[str, int]:
-        """List the checkpoint's objects with their sizes in bytes; -1 for anything that is not a file."""
+        """List the checkpoint's objects with their sizes in bytes; -1 for anything that is not a
+        file.
+        """
         entries = self._listed(self._key(name))
         return {file: info["size"] if _is_file(info) else -1 for file, info in entries.items()}
 
     def read(self, name: str, file: str, start: int = 0, stop: int | None = None) -> bytes:
         """Return an object's bytes from start to stop (None: to its end). Raises: OSError."""
-        if stop is not None and stop <= start:  # servers ignore an empty range, and send the whole object
+        if stop is not None and stop <= start:
+            # servers ignore an empty range, and send the whole object
             return b""
         try:
             return self._call("cat_file", self._key(name, file), start=start or None, end=stop)
         except FileNotFoundError:
             raise
         except OSError:
-            if self._call("info", self._key(name, file))["size"] <= start:  # S3 refuses a range that begins at the object's end
+            if self._call("info", self._key(name, file))["size"] <= start:
+                # S3 refuses a range that begins at the object's end
                 return b""
             raise
 
@@ -65,7 +79,10 @@ class RemoteStore:
         return self.files(name)
 
     def commit(self, name: str, manifest: bytes, superseded: Sequence[str] = ()) -> list[str]:
-        """Write the manifest, which makes the checkpoint complete. Superseded ones are left to `remove`, so the list is empty."""
+        """Write the manifest, which makes the checkpoint complete.
+
+        Superseded ones are left to `remove`, so the list is empty.
+        """
         self._call("pipe_file", self._key(name, MANIFEST), manifest)
         return []
 
@@ -79,7 +96,10 @@ class RemoteStore:
         self.discard(name)
 
     def set_aside(self, names: list[str]) -> str:
-        """Copy checkpoints to previous-N and delete the originals, the newest first. Others' objects stay. Returns that URL."""
+        """Copy checkpoints to previous-N and delete the originals, the newest first.
+
+        Others' objects stay. Returns that URL.
+        """
         aside = next_previous(self._names_in(self.root))
         for name in reversed(in_order(names)):
             self._make_folder(self._key(f"{aside}/{name}"))
@@ -89,7 +109,10 @@ class RemoteStore:
         return self.path(aside)
 
     def discard(self, name: str | None = None) -> None:
-        """Delete the shards without a manifest, of one checkpoint or of all. Objects of other programs stay."""
+        """Delete the shards without a manifest, of one checkpoint or of all.
+
+        Objects of other programs stay.
+        """
         for checkpoint in in_order(self._names_in(self.root)) if name is None else [name]:
             shards = self._own_files(checkpoint)
             if shards and MANIFEST not in shards:
@@ -115,7 +138,9 @@ class RemoteStore:
         return list(self._listed(folder))
 
     def _listed(self, folder: str) -> dict[str, dict[str, Any]]:
-        """Return fsspec's description of each entry of a folder, by name; empty if there is no such folder."""
+        """Return fsspec's description of each entry of a folder, by name; empty if there is no such
+        folder.
+        """
         try:
             entries = self._call("ls", folder, detail=True)
         except FileNotFoundError:
@@ -140,9 +165,12 @@ class RemoteStore:
                 self._call("rm_file", self._key(name, file))
 
     def _call(self, method: str, *arguments: Any, **keywords: Any) -> Any:
-        """Call a method of the file system, without its cache of listings. Raises: OSError for any failure.
+        """Call a method of the file system, without its cache of listings.
 
-        Use only methods that take a path literally: `rm`, `copy`, `get` and `cat` expand *, ? and [...] to other runs' objects.
+        Raises: OSError for any failure.
+
+        Use only methods that take a path literally: `rm`, `copy`, `get` and `cat` expand *, ? and
+        [...] to other runs' objects.
         """
         self.system.invalidate_cache()
         try:

@@ -1,4 +1,6 @@
-"""The series of a run's checkpoints in one store: completes the next checkpoint, and removes older ones."""
+"""The series of a run's checkpoints in one store: completes the next checkpoint, and removes older
+ones.
+"""
 
 from __future__ import annotations
 
@@ -20,10 +22,13 @@ T = TypeVar("T")
 
 
 class Retention:
-    """Completes and removes checkpoints on rank 0, mostly in a thread. It has no communicator, so it outlives lost ranks.
+    """Completes and removes checkpoints on rank 0, mostly in a thread.
 
-    keep: how many checkpoints stay, besides the best; None: all. warns: whether a checkpoint that fails is also a warning, for a
-    run that goes on. last: a message that names the last good checkpoint.
+    It has no communicator, so it outlives lost ranks.
+
+    keep: how many checkpoints stay, besides the best; None: all. warns: whether a checkpoint that
+    fails is also a warning, for a run that goes on. last: a message that names the last good
+    checkpoint.
     """
 
     def __init__(self, store: Store, keep: int | None, warns: bool = True):
@@ -40,7 +45,9 @@ class Retention:
         return self._best and self.store.path(self._best)
 
     def scan(self) -> None:
-        """Find the last good checkpoint from before this process, and the best one that its manifest names."""
+        """Find the last good checkpoint from before this process, and the best one that its
+        manifest names.
+        """
         complete = [name for name in self.store.names() if self.has(name)]
         if complete:
             self._mark_good(complete[-1])
@@ -56,14 +63,18 @@ class Retention:
         meta = manifest.meta
         try:
             if failed:
-                others = f" (and {counted(len(failed) - 1, 'more rank')})" if len(failed) > 1 else ""
+                others = (
+                    f" (and {counted(len(failed) - 1, 'more rank')})" if len(failed) > 1 else ""
+                )
                 raise CheckpointError(f"rank {failed[0][0]}: {failed[0][1]}{others}")
             require_visible(self.store, name, manifest.shards)
             best = attempt(lambda: self._best_after(name, meta)) or ""
             if best not in ("", name) and "privacy" in meta:
                 self._update_guarantee(best, meta)
             if meta.get("keeps_best"):
-                manifest = manifest._replace(meta=meta | {"best_kept": naming.step_of(best) if best else None})
+                manifest = manifest._replace(
+                    meta=meta | {"best_kept": naming.step_of(best) if best else None}
+                )
             raw = manifests.encode(manifest)
             superseded = attempt(lambda: self._superseded({name, best})) or []
             at_once = [old for old in superseded if old != self._best] if self.keep != 1 else []
@@ -83,7 +94,9 @@ class Retention:
                 attempt(functools.partial(self.store.remove, old))
 
     def has(self, name: str) -> bool:
-        """Return whether that checkpoint is complete: its manifest has this format, and all its shards have the right length."""
+        """Return whether that checkpoint is complete: its manifest has this format, and all its
+        shards have the right length.
+        """
         if name not in self._complete and format.complete(self.store, name):
             self._complete.add(name)
         return name in self._complete
@@ -93,8 +106,10 @@ class Retention:
         self._complete.add(name)
 
     def _best_after(self, following: str, meta: dict[str, Any]) -> str:
-        """Return the name of the best checkpoint once `following` is complete; empty if none is kept. If the best epoch's
-        checkpoint could not be written, the one that was kept before stays.
+        """Return the name of the best checkpoint once `following` is complete; empty if none is
+        kept.
+
+        If the best epoch's checkpoint could not be written, the one that was kept before stays.
         """
         best = meta["progress"].get("best") if meta.get("keeps_best") else None
         if best is None:
@@ -103,21 +118,30 @@ class Retention:
         return name if name == following or self.has(name) else self._best
 
     def _update_guarantee(self, best: str, latest: dict[str, Any]) -> None:
-        """Give the best checkpoint of a private run the ledger and the guarantee of the latest one. That it is still the best
-        depends on all later steps, so it reveals something of them. A failure is a warning; the next checkpoint tries again.
+        """Give the best checkpoint of a private run the ledger and the guarantee of the latest one.
+
+        That it is still the best depends on all later steps, so it reveals something of them. A
+        failure is a warning; the next checkpoint tries again.
         """
         try:
-            fields = manifests.read(self.store.read(best, naming.MANIFEST, 0, manifests.LARGEST_BYTES + 1))
+            fields = manifests.read(
+                self.store.read(best, naming.MANIFEST, 0, manifests.LARGEST_BYTES + 1)
+            )
             fields.pop("checksum", None)
             fields["meta"]["privacy"] = latest["privacy"]
             fields["meta"]["progress"]["privacy"] = latest["progress"]["privacy"]
             self.store.replace_manifest(best, manifests.write(fields))
         except (OSError, SchemaError, CheckpointError) as error:
-            warning = f"the best checkpoint {self.store.path(best)} states too small an epsilon, since it could not be updated"
+            warning = (
+                f"the best checkpoint {self.store.path(best)} states too small an epsilon, since "
+                "it could not be updated"
+            )
             log.warn(f"{warning}: {error}")
 
     def _best_named_in(self, name: str) -> str:
-        """Return the name of the best checkpoint according to this one's manifest; empty if it is not there."""
+        """Return the name of the best checkpoint according to this one's manifest; empty if it is
+        not there.
+        """
         try:
             step = format.open_checkpoint(self.store, name).meta.get("best_kept")
         except BrokenCheckpoint:
@@ -125,8 +149,9 @@ class Retention:
         return naming.name_of(step) if step is not None and self.has(naming.name_of(step)) else ""
 
     def _superseded(self, spared: set[str]) -> list[str]:
-        """List the checkpoints beyond `keep` once the next one is complete. Broken and `spared` checkpoints are not counted, and
-        stay.
+        """List the checkpoints beyond `keep` once the next one is complete.
+
+        Broken and `spared` checkpoints are not counted, and stay.
         """
         if self.keep is None:
             return []
@@ -135,13 +160,15 @@ class Retention:
 
 
 def require_visible(store: Store, name: str, shards: Sequence[Shard]) -> None:
-    """Raise CheckpointError unless this process sees the shards of the checkpoint under way, which other nodes have written."""
+    """Raise CheckpointError unless this process sees the shards of the checkpoint under way, which
+    other nodes have written.
+    """
     sizes = store.sizes(name)
     for shard in shards:
         if sizes.get(shard.file) != shard.nbytes:
             raise CheckpointError(
-                f"rank 0 does not find {shard.file}, which another node has written; the folder must be on a file system that "
-                "all nodes share, see --checkpoint-dir"
+                f"rank 0 does not find {shard.file}, which another node has written; the folder "
+                "must be on a file system that all nodes share, see --checkpoint-dir"
             )
 
 

@@ -1,6 +1,8 @@
-"""Checks of JSON values against a JSON Schema (draft 2020-12), with the keywords that the manifest's schema uses.
+"""Checks of JSON values against a JSON Schema (draft 2020-12), with the keywords that the
+manifest's schema uses.
 
-The checks are stricter than the standard: 1.0 is not an integer, numbers are finite, and a pattern must match the whole text.
+The checks are stricter than the standard: 1.0 is not an integer, numbers are finite, and a pattern
+must match the whole text.
 """
 
 from __future__ import annotations
@@ -32,7 +34,10 @@ _PLAIN = {"integer": "an integer", "array": "a list", "string": "text"}
 
 
 class SchemaError(ValueError):
-    """A value does not fit the schema. field: the value's path; problem: what is wrong with the value."""
+    """A value does not fit the schema.
+
+    field: the value's path; problem: what is wrong with the value.
+    """
 
     def __init__(self, problem: str, field: str = ""):
         super().__init__(f"{field.lstrip('.')} {problem}".lstrip())
@@ -45,7 +50,10 @@ class SchemaError(ValueError):
 
 
 def check(schema: dict[str, Any]) -> Check:
-    """Return a function that checks values against a schema. Raises: KeyError for an unknown keyword."""
+    """Return a function that checks values against a schema.
+
+    Raises: KeyError for an unknown keyword.
+    """
     definitions: dict[str, Check] = {}
     return _compiled(schema, schema, definitions)
 
@@ -54,9 +62,15 @@ def depth(value: Any, limit: int = MAX_DEPTH) -> int:
     """Return how deep arrays and objects are nested, looking no deeper than limit + 1."""
     level = [value]
     deep = 0
-    while deep <= limit and (level := [element for element in level if isinstance(element, (list, dict))]):
+    while deep <= limit and (
+        level := [element for element in level if isinstance(element, (list, dict))]
+    ):
         deep += 1
-        level = [inner for element in level for inner in (element.values() if isinstance(element, dict) else element)]
+        level = [
+            inner
+            for element in level
+            for inner in (element.values() if isinstance(element, dict) else element)
+        ]
     return deep
 
 
@@ -66,12 +80,19 @@ def describe_json(value: Any) -> str:
         return f"{'a list' if isinstance(value, list) else 'an object'} of {len(value)}"
     if type(value) is int and value.bit_length() > 100:
         return f"a number of {value.bit_length()} bits"
-    text = {True: "true", False: "false", None: "null"}[value] if value is None or type(value) is bool else repr(value)
+    text = (
+        {True: "true", False: "false", None: "null"}[value]
+        if value is None or type(value) is bool
+        else repr(value)
+    )
     return text if len(text) <= 60 else f"{text[:50]}... ({len(text)} characters)"
 
 
 def _compiled(schema: dict[str, Any], root: dict[str, Any], definitions: dict[str, Check]) -> Check:
-    """Return the check of a schema. definitions: the checks of `$defs` by name, which may refer to themselves."""
+    """Return the check of a schema.
+
+    definitions: the checks of `$defs` by name, which may refer to themselves.
+    """
     if set(schema) == {"$ref"}:
         return _referred(schema["$ref"], root, definitions)
     checks = [_typed(schema["type"])] if "type" in schema else []
@@ -81,15 +102,27 @@ def _compiled(schema: dict[str, Any], root: dict[str, Any], definitions: dict[st
         if keyword in _RULES:
             checks.append(_RULES[keyword](rule))
         elif keyword in ("items", "prefixItems"):
-            inner = [_compiled(subschema, root, definitions) for subschema in (rule if keyword == "prefixItems" else [rule])]
+            inner = [
+                _compiled(subschema, root, definitions)
+                for subschema in (rule if keyword == "prefixItems" else [rule])
+            ]
             checks.append(_each(inner, keyword == "items"))
         elif keyword == "properties":
-            checks.append(_fields({name: _compiled(subschema, root, definitions) for name, subschema in rule.items()}))
+            checks.append(
+                _fields(
+                    {
+                        name: _compiled(subschema, root, definitions)
+                        for name, subschema in rule.items()
+                    }
+                )
+            )
         elif keyword == "allOf":
             checks += [_compiled(subschema, root, definitions) for subschema in rule]
         elif keyword == "if":
             branches = (rule, schema.get("then", {}), schema.get("else", {}))
-            checks.append(_conditional(*(_compiled(branch, root, definitions) for branch in branches)))
+            checks.append(
+                _conditional(*(_compiled(branch, root, definitions) for branch in branches))
+            )
         elif keyword == "additionalProperties" and rule is False:
             checks.append(_no_others(frozenset(schema["properties"])))
         else:
@@ -98,11 +131,16 @@ def _compiled(schema: dict[str, Any], root: dict[str, Any], definitions: dict[st
 
 
 def _quick(schema: dict[str, Any], checks: list[Check]) -> Check:
-    """Return one check that runs all checks. The commonest rules, which a manifest needs thousands of times, take one call."""
+    """Return one check that runs all checks.
+
+    The commonest rules, which a manifest needs thousands of times, take one call.
+    """
     if schema.get("type") == "integer" and schema.keys() <= {"type", "minimum", "maximum"}:
         low = schema.get("minimum", -math.inf)
         high = schema.get("maximum", math.inf)
-        return lambda value: None if type(value) is int and low <= value <= high else _every(checks, value)
+        return lambda value: (
+            None if type(value) is int and low <= value <= high else _every(checks, value)
+        )
     if schema.get("type") == "string" and schema.keys() <= {"type", "pattern", "description"}:
         whole = _whole(schema.get("pattern", "^(?s:.)*$")).fullmatch
         return lambda value: None if type(value) is str and whole(value) else _every(checks, value)
@@ -152,7 +190,10 @@ def _typed(names: str | list[str]) -> Check:
 
 
 def _ruled(types: tuple[type, ...], holds: Callable[[Any], bool], expected: str) -> Check:
-    """Return the check of a rule for values of these types, or of all types (empty). The keyword `type` refuses other types."""
+    """Return the check of a rule for values of these types, or of all types (empty).
+
+    The keyword `type` refuses other types.
+    """
 
     def check_value(value: Any) -> None:
         if (not types or type(value) in types) and not holds(value):
@@ -163,7 +204,9 @@ def _ruled(types: tuple[type, ...], holds: Callable[[Any], bool], expected: str)
 
 def _patterned(rule: str) -> Check:
     whole = _whole(rule)
-    return _ruled((str,), lambda value: whole.fullmatch(value) is not None, f"text like {whole.pattern}")
+    return _ruled(
+        (str,), lambda value: whole.fullmatch(value) is not None, f"text like {whole.pattern}"
+    )
 
 
 def _whole(rule: str) -> re.Pattern[str]:
@@ -204,7 +247,9 @@ def _each(checks: list[Check], repeated: bool) -> Check:
             return
         at = 0
         try:
-            pairs: Iterable[tuple[Check, Any]] = zip(checks * len(value) if repeated else checks, value, strict=False)
+            pairs: Iterable[tuple[Check, Any]] = zip(
+                checks * len(value) if repeated else checks, value, strict=False
+            )
             for at, (inner, element) in enumerate(pairs):  # noqa: B007
                 inner(element)
         except SchemaError as error:
@@ -222,15 +267,27 @@ def _within(inner: Check, value: Any, where: str) -> None:
 
 _NUMBERS = (int, float)
 _RULES: dict[str, Callable[[Any], Check]] = {
-    "const": lambda rule: _ruled((), lambda v: type(v) is type(rule) and v == rule, describe_json(rule)),
-    "enum": lambda rule: _ruled((), lambda v: type(v) is type(rule[0]) and v in rule, " or ".join(map(str, rule))),
+    "const": lambda rule: _ruled(
+        (), lambda v: type(v) is type(rule) and v == rule, describe_json(rule)
+    ),
+    "enum": lambda rule: _ruled(
+        (), lambda v: type(v) is type(rule[0]) and v in rule, " or ".join(map(str, rule))
+    ),
     "minimum": lambda rule: _ruled(_NUMBERS, lambda v: v >= rule, f"{rule} or more"),
     "exclusiveMinimum": lambda rule: _ruled(_NUMBERS, lambda v: v > rule, f"more than {rule}"),
     "maximum": lambda rule: _ruled(_NUMBERS, lambda v: v <= rule, f"{rule} or less"),
-    "minLength": lambda rule: _ruled((str,), lambda v: len(v) >= rule, f"text of at least {counted(rule, 'character')}"),
-    "maxLength": lambda rule: _ruled((str,), lambda v: len(v) <= rule, f"text of at most {counted(rule, 'character')}"),
+    "minLength": lambda rule: _ruled(
+        (str,), lambda v: len(v) >= rule, f"text of at least {counted(rule, 'character')}"
+    ),
+    "maxLength": lambda rule: _ruled(
+        (str,), lambda v: len(v) <= rule, f"text of at most {counted(rule, 'character')}"
+    ),
     "pattern": _patterned,
-    "minItems": lambda rule: _ruled((list,), lambda v: len(v) >= rule, f"at least {counted(rule, 'item')}"),
-    "maxItems": lambda rule: _ruled((list,), lambda v: len(v) <= rule, f"at most {counted(rule, 'item')}"),
+    "minItems": lambda rule: _ruled(
+        (list,), lambda v: len(v) >= rule, f"at least {counted(rule, 'item')}"
+    ),
+    "maxItems": lambda rule: _ruled(
+        (list,), lambda v: len(v) <= rule, f"at most {counted(rule, 'item')}"
+    ),
     "required": _required,
 }

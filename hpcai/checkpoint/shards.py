@@ -1,10 +1,13 @@
-"""A shard of a checkpoint: runs of flat arrays in one safetensors file, which the ranks of a node write together.
+"""A shard of a checkpoint: runs of flat arrays in one safetensors file, which the ranks of a node
+write together.
 
-The header lists the runs with their checksums, so that a reader can read and check a single run. That list is a text in the
-header's metadata. A reader rebuilds the whole header from it and compares the two, so it never parses JSON from a shard.
+The header lists the runs with their checksums, so that a reader can read and check a single run.
+That list is a text in the header's metadata. A reader rebuilds the whole header from it and
+compares the two, so it never parses JSON from a shard.
 
-A run that is mostly 0 may be stored as its nonzero elements, followed by one bit for each element. The bits have the order of
-compressed-tensors' format "sparse-bitmask". For the pattern 2:4 they take as much space as indices would: 4 bits for 4 weights.
+A run that is mostly 0 may be stored as its nonzero elements, followed by one bit for each element.
+The bits have the order of compressed-tensors' format "sparse-bitmask". For the pattern 2:4 they
+take as much space as indices would: 4 bits for 4 weights.
 """
 
 from __future__ import annotations
@@ -62,7 +65,8 @@ class ArrayRun(NamedTuple):
 
 
 class StoredRun(NamedTuple):
-    """A run in a shard's file: elements `start` to `stop` of an array, from byte `at` of the file, and their checksum.
+    """A run in a shard's file: elements `start` to `stop` of an array, from byte `at` of the file,
+    and their checksum.
 
     nonzero: the number of stored elements, if the run has a bitmask; None: all elements are stored.
     layout: the index of the flat layout in the manifest.
@@ -96,7 +100,9 @@ def itemsize(dtype: str) -> int:
 
 
 def name_and_copy(array: str) -> tuple[str, int | None]:
-    """Split the name of an array of which each rank or node has its own copy. The number of any other array is None.
+    """Split the name of an array of which each rank or node has its own copy.
+
+    The number of any other array is None.
 
     >>> name_and_copy("replica.params.12"), name_and_copy("reducer.0.1")
     (('replica.params', 12), ('reducer.0.1', None))
@@ -106,11 +112,15 @@ def name_and_copy(array: str) -> tuple[str, int | None]:
 
 
 def header(runs: Sequence[StoredRun]) -> bytes:
-    """Return the beginning of a file that has these runs one after the other. Their positions and checksums do not change its
-    length, and it pads the file to whole pages, which bypass the page cache.
+    """Return the beginning of a file that has these runs one after the other.
+
+    Their positions and checksums do not change its length, and it pads the file to whole pages,
+    which bypass the page cache.
     """
     listed = ",".join(map(_listed, runs))
-    text = json.dumps({"__metadata__": {"runs": listed}} | tensors(runs), separators=(",", ":")).encode()
+    text = json.dumps(
+        {"__metadata__": {"runs": listed}} | tensors(runs), separators=(",", ":")
+    ).encode()
     text += b" " * (-len(text) % 8)
     file_bytes = _LENGTH_BYTES + len(text) + sum(run.nbytes for run in runs)
     text += b" " * (-file_bytes % ALIGNED // 8 * 8)
@@ -118,7 +128,10 @@ def header(runs: Sequence[StoredRun]) -> bytes:
 
 
 def read_header(raw: bytes) -> list[StoredRun]:
-    """Return the runs of a file that begins with these bytes. Raises: ValueError unless `header` has made them."""
+    """Return the runs of a file that begins with these bytes.
+
+    Raises: ValueError unless `header` has made them.
+    """
     begin = _LENGTH_BYTES + len(_LIST_BEGINS)
     runs = []
     for text in raw[begin : raw.index(b'"', begin)].decode("ascii").split(","):
@@ -126,7 +139,16 @@ def read_header(raw: bytes) -> list[StoredRun]:
         if fields is None:
             raise ValueError("not a run")
         array, layout, start, stop, dtype, digest, nonzero = fields.groups()
-        run = StoredRun(array, int(start), int(stop), dtype, 0, digest, None if nonzero is None else int(nonzero), int(layout))
+        run = StoredRun(
+            array,
+            int(start),
+            int(stop),
+            dtype,
+            0,
+            digest,
+            None if nonzero is None else int(nonzero),
+            int(layout),
+        )
         size = run.stop - run.start
         if not 0 < size * itemsize(dtype) <= LONGEST_BYTES or (run.nonzero or 0) > size:
             raise ValueError("a run of an impossible length")
@@ -137,7 +159,9 @@ def read_header(raw: bytes) -> list[StoredRun]:
 
 
 def placed(runs: Iterable[StoredRun], at: int) -> list[StoredRun]:
-    """Return the runs with their positions in a file that has them one after the other, from byte `at`."""
+    """Return the runs with their positions in a file that has them one after the other, from byte
+    `at`.
+    """
     in_file = []
     for run in runs:
         in_file.append(run._replace(at=at))
@@ -146,7 +170,10 @@ def placed(runs: Iterable[StoredRun], at: int) -> list[StoredRun]:
 
 
 def tensors(runs: Iterable[StoredRun]) -> dict[str, Any]:
-    """Return the entries of safetensors for runs that lie one after the other. A tensor is called ARRAY/START[@LAYOUT]."""
+    """Return the entries of safetensors for runs that lie one after the other.
+
+    A tensor is called ARRAY/START[@LAYOUT].
+    """
     entries = {}
     for run in placed(runs, 0):
         name = f"{run.array}/{run.start}@{run.layout}" if run.layout else f"{run.array}/{run.start}"
@@ -171,8 +198,9 @@ def _tensor(kind: str, size: int, at: int, end: int) -> dict[str, Any]:
 
 
 def nbytes(size: int, itemsize: int, count: int) -> int:
-    """Return the bytes of a run with `count` nonzero elements of `size`. The bitmask is padded to whole elements, so that later
-    runs are aligned.
+    """Return the bytes of a run with `count` nonzero elements of `size`.
+
+    The bitmask is padded to whole elements, so that later runs are aligned.
 
     >>> nbytes(64, 4, 32), nbytes(65, 4, 0)
     (136, 12)
@@ -181,8 +209,10 @@ def nbytes(size: int, itemsize: int, count: int) -> int:
 
 
 def packed(values: Array) -> tuple[Array, int] | None:
-    """Return a run's bytes with a bitmask, and its number of nonzero elements; None if there are too few zeros. values: a numpy
-    array.
+    """Return a run's bytes with a bitmask, and its number of nonzero elements; None if there are
+    too few zeros.
+
+    values: a numpy array.
 
     -0.0 counts as nonzero, so that all bits are restored.
     """
@@ -200,8 +230,13 @@ def packed(values: Array) -> tuple[Array, int] | None:
 
 
 def unpacked(raw: bytes | memoryview, size: int, dtype: np.dtype, count: int) -> Array:
-    """Return the elements of a run. Raises: ValueError if its bits are not those of `count` elements."""
-    nonzero = np.unpackbits(np.frombuffer(raw, np.uint8, offset=count * dtype.itemsize), count=size, bitorder="little")
+    """Return the elements of a run.
+
+    Raises: ValueError if its bits are not those of `count` elements.
+    """
+    nonzero = np.unpackbits(
+        np.frombuffer(raw, np.uint8, offset=count * dtype.itemsize), count=size, bitorder="little"
+    )
     if np.count_nonzero(nonzero) != count:
         raise ValueError
     values = np.zeros(size, dtype)

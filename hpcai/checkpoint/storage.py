@@ -1,7 +1,8 @@
 """Stores of checkpoints: a folder, local or shared by nodes, or any URL that fsspec knows.
 
-A store holds checkpoints by step, each of a few files. `commit` makes a checkpoint complete atomically. A local store renames the
-checkpoint's folder. A remote store cannot rename, so it writes the manifest last and deletes it first.
+A store holds checkpoints by step, each of a few files. `commit` makes a checkpoint complete
+atomically. A local store renames the checkpoint's folder. A remote store cannot rename, so it
+writes the manifest last and deletes it first.
 """
 
 from __future__ import annotations
@@ -23,10 +24,15 @@ class Readable(Protocol):
         """Return the checkpoint's path or URL, for messages."""
 
     def files(self, name: str) -> dict[str, int]:
-        """List a checkpoint's files with their sizes in bytes; -1 for what is not a regular file. Empty if it is absent."""
+        """List a checkpoint's files with their sizes in bytes; -1 for what is not a regular file.
+
+        Empty if it is absent.
+        """
 
     def read(self, name: str, file: str, start: int = 0, stop: int | None = None) -> bytes:
-        """Return a file's bytes from start to stop (None: to its end); fewer if the file ends earlier."""
+        """Return a file's bytes from start to stop (None: to its end); fewer if the file ends
+        earlier.
+        """
 
 
 class Store(Readable, Protocol):
@@ -42,10 +48,13 @@ class Store(Readable, Protocol):
         """List the files of a checkpoint that is not complete yet, with their sizes in bytes."""
 
     def commit(self, name: str, manifest: bytes, superseded: Sequence[str] = ()) -> list[str]:
-        """Make a checkpoint complete, durable on return. It replaces an older checkpoint of that name.
+        """Make a checkpoint complete, durable on return.
 
-        A store may delete superseded checkpoints within the same fsync, and returns their names. After a crash either change may
-        have happened without the other, so `superseded` must not name all checkpoints.
+        It replaces an older checkpoint of that name.
+
+        A store may delete superseded checkpoints within the same fsync, and returns their names.
+        After a crash either change may have happened without the other, so `superseded` must not
+        name all checkpoints.
         """
 
     def replace_manifest(self, name: str, manifest: bytes) -> None:
@@ -58,7 +67,9 @@ class Store(Readable, Protocol):
         """Move checkpoints to a new folder that `names` does not list, and return its path or URL."""
 
     def discard(self, name: str | None = None) -> None:
-        """Delete the files of the unfinished checkpoint `name`; None: of all unfinished ones, and files kept for reuse."""
+        """Delete the files of the unfinished checkpoint `name`; None: of all unfinished ones, and
+        files kept for reuse.
+        """
 
     def free_bytes(self) -> int | None:
         """Return how many bytes can still be written here; None if the store does not tell."""
@@ -68,13 +79,17 @@ class Store(Readable, Protocol):
 
 
 def open_store(where: str | Path) -> Store:
-    """Return a LocalStore for a folder, else a RemoteStore. Raises: CheckpointError (see RemoteStore)."""
+    """Return a LocalStore for a folder, else a RemoteStore.
+
+    Raises: CheckpointError (see RemoteStore).
+    """
     folder = local(where)
     return RemoteStore(str(where)) if folder is None else LocalStore(folder)
 
 
 def local(where: str | Path) -> Path | None:
-    """Return the local folder that a path or URL names, with the home folder for ~; None for a URL elsewhere.
+    """Return the local folder that a path or URL names, with the home folder for ~; None for a URL
+    elsewhere.
 
     >>> local("file:///scratch/run") == local("/scratch/run") == Path("/scratch/run"), local("s3://bucket/run")
     (True, None)
@@ -84,8 +99,9 @@ def local(where: str | Path) -> Path | None:
 
 
 def locate(where: str) -> tuple[Store, str]:
-    """Return the store and the name of one checkpoint. `where` may be a link to the checkpoint; within a store no link is
-    followed.
+    """Return the store and the name of one checkpoint.
+
+    `where` may be a link to the checkpoint; within a store no link is followed.
 
     >>> store, name = locate("s/run/step-000000020/")
     >>> store.path(name)

@@ -27,10 +27,12 @@ from hpcai.errors import CheckpointError
 class Weights(NamedTuple):
     """A model's parameters, with what is needed to rebuild the model.
 
-    arrays: by name, in the shapes of the whole model; a quantised model also has levels of int8 or int4 (nn/quantised.py).
-    identity: the options that define the model. inputs: see data.Dataset. path: the checkpoint's. encoding: how a table's columns
-    and label were encoded; None if unknown. parents: the checkpoints that this one was made from, each {"relation", "digest",
-    "path"}. ranges: the ranges of the matrices' inputs, if training measured them (nn/quantising.py). untrained: a PyTorch
+    arrays: by name, in the shapes of the whole model; a quantised model also has levels of int8 or
+    int4 (nn/quantised.py).
+    identity: the options that define the model. inputs: see data.Dataset. path: the checkpoint's.
+    encoding: how a table's columns and label were encoded; None if unknown. parents: the
+    checkpoints that this one was made from, each {"relation", "digest", "path"}. ranges: the ranges
+    of the matrices' inputs, if training measured them (nn/quantising.py). untrained: a PyTorch
     module's buffers, frozen parameters and extra state.
     """
 
@@ -55,14 +57,20 @@ class Weights(NamedTuple):
 
 def _as_written(meta: Mapping[str, Any], path: str) -> Mapping[str, Any]:
     if "inputs" not in meta:
-        raise CheckpointError(f"{path} is of an earlier version, which did not store the form and scale of samples")
+        raise CheckpointError(
+            f"{path} is of an earlier version, which did not store the form and scale of samples"
+        )
     return meta
 
 
-def read(path: str, completed: Callable[[Mapping[str, Any], str], Mapping[str, Any]] = _as_written) -> Weights:
-    """Return the parameters of a checkpoint, whatever mesh wrote it; of a LoRA run, the merged parameters.
+def read(
+    path: str, completed: Callable[[Mapping[str, Any], str], Mapping[str, Any]] = _as_written
+) -> Weights:
+    """Return the parameters of a checkpoint, whatever mesh wrote it; of a LoRA run, the merged
+    parameters.
 
-    completed: data.older.completed, which adds what manifests of earlier versions lack; without it these are refused.
+    completed: data.older.completed, which adds what manifests of earlier versions lack; without it
+    these are refused.
     Raises: CheckpointError.
     """
     reader = finding.newest(path).fetch()
@@ -72,7 +80,14 @@ def read(path: str, completed: Callable[[Mapping[str, Any], str], Mapping[str, A
     ranges = (meta.get("strategy") or {}).get("ranges", {})
     identity = adapters.merged_identity(reader) if reader.described.adapters else meta["identity"]
     return Weights(
-        arrays, identity, meta["inputs"], reader.path, meta.get("encoding"), parents, ranges, bundle.untrained_of(reader)
+        arrays,
+        identity,
+        meta["inputs"],
+        reader.path,
+        meta.get("encoding"),
+        parents,
+        ranges,
+        bundle.untrained_of(reader),
     )
 
 
@@ -91,28 +106,41 @@ def levels_of(meta: dict[str, Any], levels: Array) -> dict[str, Array]:
     at = 0
     for name, shape, dtype in meta.get("levels", []):
         stop = at + consistency.level_bytes(shape, dtype)
-        arrays[name] = (levels[at:stop] if dtype == "int8" else _unpack_int4(levels[at:stop], prod(shape))).reshape(shape)
+        arrays[name] = (
+            levels[at:stop] if dtype == "int8" else _unpack_int4(levels[at:stop], prod(shape))
+        ).reshape(shape)
         at = stop
     return arrays
 
 
 def require_unquantised(path: str, meta: Mapping[str, Any], action: str) -> None:
-    """Raise CheckpointError for a quantized model. meta: its manifest's. action: completes "which cannot be"."""
-    _require_unquantised(path, StoredModel.parse(meta["identity"], None), RunMetadata.parse(meta).parents, action)
+    """Raise CheckpointError for a quantized model.
+
+    meta: its manifest's. action: completes "which cannot be".
+    """
+    _require_unquantised(
+        path, StoredModel.parse(meta["identity"], None), RunMetadata.parse(meta).parents, action
+    )
 
 
-def _require_unquantised(path: str, model: StoredModel, parents: Sequence[Mapping[str, str]], action: str) -> None:
+def _require_unquantised(
+    path: str, model: StoredModel, parents: Sequence[Mapping[str, str]], action: str
+) -> None:
     if model.quantized:
         source = parents[-1]["path"] if parents else "the checkpoint that it was made of"
-        raise CheckpointError(f"{path} has a model of {model.quantized}, which cannot be {action}; give {source}")
+        raise CheckpointError(
+            f"{path} has a model of {model.quantized}, which cannot be {action}; give {source}"
+        )
 
 
 def require_run(checkpoint: CheckpointReader) -> None:
-    """Raise CheckpointError unless the checkpoint has the state of a training, which a run can resume."""
+    """Raise CheckpointError unless the checkpoint has the state of a training, which a run can
+    resume.
+    """
     if checkpoint.kind == "model":
         raise CheckpointError(
-            f"{checkpoint.path} has parameters alone, as hpcai.shrink writes them, and no run to resume; begin one from it with "
-            "--weights instead of --resume"
+            f"{checkpoint.path} has parameters alone, as hpcai.shrink writes them, and no run to "
+            "resume; begin one from it with --weights instead of --resume"
         )
     checkpoint.require_kind("training")
 
@@ -124,7 +152,12 @@ def stored_bytes(path: str) -> int:
         source = base
     if isinstance(source, PretrainedReader):
         return source.stored_bytes
-    return sum(span.nbytes for shard in source.shards for span in shard.spans if span.array in ("params", "levels"))
+    return sum(
+        span.nbytes
+        for shard in source.shards
+        for span in shard.spans
+        if span.array in ("params", "levels")
+    )
 
 
 def _pack_levels(levels: Array) -> Array:
@@ -142,11 +175,15 @@ def _unpack_int4(packed: Array, count: int) -> Array:
 
 
 def write(weights: Weights, folder: Path) -> str:
-    """Write a checkpoint of step 0 into a run's folder, and return its path. Zeros take a bit each if there are many.
+    """Write a checkpoint of step 0 into a run's folder, and return its path.
+
+    Zeros take a bit each if there are many.
 
     Raises: OSError, CheckpointError.
     """
-    levels = {name: array for name, array in weights.arrays.items() if array.dtype in (np.int8, int4)}
+    levels = {
+        name: array for name, array in weights.arrays.items() if array.dtype in (np.int8, int4)
+    }
     shapes = {name: array.shape for name, array in weights.arrays.items() if name not in levels}
     layout = arena.layout(shapes)
     flat = np.zeros(layout.size, np.float64 if weights.described.dtype == "f64" else np.float32)
@@ -157,7 +194,8 @@ def write(weights: Weights, folder: Path) -> str:
     if weights.untrained:
         runs.append(ArrayRun(bundle.UNTRAINED, 0, bundle.pack(weights.untrained)))
     meta: dict[str, Any] = {
-        "identity": weights.identity | {"parameters": [[key, list(shape)] for key, shape in shapes.items()]},
+        "identity": weights.identity
+        | {"parameters": [[key, list(shape)] for key, shape in shapes.items()]},
         "inputs": weights.inputs,
     }
     described = [[key, list(array.shape), str(array.dtype)] for key, array in levels.items()]

@@ -10,9 +10,14 @@ from typing import Any
 
 
 class WriteTask:
-    """A function that the writer thread runs. then: called with the task after the function, before the task counts as done."""
+    """A function that the writer thread runs.
 
-    def __init__(self, function: Callable[[], Any], then: Callable[[WriteTask], None] = lambda task: None):
+    then: called with the task after the function, before the task counts as done.
+    """
+
+    def __init__(
+        self, function: Callable[[], Any], then: Callable[[WriteTask], None] = lambda task: None
+    ):
         self.result: Any = None
         self.failure = ""
         self.function = function
@@ -54,12 +59,15 @@ class WriteTask:
 class WriterThread:
     """A daemon thread that runs tasks in order, until this object is deleted.
 
-    One thread serves all checkpoints, because waking a thread delays training steps less than starting one.
+    One thread serves all checkpoints, because waking a thread delays training steps less than
+    starting one.
     """
 
     def __init__(self) -> None:
         self._tasks: queue.SimpleQueue[WriteTask | None] = queue.SimpleQueue()
-        threading.Thread(target=_run_tasks, args=(self._tasks,), daemon=True, name="hpcai checkpoint").start()
+        threading.Thread(
+            target=_run_tasks, args=(self._tasks,), daemon=True, name="hpcai checkpoint"
+        ).start()
         weakref.finalize(self, self._tasks.put, None)
 
     def begin(self, task: WriteTask) -> WriteTask:

@@ -1,7 +1,10 @@
-"""The writer of all checkpoints. The ranks of a node copy their arrays into one shard in shared memory, the node's first rank
-writes that file, and rank 0 commits the checkpoint. Ranks that share no memory write a file each.
+"""The writer of all checkpoints.
 
-`CheckpointWriter.save` does all this at once. The trainer calls the parts, so that threads write while steps go on.
+The ranks of a node copy their arrays into one shard in shared memory, the node's first rank writes
+that file, and rank 0 commits the checkpoint. Ranks that share no memory write a file each.
+
+`CheckpointWriter.save` does all this at once. The trainer calls the parts, so that threads write
+while steps go on.
 """
 
 from __future__ import annotations
@@ -26,18 +29,24 @@ from hpcai.core.xp import Array, copy_into
 from hpcai.errors import CheckpointError
 
 TRIAL = naming.name_of(10**15)
-"""The name of a checkpoint that is never completed. Nodes write a byte into it, to try the store."""
+"""The name of a checkpoint that is never completed. Nodes write a byte into it, to try the store.
+"""
 
 
 class Outcome(NamedTuple):
-    """On rank 0: the shards that were written, and (rank, reason) for each rank that could not write."""
+    """On rank 0: the shards that were written, and (rank, reason) for each rank that could not
+    write.
+    """
 
     shards: list[Shard]
     failed: list[tuple[int, str]]
 
 
 class NodePlan(NamedTuple):
-    """A node's file, which only its first rank knows. offsets: for each rank, the byte at which each of its extents lies."""
+    """A node's file, which only its first rank knows.
+
+    offsets: for each rank, the byte at which each of its extents lies.
+    """
 
     shard: ShardPlan
     offsets: list[list[int]]
@@ -46,8 +55,10 @@ class NodePlan(NamedTuple):
 class CheckpointWriter:
     """Writes the checkpoints of some ranks into one store. All methods are collective.
 
-    memory: this rank's view of its shard's file, which the next checkpoint uses again; None if the shard is empty.
-    image: on a rank that writes a file, that file. It holds no communicator, so a thread may write it.
+    memory: this rank's view of its shard's file, which the next checkpoint uses again; None if the
+    shard is empty.
+    image: on a rank that writes a file, that file. It holds no communicator, so a thread may write
+    it.
     """
 
     def __init__(self, comm: Communicator, retention: Retention):
@@ -61,9 +72,10 @@ class CheckpointWriter:
     def save(self, manifest: Manifest, runs: Sequence[ArrayRun], sparse: bool = False) -> str:
         """Write a checkpoint of one layout, remove superseded ones, and return its path.
 
-        Args:   manifest: without shards; that of rank 0 counts.
-                runs: this rank's.
-                sparse: whether runs that are mostly 0 get a bitmask.
+        Args:
+            manifest: without shards; that of rank 0 counts.
+            runs: this rank's.
+            sparse: whether runs that are mostly 0 get a bitmask.
         Raises: CheckpointError, on all ranks.
         """
         store = self.retention.store
@@ -82,7 +94,9 @@ class CheckpointWriter:
 
         outcome = self.gather(*self.comm.on_all(write, slow=True))
         complete = manifest._replace(shards=outcome.shards)
-        self.comm.on_root(lambda: self.retention.commit_and_prune(complete, outcome.failed), slow=True)
+        self.comm.on_root(
+            lambda: self.retention.commit_and_prune(complete, outcome.failed), slow=True
+        )
         return store.path(name)
 
     def prepare(self, runs: Sequence[ArrayRun], layout: int = 0) -> None:
@@ -97,7 +111,9 @@ class CheckpointWriter:
             self.comm.on_all(lambda: self._allocate(node, extents))
             self._extents = extents
 
-    def copy(self, runs: Sequence[ArrayRun], copy: Callable[[Array, Array], None] = copy_into) -> None:
+    def copy(
+        self, runs: Sequence[ArrayRun], copy: Callable[[Array, Array], None] = copy_into
+    ) -> None:
         """Copy the prepared runs' values into the shard by copy(into, values). Not collective.
 
         The shard may be written once all ranks of the node have copied.
@@ -108,7 +124,10 @@ class CheckpointWriter:
             copy(self.memory[at : at + values.nbytes].view(values.dtype), values)
 
     def gather(self, shard: Shard | None, failure: str) -> Outcome:
-        """Bring each rank's written shard, or the reason of its failure, to rank 0. Other ranks get an empty outcome."""
+        """Bring each rank's written shard, or the reason of its failure, to rank 0.
+
+        Other ranks get an empty outcome.
+        """
         reports = self.comm.gather_object((shard, failure) if shard or failure else None) or []
         outcome = Outcome([], [])
         for rank, report in enumerate(reports):
@@ -119,9 +138,11 @@ class CheckpointWriter:
         return outcome
 
     def require_possible(self, manifest: Manifest, count: int) -> None:
-        """Raise CheckpointError, on all ranks, unless the prepared checkpoint can be written and read again.
+        """Raise CheckpointError, on all ranks, unless the prepared checkpoint can be written and
+        read again.
 
-        manifest: without shards; that of rank 0 counts. count: for how many checkpoints the store must have room;
+        manifest: without shards; that of rank 0 counts. count: for how many checkpoints the store
+        must have room;
         0 if their size is unknown.
         """
         store = self.retention.store
@@ -137,8 +158,9 @@ class CheckpointWriter:
             if free is not None and free < count * each:
                 fewer = "lower --keep-checkpoints, " if count > 2 else ""
                 raise CheckpointError(
-                    f"expected room for {counted(count, 'checkpoint')} of {in_bytes(each)} in {store.path('').rstrip('/')}, "
-                    f"got {in_bytes(free)} free; make room, {fewer}or give another --checkpoint-dir"
+                    f"expected room for {counted(count, 'checkpoint')} of {in_bytes(each)} in "
+                    f"{store.path('').rstrip('/')}, got {in_bytes(free)} free; make room, "
+                    f"{fewer}or give another --checkpoint-dir"
                 )
 
         self.comm.on_root(check)
@@ -151,12 +173,16 @@ class CheckpointWriter:
         limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
         if self.image is not None and 0 <= limit < self.image.plan.nbytes:
             raise CheckpointError(
-                f"expected a limit of file size of at least {in_bytes(self.image.plan.nbytes)} for a checkpoint's shard, "
-                f"got {in_bytes(limit)}; run `ulimit -f unlimited` before the launcher"
+                f"expected a limit of file size of at least {in_bytes(self.image.plan.nbytes)} "
+                f"for a checkpoint's shard, got {in_bytes(limit)}; run `ulimit -f unlimited` "
+                "before the launcher"
             )
 
     def _try_store(self, expected: Sequence[Shard]) -> None:
-        """Let each node write a file, which rank 0 must find. Raises: CheckpointError, on all ranks."""
+        """Let each node write a file, which rank 0 must find.
+
+        Raises: CheckpointError, on all ranks.
+        """
         store = self.retention.store
 
         def write() -> None:
@@ -169,14 +195,21 @@ class CheckpointWriter:
         except (OSError, CheckpointError) as error:
             if self.image is not None:  # the folder may be this node's own
                 store.discard(TRIAL)
-            raise CheckpointError(f"checkpoints cannot be written to {store.path('').rstrip('/')}: {one_line(error)}") from None
+            raise CheckpointError(
+                f"checkpoints cannot be written to {store.path('').rstrip('/')}: {one_line(error)}"
+            ) from None
         self.comm.on_root(lambda: store.discard(TRIAL))
 
     def _allocate(self, node: Communicator, extents: list[Extent]) -> None:
-        """Make the shard of this node, or of this rank if there is no shared memory for it. Collective on the node."""
+        """Make the shard of this node, or of this rank if there is no shared memory for it.
+
+        Collective on the node.
+        """
         by_rank = node.gather_object(extents) or []
         planned = node.on_all(lambda: _plan_for_node(by_rank))
-        nbytes, offsets = node.broadcast_object((planned.shard.nbytes, planned.offsets) if planned else (0, []))
+        nbytes, offsets = node.broadcast_object(
+            (planned.shard.nbytes, planned.offsets) if planned else (0, [])
+        )
         if not nbytes:
             self._offsets = []
             return
@@ -208,7 +241,9 @@ def _plan_for_node(by_rank: Sequence[Sequence[Extent]]) -> NodePlan | None:
 
 
 def _node_memory(node: Communicator, nbytes: int) -> Array | None:
-    """Return bytes that all ranks of a node address, from the start of a page; None on all of them if that is impossible."""
+    """Return bytes that all ranks of a node address, from the start of a page; None on all of them
+    if that is impossible.
+    """
     if node.size == 1:
         return _private_memory(nbytes)
     if not node.shares_memory:
@@ -222,5 +257,6 @@ def _private_memory(nbytes: int) -> Array:
         return local.buffer(nbytes)
     except (OSError, MemoryError):
         raise CheckpointError(
-            f"a checkpoint needs {in_bytes(nbytes)} for a copy of this rank's state, which is not free"
+            f"a checkpoint needs {in_bytes(nbytes)} for a copy of this rank's state, which is not "
+            "free"
         ) from None

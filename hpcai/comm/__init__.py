@@ -1,4 +1,5 @@
-"""Communication between ranks: a communicator checks each call, an algorithm schedules it, and a transport moves the bytes.
+"""Communication between ranks: a communicator checks each call, an algorithm schedules it, and a
+transport moves the bytes.
 
 communicator.py    the public collectives and messages; checks.py validates the arguments, guard.py the calling thread
 message.py         point-to-point messages; background.py overlaps collectives with computation

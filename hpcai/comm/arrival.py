@@ -1,7 +1,8 @@
-"""The deadlines for ranks to come to `hpcai.init` once MPI runs, and the messages that say why ranks may not have come.
+"""The deadlines for ranks to come to `hpcai.init` once MPI runs, and the messages that say why
+ranks may not have come.
 
-MPI_Init has returned, so the other ranks' processes are there (job.py has the deadline for MPI_Init). They cannot be asked: their
-program might take a question for a message of its own.
+MPI_Init has returned, so the other ranks' processes are there (job.py has the deadline for
+MPI_Init). They cannot be asked: their program might take a question for a message of its own.
 """
 
 from __future__ import annotations
@@ -34,16 +35,22 @@ def of_job(MPI: Any) -> contextlib.AbstractContextManager[None]:
     """Return the deadline for all ranks of the job to call `hpcai.init()`."""
     found = list[Program]()
     advice = "If they run another program, call hpcai.init(program=NAME) or hpcai.init(comm)"
-    if MPI.COMM_WORLD.size > 1 and (MPI.COMM_WORLD.rank < 2 or MPI.COMM_WORLD.Get_attr(MPI.APPNUM)):  # the rest start faster
+    if MPI.COMM_WORLD.size > 1 and (MPI.COMM_WORLD.rank < 2 or MPI.COMM_WORLD.Get_attr(MPI.APPNUM)):
+        # the rest start faster
         with contextlib.suppress(UsageError):
             found = programs.visible(MPI) or []
     if len(found) > 1:
         first = found[: checks.MAX_NAMED_RANKS]
         shown = "; ".join(f"{rank_ranges(ranks)}: {name or 'a program'}" for name, ranks in first)
-        advice = f"The job has {len(found)} programs ({shown}); for this program's ranks alone call hpcai.init(program=NAME)"
+        advice = (
+            f"The job has {len(found)} programs ({shown}); for this program's ranks alone call "
+            "hpcai.init(program=NAME)"
+        )
     rank = MPI.COMM_WORLD.rank
     turn = next((rank - ranks[0] for _, ranks in found if rank in ranks), rank)
-    return _deadline(MPI, turn, MPI.COMM_WORLD.size, "hpcai.init()", "the job", advice, len(found) > 1)
+    return _deadline(
+        MPI, turn, MPI.COMM_WORLD.size, "hpcai.init()", "the job", advice, len(found) > 1
+    )
 
 
 def of_program(MPI: Any, program: Program, name: str) -> contextlib.AbstractContextManager[None]:
@@ -54,12 +61,22 @@ def of_program(MPI: Any, program: Program, name: str) -> contextlib.AbstractCont
         advice = f"srun does not tell programs apart: call it in all programs, or {SIZES_ADVICE}"
     turn = program.ranks.index(MPI.COMM_WORLD.rank)
     call = f"hpcai.init(program={name!r})"
-    return _deadline(MPI, turn, len(program.ranks), call, "the job" if by_name else "this program", advice, by_name)
+    return _deadline(
+        MPI,
+        turn,
+        len(program.ranks),
+        call,
+        "the job" if by_name else "this program",
+        advice,
+        by_name,
+    )
 
 
 def of_communicator(MPI: Any, comm: Any) -> contextlib.AbstractContextManager[None]:
     """Return the deadline for the ranks of this mpi4py communicator to call `hpcai.init(comm)`."""
-    advice = "Each of them must call it, in the same order as its other collectives on that communicator"
+    advice = (
+        "Each of them must call it, in the same order as its other collectives on that communicator"
+    )
     return _deadline(MPI, comm.rank, comm.size, "hpcai.init(comm)", "the communicator", advice)
 
 
@@ -67,13 +84,17 @@ def of_programs(MPI: Any) -> contextlib.AbstractContextManager[None]:
     """Return the deadline for learning the job's programs from other ranks."""
     world = MPI.COMM_WORLD
     advice = f"The launcher does not show the job's programs on this node: {SIZES_ADVICE}"
-    return _deadline(MPI, world.rank, world.size, "hpcai.init(program=...)", "the job", advice, True)
+    return _deadline(
+        MPI, world.rank, world.size, "hpcai.init(program=...)", "the job", advice, True
+    )
 
 
 def delay_s(turn: int) -> int:
-    """Return how much longer than the first rank this one waits before it prints that ranks are missing, and ends the job.
+    """Return how much longer than the first rank this one waits before it prints that ranks are
+    missing, and ends the job.
 
-    The first ranks may be the missing ones, with their whole node. Then only one rank of each other node prints.
+    The first ranks may be the missing ones, with their whole node. Then only one rank of each other
+    node prints.
     """
     if turn > TURNS and launch().local_rank:
         return 2 * TURNS
@@ -81,9 +102,13 @@ def delay_s(turn: int) -> int:
 
 
 @contextlib.contextmanager
-def _deadline(MPI: Any, turn: int, size: int, call: str, whose: str, advice: str, early: bool = False) -> Iterator[None]:
-    """Warn if the body takes long, and end the process at the timeout. Ranks with a later `turn` wait longer, so that normally
-    one rank prints. The first rank may be the absent one, so the second rank warns too.
+def _deadline(
+    MPI: Any, turn: int, size: int, call: str, whose: str, advice: str, early: bool = False
+) -> Iterator[None]:
+    """Warn if the body takes long, and end the process at the timeout.
+
+    Ranks with a later `turn` wait longer, so that normally one rank prints. The first rank may be
+    the absent one, so the second rank warns too.
     """
     if size == 1:
         yield
@@ -92,10 +117,14 @@ def _deadline(MPI: Any, turn: int, size: int, call: str, whose: str, advice: str
     rank = MPI.COMM_WORLD.rank
     warning_s = EARLY_WARNING_S if early else max(EARLY_WARNING_S, timeouts.warning_s())
     waits = f"for the {counted(size, 'rank')} of {whose}"
-    warning = f"rank {rank} has waited {warning_s:g} s in {call} {waits}. {advice}. The job ends after {limit_s:g} s."
+    warning = (
+        f"rank {rank} has waited {warning_s:g} s in {call} {waits}. {advice}. The job ends after "
+        f"{limit_s:g} s."
+    )
     error = (
-        f"[rank {rank}] StallError: {call} waited {limit_s:g} s {waits}. They are there and have started MPI, but on some of "
-        f"them the program never called hpcai.init. {advice}; $HPCAI_TIMEOUT_S sets the limit\n"
+        f"[rank {rank}] StallError: {call} waited {limit_s:g} s {waits}. They are there and have "
+        f"started MPI, but on some of them the program never called hpcai.init. {advice}; "
+        "$HPCAI_TIMEOUT_S sets the limit\n"
     )
     timer = threading.Timer(warning_s, log.notice, [warning])
     timer.daemon = True
@@ -103,7 +132,9 @@ def _deadline(MPI: Any, turn: int, size: int, call: str, whose: str, advice: str
     if turn < 2:
         timer.start()
     try:
-        with deadlines.deadline(limit_s + delay_s(turn), RanksLost.exit_code if ulfm.enabled() else 1, error):
+        with deadlines.deadline(
+            limit_s + delay_s(turn), RanksLost.exit_code if ulfm.enabled() else 1, error
+        ):
             yield
     finally:
         timer.cancel()

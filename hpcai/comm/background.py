@@ -1,7 +1,9 @@
-"""Collectives that overlap with computation: a background thread runs them in the order in which they were started.
+"""Collectives that overlap with computation: a background thread runs them in the order in which
+they were started.
 
-Meanwhile the calling thread makes no calls on communicators (guard.py enforces that), so MPI_THREAD_SERIALIZED is enough.
-Every rank starts its calls in the same order, so they match as they would without threads.
+Meanwhile the calling thread makes no calls on communicators (guard.py enforces that), so
+MPI_THREAD_SERIALIZED is enough. Every rank starts its calls in the same order, so they match as
+they would without threads.
 """
 
 from __future__ import annotations
@@ -19,26 +21,38 @@ from hpcai.errors import UsageError
 from hpcai.ops import native
 
 computing = False
-"""True while a thread computes during its background collectives. Waits then leave it the core (transport/mpi/requests.py)."""
+"""True while a thread computes during its background collectives.
+
+Waits then leave it the core (transport/mpi/requests.py).
+"""
 
 ABANDON_TIMEOUT_S = 3.0
 """How long `abandon` waits for the started calls. Ranks that failed may never join them."""
 
 outstanding: dict[threading.Thread, Background] = {}
-"""Threads that have started calls and not waited for them, each with its Background. There are several if ranks are threads."""
+"""Threads that have started calls and not waited for them, each with its Background.
 
-deputies: weakref.WeakKeyDictionary[threading.Thread, threading.Thread] = weakref.WeakKeyDictionary()
-"""Threads without a Background that call for another thread, each with that thread: the heartbeats of patience.py."""
+There are several if ranks are threads.
+"""
+
+deputies: weakref.WeakKeyDictionary[threading.Thread, threading.Thread] = (
+    weakref.WeakKeyDictionary()
+)
+"""Threads without a Background that call for another thread, each with that thread: the heartbeats
+of patience.py.
+"""
 
 _workers: weakref.WeakValueDictionary[threading.Thread, Background] = weakref.WeakValueDictionary()
 
 
 class Background:
-    """Runs calls one after the other on a thread of its own, which starts with the first call and ends with this object.
+    """Runs calls one after the other on a thread of its own, which starts with the first call and
+    ends with this object.
 
-    From `start` until `wait` returns, the calling thread must not call communicators itself, or start calls on another
-    Background. On a GPU the calls run on a stream of their own: after the work that the calling thread queued before `start`, and
-    before the work that it queues after `wait`.
+    From `start` until `wait` returns, the calling thread must not call communicators itself, or
+    start calls on another Background. On a GPU the calls run on a stream of their own: after the
+    work that the calling thread queued before `start`, and before the work that it queues after
+    `wait`.
 
     >>> done = []
     >>> background = Background()
@@ -61,16 +75,22 @@ class Background:
         self._pid = os.getpid()
 
     def start(self, call: Callable[..., Any], *arguments: Any) -> None:
-        """Run `call(*arguments)` on the background thread, after the calls that were started before. Its result is dropped.
+        """Run `call(*arguments)` on the background thread, after the calls that were started
+        before.
 
-        Raises: UsageError if `call` is not callable; while calls of another thread, or of this thread on another Background,
-                have not been waited for; after `abandon`, until the abandoned calls end; in a forked child.
+        Its result is dropped.
+
+        Raises: UsageError if `call` is not callable; while calls of another thread, or of this
+            thread on another Background, have not been waited for; after `abandon`, until the
+            abandoned calls end; in a forked child.
         """
         self._check_start(call)
         _set_computing(True)
         if self._thread is None:
             thread_args = self._calls, weakref.ref(self)
-            self._thread = threading.Thread(target=_run_calls, args=thread_args, daemon=True, name="hpcai background")
+            self._thread = threading.Thread(
+                target=_run_calls, args=thread_args, daemon=True, name="hpcai background"
+            )
             weakref.finalize(self, self._calls.put, None).atexit = False
             _workers[self._thread] = self
             self._thread.start()
@@ -81,12 +101,15 @@ class Background:
     def wait(self) -> None:
         """Wait until all calls have run. If a call fails, the later calls are skipped.
 
-        Raises: the error of the call that failed; UsageError within a call that a Background runs, which would wait for itself,
-                and in a forked child.
+        Raises: the error of the call that failed; UsageError within a call that a Background runs,
+            which would wait for itself, and in a forked child.
         """
         self._check_process("wait")
         if threading.current_thread() in _workers:
-            raise UsageError("wait() within a call that a Background runs would wait for itself: call it where calls are given")
+            raise UsageError(
+                "wait() within a call that a Background runs would wait for itself: call it where "
+                "calls are given"
+            )
         _set_computing(False)
         try:
             with self._idle:
@@ -106,11 +129,12 @@ class Background:
         return self._pending == 0
 
     def abandon(self, error: BaseException) -> None:
-        """Use instead of `wait` after an error between `start` and `wait`: wait at most ABANDON_TIMEOUT_S, and raise nothing.
+        """Use instead of `wait` after an error between `start` and `wait`: wait at most
+        ABANDON_TIMEOUT_S, and raise nothing.
 
-        If all ranks have the error, they have started the same calls, and these calls end. If other ranks do not arrive, the
-        running call continues and the later calls are skipped. Until it ends, other calls of this thread raise UsageError with
-        this error.
+        If all ranks have the error, they have started the same calls, and these calls end. If other
+        ranks do not arrive, the running call continues and the later calls are skipped. Until it
+        ends, other calls of this thread raise UsageError with this error.
         """
         _set_computing(False)
         if self._pid != os.getpid() or threading.current_thread() in _workers:
@@ -134,26 +158,35 @@ class Background:
             _open_fast_path()
 
     def _check_start(self, call: Any) -> None:
-        """Register this thread as the caller. Raises: UsageError if other ranks could make the call in another order."""
+        """Register this thread as the caller.
+
+        Raises: UsageError if other ranks could make the call in another order.
+        """
         self._check_process("start")
         if not callable(call):
             raise UsageError(
-                f"start() expected a callable and its arguments, got {call!r}; call it as in start(comm.allreduce, x)"
+                f"start() expected a callable and its arguments, got {call!r}; call it as in "
+                "start(comm.allreduce, x)"
             )
         thread = threading.current_thread()
         if thread is self._thread:
             return  # a running call starts further calls
         if thread in _workers:
-            raise UsageError("start() within a call that another Background runs: give all calls to one Background")
+            raise UsageError(
+                "start() within a call that another Background runs: give all calls to one "
+                "Background"
+            )
         if self._caller is not None and self._caller is not thread:
             raise UsageError(
-                f"start() on thread {thread.name!r} while calls of thread {self._caller.name!r} are under way: wait() there first"
+                f"start() on thread {thread.name!r} while calls of thread {self._caller.name!r} "
+                "are under way: wait() there first"
             )
         if self.abandoned is not None:
             raise UsageError(f"start() {why_abandoned(self.abandoned)}") from self.abandoned
         if outstanding.get(thread, self) is not self:
             raise UsageError(
-                "start() while another Background carries calls of this thread: wait() for it first, or give it this call too"
+                "start() while another Background carries calls of this thread: wait() for it "
+                "first, or give it this call too"
             )
         self._caller = thread
         outstanding[thread] = self
@@ -161,9 +194,14 @@ class Background:
 
     def _check_process(self, method_name: str) -> None:
         if self._pid != os.getpid():
-            raise UsageError(f"{method_name}() in a forked child, which has no thread to run calls: make a Background there")
+            raise UsageError(
+                f"{method_name}() in a forked child, which has no thread to run calls: make a "
+                "Background there"
+            )
 
-    def _make(self, call: Callable[..., Any], arguments: tuple[Any, ...], mark: streams.Mark | None) -> BaseException | None:
+    def _make(
+        self, call: Callable[..., Any], arguments: tuple[Any, ...], mark: streams.Mark | None
+    ) -> BaseException | None:
         """Run a call, unless an earlier call has failed, and return its error or None."""
         if self._error is None:
             try:
@@ -217,7 +255,9 @@ class Deferred:
             call(*arguments)
 
     def idle(self) -> bool:
-        """Run the calls and return True: a program that polls until they have ended may never call `wait`."""
+        """Run the calls and return True: a program that polls until they have ended may never call
+        `wait`.
+        """
         with contextlib.suppress(Exception):  # the failed call's own `wait` raises it
             self.wait()
         return True
@@ -251,24 +291,32 @@ class Request:
             raise
 
     def done(self) -> bool:
-        """Return whether this call has ended, with or without an error, or was skipped because an earlier call failed."""
+        """Return whether this call has ended, with or without an error, or was skipped because an
+        earlier call failed.
+        """
         return bool(self._outcome or self._error) or self._carrier.idle()
 
     def wait(self) -> Any:
-        """Wait for all collectives that this thread has started until now, and return the result of this one.
+        """Wait for all collectives that this thread has started until now, and return the result of
+        this one.
 
-        Raises: the error of this call; UsageError if this call was skipped because an earlier one failed.
+        Raises: the error of this call; UsageError if this call was skipped because an earlier one
+            failed.
         """
         try:
             self._carrier.wait()
         except BaseException as error:
-            # A later call's error belongs to that call's `wait`; a signal handler's error is raised here.
+            # A later call's error belongs to that call's `wait`; a signal handler's error is raised
+            # here.
             if not (self._outcome or self._error) or not getattr(error, "_of_a_call", False):
                 raise
         if self._error:
             raise self._error[0]
         if not self._outcome:
-            raise UsageError("this call was left out, since one that was started earlier failed: its wait() has the error")
+            raise UsageError(
+                "this call was left out, since one that was started earlier failed: its wait() "
+                "has the error"
+            )
         return self._outcome[0]
 
 
@@ -296,13 +344,22 @@ def why_abandoned(error: BaseException) -> str:
     'after ValueError: no; a call that a Background carries still waits for the other ranks, so end this rank'
     """
     summary = f"{type(error).__name__}: {error}".removesuffix(": ")
-    return f"after {summary}; a call that a Background carries still waits for the other ranks, so end this rank"
+    return (
+        f"after {summary}; a call that a Background carries still waits for the other ranks, so "
+        "end this rank"
+    )
 
 
 def acting_for(thread: threading.Thread) -> threading.Thread:
-    """Return the thread on whose behalf `thread` calls: itself, unless it belongs to a Background or is a deputy."""
+    """Return the thread on whose behalf `thread` calls: itself, unless it belongs to a Background
+    or is a deputy.
+    """
     background = _workers.get(thread)
-    return deputies.get(thread, thread) if background is None or background._caller is None else background._caller
+    return (
+        deputies.get(thread, thread)
+        if background is None or background._caller is None
+        else background._caller
+    )
 
 
 def _set_computing(is_computing: bool) -> None:
@@ -313,7 +370,9 @@ def _set_computing(is_computing: bool) -> None:
 
 
 def _open_fast_path() -> None:
-    """Let the kernels skip guard.py's checks, unless a Background has calls: the kernels compare only thread identifiers."""
+    """Let the kernels skip guard.py's checks, unless a Background has calls: the kernels compare
+    only thread identifiers.
+    """
     if (kernels := native.kernels()) is not None:
         kernels.open_fast_path(not outstanding)
 

@@ -8,7 +8,9 @@ from hpcai.ops.foreign import Borrowed
 
 
 class BorrowedRequest:
-    """Wraps a request on a view, and gives the array back to its library when the request is seen to have ended."""
+    """Wraps a request on a view, and gives the array back to its library when the request is seen
+    to have ended.
+    """
 
     def __init__(self, request: Any, borrowed: Borrowed):
         self._request = request

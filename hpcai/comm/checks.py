@@ -1,4 +1,6 @@
-"""Checks of a collective call: its arguments, the key that ranks compare, and its description for error messages."""
+"""Checks of a collective call: its arguments, the key that ranks compare, and its description for
+error messages.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +53,12 @@ OPERATIONS = ("", "sum", "mean", "max", "min", "prod", *BIT_OPERATIONS)
 FOLD_NUMBERS = {name: number for number, name in enumerate((*native.OPERATIONS, *BITWISE))}
 """The folds of the kernels (kernels/cpu/fold.hpp)."""
 
-FOLD_NAMES = {"": "sum", "mean": "sum", **dict(zip(LOGICAL, BITWISE, strict=True)), **{name: name for name in FOLD_NUMBERS}}
+FOLD_NAMES = {
+    "": "sum",
+    "mean": "sum",
+    **dict(zip(LOGICAL, BITWISE, strict=True)),
+    **{name: name for name in FOLD_NUMBERS},
+}
 FOLDS = {op: FOLD_NUMBERS[name] for op, name in FOLD_NAMES.items()}
 """The fold of each operation. Logical operations fold zeros and ones."""
 
@@ -60,7 +67,9 @@ FIELDS = ("valid", "kind", "count", "dtype", "operation", "choice", "shape", "al
 """The meaning of each number of a key, in order."""
 
 FAST_PATH_DTYPES = "?bBhHiIlLqQefdFD"
-"""The dtypes, as numpy's type characters, that may take the fast path in addition to bf16 (kernels/cpu/node/python.cpp)."""
+"""The dtypes, as numpy's type characters, that may take the fast path in addition to bf16
+(kernels/cpu/node/python.cpp).
+"""
 
 SHAPE_FACTOR = 1000003
 SHAPE_BITS = 61
@@ -68,7 +77,8 @@ OFFSET_BITS = 40
 """A symmetric array has fewer than 2**40 bytes."""
 
 ON_DEVICE, THREAD = 64, 128
-"""Added to the number of an algorithm: ON_DEVICE for an array on a GPU, and THREAD times the calling thread's number (guard.py).
+"""Added to the number of an algorithm: ON_DEVICE for an array on a GPU, and THREAD times the
+calling thread's number (guard.py).
 """
 
 DIGEST_FACTOR = 0x9E3779B97F4A7C15
@@ -92,17 +102,33 @@ MAX_NAMED_RANKS = 8
 
 
 def key(
-    rank: int, kind: str, x: Array | None, op: str, choice: int, algorithm: str, problem: Exception | None, thread: int = 0
+    rank: int,
+    kind: str,
+    x: Array | None,
+    op: str,
+    choice: int,
+    algorithm: str,
+    problem: Exception | None,
+    thread: int = 0,
 ) -> tuple[int, ...]:
-    """Encode a call as numbers. The keys of two ranks differ if their calls differ. See kernels/cpu/node/python.cpp.
+    """Encode a call as numbers.
 
-    The algorithms "auto" and "node" have the same number: both are shared memory if the ranks have it.
+    The keys of two ranks differ if their calls differ. See kernels/cpu/node/python.cpp.
+
+    The algorithms "auto" and "node" have the same number: both are shared memory if the ranks have
+    it.
     """
     if problem is not None:
         return (0, rank, 0, 0, 0, 0, 0, 0)
-    n, dtype, shape = (0, 0, 0) if x is None else (x.size, dtype_code(x.dtype), shape_code(x.shape) | is_fortran(x) << SHAPE_BITS)
+    n, dtype, shape = (
+        (0, 0, 0)
+        if x is None
+        else (x.size, dtype_code(x.dtype), shape_code(x.shape) | is_fortran(x) << SHAPE_BITS)
+    )
     algorithm_code = (
-        (0 if algorithm == "node" else ALGORITHMS.index(algorithm)) + ON_DEVICE * (namespace(x) is not np) + THREAD * thread
+        (0 if algorithm == "node" else ALGORITHMS.index(algorithm))
+        + ON_DEVICE * (namespace(x) is not np)
+        + THREAD * thread
     )
     return (1, KINDS.index(kind), n, dtype, OPERATIONS.index(op), choice, shape, algorithm_code)
 
@@ -129,7 +155,10 @@ def dtype_code(dtype: np.dtype) -> int:
 
 
 if (kernels := native.kernels()) is not None:
-    kernels.prepare_fast_path(bfloat16, {np.dtype(letter).num: dtype_code(np.dtype(letter)) for letter in FAST_PATH_DTYPES})
+    kernels.prepare_fast_path(
+        bfloat16,
+        {np.dtype(letter).num: dtype_code(np.dtype(letter)) for letter in FAST_PATH_DTYPES},
+    )
 
 
 def is_fortran(x: Array) -> bool:
@@ -138,8 +167,14 @@ def is_fortran(x: Array) -> bool:
 
 
 def needs_c_order(x: Any) -> bool:
-    """Return whether `x` is a writeable array in Fortran order, which a POSITIONAL collective copies."""
-    return type(x) in (namespace(x).ndarray, np.memmap) and is_fortran(x) and getattr(x.flags, "writeable", True)
+    """Return whether `x` is a writeable array in Fortran order, which a POSITIONAL collective
+    copies.
+    """
+    return (
+        type(x) in (namespace(x).ndarray, np.memmap)
+        and is_fortran(x)
+        and getattr(x.flags, "writeable", True)
+    )
 
 
 def flat(x: Array) -> Array:
@@ -157,13 +192,18 @@ def shape_code(shape: tuple[int, ...]) -> int:
     return code % (1 << SHAPE_BITS)
 
 
-def describe(kind: str, x: Array | None, op: str, choice: int, calls: int, algorithm: str = "auto") -> str:
+def describe(
+    kind: str, x: Array | None, op: str, choice: int, calls: int, algorithm: str = "auto"
+) -> str:
     """Describe a call in words. calls: the number of calls so far, including this call."""
     if kind == "leave":
         return "left (its program ended)"
     parts = ["the first use of comm.mpi" if kind == "mpi" else kind]
     if x is not None:
-        parts.append(f"of {x.dtype}{list(x.shape)}{' in Fortran order' * is_fortran(x)}{' on a GPU' * (namespace(x) is not np)}")
+        parts.append(
+            "of "
+            f"{x.dtype}{list(x.shape)}{' in Fortran order' * is_fortran(x)}{' on a GPU' * (namespace(x) is not np)}"
+        )
     if op:
         parts.append(f"op {op}")
     if choice:
@@ -174,7 +214,10 @@ def describe(kind: str, x: Array | None, op: str, choice: int, calls: int, algor
 
 
 def name_ranks(ranks: list[int]) -> str:
-    """Return the ranks as text, such as "ranks 1, 2". Ranks beyond the first MAX_NAMED_RANKS are only counted."""
+    """Return the ranks as text, such as "ranks 1, 2".
+
+    Ranks beyond the first MAX_NAMED_RANKS are only counted.
+    """
     shown = ", ".join(map(str, ranks[:MAX_NAMED_RANKS])) + (
         f" and {len(ranks) - MAX_NAMED_RANKS} more" if len(ranks) > MAX_NAMED_RANKS else ""
     )
@@ -188,7 +231,10 @@ def array_problem(kind: str, x: Array, op: str) -> Exception | None:
     if kind in REDUCING and (problem := op_problem(kind, op) or fold_problem(kind, x.dtype, op)):
         return problem
     if not getattr(x.flags, "writeable", True):  # GPU memory is always writeable
-        return ValueError(f"{kind} works in place: expected a writeable array, got a read-only one; pass x.copy(), or out=")
+        return ValueError(
+            f"{kind} works in place: expected a writeable array, got a read-only one; pass "
+            "x.copy(), or out="
+        )
     return None
 
 
@@ -197,47 +243,77 @@ def op_problem(kind: str, op: Any) -> Exception | None:
     if isinstance(op, str) and op in OPERATIONS[1:]:
         return None
     shown = "of mpi4py" if type(op).__module__ == "mpi4py.MPI" else repr(op)
-    unknown = ValueError(f"{kind}: unknown op {shown}; there are {', '.join(OPERATIONS[1:])}, and mpi4py's of these names")
+    unknown = ValueError(
+        f"{kind}: unknown op {shown}; there are {', '.join(OPERATIONS[1:])}, and mpi4py's of "
+        "these names"
+    )
     return habits.second_array_problem(kind, "an op", op) or unknown
 
 
 def fold_problem(kind: str, dtype: np.dtype, op: str) -> Exception | None:
     """Return the error for a dtype that a known operation does not take, else None."""
     if op in BIT_OPERATIONS and dtype.kind not in "biu":
-        return TypeError(f"{kind} with op {op!r} expected integers or bools, got {dtype}; compare first, as in x != 0")
+        return TypeError(
+            f"{kind} with op {op!r} expected integers or bools, got {dtype}; compare first, as in "
+            "x != 0"
+        )
     if dtype.kind == "c" and op in ("max", "min"):
-        return TypeError(f'{kind} of {dtype} expected op "sum", "mean" or "prod", got {op!r}, which needs an order')
+        return TypeError(
+            f'{kind} of {dtype} expected op "sum", "mean" or "prod", got {op!r}, which needs an '
+            "order"
+        )
     if dtype.kind == "b" and op in ("sum", "mean"):
-        return TypeError(f'{kind} of bool expected op "max" (or) or "min" (and); to count, convert by x.astype(np.int64) first')
+        return TypeError(
+            f'{kind} of bool expected op "max" (or) or "min" (and); to count, convert by '
+            "x.astype(np.int64) first"
+        )
     if dtype not in FOLD_CODES and dtype.kind != "b":
         return TypeError(
-            f"{kind} supports f16, bf16, f32, f64, complex64, complex128 and integers; got {dtype}{_conversion(dtype)}"
+            f"{kind} supports f16, bf16, f32, f64, complex64, complex128 and integers; got "
+            f"{dtype}{_conversion(dtype)}"
         )
     return None
 
 
 def _conversion(dtype: np.dtype) -> str:
-    """Return advice for a dtype that cannot be reduced: the conversion that loses least, if there is one."""
+    """Return advice for a dtype that cannot be reduced: the conversion that loses least, if there
+    is one.
+    """
     if not dtype.isnative and dtype.newbyteorder("=") in FOLD_CODES:
         return f": convert with x.astype(np.{dtype.name}) first, to this machine's byte order"
-    nearest = "complex128" if dtype.kind == "c" else "float64" if dtype.kind == "f" or np.can_cast(dtype, np.float64) else ""
+    nearest = (
+        "complex128"
+        if dtype.kind == "c"
+        else "float64"
+        if dtype.kind == "f" or np.can_cast(dtype, np.float64)
+        else ""
+    )
     return f": convert with x.astype(np.{nearest}) first" if nearest else ""
 
 
 def rows_problem(kind: str, x: Array, size: int) -> Exception | None:
-    """Return the error for an alltoall or a scatter whose array does not have one row per rank, else None."""
+    """Return the error for an alltoall or a scatter whose array does not have one row per rank,
+    else None.
+    """
     if kind in ("alltoall", "scatter") and (x.ndim == 0 or len(x) != size):
         rows = f"a row for each of {counted(size, 'rank')}"
-        return ValueError(f"{kind} expected {rows}, got shape {x.shape}; reshape it, or for uneven parts call alltoallv")
+        return ValueError(
+            f"{kind} expected {rows}, got shape {x.shape}; reshape it, or for uneven parts call "
+            "alltoallv"
+        )
     return None
 
 
 def chunk_problem(kind: str, x: Array) -> Exception | None:
-    """Return the error for a reduce_scatter whose chunk would be a writeable copy, else None. cupy has no read-only arrays."""
+    """Return the error for a reduce_scatter whose chunk would be a writeable copy, else None.
+
+    cupy has no read-only arrays.
+    """
     if kind == "reduce_scatter" and namespace(x) is not np and is_fortran(x):
         return ValueError(
-            f"reduce_scatter expected a GPU array in C order, got shape {x.shape} in Fortran order, whose chunk would be a copy "
-            "that loses changes; pass x.T, or cupy.ascontiguousarray(x)"
+            f"reduce_scatter expected a GPU array in C order, got shape {x.shape} in Fortran "
+            "order, whose chunk would be a copy that loses changes; pass x.T, or "
+            "cupy.ascontiguousarray(x)"
         )
     return None
 
@@ -247,10 +323,17 @@ def type_problem(kind: str, x: Any) -> Exception | None:
     library = namespace(x)
     if not isinstance(x, library.ndarray):
         return _no_array(kind, x)
-    if type(x) not in (library.ndarray, np.memmap):  # a mask or other rules for its elements would be lost
-        return TypeError(f"{kind} expected a plain numpy array, got {type(x).__qualname__}; pass x.view(np.ndarray)")
+    if type(x) not in (library.ndarray, np.memmap):
+        # a mask or other rules for its elements would be lost
+        return TypeError(
+            f"{kind} expected a plain numpy array, got {type(x).__qualname__}; pass "
+            "x.view(np.ndarray)"
+        )
     if x.dtype.hasobject:
-        return TypeError(f"{kind} moves bytes and cannot move Python objects (dtype {x.dtype}); use allgather_object")
+        return TypeError(
+            f"{kind} moves bytes and cannot move Python objects (dtype {x.dtype}); use "
+            "allgather_object"
+        )
     return None
 
 
@@ -259,9 +342,14 @@ def memory_problem(kind: str, x: Array) -> Exception | None:
     if problem := type_problem(kind, x):
         return problem
     if not x.flags.c_contiguous and (kind in POSITIONAL or not x.flags.f_contiguous):
-        advice = "pass x.copy()" if kind in ("send", "isend") else "pass y = x.copy(), and afterwards write x[...] = y"
+        advice = (
+            "pass x.copy()"
+            if kind in ("send", "isend")
+            else "pass y = x.copy(), and afterwards write x[...] = y"
+        )
         return ValueError(
-            f"{kind} works in place: expected a contiguous array, got shape {x.shape} with strides {x.strides}; {advice}"
+            f"{kind} works in place: expected a contiguous array, got shape {x.shape} with "
+            f"strides {x.strides}; {advice}"
         )
     return None
 
@@ -271,36 +359,53 @@ def _no_array(kind: str, x: Any) -> TypeError:
     name = f"{type(x).__module__}.{type(x).__qualname__}"
     obstacle = foreign.obstacle(x) if foreign.is_foreign(x) else ""
     if foreign.is_on_gpu(x):
-        return TypeError(f"{kind} expected a GPU array that cupy can write to, got {name}: {obstacle}")
+        return TypeError(
+            f"{kind} expected a GPU array that cupy can write to, got {name}: {obstacle}"
+        )
     reason = f", which numpy cannot write to ({obstacle})" if obstacle else ""
     can_be_copied = hasattr(x, "__array__") and obstacle in ("", foreign.NOT_WRITABLE)
     advice = "; pass y = np.array(x), which then holds the result" if can_be_copied else ""
     if not hasattr(x, "shape") and kind in OBJECT_CALLS:
         advice = f"; for Python values, use {OBJECT_CALLS[kind]}"
-    if isinstance(x, (list, tuple)) and len(x) > 1 and isinstance(x[0], np.ndarray) and not isinstance(x[-1], np.ndarray):
-        advice += "; in place of mpi4py's [array, ...], pass the array itself, and any counts as an argument"
+    if (
+        isinstance(x, (list, tuple))
+        and len(x) > 1
+        and isinstance(x[0], np.ndarray)
+        and not isinstance(x[-1], np.ndarray)
+    ):
+        advice += (
+            "; in place of mpi4py's [array, ...], pass the array itself, and any counts as an "
+            "argument"
+        )
     return TypeError(f"{kind} expected a numpy array, got {name}{reason}{advice}")
 
 
 def reducible_copy(flat: Array, op: str) -> Array:
-    """Return an aligned numeric copy of `flat` if the kernels cannot reduce it as it is, else `flat` itself."""
+    """Return an aligned numeric copy of `flat` if the kernels cannot reduce it as it is, else
+    `flat` itself.
+    """
     if op in LOGICAL:
         return flat.astype(bool).astype(np.uint8)
     if op and flat.dtype == bool:  # on 0 and 1, "max" is logical or, and "min" is logical and
         return flat.astype(np.int32)
-    if op == "mean" and flat.dtype.kind in "iu" and flat.itemsize < 4:  # so that the sum does not overflow
+    if op == "mean" and flat.dtype.kind in "iu" and flat.itemsize < 4:
+        # so that the sum does not overflow
         return flat.astype(np.int64)
     return flat.copy() if op and not getattr(flat.flags, "aligned", True) else flat
 
 
 def may_overflow(x: Array, size: int) -> bool:
-    """Return whether the sum of `size` arrays with integers as large as these may exceed their type."""
+    """Return whether the sum of `size` arrays with integers as large as these may exceed their
+    type.
+    """
     largest = np.iinfo(x.dtype).max // size
     return x.size > 0 and not (-largest <= int(x.min()) and int(x.max()) <= largest)
 
 
 def integer_mean_into(x: Array, size: int, sum_up: Callable[[Array], None]) -> None:
-    """Replace x by its mean over `size` ranks, truncated towards zero. `sum_up` sums an array over the ranks in place.
+    """Replace x by its mean over `size` ranks, truncated towards zero.
+
+    `sum_up` sums an array over the ranks in place.
 
     Quotients and remainders are summed separately, since the sum of x itself might overflow.
     """
@@ -316,15 +421,25 @@ def integer_mean_into(x: Array, size: int, sum_up: Callable[[Array], None]) -> N
 def root_problem(kind: str, root: Any, size: int) -> Exception | None:
     """Return the error for an invalid root, else None."""
     if not is_integer(root) or not 0 <= root < size:
-        no_rank = ValueError(f"{kind}: root {root!r} is not one of {counted(size, 'rank')}, 0 to {size - 1}")
+        no_rank = ValueError(
+            f"{kind}: root {root!r} is not one of {counted(size, 'rank')}, 0 to {size - 1}"
+        )
         return habits.second_array_problem(kind, "a root", root) or no_rank
     return None
 
 
 def choice_problem(
-    kind: str, root: Any, algorithm: Any, transport: Transport, in_memory: bool, on_gpu: bool = False
+    kind: str,
+    root: Any,
+    algorithm: Any,
+    transport: Transport,
+    in_memory: bool,
+    on_gpu: bool = False,
 ) -> Exception | None:
-    """Return the error for an invalid root or algorithm, else None. in_memory: whether the ranks share memory."""
+    """Return the error for an invalid root or algorithm, else None.
+
+    in_memory: whether the ranks share memory.
+    """
     if problem := root_problem(kind, root, transport.size):
         return problem
     known = [name for name in ALGORITHMS if kind == "allreduce" or name in ("auto", "node", "ring")]
@@ -335,33 +450,61 @@ def choice_problem(
     if algorithm == "nccl" and not on_gpu:
         return ValueError('algorithm="nccl" is for arrays on GPUs; use "auto"')
     if algorithm == "node" and not in_memory and transport.size > 1:
-        return ValueError('algorithm="node" needs ranks that share memory, and the native kernels; use "auto" or "ring"')
+        return ValueError(
+            'algorithm="node" needs ranks that share memory, and the native kernels; use "auto" '
+            'or "ring"'
+        )
     if algorithm == "mpi" and not hasattr(transport, "library_allreduce"):
-        return ValueError(f'algorithm="mpi" needs MPI; this communicator runs on {type(transport).__name__}')
+        return ValueError(
+            f'algorithm="mpi" needs MPI; this communicator runs on {type(transport).__name__}'
+        )
     return None
 
 
 def is_integer(value: Any) -> bool:
-    """Return whether the value is a Python or numpy integer. Bools are not: as a rank they are a mistake."""
+    """Return whether the value is a Python or numpy integer.
+
+    Bools are not: as a rank they are a mistake.
+    """
     return isinstance(value, (int, np.integer)) and not isinstance(value, bool)
 
 
 def peer_problem(kind: str, peer: Any, lane: Any, rank: int, size: int) -> Exception | None:
-    """Return the error for an invalid peer or lane, else None. Only `send` and `receive` accept this rank itself as the peer."""
-    if not is_integer(peer) or not 0 <= peer < size or (peer == rank and kind not in ("send", "receive")):
+    """Return the error for an invalid peer or lane, else None.
+
+    Only `send` and `receive` accept this rank itself as the peer.
+    """
+    if (
+        not is_integer(peer)
+        or not 0 <= peer < size
+        or (peer == rank and kind not in ("send", "receive"))
+    ):
         others = "there are no others" if size == 1 else f"the others are 0 to {size - 1}"
-        return ValueError(f"{kind} expected the number of another rank, got {peer!r}; this is rank {rank} of {size}, {others}")
+        return ValueError(
+            f"{kind} expected the number of another rank, got {peer!r}; this is rank {rank} of "
+            f"{size}, {others}"
+        )
     if not is_integer(lane) or lane not in (0, 1):
         return ValueError(f"{kind} has lanes 0 and 1, got {lane!r}")
     return None
 
 
 def split_problem(color: Any, order: Any) -> Exception | None:
-    """Return the error for an invalid color or key, else None. A color is None, a bool, or a non-negative 32-bit integer."""
-    if color is not None and not (isinstance(color, (bool, np.bool_)) or (is_integer(color) and 0 <= color < 1 << 31)):
-        return ValueError(f"split expected a color from 0 to 2**31 - 1, or None for a rank that joins no group, got {color!r}")
+    """Return the error for an invalid color or key, else None.
+
+    A color is None, a bool, or a non-negative 32-bit integer.
+    """
+    if color is not None and not (
+        isinstance(color, (bool, np.bool_)) or (is_integer(color) and 0 <= color < 1 << 31)
+    ):
+        return ValueError(
+            "split expected a color from 0 to 2**31 - 1, or None for a rank that joins no group, "
+            f"got {color!r}"
+        )
     if order is not None and not (is_integer(order) and -(1 << 31) <= order < 1 << 31):
-        return ValueError(f"split expected an integer of 32 bits as key, or None for the rank, got {order!r}")
+        return ValueError(
+            f"split expected an integer of 32 bits as key, or None for the rank, got {order!r}"
+        )
     return None
 
 
@@ -376,7 +519,8 @@ def group_problem(ranks: Any, tag: Any, rank: int, size: int) -> Exception | Non
         return ValueError(f"group expected different ranks from 0 to {size - 1}, got {ranks!r}")
     if rank not in members:
         return ValueError(
-            f"only its members call group, but rank {rank} is not among {name_ranks([int(member) for member in members])}"
+            f"only its members call group, but rank {rank} is not among "
+            f"{name_ranks([int(member) for member in members])}"
         )
     if not is_integer(tag) or not 0 <= tag < 1 << 15:
         return ValueError(f"group expected a tag from 0 to 32767, got {tag!r}")
@@ -384,11 +528,16 @@ def group_problem(ranks: Any, tag: Any, rank: int, size: int) -> Exception | Non
 
 
 def library_problem(xp: Any) -> Exception | None:
-    """Return the error for a library of a symmetric array that is neither numpy nor cupy, else None."""
+    """Return the error for a library of a symmetric array that is neither numpy nor cupy, else
+    None.
+    """
     name = getattr(xp, "__name__", None)
     if name in ("numpy", "cupy"):
         return None
-    return TypeError(f"symmetric_empty expected numpy or cupy as xp, got {name or repr(xp)}; view the result by DLPack")
+    return TypeError(
+        f"symmetric_empty expected numpy or cupy as xp, got {name or repr(xp)}; view the result "
+        "by DLPack"
+    )
 
 
 def empty_problem(shape: Any, dtype: Any) -> Exception | None:
@@ -398,12 +547,21 @@ def empty_problem(shape: Any, dtype: Any) -> Exception | None:
     except TypeError:
         return TypeError(f"symmetric_empty expected a dtype, got {dtype!r}")
     if kind.hasobject or kind.itemsize == 0 or kind.subdtype is not None:
-        return TypeError(f"symmetric_empty makes arrays of numbers and other fixed bytes, got dtype {kind}")
-    lengths = tuple(shape) if isinstance(shape, Sequence) and not isinstance(shape, str) else (shape,)
+        return TypeError(
+            f"symmetric_empty makes arrays of numbers and other fixed bytes, got dtype {kind}"
+        )
+    lengths = (
+        tuple(shape) if isinstance(shape, Sequence) and not isinstance(shape, str) else (shape,)
+    )
     if not all(is_integer(length) for length in lengths):
         return TypeError(f"symmetric_empty expected a shape of integers, got {shape!r}")
-    if any(length < 0 for length in lengths) or math.prod(lengths) * kind.itemsize >= 1 << OFFSET_BITS or len(lengths) > 32:
+    if (
+        any(length < 0 for length in lengths)
+        or math.prod(lengths) * kind.itemsize >= 1 << OFFSET_BITS
+        or len(lengths) > 32
+    ):
         return ValueError(
-            f"symmetric_empty expected lengths from 0, less than 2**{OFFSET_BITS} bytes and 32 dimensions at most, got {shape!r}"
+            f"symmetric_empty expected lengths from 0, less than 2**{OFFSET_BITS} bytes and 32 "
+            f"dimensions at most, got {shape!r}"
         )
     return None

@@ -1,4 +1,7 @@
-"""Running a command on all ranks. At its end rank 0 prints at most one line, and every rank returns the same exit code."""
+"""Running a command on all ranks.
+
+At its end rank 0 prints at most one line, and every rank returns the same exit code.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,8 @@ def run_main(
 ) -> int:
     """Run `work` on all ranks, and return the exit code, which is the same on all ranks.
 
-    arguments: None: sys.argv[1:]. If `asks_only(arguments)`, as for --help, rank 0 runs `tell` instead, and MPI is not started.
+    arguments: None: sys.argv[1:]. If `asks_only(arguments)`, as for --help, rank 0 runs `tell`
+    instead, and MPI is not started.
     comm: the ranks, as for `job.default`.
     """
     argv = sys.argv[1:] if arguments is None else arguments
@@ -44,17 +48,24 @@ def run_main(
                 if launch().rank == 0:
                     tell(argv)
                 return 0
-            identity.ask(ENCRYPT in argv)  # on each rank, since the parsed options already travel between the ranks
+            # on each rank, since the parsed options already travel between the ranks
+            identity.ask(ENCRYPT in argv)
             ranks = job.default(comm)
         except (HpcaiError, OSError) as error:
-            if comm is not None or mismatch.takes_turn(launch(), getattr(error, "everywhere", False)):
+            if comm is not None or mismatch.takes_turn(
+                launch(), getattr(error, "everywhere", False)
+            ):
                 print(f"{program}: error: {one_line(error)}", file=sys.stderr, flush=True)
             return job.exit_code(error)
         return run_command(program, lambda: work(ranks, argv), ranks if guest.has(ranks) else None)
 
 
-def run_command(program: str, work: Callable[[], object], hosted: Communicator | None = None) -> int:
-    """Call `work` and return the exit code. If it ends early, rank 0 prints the program's name and the reason.
+def run_command(
+    program: str, work: Callable[[], object], hosted: Communicator | None = None
+) -> int:
+    """Call `work` and return the exit code.
+
+    If it ends early, rank 0 prints the program's name and the reason.
 
     hosted: the ranks, if they belong to a host program that continues afterwards.
     """
@@ -65,16 +76,27 @@ def run_command(program: str, work: Callable[[], object], hosted: Communicator |
     except (HpcaiError, OSError, MemoryError) as error:
         _raise_unless_on_all_ranks(error, hosted)
         try:
-            return _end(hosted, getattr(error, "exit_code", 1), f"{program}: error: {one_line(error)}", failed=True)
+            return _end(
+                hosted,
+                getattr(error, "exit_code", 1),
+                f"{program}: error: {one_line(error)}",
+                failed=True,
+            )
         except RankMismatch:
             raise error from None
     return _end(hosted, 0)
 
 
-def _raise_unless_on_all_ranks(error: HpcaiError | OSError | MemoryError, hosted: Communicator | None) -> None:
-    """Return if all ranks have the error. Raise an error that only some ranks have; the excepthook then ends the job."""
+def _raise_unless_on_all_ranks(
+    error: HpcaiError | OSError | MemoryError, hosted: Communicator | None
+) -> None:
+    """Return if all ranks have the error.
+
+    Raise an error that only some ranks have; the excepthook then ends the job.
+    """
     if isinstance(error, MemoryError):
-        error = HpcaiError(one_line(error))  # so that the excepthook prints one line, not a traceback
+        # so that the excepthook prints one line, not a traceback
+        error = HpcaiError(one_line(error))
     if isinstance(error, (StallError, RankFailed)):
         raise error  # asking the other ranks would mean waiting for them again
     if job.survives_failures():
@@ -86,7 +108,9 @@ def _raise_unless_on_all_ranks(error: HpcaiError | OSError | MemoryError, hosted
 
 
 def _end(hosted: Communicator | None, code: int, text: str = "", failed: bool = False) -> int:
-    """Print the text on rank 0 of the surviving ranks, which job.init() returns, and end with this exit code."""
+    """Print the text on rank 0 of the surviving ranks, which job.init() returns, and end with this
+    exit code.
+    """
     if text and (hosted or job.init()).rank == 0:
         print(text, file=sys.stderr, flush=True)
     if hosted is not None:

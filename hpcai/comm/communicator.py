@@ -1,7 +1,10 @@
-"""The communicator: a group of ranks and its collectives. Each call is checked here and then handed to an algorithm.
+"""The communicator: a group of ranks and its collectives.
 
-Every collective first compares the calls of the ranks (kind, shape, dtype, operation, root and algorithm). A difference is an
-error on all ranks that shows both sides, where plain MPI would hang or return garbage.
+Each call is checked here and then handed to an algorithm.
+
+Every collective first compares the calls of the ranks (kind, shape, dtype, operation, root and
+algorithm). A difference is an error on all ranks that shows both sides, where plain MPI would hang
+or return garbage.
 """
 
 from __future__ import annotations
@@ -65,7 +68,8 @@ BARRIER_KEY = checks.key(0, "barrier", None, "", 0, "auto", None)
 """The key of a barrier inside a call."""
 
 COPIED_BYTES = 1 << 16
-"""Below this size, copying an array for the fast path costs less than the checks of the other path."""
+"""Below this size, copying an array for the fast path costs less than the checks of the other path.
+"""
 
 
 _own_chunk = lru_cache(maxsize=256)(schedule.split)
@@ -86,13 +90,17 @@ class _RootError(NamedTuple):
 @habits.advises
 @stacks.communicator
 class Communicator:
-    """A group of ranks. `hpcai.init()` returns the communicator of all ranks; `split` makes smaller communicators.
+    """A group of ranks.
 
-    Threads of a program may call one at a time: while one thread calls, the others compute or wait for it. Calls raise UsageError
-    while another thread makes calls, in a forked child, within another call (as from a signal handler), while a `Background` runs
-    this thread's calls, and after a call was interrupted half-way, as by a signal handler's exception or a StallError. `rank`,
-    `size` and `chunk` need no other rank and always work. If one rank passes an invalid argument to a collective, that rank
-    raises the argument's error, and the other ranks raise RankMismatch.
+    `hpcai.init()` returns the communicator of all ranks; `split` makes smaller communicators.
+
+    Threads of a program may call one at a time: while one thread calls, the others compute or wait
+    for it. Calls raise UsageError while another thread makes calls, in a forked child, within
+    another call (as from a signal handler), while a `Background` runs this thread's calls, and
+    after a call was interrupted half-way, as by a signal handler's exception or a StallError.
+    `rank`, `size` and `chunk` need no other rank and always work. If one rank passes an invalid
+    argument to a collective, that rank raises the argument's error, and the other ranks raise
+    RankMismatch.
 
     >>> from hpcai.comm import threads
     >>> def program(comm):
@@ -102,9 +110,13 @@ class Communicator:
     [[3.0, 3.0, 3.0], [3.0, 3.0, 3.0]]
     """
 
-    def __init__(self, wire: Transport, parent: Communicator | None = None, number: int | None = None):
-        """Collective. wire: the transport, under its released name. number: identifies this communicator among the children of
-        `parent`; default: its count of splits.
+    def __init__(
+        self, wire: Transport, parent: Communicator | None = None, number: int | None = None
+    ):
+        """Collective.
+
+        wire: the transport, under its released name. number: identifies this communicator among the
+        children of `parent`; default: its count of splits.
         """
         self.transport = transport = wire
         self.rank = transport.rank
@@ -115,10 +127,18 @@ class Communicator:
         self._native: Any = None  # the kernels' object with the fast path
         self.path: tuple[int, ...] = ()
         if parent is not None:
-            self.path = (*parent.path, parent._splits if number is None else number, transport.ranks[0])
-        self.family: weakref.WeakSet[Communicator] = weakref.WeakSet() if parent is None else parent.family
+            self.path = (
+                *parent.path,
+                parent._splits if number is None else number,
+                transport.ranks[0],
+            )
+        self.family: weakref.WeakSet[Communicator] = (
+            weakref.WeakSet() if parent is None else parent.family
+        )
         self.family.add(self)
-        if self.size > 1 and (shortage := votes.first(transport, descriptors.shortage(transport.ranks[self.rank]))):
+        if self.size > 1 and (
+            shortage := votes.first(transport, descriptors.shortage(transport.ranks[self.rank]))
+        ):
             error = LaunchError(shortage)
             error.everywhere = parent is None
             raise error
@@ -130,7 +150,9 @@ class Communicator:
         elif self.size > 1:
             self._native = self.runner.executor.native
         owner = None if parent is None else parent.guard.owner
-        self.guard: CallGuard = CallGuard(self._native, owner, isinstance(transport, ThreadTransport))
+        self.guard: CallGuard = CallGuard(
+            self._native, owner, isinstance(transport, ThreadTransport)
+        )
         self._messages: list[message.Message] = []
         self.gpu_messages = GpuMessages(transport, self.layout)
         self._divisors = {"mean": transport.size}
@@ -145,7 +167,8 @@ class Communicator:
         self._fast_path = _no_fast_path if self._native is None else self._native.try_fast_path
 
     def __repr__(self) -> str:
-        wire = type(self.transport).__name__.replace("Transport", "Wire")  # as released versions print it
+        # as released versions print it
+        wire = type(self.transport).__name__.replace("Transport", "Wire")
         return f"Communicator(rank={self.rank}, size={self.size}, wire={wire})"
 
     wire = property(lambda self: self.transport, doc="An earlier name of `transport`.")
@@ -153,7 +176,10 @@ class Communicator:
 
     @property
     def runner(self) -> Runner:
-        """Internal: runs the collectives that need messages. Ranks that share memory make it when they name such an algorithm."""
+        """Internal: runs the collectives that need messages.
+
+        Ranks that share memory make it when they name such an algorithm.
+        """
         if self._runner is None:
             self._runner = Runner(self.transport, self.layout, self._memory)
         return self._runner
@@ -162,17 +188,24 @@ class Communicator:
 
     @property
     def mpi(self) -> Any:
-        """The mpi4py communicator of these ranks, for the program's own MPI calls, which never meet hpcai's messages.
+        """The mpi4py communicator of these ranks, for the program's own MPI calls, which never meet
+        hpcai's messages.
 
-        It is the communicator that `hpcai.init` was given, MPI_COMM_WORLD after `hpcai.init()`, or that of the program's ranks.
-        On a communicator from `split` or `group` the first use is collective, and the program may free the result.
+        It is the communicator that `hpcai.init` was given, MPI_COMM_WORLD after `hpcai.init()`, or
+        that of the program's ranks. On a communicator from `split` or `group` the first use is
+        collective, and the program may free the result.
 
         Raises: UsageError if the ranks are threads, or if the job encrypts.
         """
         if not isinstance(self.transport, MpiTransport):
-            raise UsageError("comm.mpi expected ranks that are MPI processes, got threads; use hpcai.init()")
+            raise UsageError(
+                "comm.mpi expected ranks that are MPI processes, got threads; use hpcai.init()"
+            )
         if self.transport.route is not None:
-            raise identity.refusal("comm.mpi", "use the communicator's own calls, or take mpi4py's MPI.COMM_WORLD yourself")
+            raise identity.refusal(
+                "comm.mpi",
+                "use the communicator's own calls, or take mpi4py's MPI.COMM_WORLD yourself",
+            )
         if self._mpi is None:
             self._mpi = self._duplicate(self.transport)
         self.transport.family.serve_host()
@@ -184,7 +217,10 @@ class Communicator:
         return transport.duplicate()
 
     def split_by_node(self) -> Communicator:
-        """Return the communicator of the ranks on this node, the same object at each call. The first call is collective."""
+        """Return the communicator of the ranks on this node, the same object at each call.
+
+        The first call is collective.
+        """
         return self._node or self._split_by_node()
 
     @property
@@ -200,7 +236,10 @@ class Communicator:
         return self._node
 
     def levels(self) -> Levels | None:
-        """Return this rank's node and rail as communicators; None if there is only one level. The first call is collective."""
+        """Return this rank's node and rail as communicators; None if there is only one level.
+
+        The first call is collective.
+        """
         if self._levels is None:
             self._levels = split_levels(self)
         return self._levels
@@ -209,14 +248,19 @@ class Communicator:
     def split(self, color: int | None, key: int | None = None) -> Communicator | None:
         """Split the ranks into groups, one for each color. Collective over this communicator.
 
-        Args:   color: an integer from 0 to 2**31 - 1, or None for a rank that joins no group; True and False are 1 and 0.
-                key: an integer of 32 bits; a group's ranks are ordered by (key, rank). Default: the rank.
+        Args:
+            color: an integer from 0 to 2**31 - 1, or None for a rank that joins no group; True and
+                False are 1 and 0.
+            key: an integer of 32 bits; a group's ranks are ordered by (key, rank). Default: the
+                rank.
         Returns: the communicator of the ranks with the same color; None where color is None.
         Raises: ValueError (color or key is no such integer).
         """
         problem = checks.split_problem(color, key)
         self._agree("split", problem=problem)
-        return self._split(None if color is None else int(color), self.rank if key is None else int(key))
+        return self._split(
+            None if color is None else int(color), self.rank if key is None else int(key)
+        )
 
     def _split(self, color: int | None, key: int) -> Communicator | None:
         self._splits += 1
@@ -224,34 +268,47 @@ class Communicator:
         return None if transport is None else Communicator(transport, self)
 
     def group(self, ranks: Sequence[int], tag: int = 0) -> Communicator:
-        """Make a communicator of some ranks. Only the members call it, whereas all ranks call `split`.
+        """Make a communicator of some ranks.
 
-        Args:   ranks: the members' ranks in this communicator, in their new order; this rank must be among them.
-                tag: from 0 to 32767, equal on the members. Groups that several threads make at once need different tags.
+        Only the members call it, whereas all ranks call `split`.
+
+        Args:
+            ranks: the members' ranks in this communicator, in their new order; this rank must be
+                among them.
+            tag: from 0 to 32767, equal on the members. Groups that several threads make at once
+                need different tags.
         Returns: the communicator of these ranks.
         Raises: ValueError (no such ranks or tag; this rank is no member).
         """
         if problem := checks.group_problem(ranks, tag, self.rank, self.size):
             raise problem
         self.guard.check("group")
-        return Communicator(self.transport.among([int(rank) for rank in ranks], int(tag)), self, -1 - int(tag))
+        return Communicator(
+            self.transport.among([int(rank) for rank in ranks], int(tag)), self, -1 - int(tag)
+        )
 
     @exclusive
-    def symmetric_empty(self, shape: int | Sequence[int], dtype: Any = np.float32, xp: Any = np) -> Array:
-        """Return an uninitialized *symmetric* array: if ranks share memory, collectives on it and on its slices copy nothing.
+    def symmetric_empty(
+        self, shape: int | Sequence[int], dtype: Any = np.float32, xp: Any = np
+    ) -> Array:
+        """Return an uninitialized *symmetric* array: if ranks share memory, collectives on it and
+        on its slices copy nothing.
 
-        Collective: every rank makes one of the same shape and dtype. Its memory is freed when the array and all its views are
-        gone on all ranks, which may be after the communicator.
+        Collective: every rank makes one of the same shape and dtype. Its memory is freed when the
+        array and all its views are gone on all ranks, which may be after the communicator.
 
-        Args:   shape: a length or a sequence of lengths, at most 32.
-                dtype: any dtype of fixed size without Python objects.
-                xp: the array's library: numpy, or cupy for an array on this rank's GPU.
-        Returns: an array in the node's shared memory; an ordinary array where there is none, or, with a warning, where it
-                has run out.
-        Raises: ValueError (negative lengths, 2**40 bytes or more), TypeError (dtype of objects or without bytes).
+        Args:
+            shape: a length or a sequence of lengths, at most 32.
+            dtype: any dtype of fixed size without Python objects.
+            xp: the array's library: numpy, or cupy for an array on this rank's GPU.
+        Returns: an array in the node's shared memory; an ordinary array where there is none, or,
+            with a warning, where it has run out.
+        Raises: ValueError (negative lengths, 2**40 bytes or more), TypeError (dtype of objects or
+            without bytes).
         """
         problem = checks.empty_problem(shape, dtype) or checks.library_problem(xp)
-        template = np.broadcast_to(np.empty((), dtype), shape) if problem is None else None  # shape and dtype without the memory
+        # shape and dtype without the memory
+        template = np.broadcast_to(np.empty((), dtype), shape) if problem is None else None
         if (
             xp is not np
             and template is not None
@@ -264,13 +321,15 @@ class Communicator:
         return xp.empty(shape, dtype) if shared is None or xp is not np else shared
 
     def adopt(self, x: Array) -> Array:
-        """Return a *symmetric* copy of `x`, to use instead of `x` if the same array is reduced repeatedly.
+        """Return a *symmetric* copy of `x`, to use instead of `x` if the same array is reduced
+        repeatedly.
 
-        Collective: every rank gives an array of the same shape and dtype. `x` itself stays as it is and may be dropped. As with
-        `symmetric_empty` the copy is an ordinary array where the ranks do not share memory. It is C-contiguous; torch.from_numpy
-        and the like share its memory.
+        Collective: every rank gives an array of the same shape and dtype. `x` itself stays as it is
+        and may be dropped. As with `symmetric_empty` the copy is an ordinary array where the ranks
+        do not share memory. It is C-contiguous; torch.from_numpy and the like share its memory.
 
-        Raises: TypeError (not an array, or of objects). Cost: a barrier and a copy; later collectives on the copy copy nothing.
+        Raises: TypeError (not an array, or of objects).
+        Cost: a barrier and a copy; later collectives on the copy copy nothing.
 
         >>> from hpcai.comm import threads
         >>> threads.run(2, lambda comm: comm.allreduce(comm.adopt(np.ones(3))).tolist())
@@ -285,7 +344,9 @@ class Communicator:
 
     def empty(self, shape: int | Sequence[int], dtype: Any = np.float32) -> Array:
         """Deprecated: the earlier name of `symmetric_empty`."""
-        warnings.warn("comm.empty is called comm.symmetric_empty now", DeprecationWarning, stacklevel=2)
+        warnings.warn(
+            "comm.empty is called comm.symmetric_empty now", DeprecationWarning, stacklevel=2
+        )
         return self.symmetric_empty(shape, dtype)
 
     @property
@@ -295,18 +356,24 @@ class Communicator:
 
     @property
     def reaches(self) -> bool:
-        """True if the ranks can read and write each other's private memory too (cross-memory attach)."""
+        """True if the ranks can read and write each other's private memory too (cross-memory
+        attach).
+        """
         return self._memory is not None and self._memory.reaches
 
     @property
     def staged_bytes(self) -> staging.Limits:
-        """The sizes up to which ordinary arrays pass through shared segments; zeros if the ranks do not share memory."""
+        """The sizes up to which ordinary arrays pass through shared segments; zeros if the ranks do
+        not share memory.
+        """
         return staging.uniform_limits(0) if self._memory is None else self._memory.staged
 
     @contextlib.contextmanager
     def staged_up_to(self, limit_bytes: int) -> Iterator[None]:
-        """Within this context, pass ordinary arrays up to this size through shared segments (see shared_memory/staging.py). The
-        limit must be equal on all ranks.
+        """Within this context, pass ordinary arrays up to this size through shared segments (see
+        shared_memory/staging.py).
+
+        The limit must be equal on all ranks.
 
         Raises: ValueError where the ranks do not share memory.
         """
@@ -325,22 +392,26 @@ class Communicator:
         return self._memory is None or self._memory.notices_ends
 
     def addresses(self, x: Array) -> list[int] | None:
-        """Return the address in this process of each rank's part of the symmetric array `x`; None if `x` is not symmetric."""
+        """Return the address in this process of each rank's part of the symmetric array `x`; None
+        if `x` is not symmetric.
+        """
         return None if self._memory is None or namespace(x) is not np else self._memory.addresses(x)
 
     def parts(self, x: Array) -> list[Array] | None:
-        """Return each rank's part of the symmetric array `x`, as arrays of this process; None if `x` is not symmetric.
+        """Return each rank's part of the symmetric array `x`, as arrays of this process; None if
+        `x` is not symmetric.
 
-        Another rank's writes are visible after a later message from that rank, or a later collective. These arrays keep the
-        memory in use, as `x` does.
+        Another rank's writes are visible after a later message from that rank, or a later
+        collective. These arrays keep the memory in use, as `x` does.
         """
         return None if self._memory is None or namespace(x) is not np else self._memory.parts(x)
 
     def chunk(self, n: int, rank: int | None = None) -> slice:
-        """Return the slice of an array of n elements that `reduce_scatter` leaves with `rank` (default: this rank).
+        """Return the slice of an array of n elements that `reduce_scatter` leaves with `rank`
+        (default: this rank).
 
-        Chunks are contiguous, in rank order, and differ in length by one element at most. Raises: ValueError (n is negative or no
-        integer; there is no such rank).
+        Chunks are contiguous, in rank order, and differ in length by one element at most.
+        Raises: ValueError (n is negative or no integer; there is no such rank).
         """
         rank = self.rank if rank is None else rank
         if not checks.is_integer(n) or n < 0:
@@ -358,34 +429,45 @@ class Communicator:
 
     @property
     def waiting_since(self) -> float:
-        """The time.monotonic() at which this rank began its current wait on this communicator; 0 while it does not wait."""
+        """The time.monotonic() at which this rank began its current wait on this communicator; 0
+        while it does not wait.
+        """
         return max(part.waiting_since for part in self._waiting_parts())
 
     @property
     def waited_s(self) -> float:
-        """The total seconds that this rank has waited for other ranks to arrive in this communicator's collectives.
+        """The total seconds that this rank has waited for other ranks to arrive in this
+        communicator's collectives.
 
-        The first microseconds of a wait do not count, nor does the transfer of data by messages. The slowest rank waits least.
+        The first microseconds of a wait do not count, nor does the transfer of data by messages.
+        The slowest rank waits least.
         """
         return sum(part.waited_s for part in self._waiting_parts())
 
     def _waiting_parts(self) -> list[Any]:
-        return [part for part in (self.transport, self._memory and self._memory.native, self._runner) if part is not None]
+        return [
+            part
+            for part in (self.transport, self._memory and self._memory.native, self._runner)
+            if part is not None
+        ]
 
     def missing(self) -> list[int] | None:
-        """Return the ranks that this rank waits for; None without shared memory, where only watchdog/watch.py can find them.
+        """Return the ranks that this rank waits for; None without shared memory, where only
+        watchdog/watch.py can find them.
 
         May be called on any thread.
         """
         return None if self._memory is None else self._memory.native.missing()
 
     def set_timeout(self, seconds: float) -> None:
-        """Set the timeout: how long this rank waits for other ranks in a call before StallError ends the job.
+        """Set the timeout: how long this rank waits for other ranks in a call before StallError
+        ends the job.
 
-        The timeout applies to this communicator and to all that were or will be split from the same world. By default it is
-        $HPCAI_TIMEOUT_S, else 300 s.
+        The timeout applies to this communicator and to all that were or will be split from the same
+        world. By default it is $HPCAI_TIMEOUT_S, else 300 s.
 
-        Args:   seconds: above 0, 1e7 at most.
+        Args:
+            seconds: above 0, 1e7 at most.
         Raises: UsageError (other values).
         """
         seconds = timeouts.set_timeout(seconds)
@@ -403,32 +485,46 @@ class Communicator:
     # Collectives on arrays.
 
     def allreduce(self, x: T, op: Any = "sum", *, out: Any = None, algorithm: str = "auto") -> T:
-        """Reduce `x` over all ranks, in place. Every rank gets the same bytes, and the same input gives the same bytes again.
+        """Reduce `x` over all ranks, in place.
 
-        Args:   x: contiguous array of any shape, in C or Fortran order; f16, bf16, f32, f64, complex64, complex128, or signed or
-                unsigned integers; equal shape, order and dtype on all ranks. A bool array takes "max" (or) and "min" (and).
-                Or a number of Python or numpy: its type may differ between ranks, and integers never overflow.
-                op: "sum", "mean", "prod", "max", "min"; for integers and bools the bitwise "band", "bor", "bxor", and the
-                logical "land", "lor", "lxor", which give 0 or 1; or mpi4py's operation of such a name, as MPI.SUM. Complex
-                numbers have no "max" and "min". 16-bit floats are summed in f32 and rounded once; integer means truncate. The
-                mean of integers is right also where their sum would overflow, which wraps as numpy's does; a float sum that
-                overflows gives an infinite mean. A NaN on any rank gives NaN, also for "max" and "min".
-                out: an array of the shape and dtype of `x`, for the result. `x` is then only read, and may have any strides.
-                algorithm: "node" (shared memory), "hierarchical" (shared memory on each node, a ring between them),
-                "halving_doubling" (the same with log2 N rounds between N nodes), "ring" (messages through all ranks), "mpi" for
-                the library's own MPI_Allreduce, "nccl" for NVIDIA's library; "auto" is $HPCAI_ALGORITHM if set, else "node"
-                where the ranks share memory, else chosen from the layout, the size and the tuning file.
+        Every rank gets the same bytes, and the same input gives the same bytes again.
+
+        Args:
+            x: contiguous array of any shape, in C or Fortran order; f16, bf16, f32, f64, complex64,
+                complex128, or signed or unsigned integers; equal shape, order and dtype on all
+                ranks. A bool array takes "max" (or) and "min" (and). Or a number of Python or
+                numpy: its type may differ between ranks, and integers never overflow.
+            op: "sum", "mean", "prod", "max", "min"; for integers and bools the bitwise "band",
+                "bor", "bxor", and the logical "land", "lor", "lxor", which give 0 or 1; or mpi4py's
+                operation of such a name, as MPI.SUM. Complex numbers have no "max" and "min".
+                16-bit floats are summed in f32 and rounded once; integer means truncate. The mean
+                of integers is right also where their sum would overflow, which wraps as numpy's
+                does; a float sum that overflows gives an infinite mean. A NaN on any rank gives
+                NaN, also for "max" and "min".
+            out: an array of the shape and dtype of `x`, for the result. `x` is then only read, and
+                may have any strides.
+            algorithm: "node" (shared memory), "hierarchical" (shared memory on each node, a ring
+                between them), "halving_doubling" (the same with log2 N rounds between N nodes),
+                "ring" (messages through all ranks), "mpi" for the library's own MPI_Allreduce,
+                "nccl" for NVIDIA's library; "auto" is $HPCAI_ALGORITHM if set, else "node" where
+                the ranks share memory, else chosen from the layout, the size and the tuning file.
         Returns: `x`, or `out`. For a number or an array of JAX, which cannot change, a new one.
-        Raises: TypeError (no plain numpy array, or a dtype that is not listed), ValueError (not contiguous, read-only, unknown op
-                or algorithm), RankMismatch (ranks disagree), StallError (a rank missed the timeout), RankFailed (a rank ended).
-        Cost:   node: P reads and P writes of every element in all for symmetric arrays, 3 + P passes through the cache for
-                others, 1 barrier for short messages, else 2. Between N nodes: 2(N-1)/N n elements leave each node.
+        Raises: TypeError (no plain numpy array, or a dtype that is not listed), ValueError (not
+            contiguous, read-only, unknown op or algorithm), RankMismatch (ranks disagree),
+            StallError (a rank missed the timeout), RankFailed (a rank ended).
+        Cost: node: P reads and P writes of every element in all for symmetric arrays, 3 + P passes
+            through the cache for others, 1 barrier for short messages, else 2. Between N nodes:
+            2(N-1)/N n elements leave each node.
         """
         if out is not None:
             x = self._copy_to_out("allreduce", out, x)
         if algorithm != "auto" or self._preferred != "auto":
-            return self._collective("allreduce", x, op, 0, self._preferred if algorithm == "auto" else algorithm)
-        try:  # `_collective` written out, since one more Python call would add a sixth to a short all-reduce
+            return self._collective(
+                "allreduce", x, op, 0, self._preferred if algorithm == "auto" else algorithm
+            )
+        # `_collective` written out, since one more Python call would add a sixth to a short
+        # all-reduce
+        try:
             status = self._fast_path("allreduce", x, op, 0)
         except BaseException as error:
             self._note_interruption(error)
@@ -440,29 +536,40 @@ class Communicator:
     def iallreduce(self, x: Array, op: Any = "sum", *, algorithm: str = "auto") -> Request:
         """Start an `allreduce` on a background thread, so that this thread can compute meanwhile.
 
-        Several may be in flight, also on other communicators; they run in the order in which they were started. Until they are
-        waited for, other calls of this thread on communicators raise UsageError. Where MPI serves the main thread only (below
-        MPI_THREAD_SERIALIZED), `wait` or `done` runs them.
+        Several may be in flight, also on other communicators; they run in the order in which they
+        were started. Until they are waited for, other calls of this thread on communicators raise
+        UsageError. Where MPI serves the main thread only (below MPI_THREAD_SERIALIZED), `wait` or
+        `done` runs them.
 
-        Args:   x, op, algorithm: as for `allreduce`; do not use `x` before `wait`.
+        Args:
+            x, op, algorithm: as for `allreduce`; do not use `x` before `wait`.
         Returns: a request, whose `wait()` returns `x`.
         Raises: by `wait`, as `allreduce`.
         """
         if type(x) is not np.ndarray and (borrowed := foreign.borrow(x)):
-            return cast(Request, BorrowedRequest(self.iallreduce(borrowed.view, op, algorithm=algorithm), borrowed))
+            return cast(
+                Request,
+                BorrowedRequest(self.iallreduce(borrowed.view, op, algorithm=algorithm), borrowed),
+            )
         carrier = of_this_thread() if self.transport.serves_threads() else Deferred()
         return Request(carrier, partial(self.allreduce, algorithm=algorithm), x, op)
 
-    def reduce_scatter(self, x: Array, op: Any = "sum", *, out: Any = None, algorithm: str = "auto") -> Array:
-        """Reduce `x` over all ranks and keep only this rank's chunk; the rest of `x` is undefined afterwards.
+    def reduce_scatter(
+        self, x: Array, op: Any = "sum", *, out: Any = None, algorithm: str = "auto"
+    ) -> Array:
+        """Reduce `x` over all ranks and keep only this rank's chunk; the rest of `x` is undefined
+        afterwards.
 
-        Args:   x, op: as for `allreduce`.
-                out: an array with as many elements as the chunk, which is written and returned. `x` is then only read.
-                algorithm: "auto", "node" or "ring".
-        Returns: the view `x.reshape(-1)[comm.chunk(x.size)]`. For an array in Fortran order that is a copy, so it is read-only.
-                A GPU array cannot be read-only, so one in Fortran order is refused.
+        Args:
+            x, op: as for `allreduce`.
+            out: an array with as many elements as the chunk, which is written and returned. `x` is
+                then only read.
+            algorithm: "auto", "node" or "ring".
+        Returns: the view `x.reshape(-1)[comm.chunk(x.size)]`. For an array in Fortran order that is
+            a copy, so it is read-only. A GPU array cannot be read-only, so one in Fortran order is
+            refused.
         Raises: as `allreduce`.
-        Cost:   half of `allreduce`.
+        Cost: half of `allreduce`.
         """
         if out is not None:
             return self._reduce_scatter_to_out(out, x, op, algorithm)
@@ -474,13 +581,19 @@ class Communicator:
         if x.ndim == 1:
             return x[own]
         chunk = x.reshape(-1)[own]
-        if isinstance(x, np.ndarray) and not x.flags.c_contiguous:  # a change of the copy would never reach `allgather`
+        if isinstance(x, np.ndarray) and not x.flags.c_contiguous:
+            # a change of the copy would never reach `allgather`
             chunk.flags.writeable = False
         return chunk
 
     def _reduce_scatter_to_out(self, out: T, x: Any, op: Any, algorithm: str) -> T:
         target: Any = out
-        if type(x) is type(target) is np.ndarray and x.ndim == 1 and x.nbytes < COPIED_BYTES and target.flags.writeable:
+        if (
+            type(x) is type(target) is np.ndarray
+            and x.ndim == 1
+            and x.nbytes < COPIED_BYTES
+            and target.flags.writeable
+        ):
             own = _own_chunk(x.size, self.size, self.rank)
             if target.shape == (own.stop - own.start,) and target.dtype == x.dtype:
                 target[...] = self._collective("reduce_scatter", x.copy(), op, 0, algorithm)[own]
@@ -490,7 +603,12 @@ class Communicator:
             shape = operands.chunk_shape(out, source, _own_chunk(source.size, self.size, self.rank))
         except (TypeError, ValueError) as problem:
             self._refuse("reduce_scatter", problem)
-        is_plain = algorithm == "auto" and type(op) is str and op in ("sum", "mean") and source.dtype in FOLD_CODES
+        is_plain = (
+            algorithm == "auto"
+            and type(op) is str
+            and op in ("sum", "mean")
+            and source.dtype in FOLD_CODES
+        )
         if is_plain and operands.is_plain_pair(out, source):
             self._reduce_scatter_into(target, source, op)
             return out
@@ -500,10 +618,13 @@ class Communicator:
         return out
 
     def _reduce_scatter_into(self, out: Array, x: Array, op: str) -> None:
-        """As `reduce_scatter`, but write this rank's chunk to `out` and only read `x`. The caller checks the arrays.
+        """As `reduce_scatter`, but write this rank's chunk to `out` and only read `x`.
 
-        Args:   out: flat array of the chunk's length and dtype, which does not overlap `x`.
-                x: flat numpy array of a dtype that the kernels fold.
+        The caller checks the arrays.
+
+        Args:
+            out: flat array of the chunk's length and dtype, which does not overlap `x`.
+            x: flat numpy array of a dtype that the kernels fold.
         """
         is_integer_mean = op == "mean" and x.dtype.kind in "iu"  # its sum may overflow
         if self._memory is None or x.nbytes < COPIED_BYTES or is_integer_mean:
@@ -522,17 +643,22 @@ class Communicator:
             self.guard.leave()
 
     def allgather(self, x: Array, out: Any = None, *, algorithm: str = "auto") -> Array:
-        """Gather all ranks' chunks of `x`, in place: each rank has written its own, `x.reshape(-1)[comm.chunk(x.size)]`.
+        """Gather all ranks' chunks of `x`, in place: each rank has written its own,
+        `x.reshape(-1)[comm.chunk(x.size)]`.
 
-        After `reduce_scatter` it completes an allreduce. Row r of a (size, k) array is rank r's chunk, also in Fortran
-        order, which costs a copy; to gather the columns of such an array, pass `x.T`.
+        After `reduce_scatter` it completes an allreduce. Row r of a (size, k) array is rank r's
+        chunk, also in Fortran order, which costs a copy; to gather the columns of such an array,
+        pass `x.T`.
 
-        Args:   x: contiguous array of any dtype without Python objects; equal shape and dtype on all ranks.
-                out: the full array in C order, with `size` times the elements of `x`. Then `x` is only this rank's part.
-                algorithm: "auto", "node" or "ring".
+        Args:
+            x: contiguous array of any dtype without Python objects; equal shape and dtype on all
+                ranks.
+            out: the full array in C order, with `size` times the elements of `x`. Then `x` is only
+                this rank's part.
+            algorithm: "auto", "node" or "ring".
         Returns: `x`, or `out`. For a number, the list of all ranks' numbers.
         Raises: as `allreduce`.
-        Cost:   between N nodes, n(N-1)/N elements leave each node.
+        Cost: between N nodes, n(N-1)/N elements leave each node.
         """
         if out is not None:
             x = self._copy_to_chunk(out, x)
@@ -541,21 +667,28 @@ class Communicator:
     def allgather_each(self, arrays: Iterable[Array]) -> Iterator[Array]:
         """Run `allgather` on several arrays in turn.
 
-        Args:   arrays: yields arrays in which this rank has written its chunk; on all ranks equally many, of equal shapes and
-                dtypes. The memory of array i may be reused for array i + 2.
-        Returns: an iterator over the gathered arrays, in order; it yields array i after taking array i + 1.
+        Args:
+            arrays: yields arrays in which this rank has written its chunk; on all ranks equally
+                many, of equal shapes and dtypes. The memory of array i may be reused for array i +
+                2.
+        Returns: an iterator over the gathered arrays, in order; it yields array i after taking
+            array i + 1.
         Raises: as `allgather`.
         """
         yield from pipelined.allgather_in_turn(self, arrays)
 
-    def exchange_each(self, arrays: Iterable[Array], own: Callable[[Array], Array]) -> Iterator[Array]:
-        """For several arrays in turn, run `alltoall`, apply `own` to the received rows, and `allgather` its result.
+    def exchange_each(
+        self, arrays: Iterable[Array], own: Callable[[Array], Array]
+    ) -> Iterator[Array]:
+        """For several arrays in turn, run `alltoall`, apply `own` to the received rows, and
+        `allgather` its result.
 
-        Args:   arrays: yields arrays as for `alltoall`; on all ranks equally many, of equal shapes and dtypes. The memory of
-                array i may be reused for array i + 2.
-                own: takes the rows that this rank received, in an array like the sent array, valid until its next call. It
-                    returns
-                an array in which this rank has written its chunk, as for `allgather`; call i + 2 may reuse the array of call i.
+        Args:
+            arrays: yields arrays as for `alltoall`; on all ranks equally many, of equal shapes and
+                dtypes. The memory of array i may be reused for array i + 2.
+            own: takes the rows that this rank received, in an array like the sent array, valid
+                until its next call. It returns an array in which this rank has written its chunk,
+                as for `allgather`; call i + 2 may reuse the array of call i.
         Returns: an iterator over the gathered arrays, in order.
         Raises: as `allgather`.
         """
@@ -564,14 +697,15 @@ class Communicator:
     def broadcast(self, x: T, root: int = 0, *, out: Any = None, algorithm: str = "auto") -> T:
         """Copy `x` from rank `root` to all ranks, in place.
 
-        Args:   x: contiguous array of any dtype without Python objects; equal shape and dtype on all ranks.
-                Or a number on all ranks.
-                root: the rank whose values are copied; equal on all ranks.
-                out: as for `allreduce`.
-                algorithm: "auto", "node" or "ring".
+        Args:
+            x: contiguous array of any dtype without Python objects; equal shape and dtype on all
+                ranks. Or a number on all ranks.
+            root: the rank whose values are copied; equal on all ranks.
+            out: as for `allreduce`.
+            algorithm: "auto", "node" or "ring".
         Returns: as `allreduce`.
         Raises: as `allreduce`; ValueError (root is no rank).
-        Cost:   between nodes, at most 2n elements leave a node.
+        Cost: between nodes, at most 2n elements leave a node.
         """
         if out is not None:
             x = self._copy_to_out("broadcast", out, x)
@@ -580,11 +714,13 @@ class Communicator:
     def alltoall(self, x: Array, out: Any = None) -> Array:
         """Send row r of `x` to rank r and replace it by the row that rank r sends here, in place.
 
-        Args:   x: contiguous array (size, ...) of any dtype without Python objects; equal shape and dtype on all ranks.
-                out: as for `allreduce`.
+        Args:
+            x: contiguous array (size, ...) of any dtype without Python objects; equal shape and
+                dtype on all ranks.
+            out: as for `allreduce`.
         Returns: as `allreduce`.
         Raises: as `allreduce`; ValueError (not one row per rank).
-        Cost:   x.nbytes (P-1)/P moved per rank; between nodes, one message from each other node.
+        Cost: x.nbytes (P-1)/P moved per rank; between nodes, one message from each other node.
         """
         if out is not None:
             x = self._copy_to_out("alltoall", out, x)
@@ -593,12 +729,15 @@ class Communicator:
     def reduce(self, x: T, op: Any = "sum", root: int = 0, *, out: Any = None) -> T | None:
         """Reduce `x` over all ranks, for rank `root` only. `x` is only read.
 
-        Args:   x, op: as for `allreduce`; an array may have any strides.
-                root: the rank that gets the result; equal on all ranks.
-                out: on the root, an array of the shape and dtype of `x` for the result, which may be `x`; ignored elsewhere.
-        Returns: on the root `out`, a new array in the library of `x`, or a number; None on the other ranks.
+        Args:
+            x, op: as for `allreduce`; an array may have any strides.
+            root: the rank that gets the result; equal on all ranks.
+            out: on the root, an array of the shape and dtype of `x` for the result, which may be
+                `x`; ignored elsewhere.
+        Returns: on the root `out`, a new array in the library of `x`, or a number; None on the
+            other ranks.
         Raises: as `allreduce`; ValueError (root is no rank, `out` does not fit).
-        Cost:   between N nodes, n elements leave each node, along a tree of depth log2 N.
+        Cost: between N nodes, n elements leave each node, along a tree of depth log2 N.
 
         >>> from hpcai.comm import threads
         >>> threads.run(2, lambda comm: comm.reduce(np.arange(3), root=1))
@@ -615,12 +754,15 @@ class Communicator:
     def gather(self, x: Any, root: int = 0, *, out: Any = None) -> Any:
         """Stack all ranks' `x` on rank `root`. `x` is only read.
 
-        Args:   x: array of any strides and any dtype without Python objects; equal shape and dtype on all ranks. Or a number.
-                root: the rank that gets the result; equal on all ranks.
-                out: on the root, an array (size, *x.shape) for the result; ignored elsewhere.
-        Returns: on the root `out`, a new array in the library of `x`, or a list of numbers; None on the other ranks.
+        Args:
+            x: array of any strides and any dtype without Python objects; equal shape and dtype on
+                all ranks. Or a number.
+            root: the rank that gets the result; equal on all ranks.
+            out: on the root, an array (size, *x.shape) for the result; ignored elsewhere.
+        Returns: on the root `out`, a new array in the library of `x`, or a list of numbers; None on
+            the other ranks.
         Raises: as `reduce`.
-        Cost:   the root receives one message from each node, or fewer if they would be short.
+        Cost: the root receives one message from each node, or fewer if they would be short.
         """
         if type(x) is not np.ndarray and out is None and scalars.is_number(x):
             return self.gather_object(x, root)
@@ -629,13 +771,15 @@ class Communicator:
     def scatter(self, x: Any, root: int = 0, *, out: Any = None) -> Any:
         """Give row r of the root's `x` to rank r. `x` is only read.
 
-        Args:   x: on the root, an array (size, ...) of any strides and any dtype without Python objects. It is ignored on the
-                other ranks, which may pass None: they learn the shape and the dtype from the root.
-                root: equal on all ranks.
-                out: an array of the shape and dtype of a row, for the result.
+        Args:
+            x: on the root, an array (size, ...) of any strides and any dtype without Python
+                objects. It is ignored on the other ranks, which may pass None: they learn the shape
+                and the dtype from the root.
+            root: equal on all ranks.
+            out: an array of the shape and dtype of a row, for the result.
         Returns: `out`, or a new array in the library of the root's `x`.
         Raises: as `reduce`; ValueError (not one row per rank).
-        Cost:   a short `broadcast`, and the messages of `gather`.
+        Cost: a short `broadcast`, and the messages of `gather`.
 
         >>> from hpcai.comm import threads
         >>> threads.run(2, lambda comm: comm.scatter(np.arange(4).reshape(2, 2) if comm.rank == 0 else None))
@@ -644,14 +788,20 @@ class Communicator:
         return self._guarded("scatter", rooted_calls.scatter, x, root, out)
 
     def allgatherv(self, x: Any, *, out: Any = None, return_counts: bool = False) -> Any:
-        """Concatenate all ranks' `x` along the first axis, whose length may differ between ranks and may be 0. `x` is only read.
+        """Concatenate all ranks' `x` along the first axis, whose length may differ between ranks
+        and may be 0.
 
-        Args:   x: array of any strides and any dtype without Python objects; equal dtype and other axes on all ranks.
-                out: an array of the result's shape and dtype.
-                return_counts: also return a numpy array with the number of rows from each rank.
-        Returns: `out`, or a new array in the library of `x`; with `return_counts`, that and the counts.
+        `x` is only read.
+
+        Args:
+            x: array of any strides and any dtype without Python objects; equal dtype and other axes
+                on all ranks.
+            out: an array of the result's shape and dtype.
+            return_counts: also return a numpy array with the number of rows from each rank.
+        Returns: `out`, or a new array in the library of `x`; with `return_counts`, that and the
+            counts.
         Raises: as `allreduce`; ValueError (no first axis, `out` does not fit).
-        Cost:   an `allgather` of the counts; then every element enters each other node once.
+        Cost: an `allgather` of the counts; then every element enters each other node once.
 
         >>> from hpcai.comm import threads
         >>> threads.run(3, lambda comm: comm.allgatherv(np.full(comm.rank, comm.rank), return_counts=True))[0]
@@ -659,14 +809,19 @@ class Communicator:
         """
         return self._guarded("allgatherv", uneven_calls.allgatherv, x, out, return_counts)
 
-    def alltoallv(self, x: Any, counts: Any, *, out: Any = None, return_counts: bool = False) -> Any:
-        """Send the first counts[0] rows of `x` to rank 0, the next counts[1] to rank 1, and so on. `x` is only read.
+    def alltoallv(
+        self, x: Any, counts: Any, *, out: Any = None, return_counts: bool = False
+    ) -> Any:
+        """Send the first counts[0] rows of `x` to rank 0, the next counts[1] to rank 1, and so on.
 
-        Args:   x, out, return_counts: as for `allgatherv`.
-                counts: a sequence or an array with an integer from 0 for each rank; they sum to len(x).
+        `x` is only read.
+
+        Args:
+            x, out, return_counts: as for `allgatherv`.
+            counts: a sequence or an array with an integer from 0 for each rank; they sum to len(x).
         Returns: as `allgatherv`: the rows for this rank, in the order of their senders.
         Raises: as `allgatherv`; ValueError (no such counts).
-        Cost:   an `alltoall` of the counts; then at most one message from each other node.
+        Cost: an `alltoall` of the counts; then at most one message from each other node.
 
         >>> from hpcai.comm import threads
         >>> threads.run(2, lambda comm: comm.alltoallv(np.arange(3) + 10 * comm.rank, [1, 2]))
@@ -691,48 +846,70 @@ class Communicator:
     def isend(self, x: Array, to: int, lane: int = 0) -> Pending:
         """Start to send `x` to rank `to`. Messages are not compared with other ranks' calls.
 
-        Args:   x: contiguous array of any dtype without Python objects, 2**30 bytes at most; do not change it before `wait()`.
-                to: another rank.
-                lane: 0 or 1; messages from one rank to another arrive in order within a lane.
+        Args:
+            x: contiguous array of any dtype without Python objects, 2**30 bytes at most; do not
+                change it before `wait()`.
+            to: another rank.
+            lane: 0 or 1; messages from one rank to another arrive in order within a lane.
         Returns: the message in flight, with `wait()` and `done()`.
-        Raises: ValueError (no other rank, no lane, not contiguous, too long), TypeError (dtype of objects, no plain array).
+        Raises: ValueError (no other rank, no lane, not contiguous, too long), TypeError (dtype of
+            objects, no plain array).
         """
         return self._start_message(message.isend, x, to, lane)
 
     def irecv(self, x: Array, source: int, lane: int = 0) -> Pending:
         """Start to receive into `x` from rank `source`.
 
-        Args:   x: contiguous, writeable array of the sender's shape and dtype; it holds the values after `wait()`.
-                source: another rank.
-                lane: 0 or 1, as the sender's.
+        Args:
+            x: contiguous, writeable array of the sender's shape and dtype; it holds the values
+                after `wait()`.
+            source: another rank.
+            lane: 0 or 1, as the sender's.
         Returns: the message in flight, with `wait()` and `done()`.
-        Raises: as `isend`; ValueError (read-only); by `wait`, RankMismatch if the sender's array has another dtype or shape.
+        Raises: as `isend`; ValueError (read-only); by `wait`, RankMismatch if the sender's array
+            has another dtype or shape.
         """
         return self._start_message(message.irecv, x, source, lane)
 
     def send(self, x: Array, to: int, lane: int = 0) -> Pending:
-        """Send a copy of `x` to rank `to`, and return at once: `x` may be changed, and all ranks may send before they receive.
+        """Send a copy of `x` to rank `to`, and return at once: `x` may be changed, and all ranks
+        may send before they receive.
 
-        Args:   as for `isend`; `to` may be this rank.
+        Args:
+            as for `isend`; `to` may be this rank.
         Returns: the message in flight; you need not wait for it.
         Raises: as `isend`.
         """
         return self._start_message(message.send, x, to, lane)
 
     def recv(self, x: Array, source: int, lane: int = 0) -> Array:
-        """Receive into `x` from rank `source`, and return `x`. Arguments and errors as `irecv` and its `wait`."""
+        """Receive into `x` from rank `source`, and return `x`.
+
+        Arguments and errors as `irecv` and its `wait`.
+        """
         self.irecv(x, source, lane).wait()
         return x
 
     def receive(self, x: Array, source: int, lane: int = 0) -> Pending:
-        """Start to receive like `irecv`, into any dtype and shape with as many bytes as were sent; `source` may be this rank."""
+        """Start to receive like `irecv`, into any dtype and shape with as many bytes as were sent;
+        `source` may be this rank.
+        """
         return self._start_message(message.receive, x, source, lane)
 
-    def _start_message(self, start: Callable[..., message.Message], x: Array, peer: int, lane: int) -> Pending:
-        """Start a message, and keep it until it has ended, since nothing else may keep its array alive."""
-        if type(x) is not np.ndarray and (borrowed := foreign.borrow(x, writable=start in (message.irecv, message.receive))):
-            request = BorrowedRequest(self._start_message(start, borrowed.view, peer, lane), borrowed)
-            if start in (message.send, message.isend):  # a copy may be queued, and the caller may drop the array
+    def _start_message(
+        self, start: Callable[..., message.Message], x: Array, peer: int, lane: int
+    ) -> Pending:
+        """Start a message, and keep it until it has ended, since nothing else may keep its array
+        alive.
+        """
+        if type(x) is not np.ndarray and (
+            borrowed := foreign.borrow(x, writable=start in (message.irecv, message.receive))
+        ):
+            request = BorrowedRequest(
+                self._start_message(start, borrowed.view, peer, lane), borrowed
+            )
+            if start in (message.send, message.isend):
+                # a copy may be queued, and the caller may drop the array
                 borrowed.give_back()
             return request
         self.guard.admit(start.__name__)
@@ -743,7 +920,10 @@ class Communicator:
 
     @exclusive
     def barrier(self) -> None:
-        """Wait until every rank has called it. Raises: RankMismatch, StallError and RankFailed, as `allreduce`."""
+        """Wait until every rank has called it.
+
+        Raises: RankMismatch, StallError and RankFailed, as `allreduce`.
+        """
         self._agree("barrier")
 
     # Collectives on Python values.
@@ -752,10 +932,11 @@ class Communicator:
     def allgather_object(self, value: T) -> list[T]:
         """Gather a small Python value of every rank on all ranks.
 
-        Args:   value: anything that pickle can carry; less than 2 GiB over all ranks.
+        Args:
+            value: anything that pickle can carry; less than 2 GiB over all ranks.
         Returns: the ranks' values, in rank order.
         Raises: UsageError (not picklable, too long, or cannot be unpickled here).
-        Cost:   every rank holds P values. `allreduce_object` and `gather_object` avoid that.
+        Cost: every rank holds P values. `allreduce_object` and `gather_object` avoid that.
         """
         raw = b""
         try:
@@ -771,11 +952,14 @@ class Communicator:
     def broadcast_object(self, value: T, root: int = 0) -> T:
         """Copy a Python value from rank `root` to all ranks.
 
-        Args:   value: on the root, anything that pickle can carry, of any size; ignored on the other ranks.
-                root: equal on all ranks.
+        Args:
+            value: on the root, anything that pickle can carry, of any size; ignored on the other
+                ranks.
+            root: equal on all ranks.
         Returns: a copy of the root's value, also on the root.
-        Raises: UsageError (not picklable, on all ranks; cannot be unpickled here), ValueError (root is no rank).
-        Cost:   one `broadcast` for a pickle of up to 248 bytes, else two.
+        Raises: UsageError (not picklable, on all ranks; cannot be unpickled here), ValueError (root
+            is no rank).
+        Cost: one `broadcast` for a pickle of up to 248 bytes, else two.
         """
         collective = self._collective_of("broadcast_object", root)
         return self._unless_failed(objects.broadcast(self.transport, collective, value, int(root)))
@@ -784,45 +968,64 @@ class Communicator:
     def gather_object(self, value: T, root: int = 0) -> list[T] | None:
         """Gather a Python value of every rank on rank `root`.
 
-        Args:   value: anything that pickle can carry.
-                root: equal on all ranks.
+        Args:
+            value: anything that pickle can carry.
+            root: equal on all ranks.
         Returns: on the root, the ranks' values in rank order; None on the other ranks.
         Raises: as `broadcast_object`.
-        Cost:   a rank receives from at most log2 P ranks, and passes their pickles on.
+        Cost: a rank receives from at most log2 P ranks, and passes their pickles on.
         """
         collective = self._collective_of("gather_object", root)
         return self._unless_failed(objects.gather(self.transport, collective, value, int(root)))
 
     @exclusive
     def allreduce_object(self, value: T, combine: Callable[[T, T], T]) -> T:
-        """Combine a Python value of every rank. All ranks get the same result, also of a sum of floats.
+        """Combine a Python value of every rank.
 
-        Args:   value: anything that pickle can carry.
-                combine: an associative function of two values, equal on all ranks. It gets copies, those of the lower ranks
-                    first, and makes no calls on this communicator.
-        Returns: the combined value. Its rounding depends on the number of ranks, and not on their nodes.
-        Raises: the error of `combine`, on all ranks; UsageError as `broadcast_object`; TypeError (no function).
-        Cost:   a rank combines at most log2 P times. `max` and `min` of integers, and `operator.and_` and `or_` of bools,
-                take one short `allreduce`.
+        All ranks get the same result, also of a sum of floats.
+
+        Args:
+            value: anything that pickle can carry.
+            combine: an associative function of two values, equal on all ranks. It gets copies,
+                those of the lower ranks first, and makes no calls on this communicator.
+        Returns: the combined value. Its rounding depends on the number of ranks, and not on their
+            nodes.
+        Raises: the error of `combine`, on all ranks; UsageError as `broadcast_object`; TypeError
+            (no function).
+        Cost: a rank combines at most log2 P times. `max` and `min` of integers, and `operator.and_`
+            and `or_` of bools, take one short `allreduce`.
 
         >>> from hpcai.comm import threads
         >>> threads.run(3, lambda comm: comm.allreduce_object({comm.rank % 2}, set.union))
         [{0, 1}, {0, 1}, {0, 1}]
         """
         if not callable(combine):
-            problem = TypeError(f"allreduce_object expected a function of two values, such as max, got {combine!r}")
+            problem = TypeError(
+                f"allreduce_object expected a function of two values, such as max, got {combine!r}"
+            )
             self._agree("allreduce_object", problem=problem)
         collective = self._collective_of("allreduce_object")
         return self._unless_failed(objects.allreduce(self.transport, collective, value, combine))
 
     def _collective_of(self, call: str, root: int = 0) -> objects.Collective:
-        """Check the root of a call on Python values, count the call, and return what runs its array collectives."""
+        """Check the root of a call on Python values, count the call, and return what runs its array
+        collectives.
+        """
         if problem := checks.root_problem(call, root, self.size):
             self._agree(call, problem=problem)
         self._calls += 1
         return partial(self._run_part, call, int(root))
 
-    def _run_part(self, call: str, call_root: int, kind: str, x: Array, op: str = "", root: int = 0, opens: bool = False) -> None:
+    def _run_part(
+        self,
+        call: str,
+        call_root: int,
+        kind: str,
+        x: Array,
+        op: str = "",
+        root: int = 0,
+        opens: bool = False,
+    ) -> None:
         if self.size == 1:
             return
         if opens:
@@ -833,7 +1036,9 @@ class Communicator:
             self._handle_failure(status, call, None, "", call_root, "auto", None)
 
     def _unless_failed(self, result: Any) -> Any:
-        """Return the result of a call on Python values, or raise the error that all ranks got in its place."""
+        """Return the result of a call on Python values, or raise the error that all ranks got in
+        its place.
+        """
         if type(result) is pickles.Failure:
             self.guard.agreed(result.error)
             raise result.error
@@ -842,17 +1047,23 @@ class Communicator:
     def on_root(self, work: Callable[[], T], *, slow: bool = False) -> T:
         """Run `work` on rank 0 only, as to read or write a file once. Collective.
 
-        Args:   work: a function without arguments, with a result that pickle can carry. It makes no calls on this communicator.
-                slow: whether it may take longer than the timeout. It then runs on a thread. Equal on all ranks.
+        Args:
+            work: a function without arguments, with a result that pickle can carry. It makes no
+                calls on this communicator.
+            slow: whether it may take longer than the timeout. It then runs on a thread. Equal on
+                all ranks.
         Returns: its result, on all ranks.
-        Raises: the error of `work`, on all ranks; HpcaiError on the others if pickle cannot carry that error.
+        Raises: the error of `work`, on all ranks; HpcaiError on the others if pickle cannot carry
+            that error.
         """
         if slow:
             work = patience.run(self, work if self.rank == 0 else lambda: cast(T, None)).result
         result: Any = None
         if self.rank == 0:
             try:
-                with self.guard.closed_for("on_root") if self.size > 1 else contextlib.nullcontext():
+                with (
+                    self.guard.closed_for("on_root") if self.size > 1 else contextlib.nullcontext()
+                ):
                     result = work()
             except Exception as error:
                 self.broadcast_object(_RootError(pickles.picklable_error(error)))
@@ -865,10 +1076,13 @@ class Communicator:
     def on_all(self, work: Callable[[], T], *, slow: bool = False) -> T:
         """Run `work` on every rank, and raise on all ranks if it fails on any. Collective.
 
-        Args:   work: a function without arguments. If it calls collectives, it must fail on all of their ranks or on none.
-                slow: as for `on_root`; `work` then calls no collectives.
+        Args:
+            work: a function without arguments. If it calls collectives, it must fail on all of
+                their ranks or on none.
+            slow: as for `on_root`; `work` then calls no collectives.
         Returns: this rank's result of `work`.
-        Raises: the error of `work`; ranks on which `work` succeeded raise the error of the lowest failed rank.
+        Raises: the error of `work`; ranks on which `work` succeeded raise the error of the lowest
+            failed rank.
 
         >>> from hpcai.comm import threads
         >>> threads.run(2, lambda comm: comm.on_all(lambda: comm.rank))
@@ -882,7 +1096,8 @@ class Communicator:
             votes.first(self, pickles.picklable_error(error))
             raise
         except Exception as error:
-            with contextlib.suppress(RankMismatch, UsageError):  # a bug may have ended `work` between its collectives
+            # a bug may have ended `work` between its collectives
+            with contextlib.suppress(RankMismatch, UsageError):
                 votes.first(self, pickles.error_of_rank(error, self.rank))
             raise
         if (failure := votes.first(self, None)) is not None:
@@ -890,13 +1105,18 @@ class Communicator:
         return result
 
     def require_same(self, advice: str = "", /, **values: Any) -> None:
-        """Check that all ranks have the same values, such as settings or initial parameters. Collective.
+        """Check that all ranks have the same values, such as settings or initial parameters.
 
-        Args:   advice: the end of the error's message.
-                values: by their names in that message: numbers, texts, arrays, nests of them, or anything that pickle can
-                    carry. Arrays must have the same bits. The order of a dict or set does not count.
-        Raises: UsageError, on all ranks, which shows the first value that differs between rank 0 and another rank.
-        Cost:   one pass over the values, a broadcast of their digests, and one short `allreduce`.
+        Collective.
+
+        Args:
+            advice: the end of the error's message.
+            values: by their names in that message: numbers, texts, arrays, nests of them, or
+                anything that pickle can carry. Arrays must have the same bits. The order of a dict
+                or set does not count.
+        Raises: UsageError, on all ranks, which shows the first value that differs between rank 0
+            and another rank.
+        Cost: one pass over the values, a broadcast of their digests, and one short `allreduce`.
 
         >>> from hpcai.comm import threads
         >>> threads.run(2, lambda comm: comm.require_same(batch=8 << comm.rank))
@@ -907,14 +1127,18 @@ class Communicator:
 
     @exclusive
     def leave(self) -> None:
-        """Declare that this rank calls no more collectives. Collective. Raises: RankMismatch if another rank still calls one."""
+        """Declare that this rank calls no more collectives. Collective.
+
+        Raises: RankMismatch if another rank still calls one.
+        """
         self._agree("leave")
 
     def _leave_after_interruption(self) -> bool:
-        """If a signal handler has interrupted a shared-memory call on any rank, wait until all ranks' programs have ended, and
-        return True.
+        """If a signal handler has interrupted a shared-memory call on any rank, wait until all
+        ranks' programs have ended, and return True.
 
-        The wait uses messages. It lets the handlers finish their checkpoints, and the job end with the program's exit code.
+        The wait uses messages. It lets the handlers finish their checkpoints, and the job end with
+        the program's exit code.
         """
         if self._memory is None or self._memory.native.first_to_leave()[1] != node.INTERRUPTED:
             return False
@@ -927,7 +1151,12 @@ class Communicator:
 
     def _copy_to_out(self, kind: str, out: Any, x: Any) -> Any:
         """Copy the input to `out`, and return that."""
-        if type(x) is type(out) is np.ndarray and x.shape == out.shape and x.dtype == out.dtype and out.flags.writeable:
+        if (
+            type(x) is type(out) is np.ndarray
+            and x.shape == out.shape
+            and x.dtype == out.dtype
+            and out.flags.writeable
+        ):
             out[...] = x
             return out
         try:
@@ -949,12 +1178,19 @@ class Communicator:
         return out
 
     def _refuse(self, kind: str, problem: Exception) -> NoReturn:
-        """Raise this rank's problem with the arguments of a call that has not begun. The other ranks raise RankMismatch."""
+        """Raise this rank's problem with the arguments of a call that has not begun.
+
+        The other ranks raise RankMismatch.
+        """
         self._guarded(kind, partial(Communicator._agree, problem=problem), kind)
         raise problem
 
     def _collective(self, kind: str, x: T, op: str, root: int, algorithm: str) -> T:
-        """Run the collective on `x`: by one native call on the fast path, else by `_checked_collective`. Return the result."""
+        """Run the collective on `x`: by one native call on the fast path, else by
+        `_checked_collective`.
+
+        Return the result.
+        """
         if algorithm != "auto":
             return self._checked_collective(kind, x, op, root, algorithm)
         try:
@@ -967,12 +1203,16 @@ class Communicator:
         return x
 
     def _note_interruption(self, error: BaseException) -> None:
-        """Close the guard if a signal handler has raised this error within the fast path, and not just after it."""
+        """Close the guard if a signal handler has raised this error within the fast path, and not
+        just after it.
+        """
         if self._native is not None and self._native.interrupted:
             self.guard.failed(error)
 
     def _leave_fast_path(self, status: int, kind: str, x: T, op: str, root: int) -> T:
-        """Raise the error of a call that the fast path has not completed, or run the call with all checks."""
+        """Raise the error of a call that the fast path has not completed, or run the call with all
+        checks.
+        """
         if status != node.NOT_HERE:
             self._handle_failure(status, kind, cast(Array, x), op, root, "auto", None)
         return self._checked_collective(kind, x, op, root, "auto")
@@ -998,9 +1238,17 @@ class Communicator:
         return cast(T, result)
 
     def _on_number(self, kind: str, x: Any, op: Any, root: int, algorithm: str = "auto") -> Any:
-        """Run a collective on a number, which no algorithm concerns. All ranks get the result of a reduction."""
+        """Run a collective on a number, which no algorithm concerns.
+
+        All ranks get the result of a reduction.
+        """
         if algorithm not in ALGORITHMS:
-            self._refuse(kind, ValueError(f"{kind}: unknown algorithm {algorithm!r}; there are {', '.join(ALGORITHMS)}"))
+            self._refuse(
+                kind,
+                ValueError(
+                    f"{kind}: unknown algorithm {algorithm!r}; there are {', '.join(ALGORITHMS)}"
+                ),
+            )
         if kind == "broadcast":
             return self.broadcast_object(x, root)
         if kind == "allgather":
@@ -1012,7 +1260,9 @@ class Communicator:
         slots = scalars.to_slots(x, op, self.size)
         self._guarded(kind, Communicator._reduce_slots, kind, slots, op, root)
         result = scalars.from_slots(slots, x, op, self.size)
-        return scalars.combine(self.allreduce_object, x, op, self.size) if result is None else result
+        return (
+            scalars.combine(self.allreduce_object, x, op, self.size) if result is None else result
+        )
 
     def _reduce_slots(self, kind: str, slots: Array, op: str, root: int) -> None:
         key = ("number", kind, op, root, self.guard.thread)
@@ -1020,7 +1270,10 @@ class Communicator:
             build = plans.in_place(schedule.Call("allreduce", slots.size, slots.itemsize))
             signature = plans.Signature(kind, op=op, root=root)
             plan = self.plans.keep(
-                key, plans.make(self, signature, plans.HEADER, build, folds=(slots.dtype, scalars.fold_of(op)))
+                key,
+                plans.make(
+                    self, signature, plans.HEADER, build, folds=(slots.dtype, scalars.fold_of(op))
+                ),
             )
         self._calls += 1
         plans.run(self, plan, slots, NOTHING)
@@ -1030,7 +1283,11 @@ class Communicator:
         if type(op) is not str and (name := handles.operation(op, x)):
             self._collective(kind, x, name, root, algorithm)
             return
-        if kind in checks.POSITIONAL and checks.needs_c_order(x) and not checks.chunk_problem(kind, x):
+        if (
+            kind in checks.POSITIONAL
+            and checks.needs_c_order(x)
+            and not checks.chunk_problem(kind, x)
+        ):
             self._collective(kind, ordered := x.copy(), op, root, algorithm)
             x[...] = ordered
             return
@@ -1043,11 +1300,22 @@ class Communicator:
             problem = problem or checks.choice_problem(
                 kind, root, algorithm, self.transport, self._memory is not None, xp is not np
             )
-            if problem is None and op == "mean" and x.dtype.kind in "iu" and x.itemsize >= 4 and xp is np and self.size > 1:
+            if (
+                problem is None
+                and op == "mean"
+                and x.dtype.kind in "iu"
+                and x.itemsize >= 4
+                and xp is np
+                and self.size > 1
+            ):
                 self._agree(kind, x, op, root, None, algorithm)
                 with self.guard.nested():
-                    if self.allreduce(np.array([checks.may_overflow(x, self.size)], np.int32), "max")[0]:
-                        sum_up = partial(self._collective, kind, op="sum", root=root, algorithm=algorithm)
+                    if self.allreduce(
+                        np.array([checks.may_overflow(x, self.size)], np.int32), "max"
+                    )[0]:
+                        sum_up = partial(
+                            self._collective, kind, op="sum", root=root, algorithm=algorithm
+                        )
                         checks.integer_mean_into(checks.flat(x), self.size, sum_up)
                         return
             if problem is None and self.size == 1 and op in checks.LOGICAL:
@@ -1072,7 +1340,9 @@ class Communicator:
                 self.guard.leave()
 
     def _meet(self, kind: str) -> None:
-        """Wait for the hosts of this node's ranks: a barrier inside a call of this kind, which the ranks have compared."""
+        """Wait for the hosts of this node's ranks: a barrier inside a call of this kind, which the
+        ranks have compared.
+        """
         memory = self._memory or self.runner.memory
         assert memory is not None
         status = memory.native.agree(BARRIER_KEY)
@@ -1082,7 +1352,9 @@ class Communicator:
             memory.raise_failure(status, kind)
         self._handle_failure(status, kind, None, "", 0, "auto", None)
 
-    def _run(self, kind: str, x: Array, flat: Array, op: str, root: int, algorithm: str, out: int = 0) -> None:
+    def _run(
+        self, kind: str, x: Array, flat: Array, op: str, root: int, algorithm: str, out: int = 0
+    ) -> None:
         """Compare the call with the other ranks' calls, and run it on `flat`, the elements of `x`.
 
         out: the address for the result of a reduce-scatter in shared memory; 0 for in place.
@@ -1093,15 +1365,36 @@ class Communicator:
             self._handle_failure(status, kind, x, op, root, algorithm, None)
             self._run(kind, x, flat, op, root, algorithm, out)
 
-    def _execute(self, key: checks.Key, kind: str, flat: Array, op: str, root: int, algorithm: str, out: int = 0) -> int:
-        """Run a collective in shared memory or as a schedule, if all ranks have this key. Return its status."""
+    def _execute(
+        self,
+        key: checks.Key,
+        kind: str,
+        flat: Array,
+        op: str,
+        root: int,
+        algorithm: str,
+        out: int = 0,
+    ) -> int:
+        """Run a collective in shared memory or as a schedule, if all ranks have this key.
+
+        Return its status.
+        """
         if self._memory is not None and algorithm in ("auto", "node"):
-            codes = checks.KINDS.index(kind), FOLD_CODES.get(flat.dtype, checks.BYTES), checks.FOLDS[op]
-            return self._memory.native.collective(*codes, self._divisors.get(op, 1), root, flat, key, self.size, out)
+            codes = (
+                checks.KINDS.index(kind),
+                FOLD_CODES.get(flat.dtype, checks.BYTES),
+                checks.FOLDS[op],
+            )
+            return self._memory.native.collective(
+                *codes, self._divisors.get(op, 1), root, flat, key, self.size, out
+            )
         return self.runner.run(key, kind, flat, op, root, algorithm)
 
     def selection(self) -> cost_model.Selection:
-        """Return the shape and constants by which "auto" chooses an algorithm over messages. The first call is collective."""
+        """Return the shape and constants by which "auto" chooses an algorithm over messages.
+
+        The first call is collective.
+        """
         if self._choice is None:
             known = None if self._runner is None else self._runner.selection
             self._choice = known or cost_model.agree(self.transport, self.layout)
@@ -1121,11 +1414,18 @@ class Communicator:
         problem: Exception | None = None,
         algorithm: str = "auto",
     ) -> None:
-        """Compare this call with the other ranks' calls. All ranks raise if the calls differ or if any rank has a `problem`."""
+        """Compare this call with the other ranks' calls.
+
+        All ranks raise if the calls differ or if any rank has a `problem`.
+        """
         self._calls += 1
         if self.size > 1:
             key = checks.key(self.rank, kind, x, op, choice, algorithm, problem, self.guard.thread)
-            status = self._memory.native.agree(key) if self._memory is not None else self.runner.agree(key, kind)
+            status = (
+                self._memory.native.agree(key)
+                if self._memory is not None
+                else self.runner.agree(key, kind)
+            )
             if status != node.DONE:
                 self._handle_failure(status, kind, x, op, choice, algorithm, problem)
                 if problem is None and namespace(x) is np:
@@ -1135,12 +1435,20 @@ class Communicator:
             raise problem
 
     def _handle_failure(
-        self, status: int, kind: str, x: Array | None, op: str, choice: int, algorithm: str, problem: Exception | None
+        self,
+        status: int,
+        kind: str,
+        x: Array | None,
+        op: str,
+        choice: int,
+        algorithm: str,
+        problem: Exception | None,
     ) -> None:
-        """Raise the error of a call that ended with this status, except this rank's own `problem`, which the caller raises.
+        """Raise the error of a call that ended with this status, except this rank's own `problem`,
+        which the caller raises.
 
-        If all ranks make the same call, but only some on GPUs, return instead. From then on arrays go through host memory,
-        including this call's array.
+        If all ranks make the same call, but only some on GPUs, return instead. From then on arrays
+        go through host memory, including this call's array.
         """
         if status == node.NESTED:
             self._calls -= 1
@@ -1150,11 +1458,14 @@ class Communicator:
             assert isinstance(failed, node.Node | NativeExecutor)
             try:
                 failed.raise_failure(status, kind)
-            except BaseException as error:  # the fast path has not entered the guard, so record the failure here
+            except BaseException as error:
+                # the fast path has not entered the guard, so record the failure here
                 self.guard.failed(error)
                 raise
         description = (
-            f"{kind}, which failed there: {problem}" if problem else checks.describe(kind, x, op, choice, self.calls, algorithm)
+            f"{kind}, which failed there: {problem}"
+            if problem
+            else checks.describe(kind, x, op, choice, self.calls, algorithm)
         )
         if self.guard.thread:
             description += f" on thread {threading.current_thread().name!r}"
@@ -1164,7 +1475,10 @@ class Communicator:
         if self._mixed or problem is not None:
             return
         if ulfm.enabled() and len(calls.sides) == 1:
-            raise RankFailed("all ranks make the same call, but their comparison came out wrong: a rank failed in it")
+            raise RankFailed(
+                "all ranks make the same call, but their comparison came out wrong: a rank failed "
+                "in it"
+            )
         raise RankMismatch(mismatch.report(calls, self.size) + habits.mismatch_advice(calls.sides))
 
 

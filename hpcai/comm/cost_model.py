@@ -1,9 +1,12 @@
-"""The choice of an algorithm between nodes, and its predicted time, from five constants of the machine.
+"""The choice of an algorithm between nodes, and its predicted time, from five constants of the
+machine.
 
-A time is a sum of rounds x latency, bytes over the network x seconds per byte, bytes folded x seconds per byte, and the node's
-own collectives, as in Thakur, Rabenseifner & Gropp, IJHPCA 19(1), 2005, doi:10.1177/1094342005051521. The amounts are counted in
-the schedules that run. The constants are those of a fast fabric until `python -m hpcai.doctor --tune` fits them and writes them
-to a cache; they hold for any number of nodes. The library's own MPI_Allreduce is a candidate only where measured.
+A time is a sum of rounds x latency, bytes over the network x seconds per byte, bytes folded x
+seconds per byte, and the node's own collectives, as in Thakur, Rabenseifner & Gropp, IJHPCA 19(1),
+2005, doi:10.1177/1094342005051521. The amounts are counted in the schedules that run. The constants
+are those of a fast fabric until `python -m hpcai.doctor --tune` fits them and writes them to a
+cache; they hold for any number of nodes. The library's own MPI_Allreduce is a candidate only where
+measured.
 """
 
 from __future__ import annotations
@@ -30,20 +33,26 @@ FILE = "collectives"
 """The file of the cache with the constants."""
 
 RING_LATENCIES = 4
-"""The ring is chosen once a node's bytes of one step take so many latencies. It uses only the links between neighbors, so it
-may take longer than the halving by one part in so many.
+"""The ring is chosen once a node's bytes of one step take so many latencies.
+
+It uses only the links between neighbors, so it may take longer than the halving by one part in so
+many.
 """
 
 IN_PLACE_LAPS = 0.25
-"""What the opening saves a collective of one lap. That lap would move a part of the array in place, so the copies weigh more."""
+"""What the opening saves a collective of one lap.
+
+That lap would move a part of the array in place, so the copies weigh more.
+"""
 
 WHOLE_CHUNKS = Pacing(segment_bytes=1 << 62, depth=1)
 """For counting: segments follow each other without a pause, so they add no rounds."""
 
 
 class Constants(NamedTuple):
-    """The seconds of a message, of a byte over the network, of a folded byte, of a collective on a node and of each byte in it,
-    and of the library's MPI_Allreduce and of each byte in it (0: not measured).
+    """The seconds of a message, of a byte over the network, of a folded byte, of a collective on a
+    node and of each byte in it, and of the library's MPI_Allreduce and of each byte in it (0: not
+    measured).
     """
 
     message_s: float = 2e-6
@@ -61,7 +70,8 @@ def _sum_of(nbytes: int) -> Call:
 
 @lru_cache(maxsize=256)
 def terms(algorithm: str, nbytes: int, shape: WorldShape) -> list[float]:
-    """Return the factor of each field of `Constants`, in order, in the time of an all-reduce of `nbytes` bytes.
+    """Return the factor of each field of `Constants`, in order, in the time of an all-reduce of
+    `nbytes` bytes.
 
     >>> terms("ring", 1000, WorldShape(nodes=2, per_node=1, ranks=2))
     [3, 1008, 500, 0, 0, 0, 0]
@@ -76,7 +86,9 @@ def terms(algorithm: str, nbytes: int, shape: WorldShape) -> list[float]:
 
 
 def terms_of(work: counter.Work, link_bytes: float) -> list[float]:
-    """Return the factors of `Constants` for a rank's work, during which its node sends `link_bytes`."""
+    """Return the factors of `Constants` for a rank's work, during which its node sends
+    `link_bytes`.
+    """
     return [work.rounds, link_bytes, work.folded_bytes, work.node_calls, work.node_bytes, 0, 0]
 
 
@@ -101,7 +113,11 @@ def choose_for(call: Call, shape: WorldShape, constants: Constants) -> str:
     if call.kind == "allreduce" and constants.library_byte_s:
         nbytes = call.array.nbytes
         counted = call.length * call.fold_itemsize
-        return "mpi" if predict("mpi", nbytes, shape, constants) < predict(own, counted, shape, constants) else own
+        return (
+            "mpi"
+            if predict("mpi", nbytes, shape, constants) < predict(own, counted, shape, constants)
+            else own
+        )
     return own
 
 
@@ -109,12 +125,19 @@ def _own_choice(call: Call, shape: WorldShape, constants: Constants) -> str:
     if _is_short(call, shape, constants):
         return SHORT
     node_step_s = call.length * call.fold_itemsize / shape.nodes * constants.network_byte_s
-    if call.kind == "alltoall":  # in bundles a byte crosses log2(N) / 2 links, and all ranks of a node send
+    if call.kind == "alltoall":
+        # in bundles a byte crosses log2(N) / 2 links, and all ranks of a node send
         extra_s = node_step_s * shape.rails * (math.log2(shape.nodes) / 2 - 1)
-        return "halving_doubling" if 0 < extra_s < constants.message_s / RING_LATENCIES else "hierarchical"
+        return (
+            "halving_doubling"
+            if 0 < extra_s < constants.message_s / RING_LATENCIES
+            else "hierarchical"
+        )
     if shape.nodes <= 3:  # the ring has no more rounds
         return "hierarchical"
-    if node_step_s < RING_LATENCIES * constants.message_s or _ring_waits_for_folds(call, shape, constants):
+    if node_step_s < RING_LATENCIES * constants.message_s or _ring_waits_for_folds(
+        call, shape, constants
+    ):
         return "halving_doubling"
     return "hierarchical"
 
@@ -122,8 +145,9 @@ def _own_choice(call: Call, shape: WorldShape, constants: Constants) -> str:
 def _ring_waits_for_folds(call: Call, shape: WorldShape, constants: Constants) -> bool:
     """Return whether its folds make the ring too slow.
 
-    If a chunk is a single segment, the link rests during each fold. In the halving it rests only for the last segment of a round.
-    A reduce-scatter is judged as an all-reduce, so that both fold in the same order.
+    If a chunk is a single segment, the link rests during each fold. In the halving it rests only
+    for the last segment of a round. A reduce-scatter is judged as an all-reduce, so that both fold
+    in the same order.
     """
     chunk_bytes = call.length * call.fold_itemsize / (shape.rails * shape.nodes)
     if call.kind not in ("allreduce", "reduce_scatter") or chunk_bytes > FABRIC.segment_bytes:
@@ -139,17 +163,28 @@ def _ring_waits_for_folds(call: Call, shape: WorldShape, constants: Constants) -
 
 
 def _is_short(call: Call, shape: WorldShape, constants: Constants) -> bool:
-    """Return whether the opening should carry the array: that saves the rounds of a lap or two, but moves it whole each round."""
+    """Return whether the opening should carry the array: that saves the rounds of a lap or two, but
+    moves it whole each round.
+    """
     nbytes = opening.carried_bytes(call, shape.ranks)
     rounds = math.ceil(math.log2(max(2, shape.nodes)))
-    has_two_laps = call.kind == "allreduce" or (call.kind == "broadcast" and shape.nodes > 3)  # that scatters and gathers
+    # that scatters and gathers
+    has_two_laps = call.kind == "allreduce" or (call.kind == "broadcast" and shape.nodes > 3)
     laps = 2 if has_two_laps else IN_PLACE_LAPS
-    extra_s = nbytes * ((rounds - 1) * constants.network_byte_s + (rounds + 1) * constants.fold_byte_s)
-    return shape.nodes > 1 and nbytes <= opening.SHORT_BYTES and extra_s <= laps * rounds * constants.message_s
+    extra_s = nbytes * (
+        (rounds - 1) * constants.network_byte_s + (rounds + 1) * constants.fold_byte_s
+    )
+    return (
+        shape.nodes > 1
+        and nbytes <= opening.SHORT_BYTES
+        and extra_s <= laps * rounds * constants.message_s
+    )
 
 
 def fit(measured: Sequence[tuple[str, int, float]], shape: WorldShape) -> Constants:
-    """Fit non-negative constants to measurements (algorithm, bytes, seconds), by least squares of the relative errors."""
+    """Fit non-negative constants to measurements (algorithm, bytes, seconds), by least squares of
+    the relative errors.
+    """
     seconds = np.array([row[2] for row in measured])
     rows = np.array([terms(name, nbytes, shape) for name, nbytes, _ in measured]) / seconds[:, None]
     known = rows.any(0)
@@ -159,7 +194,9 @@ def fit(measured: Sequence[tuple[str, int, float]], shape: WorldShape) -> Consta
 
 
 def _nonnegative(rows: Array) -> Array:
-    """Solve rows @ values = 1 by least squares with values >= 0: fix the most negative value at 0 until none is negative."""
+    """Solve rows @ values = 1 by least squares with values >= 0: fix the most negative value at 0
+    until none is negative.
+    """
     scale = np.abs(rows).max(0)
     active = np.arange(rows.shape[1])
     while len(active):
@@ -184,8 +221,11 @@ class Selection(NamedTuple):
 def agree(transport: Transport, layout: NodeLayout) -> Selection:
     """Return the same selection on all ranks of `transport`; rank 0 reads the cache. Collective."""
     shape = WorldShape.of(layout)
-    constants, source = transport.broadcast_object(load(transport.describe(), shape) if transport.rank == 0 else None)
-    if ulfm.enabled() or is_encrypted(transport):  # the library's sums may be wrong if a rank fails, and are not encrypted
+    constants, source = transport.broadcast_object(
+        load(transport.describe(), shape) if transport.rank == 0 else None
+    )
+    if ulfm.enabled() or is_encrypted(transport):
+        # the library's sums may be wrong if a rank fails, and are not encrypted
         constants = constants._replace(library_call_s=0.0, library_byte_s=0.0)
     return Selection(shape, constants, source)
 
@@ -196,9 +236,11 @@ def key(library: str, shape: WorldShape) -> str:
 
 
 def load(library: str, shape: WorldShape) -> tuple[Constants, str]:
-    """Return the constants for this machine, and their source: "tuned" (for this shape), "tuned for another shape", or "untuned".
+    """Return the constants for this machine, and their source: "tuned" (for this shape), "tuned for
+    another shape", or "untuned".
 
-    An untuned shape takes the constants of a tuned shape, except the library's constants, which hold for one shape only.
+    An untuned shape takes the constants of a tuned shape, except the library's constants, which
+    hold for one shape only.
     """
     cache_key = key(library, shape)
     tuned = _read()
@@ -207,14 +249,18 @@ def load(library: str, shape: WorldShape) -> tuple[Constants, str]:
     machine = cache_key.split(" on ", 1)[1]
     for name in sorted(tuned):
         if name.split(" on ", 1)[-1] == machine:
-            return tuned[name]._replace(library_call_s=0.0, library_byte_s=0.0), "tuned for another shape"
+            return tuned[name]._replace(
+                library_call_s=0.0, library_byte_s=0.0
+            ), "tuned for another shape"
     return Constants(), "untuned"
 
 
 def load_nearest() -> tuple[str, Constants] | None:
-    """Return a key and the constants that hold for any shape, without a running job; None if nothing is tuned.
+    """Return a key and the constants that hold for any shape, without a running job; None if
+    nothing is tuned.
 
-    Entries of this machine come first, then those with more nodes. A login node may have another processor than the job.
+    Entries of this machine come first, then those with more nodes. A login node may have another
+    processor than the job.
     """
     here = f" on {tuning_cache.machine()};"
 
@@ -230,10 +276,15 @@ def load_nearest() -> tuple[str, Constants] | None:
 
 
 def save(constants: Constants, library: str, shape: WorldShape) -> Path:
-    """Add or replace the constants of this machine and shape in the cache; returns its path. Raises: OSError."""
+    """Add or replace the constants of this machine and shape in the cache; returns its path.
+
+    Raises: OSError.
+    """
     entries = {name: entry._asdict() for name, entry in _read().items()}
     return tuning_cache.write(FILE, entries | {key(library, shape): constants._asdict()})
 
 
 def _read() -> dict[str, Constants]:
-    return tuning_cache.read(FILE, lambda entry: Constants(**{name: float(value) for name, value in entry.items()}))
+    return tuning_cache.read(
+        FILE, lambda entry: Constants(**{name: float(value) for name, value in entry.items()})
+    )

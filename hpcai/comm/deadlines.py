@@ -1,4 +1,5 @@
-"""Hard deadlines for blocking MPI calls, which no timeout can interrupt: a process that misses its deadline exits.
+"""Hard deadlines for blocking MPI calls, which no timeout can interrupt: a process that misses its
+deadline exits.
 
 Ordinary waits poll and raise StallError at their timeout; see watchdog/timeouts.py.
 """
@@ -30,12 +31,15 @@ SHOWN_FRAMES = 4
 """The number of stack frames that a rank prints when it misses a deadline."""
 
 MIN_START_TIMEOUT_S = 15.0
-"""The shortest time that ranks wait for each other to start: the file system delivers their programs at different speeds."""
+"""The shortest time that ranks wait for each other to start: the file system delivers their
+programs at different speeds.
+"""
 
 
 @contextlib.contextmanager
 def deadline(limit_s: float, code: int, words: str = "") -> Iterator[None]:
-    """End this process with this exit code, and `words` on stderr, if the body takes longer than `limit_s`.
+    """End this process with this exit code, and `words` on stderr, if the body takes longer than
+    `limit_s`.
 
     Unlike `collective_deadline` it also works while no Python thread can run, as when MPI starts.
     """
@@ -54,9 +58,10 @@ def deadline(limit_s: float, code: int, words: str = "") -> Iterator[None]:
 def collective_deadline(activity: str, code: int, limit_s: float | None = None) -> Iterator[None]:
     """Set a deadline for MPI calls that wait for all surviving ranks, some of which may be frozen.
 
-    After `limit_s` (default: the timeout of waits) the stopped ranks of this node are killed. After the same time again this
-    process exits with `code`; that second period is at least MIN_START_TIMEOUT_S, since other ranks may be loading programs.
-    `activity` names the body in messages.
+    After `limit_s` (default: the timeout of waits) the stopped ranks of this node are killed. After
+    the same time again this process exits with `code`; that second period is at least
+    MIN_START_TIMEOUT_S, since other ranks may be loading programs. `activity` names the body in
+    messages.
     """
     finished = threading.Event()
     limit_s = timeouts.timeout_s() if limit_s is None else limit_s
@@ -70,10 +75,13 @@ def collective_deadline(activity: str, code: int, limit_s: float | None = None) 
         if not finished.wait(total_s - limit_s):
             frames = stacks.lines(sys._current_frames().get(waiting_thread))[:SHOWN_FRAMES]
             reason = (
-                f"a rank may be frozen, or MPI may be waiting for a failed rank; this rank is at {' called by '.join(frames)}"
+                "a rank may be frozen, or MPI may be waiting for a failed rank; this rank is at "
+                f"{' called by '.join(frames)}"
             )
             advice = "; start again with --resume auto" if code == RanksLost.exit_code else ""
-            sys.stderr.write(f"StallError: {activity} did not end within {total_s:g} s; {reason}{advice}\n")
+            sys.stderr.write(
+                f"StallError: {activity} did not end within {total_s:g} s; {reason}{advice}\n"
+            )
             sys.stderr.flush()
             kill_launcher_later()
             os._exit(code)
@@ -87,7 +95,8 @@ def collective_deadline(activity: str, code: int, limit_s: float | None = None) 
 
 @contextlib.contextmanager
 def killing_frozen_ranks(activity: str) -> Iterator[None]:
-    """While the body waits for all ranks, kill the stopped ranks of this node promptly, without waiting for the timeout.
+    """While the body waits for all ranks, kill the stopped ranks of this node promptly, without
+    waiting for the timeout.
 
     `activity` names the body in messages.
     """
@@ -113,19 +122,33 @@ def quit(code: int = 0) -> int:
 def kill_launcher_later() -> None:
     """Start a process that kills Open MPI's launcher if the launcher does not end the job.
 
-    The launcher waits for ever for a node that has become unreachable. The process also removes the launcher's folder, which
-    would make the next launcher with the same pid fail.
+    The launcher waits for ever for a node that has become unreachable. The process also removes the
+    launcher's folder, which would make the next launcher with the same pid fail.
     """
     parent = os.getppid()
     name = host.name(os.getppid())
-    if not name.startswith(("prterun", "prted", "mpirun", "mpiexec")) or "Open MPI" not in library.name():
+    if (
+        not name.startswith(("prterun", "prted", "mpirun", "mpiexec"))
+        or "Open MPI" not in library.name()
+    ):
         return
     script = (
-        'alive() { [ "$(cut -d" " -f22 "/proc/$1/stat" 2>/dev/null)" = "$2" ]; }; '
-        'for i in $(seq "$3"); do alive "$1" "$2" || exit; sleep 0.2; done; alive "$1" "$2" && kill -KILL "$1" && sleep 0.2; '
-        'case "$4" in */ompi."$1") rm -rf "$4"; esac'
+        'alive() { [ "$(cut -d" " -f22 "/proc/$1/stat" 2>/dev/null)" = "$2" ]; }; for i in $(seq '
+        '"$3"); do alive "$1" "$2" || exit; sleep 0.2; done; alive "$1" "$2" && kill -KILL "$1" '
+        '&& sleep 0.2; case "$4" in */ompi."$1") rm -rf "$4"; esac'
     )
-    arguments = [str(parent), host.started(parent), str(5 * LAUNCHER_GRACE_S), os.environ.get("PMIX_SERVER_TMPDIR", "")]
+    arguments = [
+        str(parent),
+        host.started(parent),
+        str(5 * LAUNCHER_GRACE_S),
+        os.environ.get("PMIX_SERVER_TMPDIR", ""),
+    ]
     quiet = subprocess.DEVNULL
     with contextlib.suppress(OSError):
-        subprocess.Popen(["sh", "-c", script, "sh", *arguments], stdin=quiet, stdout=quiet, stderr=quiet, start_new_session=True)
+        subprocess.Popen(
+            ["sh", "-c", script, "sh", *arguments],
+            stdin=quiet,
+            stdout=quiet,
+            stderr=quiet,
+            start_new_session=True,
+        )

@@ -1,6 +1,7 @@
 """The process's limit of open files (ulimit -n).
 
-It is raised only when it is about to be reached: select(), which a host program may call, fails on descriptors from 1,024 on.
+It is raised only when it is about to be reached: select(), which a host program may call, fails on
+descriptors from 1,024 on.
 """
 
 from __future__ import annotations
@@ -11,14 +12,20 @@ import os
 import resource
 
 WANTED = 256
-"""The free descriptors that a new communicator leaves for MPI's sockets, the watchdog, data and checkpoints, if it may."""
+"""The free descriptors that a new communicator leaves for MPI's sockets, the watchdog, data and
+checkpoints, if it may.
+"""
 
 REQUIRED = 16
-"""With fewer free descriptors no communicator is made: Python's imports or MPI would fail later, without naming the cause."""
+"""With fewer free descriptors no communicator is made: Python's imports or MPI would fail later,
+without naming the cause.
+"""
 
 
 def make_room(count: int = WANTED) -> None:
-    """Raise the soft limit, as far as the hard limit allows, unless `count` more files can be opened."""
+    """Raise the soft limit, as far as the hard limit allows, unless `count` more files can be
+    opened.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     needed = _open_count(soft) + count
     if soft == resource.RLIM_INFINITY or needed <= soft:
@@ -29,15 +36,17 @@ def make_room(count: int = WANTED) -> None:
 
 
 def shortage(rank: int) -> str:
-    """Make room, and return the text of an error if this world rank still has too little; else empty."""
+    """Make room, and return the text of an error if this world rank still has too little; else
+    empty.
+    """
     make_room()
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     in_use = _open_count(soft)
     if soft == resource.RLIM_INFINITY or in_use + REQUIRED <= soft:
         return ""
     return (
-        f"expected room for {REQUIRED} more open files on rank {rank}, got {in_use} of {soft} in use; "
-        f"raise the hard limit in the job's script, as by ulimit -n {max(4096, 2 * soft)}"
+        f"expected room for {REQUIRED} more open files on rank {rank}, got {in_use} of {soft} in "
+        f"use; raise the hard limit in the job's script, as by ulimit -n {max(4096, 2 * soft)}"
     )
 
 

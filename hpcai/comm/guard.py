@@ -1,10 +1,13 @@
-"""The guard of a communicator: one thread calls at a time, calls do not nest, and only the process that started MPI calls.
+"""The guard of a communicator: one thread calls at a time, calls do not nest, and only the process
+that started MPI calls.
 
-A communicator belongs to the thread that made it, and one comparison checks the owner's calls. Another thread may call while the
-owner makes no calls, as while the owner waits in `join`. Two threads that call at once have no common order on all ranks, so
-calls of equal shape from different threads could be summed. Therefore the guard refuses the second thread, and the ranks compare
-which thread calls. A thread may hand its calls to a `Background`, which runs them in order; the thread then makes no calls itself
-until it has waited for them. If the owner has ended, the next thread that calls becomes the owner.
+A communicator belongs to the thread that made it, and one comparison checks the owner's calls.
+Another thread may call while the owner makes no calls, as while the owner waits in `join`. Two
+threads that call at once have no common order on all ranks, so calls of equal shape from different
+threads could be summed. Therefore the guard refuses the second thread, and the ranks compare which
+thread calls. A thread may hand its calls to a `Background`, which runs them in order; the thread
+then makes no calls itself until it has waited for them. If the owner has ended, the next thread
+that calls becomes the owner.
 """
 
 from __future__ import annotations
@@ -29,13 +32,18 @@ from hpcai.errors import HpcaiError, StallError, UsageError
 P = ParamSpec("P")
 T = TypeVar("T")
 
-FORKED = "in a forked child, which is no rank: let the child return its results to the rank that started it"
+FORKED = (
+    "in a forked child, which is no rank: let the child return its results to the rank that "
+    "started it"
+)
 """The reason for refusing a forked child's calls."""
 
 LOADING = "the loading of data"
 
 POLLS, NAP_S = 500, 0.0005
-"""How often, and at which interval, a thread checks whether the owner also makes calls, unless the owner waits for threads."""
+"""How often, and at which interval, a thread checks whether the owner also makes calls, unless the
+owner waits for threads.
+"""
 
 ENDING_S = 0.01
 """How long a thread that has finished its work may take to end."""
@@ -46,19 +54,23 @@ _callers: dict[threading.Thread, threading.Thread] = {}
 _numbers: weakref.WeakKeyDictionary[threading.Thread, int] = weakref.WeakKeyDictionary()
 """The numbers of threads that have made calls for an owner."""
 
-_caller_lock = threading.RLock()  # reentrant, since a signal handler may run while its thread holds the lock
+# reentrant, since a signal handler may run while its thread holds the lock
+_caller_lock = threading.RLock()
 
 
 class CallGuard:
-    """Checks which thread calls one communicator. If the ranks share memory, `native` skips the check for the thread
-    `native.caller`.
+    """Checks which thread calls one communicator.
+
+    If the ranks share memory, `native` skips the check for the thread `native.caller`.
 
     ident: the thread that may call without a check; 0 if another thread made the last call.
     thread: 0 if the owner calls, else a number for the calling thread, which the ranks compare.
     inside: the name of the running call. closed: the reason for refusing all calls.
     """
 
-    def __init__(self, native: Any, owner: threading.Thread | None = None, ranks_are_threads: bool = False):
+    def __init__(
+        self, native: Any, owner: threading.Thread | None = None, ranks_are_threads: bool = False
+    ):
         """owner: by default the thread that makes the communicator."""
         self.owner = owner or background.acting_for(threading.current_thread())
         self.ident = 0 if self.owner in _callers else self.owner.ident
@@ -96,7 +108,9 @@ class CallGuard:
 
     @contextlib.contextmanager
     def of_program(self) -> Iterator[None]:
-        """Within a call, run the program's own code, whose errors are assumed to occur on all ranks."""
+        """Within a call, run the program's own code, whose errors are assumed to occur on all
+        ranks.
+        """
         try:
             yield
         except Exception as error:
@@ -106,14 +120,20 @@ class CallGuard:
     def failed(self, error: BaseException) -> None:
         """Record the running call's error, and close the guard unless all ranks agree on the error.
 
-        After any other error, such as a signal handler's exception, this rank has left the call half-way. Other ranks may still
-        be in the call, and would take this rank's next call for the rest of it.
+        After any other error, such as a signal handler's exception, this rank has left the call
+        half-way. Other ranks may still be in the call, and would take this rank's next call for the
+        rest of it.
         """
-        agreed = id(error) == self._agreed or (isinstance(error, HpcaiError) and not isinstance(error, StallError))
+        agreed = id(error) == self._agreed or (
+            isinstance(error, HpcaiError) and not isinstance(error, StallError)
+        )
         if self.closed or (agreed and not getattr(self.native, "interrupted", False)):
             return
         summary = f"{type(error).__name__}: {error}".splitlines()[0].removesuffix(": ")
-        self.shut(f"after {summary}; that ended {self.inside or 'a call'} half-way, and ranks may no longer agree: end this rank")
+        self.shut(
+            f"after {summary}; that ended {self.inside or 'a call'} half-way, and ranks may no "
+            "longer agree: end this rank"
+        )
 
     @contextlib.contextmanager
     def closed_for(self, call_name: str) -> Iterator[None]:
@@ -128,7 +148,9 @@ class CallGuard:
 
     @contextlib.contextmanager
     def lent(self) -> Iterator[None]:
-        """Refuse this thread's calls within the body, during which its deputy may call (background.deputies)."""
+        """Refuse this thread's calls within the body, during which its deputy may call
+        (background.deputies).
+        """
         self.admit(LOADING)
         self._lender = threading.current_thread()
         self.ident = 0
@@ -161,11 +183,13 @@ class CallGuard:
             raise nested_error(call_name, LOADING)
         runner = background.outstanding.get(thread)
         if runner is not None and runner.abandoned is not None:
-            raise UsageError(f"{call_name} {background.why_abandoned(runner.abandoned)}") from runner.abandoned
+            raise UsageError(
+                f"{call_name} {background.why_abandoned(runner.abandoned)}"
+            ) from runner.abandoned
         if runner is not None:
             raise UsageError(
-                f"{call_name} while a Background carries calls of this thread: ranks could make them in different orders. "
-                "wait() for them first, or give it this call too"
+                f"{call_name} while a Background carries calls of this thread: ranks could make "
+                "them in different orders. wait() for them first, or give it this call too"
             )
         acting = background.acting_for(thread)
         if acting is not self.owner and not self.owner.is_alive():
@@ -176,24 +200,33 @@ class CallGuard:
         self._take_turn(call_name, acting)
 
     def _take_turn(self, call_name: str, thread: threading.Thread) -> None:
-        """Make this thread the caller, instead of the thread that made the last call. Raises: UsageError if both call at once."""
-        if thread is not self.owner and thread is not (last := _callers.get(self.owner, self.owner)):
+        """Make this thread the caller, instead of the thread that made the last call.
+
+        Raises: UsageError if both call at once.
+        """
+        if thread is not self.owner and thread is not (
+            last := _callers.get(self.owner, self.owner)
+        ):
             _await_quiet(last)
         with _caller_lock:
             last = _callers.get(self.owner, self.owner)
             if thread is not last:
-                self._hand_turn(thread)  # before the check, so that the other thread's next call is checked too
+                # before the check, so that the other thread's next call is checked too
+                self._hand_turn(thread)
                 if last in background.outstanding or stacks.is_calling(last):
                     self._hand_turn(last)
                     raise UsageError(
-                        f"{call_name} on thread {thread.name!r} while thread {last.name!r} makes calls: ranks could make "
-                        "calls of two threads in different orders. "
-                        "Let one thread wait for the other, or give the calls to a hpcai.Background"
+                        f"{call_name} on thread {thread.name!r} while thread {last.name!r} makes "
+                        "calls: ranks could make calls of two threads in different orders. Let "
+                        "one thread wait for the other, or give the calls to a hpcai.Background"
                     )
         self.thread = 0 if thread is self.owner else _number(thread, self._ranks_are_threads)
 
     def _hand_turn(self, thread: threading.Thread) -> None:
-        """Record which thread calls for the owner. While it is another thread, the owner's calls are checked too."""
+        """Record which thread calls for the owner.
+
+        While it is another thread, the owner's calls are checked too.
+        """
         if thread is self.owner:
             _callers.pop(self.owner, None)
         else:
@@ -205,8 +238,11 @@ class CallGuard:
                     guard._open()
 
     def hand_over(self) -> None:
-        """Make this thread the owner. The caller must know that no other thread calls meanwhile, and that all ranks hand over at
-        the same calls. Raises: UsageError within a call of another thread.
+        """Make this thread the owner.
+
+        The caller must know that no other thread calls meanwhile, and that all ranks hand over at
+        the same calls.
+        Raises: UsageError within a call of another thread.
         """
         if self.inside:
             self.check("hand_over")
@@ -217,8 +253,13 @@ class CallGuard:
         self._open()
 
     def take_over(self) -> None:
-        """Make this thread the owner if the present owner is in no call, even if it is alive, like a daemon thread at exit."""
-        calling = self.inside or stacks.current(sys._current_frames().get(self.ident or 0), []) is not None
+        """Make this thread the owner if the present owner is in no call, even if it is alive, like
+        a daemon thread at exit.
+        """
+        calling = (
+            self.inside
+            or stacks.current(sys._current_frames().get(self.ident or 0), []) is not None
+        )
         if not calling and self.owner not in background.outstanding:
             self.hand_over()
 
@@ -243,13 +284,16 @@ _guards: weakref.WeakSet[CallGuard] = weakref.WeakSet()
 def nested_error(call_name: str, outer: str) -> UsageError:
     """Return the error for the call `call_name`, which was made within the call `outer`."""
     return UsageError(
-        f"{call_name} while {outer} is under way on the same communicator, as in a signal handler, a finalizer, another "
-        "thread, the work of on_root, or between the arrays of allgather_each or exchange_each: make it afterwards"
+        f"{call_name} while {outer} is under way on the same communicator, as in a signal "
+        "handler, a finalizer, another thread, the work of on_root, or between the arrays of "
+        "allgather_each or exchange_each: make it afterwards"
     )
 
 
 def _await_quiet(thread: threading.Thread) -> None:
-    """Wait until the thread makes a call, waits for other threads, or has made no call during POLLS polls."""
+    """Wait until the thread makes a call, waits for other threads, or has made no call during POLLS
+    polls.
+    """
     for _ in range(POLLS):
         if stacks.is_calling(thread) or stacks.is_blocked(thread):
             return
@@ -257,24 +301,35 @@ def _await_quiet(thread: threading.Thread) -> None:
 
 
 def _number(thread: threading.Thread, ranks_are_threads: bool) -> int:
-    """Return a number above 0 that differs between threads that are alive at once, and is the same on all ranks.
+    """Return a number above 0 that differs between threads that are alive at once, and is the same
+    on all ranks.
 
-    It combines the thread's name without digits, since some ranks may have more threads, and the count of earlier threads of that
-    name that were alive at its first call. If ranks are threads, the earlier threads may belong to other ranks and are not
-    counted.
+    It combines the thread's name without digits, since some ranks may have more threads, and the
+    count of earlier threads of that name that were alive at its first call. If ranks are threads,
+    the earlier threads may belong to other ranks and are not counted.
     """
     if thread not in _numbers:
         kind = re.sub(r"\d", "", thread.name)
         earlier = itertools.takewhile(lambda other: other is not thread, threading.enumerate())
-        namesakes = [other for other in earlier if not ranks_are_threads and re.sub(r"\d", "", other.name) == kind]
+        namesakes = [
+            other
+            for other in earlier
+            if not ranks_are_threads and re.sub(r"\d", "", other.name) == kind
+        ]
         for other in namesakes:
             other.join(ENDING_S)
-        _numbers[thread] = 1 + 64 * zlib.crc32(kind.encode()) + min(63, sum(other.is_alive() for other in namesakes))
+        _numbers[thread] = (
+            1
+            + 64 * zlib.crc32(kind.encode())
+            + min(63, sum(other.is_alive() for other in namesakes))
+        )
     return _numbers[thread]
 
 
 def exclusive(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
-    """Decorate a communicator's method, so that the guard checks each call, unless there is only one rank."""
+    """Decorate a communicator's method, so that the guard checks each call, unless there is only
+    one rank.
+    """
     call_name = method.__name__
 
     @functools.wraps(method)

@@ -1,8 +1,9 @@
 """Communicators on an MPI communicator of a host program: `hpcai.init(comm)`.
 
-hpcai works on a duplicate, so that its messages never meet the host's. MPI keeps the result as an attribute of the host's
-communicator until the host frees that. The host decides when its ranks end, so no rank waits for other ranks at its end: it only
-tells its neighbors' watchdogs (watchdog/watch.py), which end a wait for it early.
+hpcai works on a duplicate, so that its messages never meet the host's. MPI keeps the result as an
+attribute of the host's communicator until the host frees that. The host decides when its ranks end,
+so no rank waits for other ranks at its end: it only tells its neighbors' watchdogs
+(watchdog/watch.py), which end a wait for it early.
 """
 
 from __future__ import annotations
@@ -35,7 +36,9 @@ _PROCESS = secrets.randbits(60)
 
 
 def has(comm: Communicator) -> bool:
-    """Return whether `make` has returned this communicator, or the communicator from which it was split."""
+    """Return whether `make` has returned this communicator, or the communicator from which it was
+    split.
+    """
     return any(family() is comm.family for family in _families)
 
 
@@ -45,7 +48,9 @@ def known(mpi_comm: Any) -> Communicator | None:
 
 
 def make(mpi_comm: Any) -> Communicator:
-    """Return a new communicator of the ranks of this mpi4py communicator. Collective over these ranks alone.
+    """Return a new communicator of the ranks of this mpi4py communicator.
+
+    Collective over these ranks alone.
 
     Raises: RankFailed if the launcher lets ranks survive failures, and one of them has failed.
     """
@@ -55,9 +60,14 @@ def make(mpi_comm: Any) -> Communicator:
     except MPI.Exception as error:
         if not ulfm.is_failure(MPI, error):
             raise
-        raise RankFailed("ranks of the communicator given to hpcai.init are not there: their processes have ended") from None
+        raise RankFailed(
+            "ranks of the communicator given to hpcai.init are not there: their processes have "
+            "ended"
+        ) from None
     transport.family.serve_host()
-    job_ranks = transport.allreduce_object(rank_lists.single(MPI.COMM_WORLD.rank), rank_lists.joined)
+    job_ranks = transport.allreduce_object(
+        rank_lists.single(MPI.COMM_WORLD.rank), rank_lists.joined
+    )
     if not ulfm.enabled():
         processes = transport.allreduce_object(_PROCESS, operator.xor)
         _dropped.free(transport)
@@ -67,14 +77,20 @@ def make(mpi_comm: Any) -> Communicator:
     comm.path = (path,)
     comm._mpi = mpi_comm
     timeouts.start_guest_watchdog(comm, job_ranks)
-    _families[:] = [*(family for family in _families if family() is not None), weakref.ref(comm.family)]
+    _families[:] = [
+        *(family for family in _families if family() is not None),
+        weakref.ref(comm.family),
+    ]
     mpi_comm.Set_attr(_keyval(), comm)
     return comm
 
 
 @functools.cache
 def _keyval() -> int:
-    """Return the key of the attribute. Also have `_end` called at the start of MPI_Finalize, or at the end of Python."""
+    """Return the key of the attribute.
+
+    Also have `_end` called at the start of MPI_Finalize, or at the end of Python.
+    """
     MPI = library.load()
     pid = os.getpid()
     MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=lambda *_: _end(pid)), True)
@@ -83,7 +99,10 @@ def _keyval() -> int:
 
 
 def _end(pid: int) -> None:
-    """Refuse further calls, and tell the neighbors that this rank has ended. A forked child is no rank and does neither."""
+    """Refuse further calls, and tell the neighbors that this rank has ended.
+
+    A forked child is no rank and does neither.
+    """
     if os.getpid() != pid:
         return
     for family in _families:

@@ -19,7 +19,10 @@ MPI4PY_NAMES = {
     "Bcast": "comm.broadcast(x, root)",
     "bcast": "comm.broadcast_object(value, root)",
     "Gather": "comm.gather(x, root), which returns the result on the root",
-    "Gatherv": "comm.alltoallv(x, counts) with counts[root] = len(x) and 0 elsewhere, or comm.allgatherv(x)",
+    "Gatherv": (
+        "comm.alltoallv(x, counts) with counts[root] = len(x) and 0 elsewhere, or "
+        "comm.allgatherv(x)"
+    ),
     "gatherv": "comm.allgatherv(x) for arrays, or comm.gather_object(value, root)",
     "scatterv": "comm.alltoallv(x, counts), with x[:0] and counts of 0 on the other ranks",
     "Scatter": "comm.scatter(x, root), with x = None on the other ranks",
@@ -39,35 +42,48 @@ MPI4PY_NAMES = {
     "Dup": "comm.split(0)",
     "Create_group": "comm.group(ranks)",
     "Free": "del comm, since dropped communicators are freed",
-    **{name: f"comm.mpi.{name}" for name in ("Scan", "scan", "Exscan", "exscan", "Probe", "Iprobe", "Create_cart", "Abort")},
+    **{
+        name: f"comm.mpi.{name}"
+        for name in ("Scan", "scan", "Exscan", "exscan", "Probe", "Iprobe", "Create_cart", "Abort")
+    },
 }
 """What to write for each method of mpi4py's communicators."""
 
 OWN_ROWS = (
-    "allgather(x) works in place on the full array; to gather each rank's own rows, call allgatherv(rows) or "
-    "allgather(rows, out=full)"
+    "allgather(x) works in place on the full array; to gather each rank's own rows, call "
+    "allgatherv(rows) or allgather(rows, out=full)"
 )
 
 
 class _Absent:
-    """An attribute that only raises advice. A `__getattr__` would slow down the lookup of every other attribute."""
+    """An attribute that only raises advice.
+
+    A `__getattr__` would slow down the lookup of every other attribute.
+    """
 
     def __init__(self, name: str):
         self._name = name
 
     def __get__(self, instance: object, owner: type) -> NoReturn:
-        raise AttributeError(f"{owner.__name__} has no {self._name}, which is mpi4py's name; use {MPI4PY_NAMES[self._name]}")
+        raise AttributeError(
+            f"{owner.__name__} has no {self._name}, which is mpi4py's name; use "
+            f"{MPI4PY_NAMES[self._name]}"
+        )
 
 
 def advises(kind: type[T]) -> type[T]:
-    """Decorate the communicator's class, so that mpi4py's names raise an AttributeError with advice."""
+    """Decorate the communicator's class, so that mpi4py's names raise an AttributeError with
+    advice.
+    """
     for name in MPI4PY_NAMES:
         setattr(kind, name, _Absent(name))
     return kind
 
 
 def mismatch_advice(calls: Iterable[str]) -> str:
-    """Return a further sentence for the error about these different calls; empty if no habit explains them."""
+    """Return a further sentence for the error about these different calls; empty if no habit
+    explains them.
+    """
     kinds = {call.partition(" of ")[0] for call in calls}
     if kinds == {"allgather"}:
         return f" {OWN_ROWS}."
@@ -77,7 +93,9 @@ def mismatch_advice(calls: Iterable[str]) -> str:
 
 
 def second_array_problem(kind: str, name: str, value: Any) -> Exception | None:
-    """Return the error for an array in the place of the argument `name`, as in `Allreduce(send, recv)`, else None."""
+    """Return the error for an array in the place of the argument `name`, as in `Allreduce(send,
+    recv)`, else None.
+    """
     if getattr(value, "ndim", 0) == 0:
         return None
     advice = "x, which changes in place" if kind == "broadcast" else f"{kind}(send, out=recv)"

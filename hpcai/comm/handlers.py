@@ -1,6 +1,7 @@
 """Signal handlers that forked children do not inherit.
 
-A `multiprocessing.Pool` ends its processes by SIGTERM, and hpcai's handlers would only record that signal.
+A `multiprocessing.Pool` ends its processes by SIGTERM, and hpcai's handlers would only record that
+signal.
 """
 
 from __future__ import annotations
@@ -22,8 +23,9 @@ _mask = threading.local()
 
 @contextlib.contextmanager
 def handling(handlers: Mapping[int, Handler]) -> Iterator[None]:
-    """Within this context, have these functions handle signals. Only the main thread can set handlers, so on another thread the
-    context does nothing.
+    """Within this context, have these functions handle signals.
+
+    Only the main thread can set handlers, so on another thread the context does nothing.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -40,7 +42,10 @@ def handling(handlers: Mapping[int, Handler]) -> Iterator[None]:
 
 
 def ignore(numbers: Iterable[int]) -> None:
-    """Ignore these signals from now on. With signal.SIG_IGN other programs that this process starts would ignore them too."""
+    """Ignore these signals from now on.
+
+    With signal.SIG_IGN other programs that this process starts would ignore them too.
+    """
     for number in numbers:
         _handle(number, lambda number, frame: None)
 
@@ -50,8 +55,14 @@ def _handle(number: int, handler: Handler) -> None:
 
 
 def _hold() -> None:
-    """Block the signals that hpcai handles while the process forks, so that a child gets none before its handlers are reset."""
-    _mask.before = signal.pthread_sigmask(signal.SIG_BLOCK, {number for number, *_ in _installed}) if _installed else None
+    """Block the signals that hpcai handles while the process forks, so that a child gets none
+    before its handlers are reset.
+    """
+    _mask.before = (
+        signal.pthread_sigmask(signal.SIG_BLOCK, {number for number, *_ in _installed})
+        if _installed
+        else None
+    )
 
 
 def _release() -> None:
@@ -60,7 +71,10 @@ def _release() -> None:
 
 
 def _reset() -> None:
-    """In a forked child, restore the handlers from before hpcai's. A handler that the program has set since then stays."""
+    """In a forked child, restore the handlers from before hpcai's.
+
+    A handler that the program has set since then stays.
+    """
     while _installed:
         number, handler, previous = _installed.pop()
         if signal.getsignal(number) is handler:

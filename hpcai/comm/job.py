@@ -1,8 +1,10 @@
 """The start and the end of a job under MPI.
 
-`init` starts MPI, refuses ranks that cannot see each other, and installs the hooks that abort all ranks when one rank has an
-uncaught error. rank_failure.py describes how ranks can continue without a failed peer instead. The ranks may be
-those of one program among several (transport/mpi/programs.py), or of a host program's communicator (guest.py).
+`init` starts MPI, refuses ranks that cannot see each other, and installs the hooks that abort all
+ranks when one rank has an uncaught error. rank_failure.py describes how ranks can continue without
+a failed peer instead. The ranks may be
+those of one program among several (transport/mpi/programs.py), or of a host program's communicator
+(guest.py).
 """
 
 from __future__ import annotations
@@ -31,15 +33,26 @@ from hpcai.comm.watchdog import timeouts
 from hpcai.core import environment, log
 from hpcai.core.output import flush, unfailing
 from hpcai.core.text import one_line
-from hpcai.errors import HpcaiError, LaunchError, Preempted, RankFailed, RanksLost, StallError, UsageError
+from hpcai.errors import (
+    HpcaiError,
+    LaunchError,
+    Preempted,
+    RankFailed,
+    RanksLost,
+    StallError,
+    UsageError,
+)
 from hpcai.ops import blas
 
 JOIN_TIMEOUT_S = 30.0
-"""The timeout for new ranks to start, and again to join. If a rank fails meanwhile, Open MPI may wait and print for ever."""
+"""The timeout for new ranks to start, and again to join.
+
+If a rank fails meanwhile, Open MPI may wait and print for ever.
+"""
 
 ENDED = (
-    "after this rank has told the others that its program ends, as in a function that atexit got before hpcai.init(), or in "
-    "__del__ of an object that lives until the end: call it earlier"
+    "after this rank has told the others that its program ends, as in a function that atexit got "
+    "before hpcai.init(), or in __del__ of an object that lives until the end: call it earlier"
 )
 """The reason for refusing calls after the program has ended."""
 
@@ -50,11 +63,14 @@ class _Job:
     """The state of this process's job; MPI allows one job per process.
 
     world: the communicator of all ranks, once `init` or `join` has made it.
-    replaced: whether `world` has replaced MPI's initial communicator, because ranks failed or may fail.
+    replaced: whether `world` has replaced MPI's initial communicator, because ranks failed or may
+    fail.
     parted: whether this rank joined later, and the original ranks continue without it.
     ending: whether a command of hpcai is ending, which all its ranks do together.
-    program: the name of this process's program, whose ranks are `world`. shared: whether the job has other ranks too.
-    given: the result of the first `init(comm)`. several_given: whether a later call had another communicator.
+    program: the name of this process's program, whose ranks are `world`. shared: whether the job
+    has other ranks too.
+    given: the result of the first `init(comm)`. several_given: whether a later call had another
+    communicator.
     programs: the job's programs, once they are known. loading_s: see the function of that name.
     aborts: whether an uncaught error aborts the job. prepared: whether `_prepare_process` has run.
     """
@@ -75,31 +91,41 @@ after_first_given: list[Callable[[], object]] = []
 
 
 def init(comm: Any = None, *, program: str | None = None, encrypt: bool = False) -> Communicator:
-    """Start MPI unless it runs, and return the communicator of all ranks, of the ranks of `comm`, or of this program's ranks.
+    """Start MPI unless it runs, and return the communicator of all ranks, of the ranks of `comm`,
+    or of this program's ranks.
 
-    From here on an uncaught exception ends the job on all ranks, with a traceback that names its rank. A rank that ends while
-    others wait for it in a collective causes an error on them. numpy's BLAS uses this rank's share of the cores (unless
-    OMP_NUM_THREADS or its like is set). A later call with the same argument returns the same communicator.
+    From here on an uncaught exception ends the job on all ranks, with a traceback that names its
+    rank. A rank that ends while others wait for it in a collective causes an error on them. numpy's
+    BLAS uses this rank's share of the cores (unless OMP_NUM_THREADS or its like is set). A later
+    call with the same argument returns the same communicator.
 
-    Args:   comm: a communicator of mpi4py or petsc4py, a Fortran handle (int) or a C handle (ctypes.c_void_p). Only its ranks
-                call, and the program may use, and free, `comm` as before. A process may have several. If the program has
-                started MPI, hpcai does not end MPI.
-            program: a name for this process's program in a job of several, as in `mpirun -n 1 python a.py : -n 8 ./solver`.
-                Only this program's ranks call, and from then on `hpcai.init()` returns their communicator too. Ranks that give
-                different names get different communicators. Default: $HPCAI_PROGRAM.
-            encrypt: whether all messages of this process's communicators travel over TLS 1.3. All ranks ask for it in their
-                first call. HPCAI_ENCRYPT=1 does the same. The job's key is in the file $HPCAI_JOB_KEY_FILE, by default in
-                ~/.config/hpcai/job.key, which the first job makes.
-    Returns: the communicator; it has one rank without a launcher. It belongs to the thread that called first. Processes that a
-            rank forks are no ranks: their calls raise UsageError.
-    Raises: LaunchError if there is no MPI library, or if the launcher started N independent single-rank processes, as happens
-            when it belongs to another MPI than mpi4py's library; UsageError if an argument or an HPCAI_ variable is invalid.
+    Args:
+        comm: a communicator of mpi4py or petsc4py, a Fortran handle (int) or a C handle
+            (ctypes.c_void_p). Only its ranks call, and the program may use, and free, `comm` as
+            before. A process may have several. If the program has started MPI, hpcai does not end
+            MPI.
+        program: a name for this process's program in a job of several, as in `mpirun -n 1 python
+            a.py : -n 8 ./solver`. Only this program's ranks call, and from then on `hpcai.init()`
+            returns their communicator too. Ranks that give different names get different
+            communicators. Default: $HPCAI_PROGRAM.
+        encrypt: whether all messages of this process's communicators travel over TLS 1.3. All ranks
+            ask for it in their first call. HPCAI_ENCRYPT=1 does the same. The job's key is in the
+            file $HPCAI_JOB_KEY_FILE, by default in ~/.config/hpcai/job.key, which the first job
+            makes.
+    Returns: the communicator; it has one rank without a launcher. It belongs to the thread that
+        called first. Processes that a rank forks are no ranks: their calls raise UsageError.
+    Raises: LaunchError if there is no MPI library, or if the launcher started N independent
+        single-rank processes, as happens when it belongs to another MPI than mpi4py's library;
+        UsageError if an argument or an HPCAI_ variable is invalid.
     """
     if encrypt is not False:
         identity.ask(encrypt)
     if comm is not None:
         if program is not None:
-            raise UsageError("hpcai.init expected comm or program, got both; comm alone says which ranks take part")
+            raise UsageError(
+                "hpcai.init expected comm or program, got both; comm alone says which ranks take "
+                "part"
+            )
         made = default(comm)
         if made is not comm:
             _job.given = _job.given or made
@@ -113,16 +139,27 @@ def init(comm: Any = None, *, program: str | None = None, encrypt: bool = False)
         with _starting:
             _job.world = _job.world or _start(program or os.environ.get("HPCAI_PROGRAM", ""))
     if program is not None and program != _job.program:
-        earlier = f"hpcai.init(program={_job.program!r})" if _job.program else "hpcai.init() for all ranks of the job"
-        raise UsageError(f"hpcai.init(program={program!r}) after {earlier}; a process has one program: name it in the first call")
+        earlier = (
+            f"hpcai.init(program={_job.program!r})"
+            if _job.program
+            else "hpcai.init() for all ranks of the job"
+        )
+        raise UsageError(
+            f"hpcai.init(program={program!r}) after {earlier}; a process has one program: name it "
+            "in the first call"
+        )
     return _job.world
 
 
 def default(comm: Any = None) -> Communicator:
-    """Return the communicator for the argument `comm` of a function such as `fit`. Collective when it is first made.
+    """Return the communicator for the argument `comm` of a function such as `fit`.
 
-    None means `init()`, unless the program has only called `init(comm)`: then it means that communicator.
-    Raises: UsageError if `comm` is no communicator, or if it is None and the program has given several to `init`.
+    Collective when it is first made.
+
+    None means `init()`, unless the program has only called `init(comm)`: then it means that
+    communicator.
+    Raises: UsageError if `comm` is no communicator, or if it is None and the program has given
+        several to `init`.
     """
     if isinstance(comm, Communicator):
         return comm
@@ -130,31 +167,51 @@ def default(comm: Any = None) -> Communicator:
         if _job.world is not None or os.environ.get("HPCAI_PROGRAM") or _job.given is None:
             return init()
         if _job.several_given:
-            raise UsageError("expected comm=, since the program has called hpcai.init(comm) with several communicators")
+            raise UsageError(
+                "expected comm=, since the program has called hpcai.init(comm) with several "
+                "communicators"
+            )
         return _job.given
     if not handles.is_communicator(comm):
-        advice = f"; for a program's name write hpcai.init(program={comm!r})" if isinstance(comm, str) else ""
-        raise UsageError(f"comm is {type(comm).__name__}; expected an hpcai.Communicator, {handles.EXPECTED}{advice}")
+        advice = (
+            f"; for a program's name write hpcai.init(program={comm!r})"
+            if isinstance(comm, str)
+            else ""
+        )
+        raise UsageError(
+            f"comm is {type(comm).__name__}; expected an hpcai.Communicator, "
+            f"{handles.EXPECTED}{advice}"
+        )
     try:
         mpi_comm = handles.intracommunicator(comm)
     except UsageError:
-        if not _job.aborts and (MPI := library.load()).COMM_WORLD.size > 1:  # else this rank waits in MPI_Finalize for ever
+        if not _job.aborts and (MPI := library.load()).COMM_WORLD.size > 1:
+            # else this rank waits in MPI_Finalize for ever
             _install_guest_hooks(MPI.COMM_WORLD.rank, MPI)
         raise
     return guest.known(mpi_comm) or _start_guest(mpi_comm)
 
 
 def is_part() -> bool:
-    """Return whether the program has asked for other ranks than all that the launcher started. It does not start MPI."""
+    """Return whether the program has asked for other ranks than all that the launcher started.
+
+    It does not start MPI.
+    """
     has_one_given = _job.given is not None and not _job.several_given
-    return _job.shared if _job.world is not None else bool(os.environ.get("HPCAI_PROGRAM")) or has_one_given
+    return (
+        _job.shared
+        if _job.world is not None
+        else bool(os.environ.get("HPCAI_PROGRAM")) or has_one_given
+    )
 
 
 def programs() -> list[Program]:
-    """Return the programs of this job in the launcher's order, each with its `name` and its `ranks` in MPI_COMM_WORLD.
+    """Return the programs of this job in the launcher's order, each with its `name` and its `ranks`
+    in MPI_COMM_WORLD.
 
-    It starts MPI unless MPI runs. It is no collective, and the other programs need not use hpcai. `srun --multi-prog` does not
-    tell its programs apart: there they are known from $HPCAI_PROGRAM_SIZES, or after `hpcai.init(program=...)` on all ranks.
+    It starts MPI unless MPI runs. It is no collective, and the other programs need not use hpcai.
+    `srun --multi-prog` does not tell its programs apart: there they are known from
+    $HPCAI_PROGRAM_SIZES, or after `hpcai.init(program=...)` on all ranks.
 
     Raises: LaunchError and UsageError, as `hpcai.init`.
     """
@@ -196,7 +253,9 @@ def _adopt_node(MPI: Any, world: Any) -> None:
 
 
 def position() -> Launch:
-    """Return `launch()` with the job's true size. It starts MPI only if the launcher does not state the size, as PALS may not.
+    """Return `launch()` with the job's true size.
+
+    It starts MPI only if the launcher does not state the size, as PALS may not.
 
     Raises: LaunchError and UsageError, as `hpcai.init`.
     """
@@ -206,7 +265,9 @@ def position() -> Launch:
 
 
 def loading_s() -> float | None:
-    """Return the seconds from this process's creation until it started MPI, mostly imports; None if they are unknown."""
+    """Return the seconds from this process's creation until it started MPI, mostly imports; None if
+    they are unknown.
+    """
     return _job.loading_s
 
 
@@ -228,7 +289,9 @@ def _start(program: str) -> Communicator:
 
 
 def _of_program(MPI: Any, name: str) -> Communicator:
-    """Return the communicator of the ranks of this process's program that give this name, and record the names."""
+    """Return the communicator of the ranks of this process's program that give this name, and
+    record the names.
+    """
     found = programs()
     index = next(i for i, program in enumerate(found) if MPI.COMM_WORLD.rank in program.ranks)
     with arrival.of_program(MPI, found[index], name):
@@ -261,19 +324,27 @@ def _start_guest(mpi_comm: Any) -> Communicator:
 
 
 def _prepare_process(rank: int) -> None:
-    """Once in a process, limit its BLAS threads, and on rank 0 warn of missing kernels and unknown variables."""
+    """Once in a process, limit its BLAS threads, and on rank 0 warn of missing kernels and unknown
+    variables.
+    """
     if _job.prepared:
         return
     _job.prepared = True
-    blas.default_threads(host.cores_per_rank())  # so that ranks on a node do not crowd each other out
+    # so that ranks on a node do not crowd each other out
+    blas.default_threads(host.cores_per_rank())
     if rank == 0 and not ops.is_native():
-        log.notice(f"the native kernels are not built; numpy folds instead, slower ({ops.remedy()})")
+        log.notice(
+            f"the native kernels are not built; numpy folds instead, slower ({ops.remedy()})"
+        )
     if rank == 0:
         environment.warn_unknown("hpcai")
 
 
 def _check_environment() -> None:
-    """Raise UsageError if a variable is invalid. Other ranks wait a second first, so that normally only rank 0 prints it."""
+    """Raise UsageError if a variable is invalid.
+
+    Other ranks wait a second first, so that normally only rank 0 prints it.
+    """
     try:
         environment.check()
     except HpcaiError:
@@ -282,9 +353,12 @@ def _check_environment() -> None:
 
 
 def merge_with_parents() -> MpiTransport:
-    """In a process that `MpiTransport.grow` started, return the transport of the earlier ranks followed by the new ranks."""
+    """In a process that `MpiTransport.grow` started, return the transport of the earlier ranks
+    followed by the new ranks.
+    """
     try:
-        with deadlines.deadline(2 * JOIN_TIMEOUT_S, code=0):  # no rank waits any more, so the job has not failed
+        # no rank waits any more, so the job has not failed
+        with deadlines.deadline(2 * JOIN_TIMEOUT_S, code=0):
             MPI = library.load()
     except LaunchError:  # the earlier ranks have failed, or continue without this rank
         deadlines.quit()
@@ -297,7 +371,9 @@ def merge_with_parents() -> MpiTransport:
 
 
 def join(transport: MpiTransport) -> Communicator:
-    """Return a communicator on this transport, after making it the world and installing the hooks, as `init` does."""
+    """Return a communicator on this transport, after making it the world and installing the hooks,
+    as `init` does.
+    """
     world = Communicator(transport)
     adopt(world)
     _install_hooks(world)
@@ -323,18 +399,25 @@ def survives_failures() -> bool:
 
 
 def release_newcomers(world: Communicator, came_later: bool) -> Communicator | None:
-    """Separate the original ranks from the ranks that joined later (train/elastic/join.py), after their common work. Collective.
+    """Separate the original ranks from the ranks that joined later (train/elastic/join.py), after
+    their common work.
+
+    Collective.
 
     The original ranks continue their program; the newcomers end.
-    Returns: the communicator of the original ranks; None on newcomers, unless no original rank is left.
+    Returns: the communicator of the original ranks; None on newcomers, unless no original rank is
+        left.
     Raises: RankFailed, on all ranks.
     """
     group = None
-    with deadlines.collective_deadline("the parting from ranks that came later", RanksLost.exit_code):
+    with deadlines.collective_deadline(
+        "the parting from ranks that came later", RanksLost.exit_code
+    ):
         try:
             group = world.split(int(came_later))
         except RankFailed:
-            world.transport.revoke()  # else ranks that finished the split would wait in the vote for the rest
+            # else ranks that finished the split would wait in the vote for the rest
+            world.transport.revoke()
         if not world.transport.all_agree(group is not None) or group is None:
             raise RankFailed("another rank failed while the ranks that came later were separated")
     _job.parted = came_later and group.size < world.size
@@ -347,8 +430,9 @@ def release_newcomers(world: Communicator, came_later: bool) -> Communicator | N
 def end(code: int, failed: bool = False) -> int:
     """Prepare the program's end with this exit code, and return the code.
 
-    If ranks have failed or may fail, exit the process here instead, since MPI_Finalize may hang. If the program has `failed` in a
-    job of several programs, abort the job, since the other programs may wait for this one.
+    If ranks have failed or may fail, exit the process here instead, since MPI_Finalize may hang. If
+    the program has `failed` in a job of several programs, abort the job, since the other programs
+    may wait for this one.
     """
     _job.ending = True
     if failed and _job.shared:
@@ -377,11 +461,16 @@ def _deadline_of_start() -> contextlib.AbstractContextManager[None]:
         return contextlib.nullcontext()
     everyone = f"all {launched.size} ranks" if launched.knows_size else "all ranks"
     message = (
-        f"[rank {launched.rank}] StallError: MPI did not start on {everyone} within {limit_s:g} s. "
-        "Some ranks are not there: they may not have been started, be frozen, be out of the network's reach, or run a program "
-        "that does not start MPI; $HPCAI_TIMEOUT_S sets the limit\n"
+        f"[rank {launched.rank}] StallError: MPI did not start on {everyone} within {limit_s:g} "
+        "s. Some ranks are not there: they may not have been started, be frozen, be out of the "
+        "network's reach, or run a program that does not start MPI; $HPCAI_TIMEOUT_S sets the "
+        "limit\n"
     )
-    return deadlines.deadline(limit_s + arrival.delay_s(launched.rank), RanksLost.exit_code if ulfm.enabled() else 1, message)
+    return deadlines.deadline(
+        limit_s + arrival.delay_s(launched.rank),
+        RanksLost.exit_code if ulfm.enabled() else 1,
+        message,
+    )
 
 
 def _refuse_singletons(MPI: Any) -> None:
@@ -391,17 +480,26 @@ def _refuse_singletons(MPI: Any) -> None:
 
 
 def _install_hooks(world: Communicator) -> None:
-    """Abort the whole job on a rank failure: otherwise the other ranks would wait for the failed rank for ever."""
+    """Abort the whole job on a rank failure: otherwise the other ranks would wait for the failed
+    rank for ever.
+    """
     ending = threading.Event()
 
     def abort(kind: type[BaseException], error: BaseException, trace: Any) -> None:
         if isinstance(error, HpcaiError) and error.everywhere and not _job.shared:
-            with contextlib.suppress(HpcaiError):  # raised if not all ranks have the error after all
+            # raised if not all ranks have the error after all
+            with contextlib.suppress(HpcaiError):
                 _end_together(error)
         if not _job.shared and not survives_failures():
             _exit_if_run_has_left(error)  # `leave` then waits for the other ranks
         rank = init().rank
-        _report(kind, error, trace, rank, f"{_job.program} rank {rank}" if _job.shared else f"rank {rank}")
+        _report(
+            kind,
+            error,
+            trace,
+            rank,
+            f"{_job.program} rank {rank}" if _job.shared else f"rank {rank}",
+        )
         ending.set()
         _abort(_code_of_uncaught(error))
 
@@ -412,7 +510,9 @@ def _install_hooks(world: Communicator) -> None:
         return
     _job.aborts = True
     sys.excepthook = abort
-    threading.excepthook = lambda args: abort(args.exc_type, args.exc_value or args.exc_type(), args.exc_traceback)
+    threading.excepthook = lambda args: abort(
+        args.exc_type, args.exc_value or args.exc_type(), args.exc_traceback
+    )
 
     def leave() -> None:
         if ending.is_set():  # MPI_Abort may return before the launcher ends this process
@@ -421,13 +521,18 @@ def _install_hooks(world: Communicator) -> None:
         if library.load().Is_finalized():  # by the program, on all ranks
             return
         init().guard.take_over()
-        if not (_job.ending or survives_failures()):  # other ranks may work on for any time, as when only rank 0 evaluates
+        if not (_job.ending or survives_failures()):
+            # other ranks may work on for any time, as when only rank 0 evaluates
             init().limit_waits(timeouts.ENDLESS_S)
         try:
             init().leave()
         except HpcaiError as error:
             # If ranks survive failures, the other ranks may be in a recovery.
-            if not (isinstance(error, RankFailed) if survives_failures() else init()._leave_after_interruption()):
+            if not (
+                isinstance(error, RankFailed)
+                if survives_failures()
+                else init()._leave_after_interruption()
+            ):
                 abort(type(error), error, None)
             return
         guard.shut_all(ENDED)
@@ -436,7 +541,9 @@ def _install_hooks(world: Communicator) -> None:
                 init().transport.all_agree(True)
 
     def forked() -> None:
-        """Remove the hooks in a forked child, which is not a rank: its end concerns no other process."""
+        """Remove the hooks in a forked child, which is not a rank: its end concerns no other
+        process.
+        """
         atexit.unregister(leave)
         sys.excepthook = sys.__excepthook__
         threading.excepthook = threading.__excepthook__
@@ -446,14 +553,20 @@ def _install_hooks(world: Communicator) -> None:
 
 
 def _install_guest_hooks(rank: int, MPI: Any) -> None:
-    """Abort the job on an uncaught error, as `_install_hooks` does, but leave the host its own hooks and its own threads."""
+    """Abort the job on an uncaught error, as `_install_hooks` does, but leave the host its own
+    hooks and its own threads.
+    """
     pid = os.getpid()
     host_hook = sys.excepthook
     host_thread_hook = threading.excepthook
 
     def abort(kind: type[BaseException], error: BaseException, trace: Any) -> None:
         is_rank = os.getpid() == pid and not MPI.Is_finalized()
-        if not is_rank or host_hook not in (sys.__excepthook__, _single_rank_excepthook, _failed_start_excepthook):
+        if not is_rank or host_hook not in (
+            sys.__excepthook__,
+            _single_rank_excepthook,
+            _failed_start_excepthook,
+        ):
             with contextlib.suppress(Exception):
                 host_hook(kind, error, trace)
         if is_rank and isinstance(error, Preempted) and error.run_size == MPI.COMM_WORLD.size:
@@ -474,17 +587,26 @@ def _install_guest_hooks(rank: int, MPI: Any) -> None:
 
 
 def _exit_if_run_has_left(error: BaseException) -> None:
-    """Exit without an abort if a run has left after a signal. Runs on other ranks may still be writing their checkpoints."""
-    if isinstance(error, Preempted) and error.run_size and threading.current_thread() is threading.main_thread():
+    """Exit without an abort if a run has left after a signal. Runs on other ranks may still be
+    writing their checkpoints.
+    """
+    if (
+        isinstance(error, Preempted)
+        and error.run_size
+        and threading.current_thread() is threading.main_thread()
+    ):
         if error.run_rank == 0:
             _write_stderr(f"{type(error).__name__}: {one_line(error)}\n")
         raise SystemExit(error.exit_code)
 
 
-def _report(kind: type[BaseException], error: BaseException, trace: Any, turn: int, label: str) -> None:
+def _report(
+    kind: type[BaseException], error: BaseException, trace: Any, turn: int, label: str
+) -> None:
     """Print an uncaught error with a label before each line.
 
-    Ranks with a later `turn` sleep, so that the first failing rank aborts them and only its traceback is printed.
+    Ranks with a later `turn` sleep, so that the first failing rank aborts them and only its
+    traceback is printed.
     """
     time.sleep(min(0.4 * turn, 4.0))
     if kind is KeyboardInterrupt:
@@ -503,21 +625,25 @@ def _abort(code: int) -> None:
         _abort_among_others(code)
     deadlines.kill_launcher_later()
     if survives_failures() and ulfm.is_last(init().transport):
-        deadlines.quit(code)  # mpirun would end with 0 after MPI_Abort of a job whose other ranks have failed
+        # mpirun would end with 0 after MPI_Abort of a job whose other ranks have failed
+        deadlines.quit(code)
     _comm_to_abort().Abort(code)
 
 
 def _abort_among_others(code: int) -> NoReturn:
     """Abort a job that has ranks of another program or of a host."""
     deadlines.kill_launcher_later()
-    if not ulfm.enabled():  # else the exit code ends the job; after MPI_Abort it may be lost if ranks have failed
+    if not ulfm.enabled():
+        # else the exit code ends the job; after MPI_Abort it may be lost if ranks have failed
         library.load().COMM_WORLD.Abort(code)
-        time.sleep(deadlines.LAUNCHER_GRACE_S)  # MPI_Abort may return before the launcher ends this process
+        # MPI_Abort may return before the launcher ends this process
+        time.sleep(deadlines.LAUNCHER_GRACE_S)
     os._exit(code)
 
 
 def _comm_to_abort() -> Any:
-    """Return the MPI communicator on which to abort the job: COMM_WORLD itself, unless ranks have failed.
+    """Return the MPI communicator on which to abort the job: COMM_WORLD itself, unless ranks have
+    failed.
 
     After an abort on a duplicate, Intel MPI's launcher exits with 255 instead of the exit code.
     """
@@ -525,7 +651,10 @@ def _comm_to_abort() -> Any:
 
 
 def _single_rank_excepthook(kind: type[BaseException], error: BaseException, trace: Any) -> None:
-    """On a single rank, print an HpcaiError as one line and exit with its code. Leave other errors to Python."""
+    """On a single rank, print an HpcaiError as one line and exit with its code.
+
+    Leave other errors to Python.
+    """
     if not issubclass(kind, HpcaiError) or hasattr(sys, "ps1") or sys.flags.interactive:
         sys.__excepthook__(kind, error, trace)
         return
@@ -541,7 +670,9 @@ def _failed_start_excepthook(kind: type[BaseException], error: BaseException, tr
 
 
 def _exit_on_gpu_stall(args: threading.ExceptHookArgs) -> None:
-    """On a single rank, exit if a thread reports a stalled GPU, which the other threads would keep waiting for."""
+    """On a single rank, exit if a thread reports a stalled GPU, which the other threads would keep
+    waiting for.
+    """
     if not issubclass(args.exc_type, StallError) or args.exc_value is None:
         threading.__excepthook__(args)
         return
@@ -550,8 +681,12 @@ def _exit_on_gpu_stall(args: threading.ExceptHookArgs) -> None:
 
 
 def _end_together(error: HpcaiError) -> None:
-    """Exit on an error that all ranks have; rank 0 prints it. Raises: HpcaiError if not all ranks have it."""
-    if not survives_failures():  # otherwise `end` asks all ranks, as it does on ranks that joined later
+    """Exit on an error that all ranks have; rank 0 prints it.
+
+    Raises: HpcaiError if not all ranks have it.
+    """
+    if not survives_failures():
+        # otherwise `end` asks all ranks, as it does on ranks that joined later
         init().leave()
     if init().rank == 0:
         _write_stderr(f"{type(error).__name__}: {one_line(error)}\n")
@@ -559,7 +694,8 @@ def _end_together(error: HpcaiError) -> None:
 
 
 def _write_stderr(text: str) -> None:
-    """Write to stderr, or to the original stderr if a StringIO has replaced it, whose text would be lost with the process.
+    """Write to stderr, or to the original stderr if a StringIO has replaced it, whose text would be
+    lost with the process.
 
     torch.distributed replaces stderr that way while an excepthook runs.
     """
@@ -570,9 +706,22 @@ def _write_stderr(text: str) -> None:
 
 
 def _code_of_uncaught(error: BaseException) -> int:
-    return exit_code(error) if isinstance(error, HpcaiError) else 130 if type(error) is KeyboardInterrupt else 1
+    return (
+        exit_code(error)
+        if isinstance(error, HpcaiError)
+        else 130
+        if type(error) is KeyboardInterrupt
+        else 1
+    )
 
 
 def exit_code(error: BaseException) -> int:
-    """Return the exit code for this error. If ranks may survive failures, a StallError has the code that requests a restart."""
-    return RanksLost.exit_code if isinstance(error, StallError) and ulfm.enabled() else getattr(error, "exit_code", 1)
+    """Return the exit code for this error.
+
+    If ranks may survive failures, a StallError has the code that requests a restart.
+    """
+    return (
+        RanksLost.exit_code
+        if isinstance(error, StallError) and ulfm.enabled()
+        else getattr(error, "exit_code", 1)
+    )

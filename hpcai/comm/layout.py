@@ -17,9 +17,11 @@ from hpcai.core.xp import Array
 class NodeLayout:
     """The ranks of each node. Nodes are numbered in the order of their lowest ranks.
 
-    Blocks of consecutive ranks and cyclic placements take memory for each node; other layouts 8 bytes for each rank.
+    Blocks of consecutive ranks and cyclic placements take memory for each node; other layouts 8
+    bytes for each rank.
 
-    nodes: the ranks of each node, ascending (see rank_lists.py). A rank's index in its node is its local rank.
+    nodes: the ranks of each node, ascending (see rank_lists.py). A rank's index in its node is its
+    local rank.
     size: the number of ranks.
     smallest, largest: the fewest and the most ranks on a node.
     is_in_blocks: whether every node has consecutive ranks.
@@ -43,11 +45,16 @@ class NodeLayout:
         self.largest = max(map(len, self.nodes))
         self._first_ranks = [ranks[0] for ranks in self.nodes]
         self.is_in_blocks = all(ranks[-1] - ranks[0] == len(ranks) - 1 for ranks in self.nodes)
-        self._is_cyclic = all(ranks == range(node, self.size, len(self.nodes)) for node, ranks in enumerate(self.nodes))
+        self._is_cyclic = all(
+            ranks == range(node, self.size, len(self.nodes))
+            for node, ranks in enumerate(self.nodes)
+        )
 
     @classmethod
     def of_nodes(cls, nodes: Iterable[Sequence[int]]) -> NodeLayout:
-        """Return the layout with these compact lists of ranks, which are in the order of their lowest ranks."""
+        """Return the layout with these compact lists of ranks, which are in the order of their
+        lowest ranks.
+        """
         layout = cls.__new__(cls)
         layout._set_nodes(nodes)
         return layout

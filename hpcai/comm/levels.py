@@ -1,6 +1,8 @@
-"""A communicator's two levels as communicators of their own, for work between them, such as encoding.
+"""A communicator's two levels as communicators of their own, for work between them, such as
+encoding.
 
-A *rail* consists of the ranks that have the same local rank on every node. The smallest node has one rank of each rail.
+A *rail* consists of the ranks that have the same local rank on every node. The smallest node has
+one rank of each rail.
 """
 
 from __future__ import annotations
@@ -20,10 +22,11 @@ class Levels(NamedTuple):
     """The communicators of one rank, or wrappers of them.
 
     node: the ranks on this node.
-    rail: this rank's rail, in the order of the nodes. A rank whose local rank some node lacks is alone in it.
+    rail: this rank's rail, in the order of the nodes. A rank whose local rank some node lacks is
+    alone in it.
     rails, nodes, ranks: how many there are.
-    phase: returns a context for the calls on one level, which all ranks enter. A wrapper that checks calls uses it to raise the
-    error of one node or rail on all ranks.
+    phase: returns a context for the calls on one level, which all ranks enter. A wrapper that
+    checks calls uses it to raise the error of one node or rail on all ranks.
     """
 
     node: Any
@@ -63,7 +66,10 @@ def is_level(comm: Collectives) -> bool:
 
 
 def levels_of(comm: Collectives) -> Levels | None:
-    """Return `comm.levels()`; None for a user's own collectives without that method. The first call is collective."""
+    """Return `comm.levels()`; None for a user's own collectives without that method.
+
+    The first call is collective.
+    """
     levels = getattr(comm, "levels", None)
     return None if levels is None else levels()
 

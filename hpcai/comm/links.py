@@ -1,11 +1,13 @@
-"""The way of long calls between nodes: MPI's messages, hpcai's own TCP connections, or messages in the lossless codec.
+"""The way of long calls between nodes: MPI's messages, hpcai's own TCP connections, or messages in
+the lossless codec.
 
-Every way runs the same folds in the same order, so no bit of a result depends on the choice. The ranks choose at their first long
-call, after they have compared it, and all get the same answer:
+Every way runs the same folds in the same order, so no bit of a result depends on the choice. The
+ranks choose at their first long call, after they have compared it, and all get the same answer:
 
 1. On one machine nothing is tried: there MPI has shared memory.
 2. A probe times MPI. On a fast link that is all.
-3. A trial times MPI with short segments, and the connections (transport/tcp_ring.py), which must be faster by a tenth.
+3. A trial times MPI with short segments, and the connections (transport/tcp_ring.py), which must be
+faster by a tenth.
 4. On a slow link the codec has trials of its own (algorithms/lossless_choice.py).
 """
 
@@ -42,13 +44,17 @@ CODED_BYTES, CODED_KINDS = 256 << 10, ("allreduce", "reduce_scatter", "allgather
 """These collectives may be coded, from so many bytes for each node on."""
 
 ZERO_COPY_BYTES = 4 << 20
-"""From so many bytes for each rank on, the saved copy outweighs the acknowledgments and the barrier that it takes. Nodes of
-several ranks always copy: then the link stays busy while they work in shared memory.
+"""From so many bytes for each rank on, the saved copy outweighs the acknowledgments and the barrier
+that it takes.
+
+Nodes of several ranks always copy: then the link stays busy while they work in shared memory.
 """
 
 EAGER_PACING = Pacing(segment_bytes=60 << 10, depth=16)
-"""For MPI over TCP, where a message of 64 KiB or more starts with a handshake, which waits behind queued data. The codec's
-frames have it too.
+"""For MPI over TCP, where a message of 64 KiB or more starts with a handshake, which waits behind
+queued data.
+
+The codec's frames have it too.
 """
 
 OPEN_MPI_EAGER_BYTES = 4000
@@ -58,26 +64,39 @@ TLS_PACING = Pacing(segment_bytes=512 << 10, depth=4)
 """Over TLS a message costs more time, and needs no handshake."""
 
 CONNECTIONS_PACING = Pacing(segment_bytes=256 << 10, depth=3)
-"""Few system calls, the fold finds a segment in the cache, and TCP's acknowledgments wait behind little data."""
+"""Few system calls, the fold finds a segment in the cache, and TCP's acknowledgments wait behind
+little data.
+"""
 
 FAST_BYTES_PER_S = 40e9 / 8
 """If MPI sends so much from a node, nothing else is tried."""
 
 SLOW_BYTES_PER_S = 5e9 / 8
-"""The codec is tried only if a rail sends less. Else coding takes longer than the bytes that it saves."""
+"""The codec is tried only if a rail sends less.
+
+Else coding takes longer than the bytes that it saves.
+"""
 
 LONG_TURN_BYTES = 1 << 20
-"""What a node sends in a long turn of a trial, unless that would make the turns of its rails shorter than the short ones."""
+"""What a node sends in a long turn of a trial, unless that would make the turns of its rails
+shorter than the short ones.
+"""
 
 SHORT_TURN_BYTES = 128 << 10
-"""What each rail sends in a short turn. It shows the cost of MPI's handshakes also where the link limits long turns."""
+"""What each rail sends in a short turn.
+
+It shows the cost of MPI's handshakes also where the link limits long turns.
+"""
 
 LONG_TURNS, SHORT_TURNS = 3, 7
-"""The timed turns of each way. One more comes first: in it MPI may connect, and a shaped link lets a burst through."""
+"""The timed turns of each way.
+
+One more comes first: in it MPI may connect, and a shaped link lets a burst through.
+"""
 
 SPEEDUP, LONG_SPEEDUP = 1.1, 0.95
-"""The connections must be SPEEDUP times as fast as MPI in long turns, or in the mean of both lengths with long turns
-at least LONG_SPEEDUP times as fast.
+"""The connections must be SPEEDUP times as fast as MPI in long turns, or in the mean of both
+lengths with long turns at least LONG_SPEEDUP times as fast.
 """
 
 TRIAL_DIGEST = 0x7472_6961_6C5F_5F5F
@@ -88,7 +107,8 @@ class Way(NamedTuple):
     """How the messages of a call travel after its opening.
 
     pacing: None for that of short calls.
-    has_fast_path: whether the call may skip Python: its way never changes, and nothing follows its schedule.
+    has_fast_path: whether the call may skip Python: its way never changes, and nothing follows its
+    schedule.
     """
 
     link: LinkKind = LinkKind.MESSAGES
@@ -133,9 +153,16 @@ def pacing_of(transport: Transport) -> Pacing:
 
 
 def eager_bytes(transport: Transport) -> int:
-    """Return the longest message that MPI sends without a handshake; 0 if that is unknown. Collective."""
+    """Return the longest message that MPI sends without a handshake; 0 if that is unknown.
+
+    Collective.
+    """
     is_one_machine = len(votes.distinct(transport, host.network_id())) == 1
-    return OPEN_MPI_EAGER_BYTES if is_one_machine and "Open MPI" in transport.describe() and not is_encrypted(transport) else 0
+    return (
+        OPEN_MPI_EAGER_BYTES
+        if is_one_machine and "Open MPI" in transport.describe() and not is_encrypted(transport)
+        else 0
+    )
 
 
 def is_long(call: Call, algorithm: str) -> bool:
@@ -144,7 +171,9 @@ def is_long(call: Call, algorithm: str) -> bool:
 
 
 class Links:
-    """One rank's record of the choice. It changes only in calls that the ranks have compared, so it is equal on all.
+    """One rank's record of the choice.
+
+    It changes only in calls that the ranks have compared, so it is equal on all.
 
     bytes_per_s: what a node sent in the fastest way; None without a probe.
     messages: the way through the transport.
@@ -153,7 +182,11 @@ class Links:
     """
 
     def __init__(
-        self, transport: Transport, layout: NodeLayout, executor: NativeExecutor | PythonExecutor, coded: PythonExecutor
+        self,
+        transport: Transport,
+        layout: NodeLayout,
+        executor: NativeExecutor | PythonExecutor,
+        coded: PythonExecutor,
     ):
         """coded: the executor that has the codec."""
         self.transport = transport
@@ -163,7 +196,9 @@ class Links:
         self._place = Place(layout, transport.rank, layout.smallest)
         self._rail_bytes = max(SHORT_TURN_BYTES, LONG_TURN_BYTES // layout.smallest)
         self._node_bytes = self._rail_bytes * layout.smallest
-        self._coded_way = Way(LinkKind.CODED, TLS_PACING if is_encrypted(transport) else EAGER_PACING)
+        self._coded_way = Way(
+            LinkKind.CODED, TLS_PACING if is_encrypted(transport) else EAGER_PACING
+        )
         self._has_chosen = False
         self.bytes_per_s: float | None = None
         self.messages = Way()
@@ -209,7 +244,9 @@ class Links:
     def _along_rails(self, call: Call) -> Way:
         if self.connections is None:
             return self.messages
-        is_worth_it = self.layout.largest == 1 and call.array.nbytes >= ZERO_COPY_BYTES * self.layout.size
+        is_worth_it = (
+            self.layout.largest == 1 and call.array.nbytes >= ZERO_COPY_BYTES * self.layout.size
+        )
         if self.connections.has_zero_copy and is_worth_it:
             return Way(LinkKind.ZERO_COPY, CONNECTIONS_PACING, has_fast_path=False)
         return Way(LinkKind.CONNECTIONS, CONNECTIONS_PACING)
@@ -229,10 +266,15 @@ class Links:
         if "0" not in settings and ("1" in settings or is_slow):
             assert self._coded.coder is not None
             shortest_bytes = CODED_BYTES * len(self.layout.nodes)
-            self.coding = CodingChoice(self._coded.coder, shortest_bytes, is_automatic="1" not in settings)
+            self.coding = CodingChoice(
+                self._coded.coder, shortest_bytes, is_automatic="1" not in settings
+            )
 
     def _try_links(self, may_connect: bool) -> float:
-        """Choose the pacing of messages, and whether to connect. Return the seconds of a long turn in the chosen way."""
+        """Choose the pacing of messages, and whether to connect.
+
+        Return the seconds of a long turn in the chosen way.
+        """
         probe_s = self._long_turn_s(self.messages)
         if self._node_bytes / probe_s >= FAST_BYTES_PER_S or is_encrypted(self.transport):
             return probe_s
@@ -246,7 +288,10 @@ class Links:
         return best.long_s
 
     def _try_connections(self, messages: Timing) -> Timing:
-        """Connect, and keep the connections if they are faster. Return the timing of the chosen way."""
+        """Connect, and keep the connections if they are faster.
+
+        Return the timing of the chosen way.
+        """
         assert isinstance(self._executor, NativeExecutor)
         connections = tcp_ring.connect(self.transport, self._place.rail)
         if connections is None:
@@ -264,10 +309,15 @@ class Links:
         return timing
 
     def _try_codec(self, is_first: bool) -> lossless_choice.Trial:
-        if self.bytes_per_s is None or not is_first:  # before the first trial the link has just been timed
-            self.bytes_per_s = self._node_bytes / self._long_turn_s(self._along_rails(Call("allreduce")))
+        if self.bytes_per_s is None or not is_first:
+            # before the first trial the link has just been timed
+            self.bytes_per_s = self._node_bytes / self._long_turn_s(
+                self._along_rails(Call("allreduce"))
+            )
         coded_s = self._long_turn_s(self._coded_way)
-        return lossless_choice.Trial(self._node_bytes, plain_s=self._node_bytes / self.bytes_per_s, coded_s=coded_s)
+        return lossless_choice.Trial(
+            self._node_bytes, plain_s=self._node_bytes / self.bytes_per_s, coded_s=coded_s
+        )
 
     def _time(self, way: Way) -> Timing:
         return Timing(self._long_turn_s(way), self._short_turn_s(way))
@@ -279,15 +329,26 @@ class Links:
         return self._turn_s(way, SHORT_TURN_BYTES, SHORT_TURNS)
 
     def _turn_s(self, way: Way, rail_bytes: int, turns: int) -> float:
-        """Return the median time of a turn. It is a mean over the ranks, since a rank that ends early waits in the next turn."""
-        x = np.resize(np.random.default_rng(self.transport.rank).standard_normal(1 << 14, np.float32), rail_bytes // 8 * 2)
-        schedule = _trial_schedule(self._place, Call("allreduce", x.size, 4), way.pacing or pacing_of(self.transport))
+        """Return the median time of a turn.
+
+        It is a mean over the ranks, since a rank that ends early waits in the next turn.
+        """
+        x = np.resize(
+            np.random.default_rng(self.transport.rank).standard_normal(1 << 14, np.float32),
+            rail_bytes // 8 * 2,
+        )
+        schedule = _trial_schedule(
+            self._place, Call("allreduce", x.size, 4), way.pacing or pacing_of(self.transport)
+        )
         executor = self.executor_of(way)
         executor.add(TRIAL_DIGEST, Routine(schedule, x.dtype, "sum", link=way.link))
         times = [perf_counter()]
         for _ in range(1 + turns):
             if executor.run(TRIAL_DIGEST, x, "a trial of the link") != DONE:
-                raise RankFailed("all ranks try the link, but their comparison came out wrong: a rank failed in it")
+                raise RankFailed(
+                    "all ranks try the link, but their comparison came out wrong: a rank failed "
+                    "in it"
+                )
             times.append(perf_counter())
         sums = self.transport.allreduce_object(np.diff(times)[1:], np.add)
         return float(np.median(sums)) / self.transport.size
@@ -298,12 +359,22 @@ def _is_one_machine(facts: Facts) -> bool:
 
 
 def _trial_schedule(place: Place, call: Call, pacing: Pacing) -> Schedule:
-    """Return one step of each lap of a ring, which costs what an all-reduce on two nodes does. The length is even."""
+    """Return one step of each lap of a ring, which costs what an all-reduce on two nodes does.
+
+    The length is even.
+    """
     builder = Builder(pacing)
     opening.agree(builder, place)
     if (rail := place.rail) is not None:
         count = ceil_div(call.array.nbytes // 2, pacing.segment_bytes)
-        first, second = (half.cut(count, call.itemsize) for half in call.array.cut(2, call.itemsize))
-        arrivals = [*(ring.Arrival(segment, folds=True) for segment in second), *map(ring.Arrival, first)]
-        ring.stream(builder, rail.peer(1), first + second, rail.peer(-1), arrivals, min(count, pacing.depth))
+        first, second = (
+            half.cut(count, call.itemsize) for half in call.array.cut(2, call.itemsize)
+        )
+        arrivals = [
+            *(ring.Arrival(segment, folds=True) for segment in second),
+            *map(ring.Arrival, first),
+        ]
+        ring.stream(
+            builder, rail.peer(1), first + second, rail.peer(-1), arrivals, min(count, pacing.depth)
+        )
     return builder.finish(widens=False)

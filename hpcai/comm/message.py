@@ -1,8 +1,11 @@
-"""Messages between two ranks. A header carries the array's dtype and shape, so a receiver that expects others gets an error.
+"""Messages between two ranks.
 
-A short array travels in its header's message. A long array's receive starts only after its header has arrived: Open MPI 5 crashes
-if a long message meets a shorter array. The communicator keeps messages until they have ended, even if nobody waits for them.
-A GPU array's header is followed by a ticket, which tells the way of its bytes (see gpu/messages.py).
+A header carries the array's dtype and shape, so a receiver that expects others gets an error.
+
+A short array travels in its header's message. A long array's receive starts only after its header
+has arrived: Open MPI 5 crashes if a long message meets a shorter array. The communicator keeps
+messages until they have ended, even if nobody waits for them. A GPU array's header is followed by a
+ticket, which tells the way of its bytes (see gpu/messages.py).
 """
 
 from __future__ import annotations
@@ -31,13 +34,20 @@ MESSAGE_BYTES = 1 << 30
 """The longest message, in bytes."""
 
 INLINE_BYTES = 8192
-"""An array of up to this many bytes follows its header in the same message: two copies cost less than a second message."""
+"""An array of up to this many bytes follows its header in the same message: two copies cost less
+than a second message.
+"""
 
 CHECKED_PER_START = 2
-"""How many earlier messages are tested when one starts. With more than one, ended messages go faster than new ones come."""
+"""How many earlier messages are tested when one starts.
+
+With more than one, ended messages go faster than new ones come.
+"""
 
 ARRAYS, HEADERS = 3, 5
-"""The first of the transport's lanes for the arrays and for the headers of messages; collectives use the lanes below."""
+"""The first of the transport's lanes for the arrays and for the headers of messages; collectives
+use the lanes below.
+"""
 
 QUICK_POLLS = 20
 """How often `send` polls a message before it leaves the message to a thread."""
@@ -91,7 +101,10 @@ class SendRequest:
         self._x = None
 
     def advance(self) -> bool:
-        """Return whether the message has ended. Tests no other message, and does not check the calling thread."""
+        """Return whether the message has ended.
+
+        Tests no other message, and does not check the calling thread.
+        """
         for part in self._parts:
             if not part.done():
                 return False
@@ -99,7 +112,9 @@ class SendRequest:
         return True
 
     def move(self) -> None:
-        """Keep the message moving while this rank makes no calls, if MPI supports several threads at once."""
+        """Keep the message moving while this rank makes no calls, if MPI supports several threads
+        at once.
+        """
         for _ in range(QUICK_POLLS):
             if self.advance():
                 return
@@ -107,11 +122,23 @@ class SendRequest:
 
 
 class GpuSendRequest:
-    """A GPU array in flight to another rank; call `wait()` before you queue work that changes the array."""
+    """A GPU array in flight to another rank; call `wait()` before you queue work that changes the
+    array.
+    """
 
-    def __init__(self, comm: MessageComm, x: Array, to: int, lane: int, copies: bool = False, defers: bool = False):
-        """copies: let the array be changed at once. defers: do not wait for the GPU now; this rank's later waits start the
-        transfer when the GPU has written the array.
+    def __init__(
+        self,
+        comm: MessageComm,
+        x: Array,
+        to: int,
+        lane: int,
+        copies: bool = False,
+        defers: bool = False,
+    ):
+        """copies: let the array be changed at once.
+
+        defers: do not wait for the GPU now; this rank's later waits start the transfer when the GPU
+        has written the array.
         """
         self._guard = comm.guard
         self._transport = comm.transport
@@ -121,7 +148,8 @@ class GpuSendRequest:
         self._header = comm.transport.send(packet, to, HEADERS + lane)
         # As on the host, the wait for a short array does not need the receiver.
         self._is_buffered = nbytes <= INLINE_BYTES and self._body.way == gpu.OFFERED and not defers
-        if not defers or comm.transport.under_way is None:  # the waits of threads start no transfers
+        if not defers or comm.transport.under_way is None:
+            # the waits of threads start no transfers
             self._body.flush()
 
     def done(self) -> bool:
@@ -131,7 +159,9 @@ class GpuSendRequest:
         return self._header.done() and (self._is_buffered or self._body.done())
 
     def wait(self) -> None:
-        """Return when the array may be changed by work on the stream that was current when the send began."""
+        """Return when the array may be changed by work on the stream that was current when the send
+        began.
+        """
         self._guard.admit("wait")
         self._header.wait()
         if not self._is_buffered:
@@ -158,7 +188,10 @@ class ReceiveRequest:
         as_bytes: bool = False,
         on_gpu: gpu.GpuDestination | None = None,
     ):
-        """as_bytes: take an array of another dtype or shape that has as many bytes. on_gpu: writes `x` if it is a GPU array."""
+        """as_bytes: take an array of another dtype or shape that has as many bytes.
+
+        on_gpu: writes `x` if it is a GPU array.
+        """
         self._comm = comm
         self._source = source
         self._lane = lane
@@ -188,7 +221,8 @@ class ReceiveRequest:
     def wait(self) -> None:
         """Wait until the array has arrived.
 
-        Raises: RankMismatch if the sender's array has another dtype or shape; StallError at the timeout.
+        Raises: RankMismatch if the sender's array has another dtype or shape; StallError at the
+            timeout.
         """
         self._comm.guard.admit("wait")
         expected = self._comm.transport.expected
@@ -203,7 +237,10 @@ class ReceiveRequest:
             raise self._problem
 
     def advance(self) -> bool:
-        """Return whether the message has ended. Tests no other source or lane, checks no thread, and raises no mismatch."""
+        """Return whether the message has ended.
+
+        Tests no other source or lane, checks no thread, and raises no mismatch.
+        """
         if self._array is None:
             start_channel(self._comm.transport.expected, self._channel)
         return self._has_ended()
@@ -226,12 +263,16 @@ class ReceiveRequest:
         if arrived != header(self._x):
             signed_nbytes, text = _HEADER.unpack(arrived)
             nbytes = abs(signed_nbytes)
-            if _HEADER.pack(nbytes, text) != header(self._x) and not (self._as_bytes and self._fits(nbytes, text)):
+            if _HEADER.pack(nbytes, text) != header(self._x) and not (
+                self._as_bytes and self._fits(nbytes, text)
+            ):
                 self._problem = self._mismatch(nbytes, text)
                 target = np.empty(nbytes, _BYTE)
             if signed_nbytes < 0:
                 ticket = self._packet[_HEADER.size :].tobytes()
-                self._array = gpu.receive(self._comm.gpu_messages, target, ticket, self._source, self._lane)
+                self._array = gpu.receive(
+                    self._comm.gpu_messages, target, ticket, self._source, self._lane
+                )
                 return
         if isinstance(target, gpu.GpuDestination):
             self._take_from_host(target)
@@ -247,28 +288,42 @@ class ReceiveRequest:
             target.fill(self._packet[_HEADER.size : _HEADER.size + target.size])
             self._array = self.header_here
         else:
-            self._array = gpu.receive_pieces(self._comm.transport, target, target.size, self._source, ARRAYS + self._lane)
+            self._array = gpu.receive_pieces(
+                self._comm.transport, target, target.size, self._source, ARRAYS + self._lane
+            )
 
     def _mismatch(self, nbytes: int, text: bytes) -> RankMismatch:
         """Return the error for an array whose header has this length and text."""
         assert self._x is not None
-        rank, source = (self._comm.transport.ranks[local_rank] for local_rank in (self._comm.rank, self._source))
+        rank, source = (
+            self._comm.transport.ranks[local_rank] for local_rank in (self._comm.rank, self._source)
+        )
         order = FORTRAN * checks.is_fortran(self._x)
         expected = f"{counted(self._x.nbytes, 'byte')}, {order}{self._x.dtype}{list(self._x.shape)}"
         sent = f"{counted(nbytes, 'byte')}, {text.rstrip(bytes(1)).decode(errors='replace')}"
         rule = "dtype and shape must be the same"
         if order or text.startswith(FORTRAN.encode()):
             rule += ", and the order"
-        return RankMismatch(f"rank {rank} receives {expected}, from rank {source}, which sent {sent}: {rule}")
+        return RankMismatch(
+            f"rank {rank} receives {expected}, from rank {source}, which sent {sent}: {rule}"
+        )
 
     def _fits(self, nbytes: int, text: bytes) -> bool:
-        """Return whether the array can take these bytes. In another order they would arrive transposed."""
+        """Return whether the array can take these bytes.
+
+        In another order they would arrive transposed.
+        """
         assert self._x is not None
-        return nbytes == self._x.nbytes and text.startswith(FORTRAN.encode()) == checks.is_fortran(self._x)
+        return nbytes == self._x.nbytes and text.startswith(FORTRAN.encode()) == checks.is_fortran(
+            self._x
+        )
 
 
 class GpuReceiveRequest:
-    """An array in flight to a GPU. After `wait()` its values are valid for the work that follows on the current stream."""
+    """An array in flight to a GPU.
+
+    After `wait()` its values are valid for the work that follows on the current stream.
+    """
 
     def __init__(self, comm: MessageComm, x: Array, source: int, lane: int, as_bytes: bool):
         self._destination = gpu.GpuDestination(comm.gpu_messages, x, source, lane)
@@ -295,7 +350,10 @@ Message = SendRequest | ReceiveRequest | GpuSendRequest | GpuReceiveRequest
 
 
 def drop_ended(messages: list[Message]) -> None:
-    """Test the first few of a communicator's messages. Those that have ended are dropped, and the others go to the end."""
+    """Test the first few of a communicator's messages.
+
+    Those that have ended are dropped, and the others go to the end.
+    """
     for _ in range(min(CHECKED_PER_START, len(messages))):
         if not messages[0].advance():
             messages.append(messages[0])
@@ -303,12 +361,17 @@ def drop_ended(messages: list[Message]) -> None:
 
 
 def header(x: Array) -> bytes:
-    """Return the header of an array's message. Headers are cached, since training sends few kinds of arrays."""
+    """Return the header of an array's message.
+
+    Headers are cached, since training sends few kinds of arrays.
+    """
     return _header(x.nbytes, x.dtype, x.shape, x.ndim > 1 and checks.is_fortran(x))
 
 
 @functools.lru_cache(maxsize=256)
-def _header(nbytes: int, dtype: np.dtype, shape: tuple[int, ...], is_fortran: bool = False) -> bytes:
+def _header(
+    nbytes: int, dtype: np.dtype, shape: tuple[int, ...], is_fortran: bool = False
+) -> bytes:
     text = f"{FORTRAN * is_fortran}{dtype}{list(shape)}"
     if len(text) > 56:
         text = f"{text[:40]}... {zlib.crc32(text.encode()):08x}"
@@ -364,10 +427,14 @@ def _receive(kind: str, comm: MessageComm, x: Array, source: int, lane: int) -> 
 
 
 def send_bare(comm: MessageComm, x: Array, to: int, lane: int) -> Pending:
-    """Start to send without a header and without checks. Both ranks must know dtype and shape, as a pipeline's stages do.
+    """Start to send without a header and without checks.
 
-    The caller keeps x until `wait()`, and sends no messages with headers on the same lane of the communicator.
-    A GPU array does have a header, so the receiver's must be on a GPU too. The host does not wait for the GPU before `wait()`.
+    Both ranks must know dtype and shape, as a pipeline's stages do.
+
+    The caller keeps x until `wait()`, and sends no messages with headers on the same lane of the
+    communicator.
+    A GPU array does have a header, so the receiver's must be on a GPU too. The host does not wait
+    for the GPU before `wait()`.
     """
     if namespace(x) is np:
         return comm.transport.send(x, to, ARRAYS + lane)
@@ -385,10 +452,17 @@ def _check(kind: str, comm: MessageComm, x: Array, peer: int, lane: int) -> None
     """Raise the error of an invalid argument. The usual arguments are recognized without a call."""
     usual_peer = type(peer) is int and 0 <= peer < comm.size and peer != comm.rank
     usual_lane = type(lane) is int and 0 <= lane <= 1
-    usual_array = type(x) is np.ndarray and x.flags.forc and not x.dtype.hasobject and x.nbytes <= MESSAGE_BYTES
+    usual_array = (
+        type(x) is np.ndarray
+        and x.flags.forc
+        and not x.dtype.hasobject
+        and x.nbytes <= MESSAGE_BYTES
+    )
     if usual_peer and usual_lane and usual_array:
         return
-    problem = checks.peer_problem(kind, peer, lane, comm.rank, comm.size) or checks.memory_problem(kind, x)
+    problem = checks.peer_problem(kind, peer, lane, comm.rank, comm.size) or checks.memory_problem(
+        kind, x
+    )
     if problem is None and x.nbytes > MESSAGE_BYTES:
         problem = ValueError(f"{kind} carries 2**30 bytes at most, got {x.nbytes}: send slices")
     if problem is not None:
@@ -400,7 +474,10 @@ def _bytes(x: Array) -> Array:
 
 
 class Inbox:
-    """The next message from each of several ranks, in any order, as a server needs them. They have no header: see `send_bare`."""
+    """The next message from each of several ranks, in any order, as a server needs them.
+
+    They have no header: see `send_bare`.
+    """
 
     key = None
     """The watchdog reads the peer from a request's `key`. An inbox waits for no single peer."""
@@ -414,12 +491,16 @@ class Inbox:
         self.expected: dict[int, Pending] = {}
 
     def expect(self, x: Array, source: int) -> None:
-        """Receive the next message of rank `source` into `x`, which belongs to the inbox until `wait` returns that rank."""
+        """Receive the next message of rank `source` into `x`, which belongs to the inbox until
+        `wait` returns that rank.
+        """
         self.expected[source] = receive_bare(self.comm, x, source, self.lane)
 
     @stacks.waits
     def wait(self) -> list[int]:
-        """Wait for at least one message, and return the ranks whose messages have arrived. They are no longer expected.
+        """Wait for at least one message, and return the ranks whose messages have arrived.
+
+        They are no longer expected.
 
         Raises: StallError at the timeout; RankFailed.
         """
@@ -434,7 +515,9 @@ class Inbox:
                 else:
                     time.sleep(NAP_S)
                 if waited > self.transport.timeout_s:
-                    raise timeouts.stall_error(self.transport, self.activity, lambda: list(self.expected))
+                    raise timeouts.stall_error(
+                        self.transport, self.activity, lambda: list(self.expected)
+                    )
             return arrived
 
     def came(self) -> list[int]:

@@ -1,4 +1,7 @@
-"""The report of ranks that make different calls. It is collected along a tree, and names ranges of ranks."""
+"""The report of ranks that make different calls.
+
+It is collected along a tree, and names ranges of ranks.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,9 @@ class Calls(NamedTuple):
 def collect(transport: Transport, description: str, key: checks.Key) -> Calls:
     """Return the calls of all ranks. Collective."""
     own_rank = rank_lists.single(transport.ranks[transport.rank])
-    return transport.allreduce_object(Calls({description: own_rank}, key, checks.without_device(key)), _merged)
+    return transport.allreduce_object(
+        Calls({description: own_rank}, key, checks.without_device(key)), _merged
+    )
 
 
 def report(calls: Calls, size: int) -> str:
@@ -42,12 +47,19 @@ def report(calls: Calls, size: int) -> str:
     sides = [f"{_name(ranks)}: {text}" for text, ranks in calls.sides.items()]
     if unnamed := size - sum(map(len, calls.sides.values())):
         sides.append(f"the calls of {unnamed} more are not shown")
-    return f"ranks disagree in a collective. {'; '.join(sides)}. All ranks must make the same calls in the same order."
+    return (
+        f"ranks disagree in a collective. {'; '.join(sides)}. All ranks must make the same calls "
+        "in the same order."
+    )
 
 
 def _name(ranks: Sequence[int]) -> str:
     """Return few ranks one by one, and many by their ranges."""
-    return checks.name_ranks(list(ranks)) if len(ranks) <= checks.MAX_NAMED_RANKS else naming.rank_ranges(ranks)
+    return (
+        checks.name_ranks(list(ranks))
+        if len(ranks) <= checks.MAX_NAMED_RANKS
+        else naming.rank_ranges(ranks)
+    )
 
 
 def _merged(lower: Calls, higher: Calls) -> Calls:

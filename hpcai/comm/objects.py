@@ -1,7 +1,8 @@
 """A communicator's collectives on Python values.
 
-Each begins with a collective on a short array, which compares the ranks' calls and carries lengths and short values. So they
-use shared memory on a node and schedules between nodes, as arrays do. Values travel towards a root along transport/tree.py.
+Each begins with a collective on a short array, which compares the ranks' calls and carries lengths
+and short values. So they use shared memory on a node and schedules between nodes, as arrays do.
+Values travel towards a root along transport/tree.py.
 """
 
 from __future__ import annotations
@@ -32,8 +33,16 @@ HEAD = np.dtype([("length", np.int64), ("inline", f"V{INLINE_BYTES}")])
 MAX_GATHERED_BYTES = 1 << 31
 """The limit of an all-gather's pickles, which every rank holds."""
 
-EXTREMES = ((operator.or_, bool), (operator.and_, bool), (max, bool), (min, bool), (max, int), (min, int))
-"""The functions and types whose all-reduce is the largest value (at even indices) or the smallest."""
+EXTREMES = (
+    (operator.or_, bool),
+    (operator.and_, bool),
+    (max, bool),
+    (min, bool),
+    (max, int),
+    (min, int),
+)
+"""The functions and types whose all-reduce is the largest value (at even indices) or the smallest.
+"""
 
 MAX_EXTREME = 1 << 62
 """Integers from this magnitude on are pickled."""
@@ -42,18 +51,29 @@ MAX_EXTREME = 1 << 62
 class Collective(Protocol):
     """Runs the array collectives of which one call on Python values consists."""
 
-    def __call__(self, kind: str, x: Array, op: str = "", root: int = 0, *, opens: bool = False) -> None:
-        """Run a collective on the flat array x. opens: it is the first, and compares the ranks' calls."""
+    def __call__(
+        self, kind: str, x: Array, op: str = "", root: int = 0, *, opens: bool = False
+    ) -> None:
+        """Run a collective on the flat array x.
+
+        opens: it is the first, and compares the ranks' calls.
+        """
 
 
 def broadcast(transport: Transport, collective: Collective, value: Any, root: int) -> Any:
     """Return the root's value, or its `Failure`."""
     raw = pickles.pickled_or_failure(value, "broadcast_object") if transport.rank == root else b""
-    return pickles.unpickled(_broadcast_bytes(collective, raw, root, opens=True), "broadcast_object", transport.ranks[root])
+    return pickles.unpickled(
+        _broadcast_bytes(collective, raw, root, opens=True),
+        "broadcast_object",
+        transport.ranks[root],
+    )
 
 
 def gather(transport: Transport, collective: Collective, value: Any, root: int) -> Any:
-    """Return the values on the root and None elsewhere, or on all ranks the lowest rank's `Failure` to pickle."""
+    """Return the values on the root and None elsewhere, or on all ranks the lowest rank's `Failure`
+    to pickle.
+    """
     failed = np.array([transport.size], np.int64)
     try:
         raw = pickles.pickled(value, "gather_object")
@@ -66,13 +86,21 @@ def gather(transport: Transport, collective: Collective, value: Any, root: int) 
     parts = tree.gather_bytes(transport, raw, root)
     if parts is None:
         return None
-    return [pickles.unpickled(part, "gather_object", rank) for rank, part in zip(transport.ranks, parts, strict=True)]
+    return [
+        pickles.unpickled(part, "gather_object", rank)
+        for rank, part in zip(transport.ranks, parts, strict=True)
+    ]
 
 
-def allreduce(transport: Transport, collective: Collective, value: Any, combine: Callable[[Any, Any], Any]) -> Any:
-    """Return the combined value, or a `Failure`. Rank 0 makes it and sends it to all, so it is the same on all.
+def allreduce(
+    transport: Transport, collective: Collective, value: Any, combine: Callable[[Any, Any], Any]
+) -> Any:
+    """Return the combined value, or a `Failure`.
 
-    Votes need no more than the opening, which finds the largest and the smallest of bools and integers.
+    Rank 0 makes it and sends it to all, so it is the same on all.
+
+    Votes need no more than the opening, which finds the largest and the smallest of bools and
+    integers.
     """
     row = _row_of_extremes(value, combine)
     number = 0 if row < 0 else int(value)
@@ -87,7 +115,10 @@ def allreduce(transport: Transport, collective: Collective, value: Any, combine:
 
 
 def allgather(transport: Transport, collective: Collective, raw: bytes) -> list[Any]:
-    """Return the values of all ranks' pickles. Raises: UsageError on all ranks if together they are too long."""
+    """Return the values of all ranks' pickles.
+
+    Raises: UsageError on all ranks if together they are too long.
+    """
     heads = np.zeros(transport.size, HEAD)
     heads[transport.rank] = len(raw), raw[:INLINE_BYTES].ljust(INLINE_BYTES)
     collective("allgather", heads, opens=True)
@@ -100,20 +131,34 @@ def allgather(transport: Transport, collective: Collective, raw: bytes) -> list[
     rest_lengths = [max(0, length - INLINE_BYTES) for length in lengths]
     rests = _gather_rests(collective, transport.rank, raw[INLINE_BYTES:], rest_lengths)
     parts = zip(transport.ranks, lengths, heads["inline"].tolist(), rests, strict=True)
-    return [pickles.unpickled(inline[:length] + rest, "allgather_object", rank) for rank, length, inline, rest in parts]
+    return [
+        pickles.unpickled(inline[:length] + rest, "allgather_object", rank)
+        for rank, length, inline, rest in parts
+    ]
 
 
 def _row_of_extremes(value: Any, combine: Callable[[Any, Any], Any]) -> int:
     """Return the index in EXTREMES; -1 if there is none."""
     for row, (function, kind) in enumerate(EXTREMES):
-        if combine is function and type(value) is kind and -MAX_EXTREME < cast(int, value) < MAX_EXTREME:
+        if (
+            combine is function
+            and type(value) is kind
+            and -MAX_EXTREME < cast(int, value) < MAX_EXTREME
+        ):
             return row
     return -1
 
 
-def _broadcast_bytes(collective: Collective, raw: bytes, root: int, opens: bool = False) -> memoryview:
-    """Return the root's bytes. A long value is sent whole after its head, so that no rank joins two parts."""
-    head = bytearray(len(raw).to_bytes(LENGTH_BYTES, "little") + raw[:ROOT_INLINE_BYTES].ljust(ROOT_INLINE_BYTES))
+def _broadcast_bytes(
+    collective: Collective, raw: bytes, root: int, opens: bool = False
+) -> memoryview:
+    """Return the root's bytes.
+
+    A long value is sent whole after its head, so that no rank joins two parts.
+    """
+    head = bytearray(
+        len(raw).to_bytes(LENGTH_BYTES, "little") + raw[:ROOT_INLINE_BYTES].ljust(ROOT_INLINE_BYTES)
+    )
     collective("broadcast", np.frombuffer(head, np.uint8), root=root, opens=opens)
     length = int.from_bytes(head[:LENGTH_BYTES], "little")
     if length <= ROOT_INLINE_BYTES:
@@ -126,7 +171,9 @@ def _broadcast_bytes(collective: Collective, raw: bytes, root: int, opens: bool 
 
 
 def _gather_rests(collective: Collective, rank: int, own: bytes, lengths: list[int]) -> list[bytes]:
-    """Return every rank's bytes: by a broadcast if one rank has any, else by a sum in which the others have zeros."""
+    """Return every rank's bytes: by a broadcast if one rank has any, else by a sum in which the
+    others have zeros.
+    """
     holders = [holder for holder, length in enumerate(lengths) if length]
     if not holders:
         return [b""] * len(lengths)
@@ -137,10 +184,15 @@ def _gather_rests(collective: Collective, rank: int, own: bytes, lengths: list[i
         collective("broadcast", joined, root=holders[0])
     else:
         collective("allreduce", joined.view(np.uint64), "sum")
-    return [joined[start : start + length].tobytes() for start, length in zip(starts, lengths, strict=False)]
+    return [
+        joined[start : start + length].tobytes()
+        for start, length in zip(starts, lengths, strict=False)
+    ]
 
 
 def _padded_zeros(nbytes: int) -> Array:
-    """Return at least `nbytes` bytes, in whole words and up to an eighth more: few lengths occur, and so few schedules."""
+    """Return at least `nbytes` bytes, in whole words and up to an eighth more: few lengths occur,
+    and so few schedules.
+    """
     step = 1 << max(3, nbytes.bit_length() - 4)
     return np.zeros(ceil_div(nbytes, step) * step // 8, np.uint64).view(np.uint8)

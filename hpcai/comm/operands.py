@@ -1,4 +1,7 @@
-"""The arrays of calls that do not work in place: an input that is only read, and `out`. Both may be of any library."""
+"""The arrays of calls that do not work in place: an input that is only read, and `out`.
+
+Both may be of any library.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,9 @@ def readable(kind: str, x: Any) -> Array:
         elif foreign.is_foreign(x):
             x = foreign.Borrowed(x, writable=False).view
     except (TypeError, RuntimeError) as error:
-        raise TypeError(f"{kind} expected an array whose values it can read, got {name}: {one_line(error)}") from None
+        raise TypeError(
+            f"{kind} expected an array whose values it can read, got {name}: {one_line(error)}"
+        ) from None
     if problem := checks.type_problem(kind, x):
         raise problem
     view: Array = x
@@ -29,24 +34,39 @@ def readable(kind: str, x: Any) -> Array:
 
 
 def release(x: Any) -> None:
-    """Make the library of an input on a GPU wait for the copies from it that this thread has queued."""
-    if foreign.is_on_gpu(x) and not foreign.is_jax(x) and (borrowed := foreign.borrow(x, writable=False)):
+    """Make the library of an input on a GPU wait for the copies from it that this thread has
+    queued.
+    """
+    if (
+        foreign.is_on_gpu(x)
+        and not foreign.is_jax(x)
+        and (borrowed := foreign.borrow(x, writable=False))
+    ):
         borrowed.give_back()
 
 
 def on_host(kind: str, x: Any) -> Array:
-    """Return an input as an aligned numpy array in C order, which is a copy only if it must be. Raises: TypeError."""
+    """Return an input as an aligned numpy array in C order, which is a copy only if it must be.
+
+    Raises: TypeError.
+    """
     return np.require(np.asarray(to_host(readable(kind, x))), requirements=["C", "A"])
 
 
 def writable(kind: str, out: Any) -> Array:
     """Return `out` as an array of numpy or cupy. Raises: TypeError, ValueError."""
     if foreign.is_jax(out):
-        raise TypeError(f"{kind} expected an out that it can write to, got an array of JAX; drop out, and take the result")
+        raise TypeError(
+            f"{kind} expected an out that it can write to, got an array of JAX; drop out, and "
+            "take the result"
+        )
     borrowed = foreign.borrow(out)
     view: Array = out if borrowed is None else borrowed.view
     if isinstance(view, list | tuple) and kind == "alltoall":
-        raise TypeError(f"alltoall expected an array as out, got a {type(out).__name__}; for counts, call alltoallv(x, counts)")
+        raise TypeError(
+            f"alltoall expected an array as out, got a {type(out).__name__}; for counts, call "
+            "alltoallv(x, counts)"
+        )
     if problem := checks.type_problem(f"out of {kind}", view):
         raise problem
     if not getattr(view.flags, "writeable", True):
@@ -55,19 +75,30 @@ def writable(kind: str, out: Any) -> Array:
 
 
 def checked_out(kind: str, out: Any, shape: tuple[int, ...], dtype: np.dtype) -> Array:
-    """Return `writable(kind, out)`, which must have this shape and dtype. Raises: TypeError, ValueError."""
+    """Return `writable(kind, out)`, which must have this shape and dtype.
+
+    Raises: TypeError, ValueError.
+    """
     view = writable(kind, out)
     if view.shape != shape or view.dtype != dtype:
-        raise ValueError(f"{kind} expected out of {dtype}{list(shape)}, got {view.dtype}{list(view.shape)}")
+        raise ValueError(
+            f"{kind} expected out of {dtype}{list(shape)}, got {view.dtype}{list(view.shape)}"
+        )
     return view
 
 
 def chunk_shape(out: Any, source: Array, chunk: slice) -> tuple[int, ...]:
-    """Return the shape of the `out` of a reduce-scatter, which must suit the chunk. Raises: TypeError, ValueError."""
+    """Return the shape of the `out` of a reduce-scatter, which must suit the chunk.
+
+    Raises: TypeError, ValueError.
+    """
     view = writable("reduce_scatter", out)
     length = chunk.stop - chunk.start
     if view.size != length or view.dtype != source.dtype:
-        raise ValueError(f"reduce_scatter expected out of {source.dtype}[{length}], got {view.dtype}{list(view.shape)}")
+        raise ValueError(
+            f"reduce_scatter expected out of {source.dtype}[{length}], got "
+            f"{view.dtype}{list(view.shape)}"
+        )
     return view.shape
 
 
@@ -75,7 +106,12 @@ def is_plain_pair(out: Any, x: Any) -> bool:
     """Return whether both are flat, aligned and contiguous numpy arrays without a common byte."""
     if type(x) is not np.ndarray or type(out) is not np.ndarray or x.ndim != 1 or out.ndim != 1:
         return False
-    return x.flags.c_contiguous and x.flags.aligned and out.flags.carray and not np.may_share_memory(x, out)
+    return (
+        x.flags.c_contiguous
+        and x.flags.aligned
+        and out.flags.carray
+        and not np.may_share_memory(x, out)
+    )
 
 
 def store(out: Any, values: Array) -> None:
@@ -88,7 +124,10 @@ def store(out: Any, values: Array) -> None:
 
 
 def copy_to_out(kind: str, out: Any, x: Any) -> None:
-    """Copy the input to `out`, on which the call then works in place. Raises: TypeError, ValueError."""
+    """Copy the input to `out`, on which the call then works in place.
+
+    Raises: TypeError, ValueError.
+    """
     source = readable(kind, x)
     checked_out(kind, out, source.shape, source.dtype)
     store(out, source)
@@ -101,8 +140,9 @@ def copy_to_chunk(out: Any, x: Any, rank: int, size: int) -> None:
     view = writable("allgather", out)
     if view.size != size * source.size or view.dtype != source.dtype or not view.flags.c_contiguous:
         raise ValueError(
-            f"allgather expected out of {source.dtype}{[size, *source.shape]} or of as many elements, in C order, got "
-            f"{view.dtype}{list(view.shape)} with strides {view.strides}; for uneven parts, call allgatherv(x)"
+            f"allgather expected out of {source.dtype}{[size, *source.shape]} or of as many "
+            f"elements, in C order, got {view.dtype}{list(view.shape)} with strides "
+            f"{view.strides}; for uneven parts, call allgatherv(x)"
         )
     copy_into(view.reshape(size, source.size)[rank], source.reshape(-1))
     release(x)

@@ -1,6 +1,8 @@
-"""The input and the result of the calls that do not work in place (rooted_calls.py, uneven_calls.py).
+"""The input and the result of the calls that do not work in place (rooted_calls.py,
+uneven_calls.py).
 
-Those calls run as plans (plans.py) on host memory. They check arguments when they make a plan, so a kept plan proves them valid.
+Those calls run as plans (plans.py) on host memory. They check arguments when they make a plan, so a
+kept plan proves them valid.
 """
 
 from __future__ import annotations
@@ -26,20 +28,36 @@ def source_of(comm: PlanningComm, kind: str, x: Any) -> Array:
         refuse(comm, kind, problem)
 
 
-def result_for(comm: PlanningComm, kind: str, shape: tuple[int, ...], source: Array, out: Any, dtype: Any = None) -> Array:
-    """Return the array that a schedule writes: the memory of `out` if possible. dtype: by default that of the source."""
+def result_for(
+    comm: PlanningComm,
+    kind: str,
+    shape: tuple[int, ...],
+    source: Array,
+    out: Any,
+    dtype: Any = None,
+) -> Array:
+    """Return the array that a schedule writes: the memory of `out` if possible.
+
+    dtype: by default that of the source.
+    """
     if dtype is None:
         dtype = source.dtype
     if out is None:
         return np.empty(shape, dtype)
     view = out
-    if type(out) is not np.ndarray or out.shape != shape or out.dtype != dtype or not out.flags.writeable:
+    if (
+        type(out) is not np.ndarray
+        or out.shape != shape
+        or out.dtype != dtype
+        or not out.flags.writeable
+    ):
         try:
             view = operands.checked_out(kind, out, shape, dtype)
         except (TypeError, ValueError) as problem:
             refuse(comm, kind, problem)
     if type(view) is np.ndarray and view.flags.carray:
-        are_apart = view.base is None and source.base is None and view is not source  # a tenth of the general test's time
+        # a tenth of the general test's time
+        are_apart = view.base is None and source.base is None and view is not source
         if are_apart or not np.may_share_memory(view, source):
             return view
     return np.empty(shape, dtype)

@@ -1,7 +1,9 @@
-"""Uneven parts between nodes, padded to a power of two, so that an ordinary collective carries them.
+"""Uneven parts between nodes, padded to a power of two, so that an ordinary collective carries
+them.
 
-A schedule for exact counts takes longer to make than short parts take to travel. So short parts are padded in a call in which any
-rank's counts have changed. Each count that travels has a *tag* in its high bits, by which all ranks decide alike.
+A schedule for exact counts takes longer to make than short parts take to travel. So short parts are
+padded in a call in which any rank's counts have changed. Each count that travels has a *tag* in its
+high bits, by which all ranks decide alike.
 """
 
 from __future__ import annotations
@@ -33,7 +35,10 @@ def tag(largest_count: int, has_changed: bool) -> int:
 
 
 def capacity(comm: PlanningComm, tagged: list[int], row_bytes: int) -> int:
-    """Return the rows of a padded part; 0 if the parts travel as they are. tagged: a count from each rank."""
+    """Return the rows of a padded part; 0 if the parts travel as they are.
+
+    tagged: a count from each rank.
+    """
     if comm.size == 1 or max(tagged) < CHANGED:
         return 0
     rows = 1 << (max(count & ~CHANGED for count in tagged) >> TAG_SHIFT)
@@ -41,7 +46,14 @@ def capacity(comm: PlanningComm, tagged: list[int], row_bytes: int) -> int:
     return rows if comm.size * rows * row_bytes <= limit else 0
 
 
-def allgather(comm: PlanningComm, opening: Plan, rows: int, source: Array, received: Sequence[int], result: Array) -> None:
+def allgather(
+    comm: PlanningComm,
+    opening: Plan,
+    rows: int,
+    source: Array,
+    received: Sequence[int],
+    result: Array,
+) -> None:
     """Concatenate all ranks' sources in `result`. rows: the capacity."""
     slots = np.zeros((comm.size, rows, *source.shape[1:]), source.dtype)
     slots[comm.rank, : len(source)] = source
@@ -49,7 +61,13 @@ def allgather(comm: PlanningComm, opening: Plan, rows: int, source: Array, recei
 
 
 def alltoall(
-    comm: PlanningComm, opening: Plan, rows: int, source: Array, sent: Sequence[int], received: Sequence[int], result: Array
+    comm: PlanningComm,
+    opening: Plan,
+    rows: int,
+    source: Array,
+    sent: Sequence[int],
+    received: Sequence[int],
+    result: Array,
 ) -> None:
     """Concatenate all ranks' parts for this rank in `result`. rows: the capacity."""
     slots = np.zeros((comm.size, rows, *source.shape[1:]), source.dtype)
@@ -60,7 +78,14 @@ def alltoall(
     _exchange(comm, opening, "alltoall", slots, received, result)
 
 
-def _exchange(comm: PlanningComm, opening: Plan, kind: str, slots: Array, received: Sequence[int], result: Array) -> None:
+def _exchange(
+    comm: PlanningComm,
+    opening: Plan,
+    kind: str,
+    slots: Array,
+    received: Sequence[int],
+    result: Array,
+) -> None:
     key = ("padded", opening.digest, slots.shape[1])
     if (plan := comm.plans.get(key)) is None:
         build = plans.in_place(Call(kind, math.prod(slots.shape), slots.itemsize))

@@ -1,9 +1,12 @@
-"""Waits for work that may take longer than the timeout, such as loading data, a download or a slow disk.
+"""Waits for work that may take longer than the timeout, such as loading data, a download or a slow
+disk.
 
-One thread of a rank works, while another meets the other ranks in short calls: the heartbeat. A frozen rank misses a meeting,
-which times out as any call does. At a meeting the ranks add up their progress, and learn of errors and of stalled work.
+One thread of a rank works, while another meets the other ranks in short calls: the heartbeat. A
+frozen rank misses a meeting, which times out as any call does. At a meeting the ranks add up their
+progress, and learn of errors and of stalled work.
 
-Work makes progress while its thread uses any CPU time, or any thread reports bytes to core/progress.py.
+Work makes progress while its thread uses any CPU time, or any thread reports bytes to
+core/progress.py.
 """
 
 from __future__ import annotations
@@ -38,7 +41,10 @@ HEARTBEATS_PER_TIMEOUT = 20
 """A short timeout shortens the interval."""
 
 CANCEL_S = 2.0
-"""How long work may take to end after its heartbeat has failed. Then the heartbeat's error ends the job."""
+"""How long work may take to end after its heartbeat has failed.
+
+Then the heartbeat's error ends the job.
+"""
 
 
 class WorkingRanks(votes.Voters, Protocol):
@@ -48,7 +54,10 @@ class WorkingRanks(votes.Voters, Protocol):
 
 
 class _WorkStatus(NamedTuple):
-    """The state of the work of some ranks. Each text and error comes with its rank, the lowest that has one."""
+    """The state of the work of some ranks.
+
+    Each text and error comes with its rank, the lowest that has one.
+    """
 
     working: int = 0
     bytes_read: int = 0
@@ -73,13 +82,15 @@ class SlowWork(Generic[T]):
     Args:
         work: calls no collectives.
         timeout_s: that of the ranks' calls.
-        activity: such as "loading the data". With it rank 0 shows progress, work stalls after `timeout_s` without any, and
-            one rank's error cancels the work of the others.
+        activity: such as "loading the data". With it rank 0 shows progress, work stalls after
+            `timeout_s` without any, and one rank's error cancels the work of the others.
     Attributes:
         failure: the lowest rank whose work has failed, and its error.
     """
 
-    def __init__(self, ranks: WorkingRanks, work: Callable[[], T], timeout_s: float, activity: str = ""):
+    def __init__(
+        self, ranks: WorkingRanks, work: Callable[[], T], timeout_s: float, activity: str = ""
+    ):
         self.failure: tuple[int, Exception] | None = None
         self._ranks = ranks
         self._work = work
@@ -100,9 +111,12 @@ class SlowWork(Generic[T]):
         self._idle_s = 0.0
 
     def run_here(self, guard: contextlib.AbstractContextManager[None]) -> None:
-        """Work on this thread, as a user's function expects, and return when all ranks are done. Collective.
+        """Work on this thread, as a user's function expects, and return when all ranks are done.
 
-        guard: refuses this thread's collectives during the work. Raises: StallError, RankFailed.
+        Collective.
+
+        guard: refuses this thread's collectives during the work.
+        Raises: StallError, RankFailed.
         """
         with guard:
             _scheduler.add(self)
@@ -119,7 +133,10 @@ class SlowWork(Generic[T]):
             raise self._heartbeat_error
 
     def run_on_thread(self) -> None:
-        """As `run_here`, but this thread is the heartbeat. That needs no thread support of MPI, and errors come at once."""
+        """As `run_here`, but this thread is the heartbeat.
+
+        That needs no thread support of MPI, and errors come at once.
+        """
         self._worker = threading.Thread(target=self._execute, daemon=True, name="hpcai slow work")
         self._worker.start()
         try:
@@ -131,7 +148,9 @@ class SlowWork(Generic[T]):
             self.result()
 
     def result(self) -> T:
-        """Return the result of this rank's work, or raise its error, or the error for which it was canceled."""
+        """Return the result of this rank's work, or raise its error, or the error for which it was
+        canceled.
+        """
         if self._error is not None:
             raise self._error
         if self._is_cancelled and self.failure is not None:
@@ -164,7 +183,9 @@ class SlowWork(Generic[T]):
                 self._done.set()
 
     def _is_interrupted(self) -> bool:
-        """Return whether the work has ended as by Ctrl-C or sys.exit, after which this rank waits for no other."""
+        """Return whether the work has ended as by Ctrl-C or sys.exit, after which this rank waits
+        for no other.
+        """
         return self._error is not None and not isinstance(self._error, Exception)
 
     def _cancel(self) -> None:
@@ -179,7 +200,9 @@ class SlowWork(Generic[T]):
         except Exception as error:
             self._heartbeat_error = error
             self._cancel()
-            if not self._done.wait(self._timeout_s if timeouts.policy.is_rank_failure else CANCEL_S):
+            if not self._done.wait(
+                self._timeout_s if timeouts.policy.is_rank_failure else CANCEL_S
+            ):
                 raise  # job.py's excepthook ends the job
 
     def _meet_until_done(self) -> None:
@@ -203,7 +226,11 @@ class SlowWork(Generic[T]):
         rank = self._ranks.rank
         bytes_read = progress.bytes_read - self._bytes_before
         if self._done.is_set():
-            failure = (rank, pickles.picklable_error(self._error)) if isinstance(self._error, Exception) else None
+            failure = (
+                (rank, pickles.picklable_error(self._error))
+                if isinstance(self._error, Exception)
+                else None
+            )
             return _WorkStatus(bytes_read=bytes_read, failure=failure)
         status = _WorkStatus(working=1, bytes_read=bytes_read)
         if names := progress.awaited[:1]:
@@ -214,10 +241,16 @@ class SlowWork(Generic[T]):
         return status
 
     def _measure_idle_s(self) -> float:
-        """Return the seconds since the last sign of progress, without those in which the job was suspended."""
+        """Return the seconds since the last sign of progress, without those in which the job was
+        suspended.
+        """
         now = time.monotonic()
         with _scheduler.lock:  # the clock of a thread that has ended must not be asked for
-            cpu_ns = 0 if self._done.is_set() else time.clock_gettime_ns(time.pthread_getcpuclockid(self._worker.ident or 0))
+            cpu_ns = (
+                0
+                if self._done.is_set()
+                else time.clock_gettime_ns(time.pthread_getcpuclockid(self._worker.ident or 0))
+            )
         signs = (progress.bytes_read, cpu_ns)
         if signs == self._signs:
             self._idle_s += min(now - self._checked, self._interval_s + timeouts.SUSPENDED_S)
@@ -230,9 +263,10 @@ class SlowWork(Generic[T]):
     def _describe_stall(self) -> str:
         frames = stacks.lines(sys._current_frames().get(self._worker.ident or 0))
         return (
-            f"rank {self._ranks.rank} on {socket.gethostname()} made no progress in {self._activity} for {self._timeout_s:g} s; "
-            "check the storage, or if it is only slow, wait longer: --stall-timeout of hpcai.train, or $HPCAI_TIMEOUT_S. "
-            f"The rank is at {' called by '.join(frames)}"
+            f"rank {self._ranks.rank} on {socket.gethostname()} made no progress in "
+            f"{self._activity} for {self._timeout_s:g} s; check the storage, or if it is only "
+            "slow, wait longer: --stall-timeout of hpcai.train, or $HPCAI_TIMEOUT_S. The rank is "
+            f"at {' called by '.join(frames)}"
         )
 
     def _describe(self, status: _WorkStatus) -> str:
@@ -249,7 +283,10 @@ class SlowWork(Generic[T]):
 
 
 class _HeartbeatScheduler:
-    """Starts the heartbeats of this process, from a thread that lives while there is work. So short work starts no thread."""
+    """Starts the heartbeats of this process, from a thread that lives while there is work.
+
+    So short work starts no thread.
+    """
 
     def __init__(self) -> None:
         self.reset()
@@ -262,8 +299,11 @@ class _HeartbeatScheduler:
     def add(self, work: SlowWork[Any]) -> None:
         with self.lock:
             if not self._has_thread:
-                with contextlib.suppress(RuntimeError):  # a limit on threads, or the interpreter's end
-                    threading.Thread(target=self._poll, daemon=True, name="hpcai watch work").start()
+                # a limit on threads, or the interpreter's end
+                with contextlib.suppress(RuntimeError):
+                    threading.Thread(
+                        target=self._poll, daemon=True, name="hpcai watch work"
+                    ).start()
                     self._has_thread = True
             self.running.add(work)
 
@@ -297,8 +337,10 @@ def is_working() -> bool:
 def wait(comm: votes.Voters, is_done: Callable[[float], bool], late: str = "") -> None:
     """Return when all ranks are done with work that already runs on other threads. Collective.
 
-    Args:   is_done: waits for this rank's work, at most the given seconds, and returns whether it is done.
-            late: a warning for rank 0 to give after WARN_AFTER_S.
+    Args:
+        is_done: waits for this rank's work, at most the given seconds, and returns whether it is
+            done.
+        late: a warning for rank 0 to give after WARN_AFTER_S.
     """
     began = time.monotonic()
     pause_s = FIRST_PAUSE_S
@@ -315,7 +357,10 @@ def wait(comm: votes.Voters, is_done: Callable[[float], bool], late: str = "") -
 
 
 def run(comm: Any, work: Callable[[], T]) -> SlowWork[T]:
-    """Run work that may take any time on a thread, silently, and return it when all ranks are done. Collective."""
+    """Run work that may take any time on a thread, silently, and return it when all ranks are done.
+
+    Collective.
+    """
     slow = SlowWork(comm, work, comm.transport.timeout_s)
     slow.run_on_thread()
     return slow

@@ -1,4 +1,7 @@
-"""Python values as bytes for other ranks. An error travels in place of a value, so that all ranks raise it."""
+"""Python values as bytes for other ranks.
+
+An error travels in place of a value, so that all ranks raise it.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,9 @@ def pickled(value: Any, call: str) -> bytes:
         return pickle.dumps(value)
     except Exception as error:  # a value's own __reduce__ may raise anything
         name = type(value).__qualname__
-        raise UsageError(f"{call} expected a value that pickle can carry, got {name}: {error}") from None
+        raise UsageError(
+            f"{call} expected a value that pickle can carry, got {name}: {error}"
+        ) from None
 
 
 def unpickled(raw: Any, call: str, rank: int | None = None) -> Any:
@@ -66,7 +71,9 @@ def picklable_error(error: Exception) -> Exception:
 
 
 def error_of_rank(error: Exception, rank: int) -> Exception:
-    """Return a copy of an error for the other ranks, with a note that tells where to find its traceback."""
+    """Return a copy of an error for the other ranks, with a note that tells where to find its
+    traceback.
+    """
     copy: Exception = pickle.loads(pickle.dumps(picklable_error(error)))
     copy.add_note(f"raised on rank {rank}")
     return copy

@@ -19,7 +19,9 @@ def allgather_in_turn(comm: Collectives, arrays: Iterable[Array]) -> Iterator[Ar
         yield previous
 
 
-def exchange_in_turn(comm: Collectives, arrays: Iterable[Array], own: Callable[[Array], Array]) -> Iterator[Array]:
+def exchange_in_turn(
+    comm: Collectives, arrays: Iterable[Array], own: Callable[[Array], Array]
+) -> Iterator[Array]:
     """Run `alltoall`, `own` and `allgather` on one array after the other."""
     for x in arrays:
         yield comm.allgather(own(comm.alltoall(x)))

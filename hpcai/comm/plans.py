@@ -1,7 +1,8 @@
-"""Plans: the compiled schedules of calls that the fast path does not know, which a communicator keeps by their arguments.
+"""Plans: the compiled schedules of calls that the fast path does not know, which a communicator
+keeps by their arguments.
 
-A repeated call costs a lookup and one call of the executor. A call may have several *phases*, as for its counts and its data.
-Each has a plan, and compares the ranks' calls.
+A repeated call costs a lookup and one call of the executor. A call may have several *phases*, as
+for its counts and its data. Each has a plan, and compares the ranks' calls.
 """
 
 from __future__ import annotations
@@ -25,14 +26,19 @@ from hpcai.core.xp import Array
 MAX_PLANS = 256
 MIN_PLANS = 4
 PLANNED_RANKS = 1 << 18
-"""A plan may have some words for each rank, so a communicator keeps PLANNED_RANKS / size of them, within these limits."""
+"""A plan may have some words for each rank, so a communicator keeps PLANNED_RANKS / size of them,
+within these limits.
+"""
 
 HEADER, DATA, PADDED = 1, 2, 3
 """The phases."""
 
 
 class Signature(NamedTuple):
-    """What the ranks compare. shape: of the array, without a first axis whose length may differ; None for a number."""
+    """What the ranks compare.
+
+    shape: of the array, without a first axis whose length may differ; None for a number.
+    """
 
     kind: str
     shape: tuple[int, ...] | None = None
@@ -42,7 +48,10 @@ class Signature(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """One rank's part in a phase. routine: for the executor; None if there is one rank. details: what the call keeps with it."""
+    """One rank's part in a phase.
+
+    routine: for the executor; None if there is one rank. details: what the call keeps with it.
+    """
 
     signature: Signature
     digest: int
@@ -69,20 +78,37 @@ class PlanningComm(Protocol):
     def allreduce(self, x: Any, op: Any = ...) -> Any:
         """As Communicator.allreduce."""
 
-    def _agree(self, kind: str, x: Array | None = ..., op: str = ..., choice: int = ..., problem: Exception | None = ...) -> None:
+    def _agree(
+        self,
+        kind: str,
+        x: Array | None = ...,
+        op: str = ...,
+        choice: int = ...,
+        problem: Exception | None = ...,
+    ) -> None:
         """Compare this call with the other ranks' calls."""
 
     def _collective_of(self, call: str, root: int = ...) -> objects.Collective:
         """Return what runs the array collectives of a call on Python values."""
 
     def _handle_failure(
-        self, status: int, kind: str, x: Array | None, op: str, choice: int, algorithm: str, problem: Exception | None
+        self,
+        status: int,
+        kind: str,
+        x: Array | None,
+        op: str,
+        choice: int,
+        algorithm: str,
+        problem: Exception | None,
     ) -> None:
         """Raise the error of a call that ended with this status."""
 
 
 class Plans(dict[Hashable, Plan]):
-    """A communicator's plans. descriptions: those of the scattered arrays by their digests, equal on all ranks."""
+    """A communicator's plans.
+
+    descriptions: those of the scattered arrays by their digests, equal on all ranks.
+    """
 
     def __init__(self, size: int):
         super().__init__()
@@ -101,21 +127,37 @@ Build = Callable[[Runner], Schedule]
 
 
 def make(
-    comm: PlanningComm, signature: Signature, phase: int, build: Build, details: Any = None, folds: tuple[Any, str] | None = None
+    comm: PlanningComm,
+    signature: Signature,
+    phase: int,
+    build: Build,
+    details: Any = None,
+    folds: tuple[Any, str] | None = None,
 ) -> Plan:
-    """Return a new plan. build: is called only if there are several ranks. folds: the dtype and the operation, if it has any."""
+    """Return a new plan.
+
+    build: is called only if there are several ranks. folds: the dtype and the operation, if it has
+    any.
+    """
     if comm.size == 1:
         return Plan(signature, 0, None, details)
     kind, shape, dtype, op, root = signature
     key = checks.key(comm.rank, kind, None, op, root, "auto", None, comm.guard.thread)
     of_array = () if shape is None else (checks.dtype_code(dtype), len(shape), *shape)
     fold_dtype, fold_op = folds or (NOTHING.dtype, "sum")
-    routine = comm.runner.executor.compile(Routine(build(comm.runner), np.dtype(fold_dtype), fold_op))
+    routine = comm.runner.executor.compile(
+        Routine(build(comm.runner), np.dtype(fold_dtype), fold_op)
+    )
     return Plan(signature, checks.digest((*key, *of_array, phase)), routine, details)
 
 
-def run(comm: PlanningComm, plan: Plan, array: Array, source: Array, shown: Array | None = None) -> None:
-    """Compare the call with the other ranks' calls, and run the plan. shown: the array that an error describes."""
+def run(
+    comm: PlanningComm, plan: Plan, array: Array, source: Array, shown: Array | None = None
+) -> None:
+    """Compare the call with the other ranks' calls, and run the plan.
+
+    shown: the array that an error describes.
+    """
     if plan.routine is None:
         if source is not NOTHING:
             array[...] = source.reshape(array.shape)
@@ -123,7 +165,9 @@ def run(comm: PlanningComm, plan: Plan, array: Array, source: Array, shown: Arra
     kind = plan.signature.kind
     status = comm.runner.executor.run_compiled(plan.routine, plan.digest, array, source, kind)
     if status != DONE:
-        comm._handle_failure(status, kind, shown, plan.signature.op, plan.signature.root, "auto", None)
+        comm._handle_failure(
+            status, kind, shown, plan.signature.op, plan.signature.root, "auto", None
+        )
 
 
 def by(algorithm: Callable[..., None], *arguments: Any) -> Build:
@@ -147,6 +191,12 @@ def in_place(call: Call) -> Build:
     def build(runner: Runner) -> Schedule:
         if len(runner.layout.nodes) == 1:
             return by(on_one_node)(runner)
-        return table.build(runner.layout, runner.transport.rank, call, runner.choose(call, with_library=False), runner.pacing)
+        return table.build(
+            runner.layout,
+            runner.transport.rank,
+            call,
+            runner.choose(call, with_library=False),
+            runner.pacing,
+        )
 
     return build

@@ -1,4 +1,5 @@
-"""Interfaces: a transport, which moves bytes between ranks, and the parts of a communicator that reducers and algorithms call.
+"""Interfaces: a transport, which moves bytes between ranks, and the parts of a communicator that
+reducers and algorithms call.
 
 MpiTransport and ThreadTransport, in transport/, implement the transport.
 """
@@ -53,13 +54,21 @@ class Transport(Protocol):
 
     @property
     def under_way(self) -> array[int] | None:
-        """The count of messages in flight, which move only in waits and in `progress`; None if messages move by themselves."""
+        """The count of messages in flight, which move only in waits and in `progress`; None if
+        messages move by themselves.
+        """
 
     def send(self, x: Array, to: int, lane: int = 0) -> Pending:
-        """Start to send a contiguous array of at most 2**30 bytes. Messages are in order within a lane (0 to 15)."""
+        """Start to send a contiguous array of at most 2**30 bytes.
+
+        Messages are in order within a lane (0 to 15).
+        """
 
     def receive(self, x: Array, source: int, lane: int = 0) -> Pending:
-        """Start to receive into a contiguous array, which has as many bytes as the sender's. Flat uint8 may have more."""
+        """Start to receive into a contiguous array, which has as many bytes as the sender's.
+
+        Flat uint8 may have more.
+        """
 
     def progress(self) -> None:
         """Move the messages in flight, while this rank waits elsewhere."""
@@ -74,43 +83,68 @@ class Transport(Protocol):
         """Return the root's `value` on all ranks, without comparing calls (see transport/tree.py)."""
 
     def allreduce_object(self, value: Any, combine: Callable[[Any, Any], Any]) -> Any:
-        """Return the ranks' combined values on all ranks, without comparing calls. So votes.py serves transports too."""
+        """Return the ranks' combined values on all ranks, without comparing calls.
+
+        So votes.py serves transports too.
+        """
 
     def split(self, color: int | None, key: int) -> Transport | None:
-        """Return a transport among the ranks with the same color, ordered by (key, rank); None if color is None."""
+        """Return a transport among the ranks with the same color, ordered by (key, rank); None if
+        color is None.
+        """
 
     def among(self, members: Sequence[int], tag: int) -> Transport:
-        """Return a transport among these ranks, in this order. Only the members call it, all with the same tag."""
+        """Return a transport among these ranks, in this order.
+
+        Only the members call it, all with the same tag.
+        """
 
     def node_color(self) -> int:
         """Return an integer that is equal on ranks that share memory."""
 
     def shared(self, bytes_per_rank: int) -> Array | None:
-        """Return size * bytes_per_rank zeroed, aligned bytes that all ranks address; None on all ranks if that is impossible."""
+        """Return size * bytes_per_rank zeroed, aligned bytes that all ranks address; None on all
+        ranks if that is impossible.
+        """
 
     def on_failure(self, release: Callable[[], None]) -> None:
-        """Register `release`, which is called when this transport finds that another rank has failed."""
+        """Register `release`, which is called when this transport finds that another rank has
+        failed.
+        """
 
     def revoke(self) -> None:
-        """End all ranks' waits with RankFailed, on this transport and on the transports split from it that include this rank.
+        """End all ranks' waits with RankFailed, on this transport and on the transports split from
+        it that include this rank.
 
         Only transports whose ranks may survive failures support it.
         """
 
     def shrink(self) -> Transport:
-        """Return a transport among the surviving ranks, in their old order. All survivors call it, after `revoke`."""
+        """Return a transport among the surviving ranks, in their old order.
+
+        All survivors call it, after `revoke`.
+        """
 
     def grow(self, count: int, command: Sequence[str]) -> Transport:
-        """Start `count` new ranks with this command, and return a transport of all ranks followed by the new ranks."""
+        """Start `count` new ranks with this command, and return a transport of all ranks followed
+        by the new ranks.
+        """
 
     def connect_all(self) -> None:
-        """Exchange an empty message with every other rank, after `grow`, so that any rank can report a failure to all later."""
+        """Exchange an empty message with every other rank, after `grow`, so that any rank can
+        report a failure to all later.
+        """
 
     def all_agree(self, fine: bool) -> bool:
-        """Return, on all survivors, whether `fine` is True on all of them and no rank has failed. It works after `revoke` too."""
+        """Return, on all survivors, whether `fine` is True on all of them and no rank has failed.
+
+        It works after `revoke` too.
+        """
 
     def why_not_elastic(self, growing: bool) -> str:
-        """Return why ranks cannot survive failures, or (`growing`) why new ranks cannot be started; empty if they can."""
+        """Return why ranks cannot survive failures, or (`growing`) why new ranks cannot be started;
+        empty if they can.
+        """
 
     def serves_threads(self) -> bool:
         """Return whether any thread may use the transport, one at a time."""
@@ -160,7 +194,9 @@ class Collectives(Protocol):
     def alltoall(self, x: Array) -> Array:
         """As Communicator.alltoall."""
 
-    def exchange_each(self, arrays: Iterable[Array], own: Callable[[Array], Array]) -> Iterator[Array]:
+    def exchange_each(
+        self, arrays: Iterable[Array], own: Callable[[Array], Array]
+    ) -> Iterator[Array]:
         """As Communicator.exchange_each."""
 
 

@@ -1,14 +1,16 @@
 """Rank failure: what the surviving ranks do when a peer dies, and the spare ranks that replace it.
 
-1. A wait for the dead peer raises RankFailed (transport/mpi/requests.py, transport/shared_memory/node.py, executors/native.py).
-   A frozen peer shows only at the timeout (watchdog/timeouts.py).
+1. A wait for the dead peer raises RankFailed (transport/mpi/requests.py,
+   transport/shared_memory/node.py, executors/native.py). A frozen peer shows only at the timeout
+   (watchdog/timeouts.py).
 2. By default the error is not caught, and job.py aborts all ranks.
-3. Under ULFM (transport/mpi/ulfm.py) the survivors revoke their transport, vote (`run_and_agree`, `all_or_none`) and continue on
-a
-   transport of the surviving ranks (`Membership.shrink`). train/elastic/recover.py then restores the training state.
+3. Under ULFM (transport/mpi/ulfm.py) the survivors revoke their transport, vote (`run_and_agree`,
+`all_or_none`) and continue on a
+   transport of the surviving ranks (`Membership.shrink`). train/elastic/recover.py then restores
+   the training state.
 
-The training ranks are always the first and the spare ranks the last: MPI_Comm_shrink keeps the order, and the lowest spare ranks
-replace ranks that failed.
+The training ranks are always the first and the spare ranks the last: MPI_Comm_shrink keeps the
+order, and the lowest spare ranks replace ranks that failed.
 """
 
 from __future__ import annotations
@@ -33,17 +35,20 @@ from hpcai.errors import RankFailed, RanksLost, UsageError
 T = TypeVar("T")
 
 POLL_S, ANSWER_S = 0.005, 5.0
-"""The interval at which a spare rank checks whether it is needed, and the timeout of its answer at the end of the run."""
+"""The interval at which a spare rank checks whether it is needed, and the timeout of its answer at
+the end of the run.
+"""
 
 
 def training_ranks(ranks: int, spares: int) -> int:
-    """Return how many of `ranks` train if `spares` wait. Raises: UsageError if there are spares and fewer than 2 ranks would
-    train.
+    """Return how many of `ranks` train if `spares` wait.
+
+    Raises: UsageError if there are spares and fewer than 2 ranks would train.
     """
     if spares and ranks - spares < 2:
         raise UsageError(
-            f"--spare-ranks {spares} of {counted(ranks, 'rank')}: 2 at least must train, so that a spare rank can copy the "
-            f"state of another; start {2 + spares - ranks} more"
+            f"--spare-ranks {spares} of {counted(ranks, 'rank')}: 2 at least must train, so that "
+            f"a spare rank can copy the state of another; start {2 + spares - ranks} more"
         )
     return ranks - spares
 
@@ -54,8 +59,9 @@ class Membership:
 
     world: the transport of all surviving ranks. target_size: how many ranks should train.
     initial_spares, spares: how many ranks waited at the start, and how many wait now.
-    given_up: the errors of failed waits, kept until a step is done. Their frames keep arrays alive into which a message may still
-    arrive: MPI drops late messages, but not the rest of a message that is longer than a packet.
+    given_up: the errors of failed waits, kept until a step is done. Their frames keep arrays alive
+    into which a message may still arrive: MPI drops late messages, but not the rest of a message
+    that is longer than a packet.
     """
 
     world: Transport
@@ -74,7 +80,10 @@ class Membership:
         self.world = survivors.shrink(self.world)
 
     def training(self, spare: bool = False) -> Transport | None:
-        """Count the spare ranks, and return the transport of the training ranks; None on a spare rank (`spare`). Collective.
+        """Count the spare ranks, and return the transport of the training ranks; None on a spare
+        rank (`spare`).
+
+        Collective.
 
         Raises: RankFailed, on all ranks.
         """
@@ -82,7 +91,9 @@ class Membership:
             return self.world
 
         def count_spares() -> Transport | None:
-            watch.spare_processes[:] = self.world.allreduce_object([host.this_process(0)] if spare else [], operator.add)
+            watch.spare_processes[:] = self.world.allreduce_object(
+                [host.this_process(0)] if spare else [], operator.add
+            )
             self.spares = len(watch.spare_processes)
             return self._first(self.world.size - self.spares)
 
@@ -94,7 +105,10 @@ class Membership:
         return min(self.spares, self.target_size - (self.world.size - self.spares))
 
     def with_spares(self) -> Transport | None:
-        """Return the transport of the training ranks and the needed spare ranks; None on the other spare ranks. Collective.
+        """Return the transport of the training ranks and the needed spare ranks; None on the other
+        spare ranks.
+
+        Collective.
 
         Raises: RankFailed, on all ranks.
         """
@@ -106,7 +120,10 @@ class Membership:
         return self.world.split(0 if self.world.rank < count else None, self.world.rank)
 
     def _voted(self, make: Callable[[], Transport | None]) -> Transport | None:
-        """Return the result of `make`. Raises: RankFailed on all ranks if it failed on any, for which the others would wait."""
+        """Return the result of `make`.
+
+        Raises: RankFailed on all ranks if it failed on any, for which the others would wait.
+        """
         outcome = run_and_agree(self.world, make, self.given_up)
         if outcome is None:
             raise RankFailed("another rank failed while the ranks agreed on who trains")
@@ -125,13 +142,17 @@ class Membership:
         return True
 
     def close(self) -> None:
-        """On training ranks, let the spare ranks end too, after the run has ended with or without an error.
+        """On training ranks, let the spare ranks end too, after the run has ended with or without
+        an error.
 
-        Rank 0 waits at most ANSWER_S for their answers, since they would take its end for a failure.
+        Rank 0 waits at most ANSWER_S for their answers, since they would take its end for a
+        failure.
         """
         flags = np.ones((self.spares, 1), np.int64)
         answers = list[Pending]()
-        for flag, rank in zip(flags, range(self.world.size - self.spares, self.world.size), strict=True):
+        for flag, rank in zip(
+            flags, range(self.world.size - self.spares, self.world.size), strict=True
+        ):
             with contextlib.suppress(RankFailed):
                 if self.world.rank == 0:
                     self.world.send(flag, rank).wait()
@@ -144,11 +165,16 @@ class Membership:
             watch.kill_frozen("the end")
 
 
-def run_and_agree(transport: Transport, make: Callable[[], T], given_up: list[RankFailed]) -> tuple[T] | None:
-    """Return the result of `make` in a tuple; None on all ranks if it raised RankFailed on any rank. Collective.
+def run_and_agree(
+    transport: Transport, make: Callable[[], T], given_up: list[RankFailed]
+) -> tuple[T] | None:
+    """Return the result of `make` in a tuple; None on all ranks if it raised RankFailed on any
+    rank.
 
-    Without the vote, a rank on which `make` succeeded would wait for a rank on which it failed. given_up: receives the error,
-    whose arrays must stay alive (see Membership).
+    Collective.
+
+    Without the vote, a rank on which `make` succeeded would wait for a rank on which it failed.
+    given_up: receives the error, whose arrays must stay alive (see Membership).
     """
     outcome = None
     try:
@@ -161,7 +187,9 @@ def run_and_agree(transport: Transport, make: Callable[[], T], given_up: list[Ra
 
 @contextlib.contextmanager
 def all_or_none(transport: Transport) -> Iterator[None]:
-    """Run a collective body. If a rank fails in it, all ranks raise RankFailed, even ranks that finished the body.
+    """Run a collective body.
+
+    If a rank fails in it, all ranks raise RankFailed, even ranks that finished the body.
 
     Frozen ranks of this node are killed promptly.
     """

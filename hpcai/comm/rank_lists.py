@@ -1,4 +1,5 @@
-"""Lists of ranks that take little memory: a `range` where the ranks follow a rule, else an array of 32-bit integers.
+"""Lists of ranks that take little memory: a `range` where the ranks follow a rule, else an array of
+32-bit integers.
 
 Equal lists have the same type, so they can be compared and hashed alike on all ranks.
 """
@@ -47,18 +48,27 @@ def as_array(ranks: Sequence[int]) -> Array:
 def joined(first: Sequence[int], second: Sequence[int]) -> Sequence[int]:
     """Return one compact list after another."""
     step = second[0] - first[-1]
-    if step and all(isinstance(part, range) and (len(part) == 1 or part.step == step) for part in (first, second)):
+    if step and all(
+        isinstance(part, range) and (len(part) == 1 or part.step == step)
+        for part in (first, second)
+    ):
         return range(first[0], second[-1] + step, step)
     return array("i", as_array(first).tobytes() + as_array(second).tobytes())
 
 
-def merged(first: dict[Key, Sequence[int]], second: dict[Key, Sequence[int]]) -> dict[Key, Sequence[int]]:
-    """Join the lists of equal keys. With this function `allreduce_object` groups the ranks by a key.
+def merged(
+    first: dict[Key, Sequence[int]], second: dict[Key, Sequence[int]]
+) -> dict[Key, Sequence[int]]:
+    """Join the lists of equal keys.
+
+    With this function `allreduce_object` groups the ranks by a key.
 
     >>> merged({"a": range(2)}, {"b": single(2), "a": single(3)})
     {'a': array('i', [0, 1, 3]), 'b': range(2, 3)}
     """
-    return first | {key: joined(first[key], ranks) if key in first else ranks for key, ranks in second.items()}
+    return first | {
+        key: joined(first[key], ranks) if key in first else ranks for key, ranks in second.items()
+    }
 
 
 def take(ranks: Sequence[int], indices: Sequence[int]) -> Sequence[int]:

@@ -16,12 +16,15 @@ MAX_PAUSE_S = 0.01
 
 
 def through_host(
-    arrays: Iterable[Array], run: Callable[..., Iterator[Array]], own: Callable[[Array], Array] | None = None
+    arrays: Iterable[Array],
+    run: Callable[..., Iterator[Array]],
+    own: Callable[[Array], Array] | None = None,
 ) -> Iterator[Array]:
-    """Call `run`, a collective on several arrays in turn, with host copies of GPU arrays, and copy its results back.
+    """Call `run`, a collective on several arrays in turn, with host copies of GPU arrays, and copy
+    its results back.
 
-    own: the function that `run` applies to each received array (see Communicator.exchange_each). It gets an array of the same
-    library as the sent array.
+    own: the function that `run` applies to each received array (see Communicator.exchange_each). It
+    gets an array of the same library as the sent array.
     """
     taken = deque[Array]()
     libraries = deque[Any]()
@@ -41,7 +44,9 @@ def through_host(
 
 
 def _copy_back(x: Array, gathered: Array) -> Array:
-    """Return the GPU array `x`, filled with the gathered values; for a host array return `gathered` itself."""
+    """Return the GPU array `x`, filled with the gathered values; for a host array return `gathered`
+    itself.
+    """
     if namespace(x) is np:
         return gathered
     copy_into(x, gathered)

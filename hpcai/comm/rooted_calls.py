@@ -45,15 +45,32 @@ def reduce(comm: PlanningComm, x: Any, op: Any, root: int, out: Any) -> Any:
 
 
 def _plan_reduce(comm: PlanningComm, source: Array, op: str, root: int) -> Plan:
-    """Its details say whether the values must be converted. Then the plan only compares the calls, and an all-reduce follows."""
+    """Its details say whether the values must be converted.
+
+    Then the plan only compares the calls, and an all-reduce follows.
+    """
     dtype = source.dtype
     check(comm, "reduce", checks.type_problem("reduce", source) or checks.op_problem("reduce", op))
-    check(comm, "reduce", checks.fold_problem("reduce", dtype, op) or checks.root_problem("reduce", root, comm.size))
+    check(
+        comm,
+        "reduce",
+        checks.fold_problem("reduce", dtype, op) or checks.root_problem("reduce", root, comm.size),
+    )
     call = call_of("reduce", source, op, root, comm.size)
-    is_converted = call.widens or dtype.kind == "b" or op in checks.LOGICAL or (op == "mean" and dtype.kind in "iu")
+    is_converted = (
+        call.widens
+        or dtype.kind == "b"
+        or op in checks.LOGICAL
+        or (op == "mean" and dtype.kind in "iu")
+    )
     build = plans.in_place(Call("agree")) if is_converted else plans.by(rooted.reduce, call)
     return plans.make(
-        comm, Signature("reduce", source.shape, dtype, op, root), DATA, build, is_converted, (dtype, checks.FOLD_NAMES[op])
+        comm,
+        Signature("reduce", source.shape, dtype, op, root),
+        DATA,
+        build,
+        is_converted,
+        (dtype, checks.FOLD_NAMES[op]),
     )
 
 
@@ -72,9 +89,19 @@ def gather(comm: PlanningComm, x: Any, root: int, out: Any) -> Any:
 
 def _plan_gather(comm: PlanningComm, source: Array, root: int) -> Plan:
     """Its details are the shape of the result."""
-    check(comm, "gather", checks.type_problem("gather", source) or checks.root_problem("gather", root, comm.size))
+    check(
+        comm,
+        "gather",
+        checks.type_problem("gather", source) or checks.root_problem("gather", root, comm.size),
+    )
     signature = Signature("gather", source.shape, source.dtype, root=root)
-    return plans.make(comm, signature, DATA, plans.by(rooted.gather, source.nbytes, root), (comm.size, *source.shape))
+    return plans.make(
+        comm,
+        signature,
+        DATA,
+        plans.by(rooted.gather, source.nbytes, root),
+        (comm.size, *source.shape),
+    )
 
 
 class Part(NamedTuple):
@@ -97,13 +124,22 @@ def scatter(comm: PlanningComm, x: Any, root: int, out: Any) -> Any:
     if comm.rank == root:
         source = source_of(comm, "scatter", x)
         if source.shape[:1] != (comm.size,) or source.dtype.hasobject:
-            check(comm, "scatter", checks.type_problem("scatter", source) or checks.rows_problem("scatter", source, comm.size))
-        part, header[0] = _described(source.shape, source.dtype, "numpy" if x is source else foreign.library_of(x))
+            check(
+                comm,
+                "scatter",
+                checks.type_problem("scatter", source)
+                or checks.rows_problem("scatter", source, comm.size),
+            )
+        part, header[0] = _described(
+            source.shape, source.dtype, "numpy" if x is source else foreign.library_of(x)
+        )
     comm._calls += 1
     plans.run(comm, opening, header, NOTHING)
     digest = header.item()
     part = comm.plans.descriptions.get(digest) or _learn_description(comm, digest, part, root)
-    plan = comm.plans.get((key, digest)) or comm.plans.keep((key, digest), _plan_scatter(comm, part, root))
+    plan = comm.plans.get((key, digest)) or comm.plans.keep(
+        (key, digest), _plan_scatter(comm, part, root)
+    )
     result = result_for(comm, "scatter", part.shape, source, out, part.dtype)
     plans.run(comm, plan, result, source)
     if out is None and comm.rank != root:
@@ -115,7 +151,9 @@ def scatter(comm: PlanningComm, x: Any, root: int, out: Any) -> Any:
 def _described(shape: tuple[int, ...], dtype: np.dtype, library: str) -> tuple[Part, int]:
     """Return the description of the parts of an array, and its digest."""
     part = Part(shape[1:], dtype, library)
-    return part, int.from_bytes(hashlib.sha256(repr(part).encode()).digest()[:DIGEST_BYTES], "little", signed=True)
+    return part, int.from_bytes(
+        hashlib.sha256(repr(part).encode()).digest()[:DIGEST_BYTES], "little", signed=True
+    )
 
 
 def _learn_description(comm: PlanningComm, digest: int, part: Part | None, root: int) -> Part:
@@ -123,7 +161,9 @@ def _learn_description(comm: PlanningComm, digest: int, part: Part | None, root:
     known = comm.plans.descriptions
     if len(known) >= MAX_DESCRIPTIONS:
         known.clear()
-    learned: Part = objects.broadcast(comm.transport, comm._collective_of("scatter", root), part, root)
+    learned: Part = objects.broadcast(
+        comm.transport, comm._collective_of("scatter", root), part, root
+    )
     known[digest] = learned
     return learned
 

@@ -1,4 +1,6 @@
-"""Runs a communicator's collectives as schedules: it chooses an algorithm, builds its schedule once, and executes it."""
+"""Runs a communicator's collectives as schedules: it chooses an algorithm, builds its schedule
+once, and executes it.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,9 @@ from hpcai.ops import native
 NOTHING = np.empty(0, np.uint8)
 
 ONLY_COMPARED = 2
-"""Added to the first number of a key whose call is compared and not run, so that it has a digest of its own."""
+"""Added to the first number of a key whose call is compared and not run, so that it has a digest of
+its own.
+"""
 
 CODED_DIGEST = 0x636F_6465_645F_5F5F
 """Changes the digest of a coded call, so that no rank can take a frame for plain bytes."""
@@ -34,17 +38,22 @@ CODED_DIGEST = 0x636F_6465_645F_5F5F
 
 def call_of(kind: str, x: Array, op: str, root: int, size: int) -> Call:
     """Return what the schedule of a collective of `size` ranks depends on."""
-    widens = bool(op) and size > 2 and accumulation_dtype(x.dtype) != x.dtype  # a single fold rounds once anyway
+    # a single fold rounds once anyway
+    widens = bool(op) and size > 2 and accumulation_dtype(x.dtype) != x.dtype
     return Call(kind, x.size, x.itemsize, widens, size if op == "mean" else 1, int(root))
 
 
 class Runner:
     """The collectives of one rank that need messages.
 
-    layout: the one that the schedules follow. On a single node without shared memory, each rank counts as a node.
-    node_transport: among the ranks of this rank's node; None if it is alone there, or if there is one node.
-    memory: the shared memory of this rank's node; None if the rank is alone there, or if the ranks have none.
-    selection: by which "auto" chooses; None if all ranks share memory, where only named algorithms need messages.
+    layout: the one that the schedules follow. On a single node without shared memory, each rank
+    counts as a node.
+    node_transport: among the ranks of this rank's node; None if it is alone there, or if there is
+    one node.
+    memory: the shared memory of this rank's node; None if the rank is alone there, or if the ranks
+    have none.
+    selection: by which "auto" chooses; None if all ranks share memory, where only named algorithms
+    need messages.
     why_python: why the Python executor runs the schedules; empty if the native executor does.
     links: chooses how the messages of long calls travel.
     """
@@ -62,7 +71,9 @@ class Runner:
         elif memory is None and layout.largest > 1:
             self._join_node()
         self._shape = table.WorldShape.of(self.layout)
-        self._eager_bytes = links.eager_bytes(transport) if memory is None and layout.size == 2 else 0
+        self._eager_bytes = (
+            links.eager_bytes(transport) if memory is None and layout.size == 2 else 0
+        )
         self.why_python = native_executor.why_not(transport)
         if self.node_transport is not None and self.memory is None:
             self.why_python = self.why_python or "the ranks of this node share no memory"
@@ -84,7 +95,11 @@ class Runner:
     def _node_collective(self) -> NodeCollective | None:
         if self.memory is not None:
             return partial(on_node.in_memory, self.memory)
-        return None if self.node_transport is None else partial(on_node.by_messages, self.node_transport)
+        return (
+            None
+            if self.node_transport is None
+            else partial(on_node.by_messages, self.node_transport)
+        )
 
     @property
     def waiting_since(self) -> float:
@@ -94,12 +109,19 @@ class Runner:
 
     @property
     def waited_s(self) -> float:
-        """As Communicator.waited_s. On one node an opening is a barrier of the communicator's memory, which counts itself."""
+        """As Communicator.waited_s.
+
+        On one node an opening is a barrier of the communicator's memory, which counts itself.
+        """
         return 0.0 if len(self.layout.nodes) == 1 else self.executor.waited_s + self._coded.waited_s
 
     def limit_waits(self, seconds: float) -> None:
         """Set the timeout of the executor and of the node."""
-        for part in (self.executor.native, self.node_transport, None if self.memory is None else self.memory.native):
+        for part in (
+            self.executor.native,
+            self.node_transport,
+            None if self.memory is None else self.memory.native,
+        ):
             if part is not None:
                 part.timeout_s = seconds
 
@@ -109,29 +131,42 @@ class Runner:
         return self._execute(digest, Call("agree"), NOTHING, "", "", name, Way())
 
     def run(self, key: checks.Key, kind: str, x: Array, op: str, root: int, algorithm: str) -> int:
-        """Compare a collective with the other ranks' calls, and run it on the flat array x. Return as `agree`."""
+        """Compare a collective with the other ranks' calls, and run it on the flat array x.
+
+        Return as `agree`.
+        """
         call = call_of(kind, x, op, root, self.layout.size)
         if algorithm == "auto":
             algorithm = self.choose(call)
         if algorithm == "mpi" and op == "prod" and x.dtype.kind == "c":
-            algorithm = "ring"  # a library may round a * b and b * a differently, so that ranks would get different bytes
+            # a library may round a * b and b * a differently, so that ranks would get different
+            # bytes
+            algorithm = "ring"
         if algorithm == "mpi" and op in checks.BIT_OPERATIONS:
             algorithm = "ring"
         if links.is_long(call, algorithm):
             return self._run_long(key, call, x, op, algorithm)
-        status = self._execute(checks.digest(key), call, x, op, algorithm, kind, Way(has_fast_path=algorithm != "mpi"))
+        status = self._execute(
+            checks.digest(key), call, x, op, algorithm, kind, Way(has_fast_path=algorithm != "mpi")
+        )
         if status == DONE and algorithm == "mpi" and x.size:
             self._run_library(x, op)
         return status
 
     def choose(self, call: Call, with_library: bool = True) -> str:
-        """Return the algorithm that "auto" stands for. with_library: whether that may be MPI_Allreduce."""
+        """Return the algorithm that "auto" stands for.
+
+        with_library: whether that may be MPI_Allreduce.
+        """
         assert self.selection is not None
         constants = self.selection.constants
         if not with_library:
             constants = constants._replace(library_call_s=0.0, library_byte_s=0.0)
         algorithm = cost_model.choose_for(call, self._shape, constants)
-        if algorithm == table.SHORT and self._eager_bytes < call.length * call.fold_itemsize <= 2 * self._eager_bytes:
+        if (
+            algorithm == table.SHORT
+            and self._eager_bytes < call.length * call.fold_itemsize <= 2 * self._eager_bytes
+        ):
             return "hierarchical"  # its halves need no handshake
         return algorithm
 
@@ -147,21 +182,31 @@ class Runner:
         if (status := self._execute(digest, call, x, op, algorithm, call.kind, way)) != DONE:
             return status
         self.links.count(call, x.dtype)
-        if way.link == LinkKind.ZERO_COPY:  # a rank that left the call by an error may have changed bytes that were on their way
+        if way.link == LinkKind.ZERO_COPY:
+            # a rank that left the call by an error may have changed bytes that were on their way
             return self.agree(key, call.kind)
         return DONE
 
-    def _execute(self, digest: int, call: Call, x: Array, op: str, algorithm: str, name: str, way: Way) -> int:
+    def _execute(
+        self, digest: int, call: Call, x: Array, op: str, algorithm: str, name: str, way: Way
+    ) -> int:
         executor = self.links.executor_of(way)
         status = executor.run(digest, x, name)
         if status == NOT_HERE:
-            schedule = table.build(self.layout, self.transport.rank, call, algorithm, way.pacing or self.pacing)
-            executor.add(digest, Routine(schedule, x.dtype, checks.FOLD_NAMES[op], way.has_fast_path, way.link))
+            schedule = table.build(
+                self.layout, self.transport.rank, call, algorithm, way.pacing or self.pacing
+            )
+            executor.add(
+                digest,
+                Routine(schedule, x.dtype, checks.FOLD_NAMES[op], way.has_fast_path, way.link),
+            )
             status = executor.run(digest, x, name)
         return status
 
     def _run_library(self, x: Array, op: str) -> None:
-        """Run MPI_Allreduce and unify NaNs: the library may add in another order on each rank, and so produce different NaNs."""
+        """Run MPI_Allreduce and unify NaNs: the library may add in another order on each rank, and
+        so produce different NaNs.
+        """
         assert isinstance(self.transport, MpiTransport)
         native.in_default_float_mode(self.transport.library_allreduce, x, op)
         if op in ("sum", "mean", "prod") and x.dtype.kind not in "iu":

@@ -1,4 +1,7 @@
-"""The check that all ranks have the same values. Ranks compare digests, so its cost does not grow with the values or ranks."""
+"""The check that all ranks have the same values.
+
+Ranks compare digests, so its cost does not grow with the values or ranks.
+"""
 
 from __future__ import annotations
 
@@ -33,13 +36,21 @@ ABSENT = ValueDigest("", "nothing")
 
 
 def require(comm: Comparers, values: Mapping[str, Any], advice: str = "") -> None:
-    """Raise UsageError, on all ranks, for the first of these values that differs between rank 0 and another. Collective."""
+    """Raise UsageError, on all ranks, for the first of these values that differs between rank 0 and
+    another.
+
+    Collective.
+    """
     if problem := difference(comm, values):
         raise UsageError(f"{problem}; {advice}" if advice else problem)
 
 
 def difference(comm: Comparers, values: Mapping[str, Any]) -> str:
-    """Describe, on all ranks, the first difference between rank 0 and the lowest other rank; empty if none. Collective."""
+    """Describe, on all ranks, the first difference between rank 0 and the lowest other rank; empty
+    if none.
+
+    Collective.
+    """
     try:
         own = {name: _digest_of(name, value) for name, value in values.items()}
         problem = ""
@@ -50,7 +61,9 @@ def difference(comm: Comparers, values: Mapping[str, Any]) -> str:
     return votes.first(comm, problem or _first_difference(of_root, own, comm.rank)) or ""
 
 
-def _first_difference(of_root: dict[str, ValueDigest], own: dict[str, ValueDigest], rank: int) -> str:
+def _first_difference(
+    of_root: dict[str, ValueDigest], own: dict[str, ValueDigest], rank: int
+) -> str:
     for name in of_root | own:
         expected = of_root.get(name, ABSENT)
         got = own.get(name, ABSENT)
@@ -58,9 +71,13 @@ def _first_difference(of_root: dict[str, ValueDigest], own: dict[str, ValueDiges
             continue
         if expected.shown == got.shown:
             return (
-                f"{name}: expected the same on all ranks, got {expected.shown} with other contents on rank {rank} than on rank 0"
+                f"{name}: expected the same on all ranks, got {expected.shown} with other contents "
+                f"on rank {rank} than on rank 0"
             )
-        return f"{name}: expected the same on all ranks, got {expected.shown} on rank 0 and {got.shown} on rank {rank}"
+        return (
+            f"{name}: expected the same on all ranks, got {expected.shown} on rank 0 and "
+            f"{got.shown} on rank {rank}"
+        )
     return ""
 
 
@@ -68,7 +85,9 @@ def _digest_of(name: str, value: Any) -> ValueDigest:
     try:
         digest = _hashed(_canonical(value).encode(errors="backslashreplace"))
     except (TypeError, RecursionError, UsageError) as error:
-        raise UsageError(f"{name}: expected a value that ranks can compare, got {type(value).__name__}: {error}") from None
+        raise UsageError(
+            f"{name}: expected a value that ranks can compare, got {type(value).__name__}: {error}"
+        ) from None
     if _is_array(value):
         return ValueDigest(digest, f"an array {tuple(value.shape)} of {value.dtype}")
     return ValueDigest(digest, short_repr(value))
@@ -78,12 +97,16 @@ def _canonical(value: Any) -> str:
     """Return a text that is equal for equal values, whatever the order of their dicts and sets."""
     if isinstance(value, (np.number, np.bool_, np.str_)):
         return repr(value.item())
-    if value is None or isinstance(value, (bool, int, float, complex, str, bytes, range, slice, np.dtype)):
+    if value is None or isinstance(
+        value, (bool, int, float, complex, str, bytes, range, slice, np.dtype)
+    ):
         return repr(value)
     if isinstance(value, os.PathLike):
         return repr(os.fspath(value))
     if isinstance(value, Mapping):
-        return f"dict{sorted((_canonical(key), _canonical(member)) for key, member in value.items())}"
+        return (
+            f"dict{sorted((_canonical(key), _canonical(member)) for key, member in value.items())}"
+        )
     if isinstance(value, Set):
         return f"set{sorted(map(_canonical, value))}"
     if isinstance(value, (list, tuple)):
@@ -94,11 +117,15 @@ def _canonical(value: Any) -> str:
 
 
 def _is_array(value: Any) -> bool:
-    return hasattr(type(value), "__dlpack__") and hasattr(value, "shape") and hasattr(value, "dtype")
+    return (
+        hasattr(type(value), "__dlpack__") and hasattr(value, "shape") and hasattr(value, "dtype")
+    )
 
 
 def _canonical_array(value: Any) -> str:
-    array = foreign.as_numpy(foreign.Borrowed(value, writable=False).view if foreign.is_torch(value) else value)
+    array = foreign.as_numpy(
+        foreign.Borrowed(value, writable=False).view if foreign.is_torch(value) else value
+    )
     if array.dtype.hasobject:
         return _canonical(array.tolist())
     contents = np.ascontiguousarray(array).reshape(-1).view(np.uint8)

@@ -1,7 +1,8 @@
 """Reductions of Python's and numpy's numbers, whose types may differ between the ranks.
 
-One short all-reduce of f64 carries the value, and flags for the types that occur. That is all for floats and for integers whose
-result f64 holds exactly. If any rank has another number, such as a huge integer, the ranks combine Python values instead.
+One short all-reduce of f64 carries the value, and flags for the types that occur. That is all for
+floats and for integers whose result f64 holds exactly. If any rank has another number, such as a
+huge integer, the ranks combine Python values instead.
 """
 
 from __future__ import annotations
@@ -24,13 +25,21 @@ _TYPES = (float, int, complex, np.number, np.bool_, bfloat16.type)
 
 
 class Flag(NamedTuple):
-    """Two values of a flag. Its reduction by an operation is `unset` only if it is unset on all ranks."""
+    """Two values of a flag.
+
+    Its reduction by an operation is `unset` only if it is unset on all ranks.
+    """
 
     unset: float
     set: float
 
 
-FLAGS = {"sum": Flag(0.0, 1.0), "max": Flag(0.0, 1.0), "min": Flag(0.0, -1.0), "prod": Flag(1.0, 0.0)}
+FLAGS = {
+    "sum": Flag(0.0, 1.0),
+    "max": Flag(0.0, 1.0),
+    "min": Flag(0.0, -1.0),
+    "prod": Flag(1.0, 0.0),
+}
 
 
 def _maximum(a: Any, b: Any) -> Any:
@@ -65,7 +74,10 @@ def is_number(x: Any) -> bool:
 def problem(kind: str, x: Any, op: str) -> Exception | None:
     """Return the error for a number that a known operation does not take, else None."""
     if op in ("max", "min") and isinstance(x, complex | np.complexfloating):
-        return TypeError(f'{kind} of a complex number expected op "sum", "mean" or "prod", got {op!r}, which needs an order')
+        return TypeError(
+            f'{kind} of a complex number expected op "sum", "mean" or "prod", got {op!r}, which '
+            "needs an order"
+        )
     if op in ("band", "bor", "bxor") and not isinstance(x, int | np.integer | np.bool_):
         return TypeError(f"{kind} with op {op!r} expected an integer or a bool, got {x!r}")
     return None
@@ -90,7 +102,9 @@ def to_slots(x: Any, op: str, size: int) -> Array:
 
 
 def from_slots(slots: Array, x: Any, op: str, size: int) -> Any:
-    """Return the result from the reduced slots; None, on all ranks, if they must combine Python values."""
+    """Return the result from the reduced slots; None, on all ranks, if they must combine Python
+    values.
+    """
     value, has_f64, has_f32, has_other = slots.tolist()
     unset = FLAGS[fold_of(op)].unset
     if has_other != unset:
@@ -104,7 +118,9 @@ def from_slots(slots: Array, x: Any, op: str, size: int) -> Any:
     return value if op == "mean" else int(value)
 
 
-def combine(allreduce_object: Callable[[Any, Callable[[Any, Any], Any]], Any], x: Any, op: str, size: int) -> Any:
+def combine(
+    allreduce_object: Callable[[Any, Callable[[Any, Any], Any]], Any], x: Any, op: str, size: int
+) -> Any:
     """Return the result by Python's arithmetic, in which integers never overflow. Collective."""
     value = x.item() if isinstance(x, np.generic) else x
     if op in ("land", "lor", "lxor"):
@@ -116,7 +132,10 @@ def combine(allreduce_object: Callable[[Any, Callable[[Any, Any], Any]], Any], x
 
 
 def _is_exact(x: Any, op: str, size: int) -> bool:
-    """Return whether f64 reduces such integers exactly. The largest of bools is no integer, but a bool."""
+    """Return whether f64 reduces such integers exactly.
+
+    The largest of bools is no integer, but a bool.
+    """
     if isinstance(x, bool | np.bool_):
         return op in ("sum", "mean")
     return isinstance(x, int | np.integer) and op != "prod" and abs(int(x)) * size <= EXACT_LIMIT

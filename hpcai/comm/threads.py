@@ -1,4 +1,6 @@
-"""Ranks as threads of one process: the same communicator and algorithms without MPI, for tests, doctests and debugging."""
+"""Ranks as threads of one process: the same communicator and algorithms without MPI, for tests,
+doctests and debugging.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +18,12 @@ T = TypeVar("T")
 def run(size: int, program: Callable[..., T], *args: Any) -> list[T]:
     """Call `program(comm, *args)` on `size` ranks, each a thread of this process.
 
-    Args:   size: the number of ranks.
-            program: takes a rank's `Communicator` and `args`.
+    Args:
+        size: the number of ranks.
+        program: takes a rank's `Communicator` and `args`.
     Returns: the results of the ranks, in rank order.
-    Raises: the error of the lowest rank that failed by itself. The ranks that wait for it end with RankFailed.
+    Raises: the error of the lowest rank that failed by itself. The ranks that wait for it end with
+        RankFailed.
 
     >>> run(3, lambda comm: comm.allgather_object(comm.rank ** 2))
     [[0, 1, 4], [0, 1, 4], [0, 1, 4]]
@@ -36,7 +40,10 @@ def run(size: int, program: Callable[..., T], *args: Any) -> list[T]:
             errors[rank] = error
             world.fail()
 
-    threads = [threading.Thread(target=body, args=(rank,), daemon=True, name=f"rank {rank}") for rank in range(size)]
+    threads = [
+        threading.Thread(target=body, args=(rank,), daemon=True, name=f"rank {rank}")
+        for rank in range(size)
+    ]
     for thread in threads:
         thread.start()
     for thread in threads:

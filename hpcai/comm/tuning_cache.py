@@ -1,4 +1,6 @@
-"""The cache of what `python -m hpcai.doctor` has measured: one JSON file per topic, with an entry per machine."""
+"""The cache of what `python -m hpcai.doctor` has measured: one JSON file per topic, with an entry
+per machine.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,9 @@ def machine() -> str:
 
 
 def vendor() -> str:
-    """Return the processor's vendor as it names itself, such as GenuineIntel; empty if it is not known."""
+    """Return the processor's vendor as it names itself, such as GenuineIntel; empty if it is not
+    known.
+    """
     return _cpuinfo("vendor_id")
 
 
@@ -41,7 +45,10 @@ def _cpuinfo(field: str) -> str:
 
 
 def read(name: str, parse: Callable[[Mapping[str, Any]], T]) -> dict[str, T]:
-    """Return the entries of a file that `parse` accepts. Other entries may come from a newer version and have more fields."""
+    """Return the entries of a file that `parse` accepts.
+
+    Other entries may come from a newer version and have more fields.
+    """
     parsed = {}
     for key, entry in _entries(name).items():
         with contextlib.suppress(ValueError, TypeError, AttributeError, KeyError):
@@ -64,4 +71,8 @@ def _entries(name: str) -> dict[str, Any]:
         content = json.loads(cache_file(name).read_text())
     except (OSError, ValueError, RecursionError):
         return {}
-    return {key: entry for key, entry in content.items() if isinstance(entry, dict)} if isinstance(content, dict) else {}
+    return (
+        {key: entry for key, entry in content.items() if isinstance(entry, dict)}
+        if isinstance(content, dict)
+        else {}
+    )

@@ -1,4 +1,7 @@
-"""allgatherv and alltoallv. The counts travel first, in a *header*; then the data moves on the node, padded, or by a plan."""
+"""allgatherv and alltoallv.
+
+The counts travel first, in a *header*; then the data moves on the node, padded, or by a plan.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +27,11 @@ COUNT_BYTES = 8
 
 
 class Lengths(NamedTuple):
-    """The parts that a rank gets: for each rank of its node the rows before the part, in it, and in that rank's whole source.
+    """The parts that a rank gets: for each rank of its node the rows before the part, in it, and in
+    that rank's whole source.
 
-    They are views of the array in which the counts travel. short_bytes: see `hierarchical.short_offer_bytes`.
+    They are views of the array in which the counts travel. short_bytes: see
+    `hierarchical.short_offer_bytes`.
     """
 
     offsets: Array
@@ -44,11 +49,16 @@ class Received(NamedTuple):
 
 
 class LengthsHeader:
-    """The array in which the counts of an all-gather travel. previous: this rank's count in the last call."""
+    """The array in which the counts of an all-gather travel.
+
+    previous: this rank's count in the last call.
+    """
 
     def __init__(self, size: int, row_bytes: int):
         self.array = np.zeros(size, np.int64)
-        self.on_node = Lengths(np.zeros_like(self.array), self.array, self.array, row_bytes, short_offer_bytes(1))
+        self.on_node = Lengths(
+            np.zeros_like(self.array), self.array, self.array, row_bytes, short_offer_bytes(1)
+        )
         self.previous = -1
 
 
@@ -66,7 +76,9 @@ def allgatherv(comm: PlanningComm, x: Any, out: Any, return_counts: bool) -> Any
         result = _concatenate_on_node(comm, opening, header.on_node, source, out)
         counts = header.array
     else:
-        header.array[comm.rank] = rows if rows == header.previous else rows + padded.tag(rows, has_changed=True)
+        header.array[comm.rank] = (
+            rows if rows == header.previous else rows + padded.tag(rows, has_changed=True)
+        )
         header.previous = rows
         plans.run(comm, opening, header.array, NOTHING, source)
         result, counts = _allgather_between_nodes(comm, key, opening, source, out)
@@ -81,7 +93,9 @@ def _plan_lengths(comm: PlanningComm, source: Array) -> Plan:
     return plans.make(comm, signature, HEADER, build, LengthsHeader(comm.size, _row_bytes(source)))
 
 
-def _allgather_between_nodes(comm: PlanningComm, key: Hashable, opening: Plan, source: Array, out: Any) -> tuple[Array, Any]:
+def _allgather_between_nodes(
+    comm: PlanningComm, key: Hashable, opening: Plan, source: Array, out: Any
+) -> tuple[Array, Any]:
     """Move the data, and return the result and its counts."""
     header = opening.details
     with_counts = (key, header.array.tobytes())
@@ -97,37 +111,50 @@ def _allgather_between_nodes(comm: PlanningComm, key: Hashable, opening: Plan, s
             return result, counts
         received = Received(shape, np.array(counts, np.int64))
         build = plans.by(uneven.allgatherv, received.counts * row_bytes)
-        plan = comm.plans.keep(with_counts, plans.make(comm, opening.signature, DATA, build, received))
+        plan = comm.plans.keep(
+            with_counts, plans.make(comm, opening.signature, DATA, build, received)
+        )
     result = result_for(comm, "allgatherv", plan.details.shape, source, out)
     plans.run(comm, plan, result, source, source)
     return result, plan.details.counts
 
 
 class CountsHeader:
-    """The array in which the counts of an all-to-all travel: first a count for each rank, then a row for each rank of the node.
+    """The array in which the counts of an all-to-all travel: first a count for each rank, then a
+    row for each rank of the node.
 
-    A row has the offsets and the counts of the parts for the ranks which that rank serves (see algorithms/uneven.py), and the
-    length of the whole source. On one node only the rows are exchanged.
+    A row has the offsets and the counts of the parts for the ranks which that rank serves (see
+    algorithms/uneven.py), and the length of the whole source. On one node only the rows are
+    exchanged.
 
     sent: this rank's counts.
-    received: the view with the rows that each rank has for this rank; between nodes with tags (see padded.py).
+    received: the view with the rows that each rank has for this rank; between nodes with tags (see
+    padded.py).
     on_node: the views for a communicator on one node.
     """
 
     def __init__(self, place: Place, row_bytes: int):
         size = place.layout.size
-        served = uneven.served_ranks(place.layout, place.local_size) % (size + 1)  # NOBODY gets an empty part after the last
+        # NOBODY gets an empty part after the last
+        served = uneven.served_ranks(place.layout, place.local_size) % (size + 1)
         self._place = place
         self._columns = served.shape[1]
         total = np.full((place.local_size, 1), size)
         rows = np.hstack([served, size + 1 + served, total])
-        self._order = np.concatenate([size + 1 + np.arange(size), rows.reshape(-1)])  # of the bounds, followed by the counts
+        # of the bounds, followed by the counts
+        self._order = np.concatenate([size + 1 + np.arange(size), rows.reshape(-1)])
         self.array = np.zeros(len(self._order), np.int64)
         self._rows = self.array[size:].reshape(rows.shape)
         self._written = self.array
         self._arguments: tuple[Any, ...] = ()
         self.sent: Sequence[int] = ()
-        self.on_node = Lengths(self._rows[:, 0], self._rows[:, 1], self._rows[:, -1], row_bytes, short_offer_bytes(size))
+        self.on_node = Lengths(
+            self._rows[:, 0],
+            self._rows[:, 1],
+            self._rows[:, -1],
+            row_bytes,
+            short_offer_bytes(size),
+        )
         self.received = self.on_node.counts if len(place.layout.nodes) == 1 else self.array[:size]
 
     def schedule(self, runner: Runner) -> Schedule:
@@ -138,13 +165,19 @@ class CountsHeader:
         if len(layout.nodes) == 1:
             return Schedule([on_node, Check()], DIGEST.stop, widens=False)
         between = plans.in_place(Call("alltoall", layout.size, COUNT_BYTES))(runner)
-        return between._replace(steps=[*between.steps, on_node]) if self._place.local_size > 1 else between
+        return (
+            between._replace(steps=[*between.steps, on_node])
+            if self._place.local_size > 1
+            else between
+        )
 
     def write(self, counts: Any, rows: int) -> None:
         """Write this rank's counts for a source of so many rows. Raises: TypeError, ValueError."""
         listed = counts.tolist() if hasattr(counts, "tolist") else counts
         if not isinstance(listed, (list, tuple, range)):
-            raise TypeError(f"alltoallv expected a sequence of integers as counts, got {type(counts).__name__}")
+            raise TypeError(
+                f"alltoallv expected a sequence of integers as counts, got {type(counts).__name__}"
+            )
         arguments = (rows, *listed)
         if arguments == self._arguments:
             self.array[...] = self._written
@@ -166,20 +199,32 @@ class CountsHeader:
         in_bytes = self._rows * row_bytes
         offsets = in_bytes[:, : self._columns]
         lengths = in_bytes[:, self._columns : -1]
-        return uneven.Counts((self.received & padded.COUNT_MASK) * row_bytes, offsets, lengths, max(in_bytes[:, -1].tolist()))
+        return uneven.Counts(
+            (self.received & padded.COUNT_MASK) * row_bytes,
+            offsets,
+            lengths,
+            max(in_bytes[:, -1].tolist()),
+        )
 
 
 def _checked_counts(counts: Sequence[Any], rows: int, size: int) -> Sequence[int]:
     """Return the counts as Python's integers. Raises: ValueError."""
     if len(counts) != size:
-        raise ValueError(f"alltoallv expected a count for each of {counted(size, 'rank')}, got {len(counts)}")
+        raise ValueError(
+            f"alltoallv expected a count for each of {counted(size, 'rank')}, got {len(counts)}"
+        )
     if set(map(type, counts)) != {int} or min(counts) < 0:
         for count in counts:
             if not checks.is_integer(count) or count < 0:
-                raise ValueError(f"alltoallv expected counts that are integers from 0, got {count!r}")
+                raise ValueError(
+                    f"alltoallv expected counts that are integers from 0, got {count!r}"
+                )
         counts = list(map(int, counts))
     if sum(counts) != rows:
-        raise ValueError(f"alltoallv expected counts that sum to len(x) = {rows}, got {sum(counts)}; they count rows")
+        raise ValueError(
+            f"alltoallv expected counts that sum to len(x) = {rows}, got {sum(counts)}; they "
+            "count rows"
+        )
     return counts
 
 
@@ -207,11 +252,15 @@ def alltoallv(comm: PlanningComm, x: Any, counts: Any, out: Any, return_counts: 
 def _plan_counts(comm: PlanningComm, source: Array) -> Plan:
     """Its details are the `CountsHeader`."""
     signature = _uneven_signature(comm, "alltoallv", source)
-    header = CountsHeader(Place(comm.layout if comm.size == 1 else comm.runner.layout, comm.rank), _row_bytes(source))
+    header = CountsHeader(
+        Place(comm.layout if comm.size == 1 else comm.runner.layout, comm.rank), _row_bytes(source)
+    )
     return plans.make(comm, signature, HEADER, header.schedule, header)
 
 
-def _alltoall_between_nodes(comm: PlanningComm, key: Hashable, opening: Plan, source: Array, out: Any) -> tuple[Array, Any]:
+def _alltoall_between_nodes(
+    comm: PlanningComm, key: Hashable, opening: Plan, source: Array, out: Any
+) -> tuple[Array, Any]:
     """Move the data, and return the result and its counts."""
     header = opening.details
     with_counts = (key, header.array.tobytes())
@@ -225,14 +274,21 @@ def _alltoall_between_nodes(comm: PlanningComm, key: Hashable, opening: Plan, so
             return result, counts
         received = Received(shape, np.array(counts, np.int64))
         build = plans.by(uneven.alltoallv, source.nbytes, header.read())
-        plan = comm.plans.keep(with_counts, plans.make(comm, opening.signature, DATA, build, received))
+        plan = comm.plans.keep(
+            with_counts, plans.make(comm, opening.signature, DATA, build, received)
+        )
     result = result_for(comm, "alltoallv", plan.details.shape, source, out)
     plans.run(comm, plan, result, source, source)
     return result, plan.details.counts
 
 
-def _concatenate_on_node(comm: PlanningComm, opening: Plan, lengths: Lengths, source: Array, out: Any) -> Array:
-    """Move the data among ranks that share memory. The kernels read the counts, so new counts need no new plan."""
+def _concatenate_on_node(
+    comm: PlanningComm, opening: Plan, lengths: Lengths, source: Array, out: Any
+) -> Array:
+    """Move the data among ranks that share memory.
+
+    The kernels read the counts, so new counts need no new plan.
+    """
     assert comm._memory is not None
     kind = opening.signature.kind
     result = result_for(comm, kind, _joined_shape(opening, lengths.counts.tolist()), source, out)
@@ -245,7 +301,11 @@ def _concatenate_on_node(comm: PlanningComm, opening: Plan, lengths: Lengths, so
 def _uneven_signature(comm: PlanningComm, kind: str, source: Array) -> Signature:
     check(comm, kind, checks.type_problem(kind, source))
     if source.ndim == 0:
-        refuse(comm, kind, ValueError(f"{kind} expected an array with a first axis, got shape (); pass x[None]"))
+        refuse(
+            comm,
+            kind,
+            ValueError(f"{kind} expected an array with a first axis, got shape (); pass x[None]"),
+        )
     return Signature(kind, source.shape[1:], source.dtype)
 
 

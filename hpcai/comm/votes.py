@@ -1,4 +1,6 @@
-"""Questions that all ranks answer together. All are collective, and cost a rank memory and messages in log P.
+"""Questions that all ranks answer together.
+
+All are collective, and cost a rank memory and messages in log P.
 
 Use them instead of `allgather_object`, which gives every rank P values.
 """
@@ -33,14 +35,18 @@ def any_true(comm: Voters, flag: object) -> bool:
 
 
 def first(comm: Voters, value: T | None) -> T | None:
-    """Return the value of the lowest rank whose value is true, such as the first rank's error; None if there is none."""
+    """Return the value of the lowest rank whose value is true, such as the first rank's error; None
+    if there is none.
+    """
     if not any_true(comm, value):  # the usual answer, for one short all-reduce
         return None
     return comm.allreduce_object((comm.rank, value) if value else None, of_lower_rank)[1]
 
 
 def distinct(comm: Voters, value: Key) -> dict[Key, int]:
-    """Return the different values of the ranks, each with the lowest rank that has it, in the order of those ranks."""
+    """Return the different values of the ranks, each with the lowest rank that has it, in the order
+    of those ranks.
+    """
     lowest_ranks = comm.allreduce_object({value: comm.rank}, _with_lowest_ranks)
     return dict(sorted(lowest_ranks.items(), key=operator.itemgetter(1)))
 

@@ -1,4 +1,6 @@
-"""Codecs on the block kernels of hpcai.ops.blocks; a payload is one buffer with scales, then levels."""
+"""Codecs on the block kernels of hpcai.ops.blocks; a payload is one buffer with scales, then
+levels.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +17,9 @@ from hpcai.ops.signature import takes
 def blockwise(form: str, stochastic: bool, seed: int) -> Codec:
     """Return a codec of format `form`.
 
-    With stochastic rounding its state counts the encoded arrays, so that each array gets new random bits. Otherwise the state
-    does not change, and so stays equal on ranks that encode different numbers of chunks.
+    With stochastic rounding its state counts the encoded arrays, so that each array gets new random
+    bits. Otherwise the state does not change, and so stays equal on ranks that encode different
+    numbers of chunks.
     """
     random.check_seed(seed)
 
@@ -25,7 +28,10 @@ def blockwise(form: str, stochastic: bool, seed: int) -> Codec:
 
     def parts(payload: Payload, x: Array) -> tuple[Array, Array]:
         """Return views of scales and levels in the payload of an array like x."""
-        (buffer,), cut = opened(form, payload, (np.uint8, (size(x.size),)), into=x), 4 * ops.block_count(x.size)
+        (buffer,), cut = (
+            opened(form, payload, (np.uint8, (size(x.size),)), into=x),
+            4 * ops.block_count(x.size),
+        )
         return buffer[:cut].view(np.float32), buffer[cut:]
 
     @takes(x="f32 n", memory="f32 n", writes="memory")
@@ -49,7 +55,9 @@ def blockwise(form: str, stochastic: bool, seed: int) -> Codec:
     def add(acc: Array, payload: Payload, weight: float) -> Array:
         return ops.add_blocks_into.trusted(acc, *parts(payload, acc), form, weight)
 
-    codec = Codec(form, encode, decode, init=lambda x: 0, keep=keep, add=add, put=put, cut=ops.BLOCK)
+    codec = Codec(
+        form, encode, decode, init=lambda x: 0, keep=keep, add=add, put=put, cut=ops.BLOCK
+    )
     if not stochastic:
         row_coder.mark_row_coder(codec, row_coder.of_format(form, size))
     return codec

@@ -12,7 +12,10 @@ from hpcai.ops.signature import takes
 
 
 def bf16() -> Codec:
-    """Cast to bfloat16: 8 bits of mantissa, f32's range. Payload: 2 bytes an element. Error at most 2^-9 of each value."""
+    """Cast to bfloat16: 8 bits of mantissa, f32's range.
+
+    Payload: 2 bytes an element. Error at most 2^-9 of each value.
+    """
     return _cast("bf16")
 
 

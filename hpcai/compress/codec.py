@@ -39,17 +39,19 @@ def stateless(x: Array) -> State:
 class Codec(NamedTuple):
     """A codec encodes an array in fewer bytes.
 
-    encode(x, state) -> (payload, state): x is flat f32 and is not changed. decode(payload, n) -> (n,) f32.
-    init(x) -> the state for arrays like x. summable: the payload's first array, summed over ranks, decodes to the sum of the
-    ranks' decoded arrays, and the payload's other arrays are the same on all ranks.
+    encode(x, state) -> (payload, state): x is flat f32 and is not changed. decode(payload, n) ->
+    (n,) f32.
+    init(x) -> the state for arrays like x. summable: the payload's first array, summed over ranks,
+    decodes to the sum of the ranks' decoded arrays, and the payload's other arrays are the same on
+    all ranks.
 
     Three optional functions do in one pass what otherwise takes several calls of encode and decode.
-    keep(x, residual, state) -> (payload, state) encodes x + residual, and updates the residual of error feedback in place.
-    add(acc, payload, weight) adds weight * the decoded array to acc.
+    keep(x, residual, state) -> (payload, state) encodes x + residual, and updates the residual of
+    error feedback in place. add(acc, payload, weight) adds weight * the decoded array to acc.
     put(out, payload, weight) writes weight * the decoded array to out.
 
-    cut: an array may be split at multiples of `cut` elements and encoded part by part, with the same result except for
-    stochastic rounding; 0: the array may not be split.
+    cut: an array may be split at multiples of `cut` elements and encoded part by part, with the
+    same result except for stochastic rounding; 0: the array may not be split.
     """
 
     name: str
@@ -64,7 +66,9 @@ class Codec(NamedTuple):
 
 
 def encode_keeping(codec: Codec, x: Array, memory: Array, state: State) -> tuple[Payload, State]:
-    """Encode x + memory with error feedback: return the payload and the new state, and leave the new residual in `memory`."""
+    """Encode x + memory with error feedback: return the payload and the new state, and leave the
+    new residual in `memory`.
+    """
     if codec.keep is not None:
         return codec.keep(x, memory, state)
     memory += x
@@ -81,23 +85,37 @@ def add_decoded(codec: Codec, acc: Array, payload: Payload, weight: float) -> Ar
     return acc
 
 
-def opened(name: str, payload: Payload, *form: tuple[Any, tuple[int, ...]], into: Array | None = None) -> Payload:
-    """Check a received payload and return it: its arrays must have these dtypes and shapes, and must not overlap `into`.
+def opened(
+    name: str, payload: Payload, *form: tuple[Any, tuple[int, ...]], into: Array | None = None
+) -> Payload:
+    """Check a received payload and return it: its arrays must have these dtypes and shapes, and
+    must not overlap `into`.
 
     Raises: TypeError (no such tuple, wrong dtype), ValueError (wrong shape or memory).
     """
     if not isinstance(payload, tuple) or len(payload) != len(form):
         got = f"{len(payload)}" if isinstance(payload, tuple) else type(payload).__name__
-        raise TypeError(f"a payload of {name} must be a tuple of {counted(len(form), 'array')}, got {got}")
+        raise TypeError(
+            f"a payload of {name} must be a tuple of {counted(len(form), 'array')}, got {got}"
+        )
     for part, (dtype, shape) in zip(payload, form, strict=True):
         if not signature.is_array(part) or part.dtype != dtype:
             raise TypeError(
-                f"a payload of {name} needs an array of {np.dtype(dtype)}{list(shape)}, got {signature.described(part)}"
+                f"a payload of {name} needs an array of {np.dtype(dtype)}{list(shape)}, got "
+                f"{signature.described(part)}"
             )
-        if part.shape != shape or not (part.flags.c_contiguous and (namespace(part) is not np or part.flags.aligned)):
-            raise ValueError(f"a payload of {name} needs a contiguous array of shape {shape}, got {signature.described(part)}")
+        if part.shape != shape or not (
+            part.flags.c_contiguous and (namespace(part) is not np or part.flags.aligned)
+        ):
+            raise ValueError(
+                f"a payload of {name} needs a contiguous array of shape {shape}, got "
+                f"{signature.described(part)}"
+            )
         if into is not None and device.overlap(part, into):
-            raise ValueError(f"a payload of {name} must not overlap the decoded array, got arrays that share memory")
+            raise ValueError(
+                f"a payload of {name} must not overlap the decoded array, got arrays that share "
+                "memory"
+            )
     return payload
 
 

@@ -1,7 +1,9 @@
-"""A fixed number of bits per element on average, of which blocks with large values get more than blocks with small values.
+"""A fixed number of bits per element on average, of which blocks with large values get more than
+blocks with small values.
 
-Source: Han, Vargaftik, Mitzenmacher & Ben Basat, arXiv:2602.08923, for the scales on two levels and the variable widths. Here
-each sender chooses its own widths, so ranks exchange no statistics first, and rounding is to nearest with error feedback.
+Source: Han, Vargaftik, Mitzenmacher & Ben Basat, arXiv:2602.08923, for the scales on two levels and
+    the variable widths. Here each sender chooses its own widths, so ranks exchange no statistics
+    first, and rounding is to nearest with error feedback.
 """
 
 from __future__ import annotations
@@ -29,24 +31,34 @@ HEAD_BYTES = 4 + groups.GROUPS + 1
 
 _ERRORS = [(2 ** (width - 1) - 1) ** -2.0 for width in range(2, 9)]
 GAINS = tuple(np.subtract(_ERRORS[:-1], _ERRORS[1:]).tolist())
-"""The fall of a block's squared error with its 3rd to 8th bit, in units of the squares of its groups' scales."""
+"""The fall of a block's squared error with its 3rd to 8th bit, in units of the squares of its
+groups' scales.
+"""
 
 _scales, _encode, _decode = (
     operation.trusted  # type: ignore[union-attr]
-    for operation in (groups.group_scales_into, groups.encode_groups_into, groups.decode_groups_into)
+    for operation in (
+        groups.group_scales_into,
+        groups.encode_groups_into,
+        groups.decode_groups_into,
+    )
 )
 
 
 def dynamiq(bits: int = DEFAULT_BITS) -> Codec:
-    """Levels of 2 to 8 bits with a scale for each 16 elements. Payload: `bits` bits an element, with the scales.
+    """Levels of 2 to 8 bits with a scale for each 16 elements.
 
-    Each block of 256 elements has its own width, chosen so that the squared error of the array is smallest. Zeros stay zeros. A
-    block with a value that is not finite decodes to NaN.
+    Payload: `bits` bits an element, with the scales.
+
+    Each block of 256 elements has its own width, chosen so that the squared error of the array is
+    smallest. Zeros stay zeros. A block with a value that is not finite decodes to NaN.
 
     Raises: ValueError unless `bits` is an integer from 3 to 8.
     """
     if type(bits) not in INTEGER_TYPES or bits not in BITS:
-        raise ValueError(f"dynamiq: expected bits to be an integer from {BITS[0]} to {BITS[-1]}, got {bits!r}")
+        raise ValueError(
+            f"dynamiq: expected bits to be an integer from {BITS[0]} to {BITS[-1]}, got {bits!r}"
+        )
     bits, name = int(bits), f"dynamiq:{bits}"
 
     def plane_count(blocks: int) -> int:
@@ -57,7 +69,10 @@ def dynamiq(bits: int = DEFAULT_BITS) -> Codec:
 
     def parts(payload: Payload, x: Array) -> tuple[Array, Array, Array, Array]:
         """Return views of the planes, tops, shares and widths in the payload of an array like x."""
-        (buffer,), blocks = opened(name, payload, (np.uint8, (size(x.size),)), into=x), block_count(x.size)
+        (buffer,), blocks = (
+            opened(name, payload, (np.uint8, (size(x.size),)), into=x),
+            block_count(x.size),
+        )
         tops = plane_count(blocks) * groups.PLANE_BYTES
         shares = tops + 4 * blocks
         widths = buffer.size - blocks
@@ -105,12 +120,16 @@ def dynamiq(bits: int = DEFAULT_BITS) -> Codec:
 
 
 def _widths(tops: Array, shares: Array, planes: int) -> Array:
-    """Return the blocks' widths, whose sum is at most `planes`. Each block that is not zero gets 2 bits, and each further bit
-    goes where it lowers the squared error most; among equal gains to the lower bit, then to the first block.
+    """Return the blocks' widths, whose sum is at most `planes`.
+
+    Each block that is not zero gets 2 bits, and each further bit goes where it lowers the squared
+    error most; among equal gains to the lower bit, then to the first block.
     """
     xp = namespace(tops)
     used = tops > 0
-    squares = xp.where(used, tops.astype(np.float64) ** 2 * (shares.astype(np.float64) ** 2).sum(1), 0.0)
+    squares = xp.where(
+        used, tops.astype(np.float64) ** 2 * (shares.astype(np.float64) ** 2).sum(1), 0.0
+    )
     gains = xp.concatenate([gain * squares for gain in GAINS])
     spare = min(planes - 2 * int(used.sum()), gains.size)
     if not spare:

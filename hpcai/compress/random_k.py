@@ -19,9 +19,11 @@ BLOCK = 64
 
 
 def random_k(ratio: float, seed: int = 0) -> Codec:
-    """About ratio * n elements in blocks of 64, drawn anew for each array from (seed, number of earlier arrays).
+    """About ratio * n elements in blocks of 64, drawn anew for each array from (seed, number of
+    earlier arrays).
 
-    seed: must be the same on all ranks. Payload: 4 bytes for each sent element (its value) and 4 for each block (its number).
+    seed: must be the same on all ranks.
+    Payload: 4 bytes for each sent element (its value) and 4 for each block (its number).
     """
     signature.require_fraction(random_k, ratio=ratio)
     random.check_seed(seed)
@@ -34,7 +36,9 @@ def random_k(ratio: float, seed: int = 0) -> Codec:
     def encode(x: Array, state: State) -> tuple[Payload, State]:
         blocks = -(-x.size // BLOCK)
         rng = random.generator(seed, state)
-        chosen: Any = rng.choice(blocks, kept_count(blocks), replace=False, shuffle=False) if blocks else []
+        chosen: Any = (
+            rng.choice(blocks, kept_count(blocks), replace=False, shuffle=False) if blocks else []
+        )
         drawn = to_library(np.sort(np.asarray(chosen, np.uint32)), namespace(x))
         values = namespace(x).empty((len(drawn), BLOCK), np.float32)
         return (ops.gather_rows_into.trusted(values, x, drawn), drawn), state + 1
@@ -53,7 +57,11 @@ def random_k(ratio: float, seed: int = 0) -> Codec:
     def add(acc: Array, payload: Payload, weight: float) -> Array:
         blocks = -(-acc.size // BLOCK)
         values, drawn = opened(
-            name, payload, (np.float32, (kept_count(blocks), BLOCK)), (np.uint32, (kept_count(blocks),)), into=acc
+            name,
+            payload,
+            (np.float32, (kept_count(blocks), BLOCK)),
+            (np.uint32, (kept_count(blocks),)),
+            into=acc,
         )
         signature.require_indices(name, "block", drawn, blocks)
         return ops.scatter_add_rows_into.trusted(acc, values, drawn, weight)

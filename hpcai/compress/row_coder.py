@@ -1,4 +1,6 @@
-"""A codec's kernels for whole collectives on a GPU: they write and read the rows of all ranks at once, however many there are."""
+"""A codec's kernels for whole collectives on a GPU: they write and read the rows of all ranks at
+once, however many there are.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +16,15 @@ from hpcai.ops.gpu import payload_launches
 
 
 class RowCoder(NamedTuple):
-    """Functions that give the codec's bits. `rows` is a matrix on the GPU, whose rows begin at multiples of 8 bytes.
+    """Functions that give the codec's bits.
+
+    `rows` is a matrix on the GPU, whose rows begin at multiples of 8 bytes.
 
     payload_bytes(n): the bytes that n elements take in a row.
-    encode(rows, x, residual, feedback, scale): cut x into one chunk for each row, at blocks of 256 elements, and encode each into
-        its row. What is encoded is scale * x, plus scale * residual with `feedback`. The residual becomes the error / scale.
-    average(out, rows): write the mean of the decoded rows to `out`; they are added in their order.
+    encode(rows, x, residual, feedback, scale): cut x into one chunk for each row, at blocks of 256
+        elements, and encode each into its row. What is encoded is scale * x, plus scale * residual
+        with `feedback`. The residual becomes the error / scale. average(out, rows): write the mean
+        of the decoded rows to `out`; they are added in their order.
     decode(out, rows): decode each row into its chunk of `out`. None if `encode` takes only one row.
     """
 
@@ -40,12 +45,17 @@ def of_format(form: str, payload_bytes: Callable[[int], int]) -> RowCoder:
 
 
 def mark_row_coder(codec: Codec, coder: RowCoder) -> None:
-    """Mark a codec whose state never changes as having this coder. The mark is no field, since programs unpack codecs."""
+    """Mark a codec whose state never changes as having this coder.
+
+    The mark is no field, since programs unpack codecs.
+    """
     vars(codec.encode)["row_coder"] = codec, coder
 
 
 def row_coder_for(codec: Codec, x: Array) -> RowCoder | None:
-    """Return the codec's row coder if x is on a GPU; None also if a program has replaced some of the codec's fields."""
+    """Return the codec's row coder if x is on a GPU; None also if a program has replaced some of
+    the codec's fields.
+    """
     if namespace(x) is np:
         return None
     marked, coder = getattr(codec.encode, "row_coder", (None, None))

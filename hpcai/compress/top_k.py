@@ -1,6 +1,7 @@
 """The k elements of largest magnitude, exactly k, with their indices.
 
-Sources: Aji & Heafield, arXiv:1704.05021; Lin et al., arXiv:1712.01887 (the threshold from a sample).
+Sources: Aji & Heafield, arXiv:1704.05021; Lin et al., arXiv:1712.01887 (the threshold from a
+    sample).
 """
 
 from __future__ import annotations
@@ -18,14 +19,19 @@ from hpcai.ops.gpu import payload_launches
 from hpcai.ops.signature import takes
 
 SAMPLE, LINE = 1 << 14, 16
-"""Elements in the sample that estimates the threshold, and elements in a row of the sample: a cache line is one memory access."""
+"""Elements in the sample that estimates the threshold, and elements in a row of the sample: a cache
+line is one memory access.
+"""
 
 
 def top_k(ratio: float) -> Codec:
-    """Keep the max(1, round(ratio * n)) elements of largest magnitude. NaN counts as largest; ties go to the lowest index.
+    """Keep the max(1, round(ratio * n)) elements of largest magnitude.
 
-    A threshold estimated from a sample leaves a few candidates. The choice among these is exact, so the result does not depend
-    on the estimate. Payload: 8 bytes for each sent element (index u32, value f32).
+    NaN counts as largest; ties go to the lowest index.
+
+    A threshold estimated from a sample leaves a few candidates. The choice among these is exact, so
+    the result does not depend on the estimate.
+    Payload: 8 bytes for each sent element (index u32, value f32).
     """
     signature.require_fraction(top_k, ratio=ratio)
     name = f"topk:{ratio:g}"
@@ -67,7 +73,8 @@ def top_k(ratio: float) -> Codec:
 
 @takes(x="f32 n", memory="f32 n", writes="memory")
 def largest(x: Array, k: int, memory: Array | None = None) -> tuple[Array, Array]:
-    """Return indices (k,) u32, ascending, and values (k,) f32 of the k elements of x (n,) f32 with the largest magnitudes.
+    """Return indices (k,) u32, ascending, and values (k,) f32 of the k elements of x (n,) f32 with
+    the largest magnitudes.
 
     With a residual `memory`, (n,) f32: memory += x, and elements of that sum are chosen.
     """
@@ -85,18 +92,23 @@ def largest(x: Array, k: int, memory: Array | None = None) -> tuple[Array, Array
 
 
 def _candidates(x: Array, k: int, memory: Array | None) -> tuple[Array, Array]:
-    """Return at least k elements, by ascending index, among them the k largest; few more than k if the sample is typical."""
+    """Return at least k elements, by ascending index, among them the k largest; few more than k if
+    the sample is typical.
+    """
     if x.size > max(4 * k, 1000):
         sample = np.abs(_sampled(x) if memory is None else _sampled(x) + _sampled(memory))
         fraction = k / x.size
-        # Four standard deviations above k: a sample of this size gives too few candidates once in many thousands.
+        # Four standard deviations above k: a sample of this size gives too few candidates once in
+        # many thousands.
         target = fraction + 4 * math.sqrt(fraction / sample.size)
         while target < 0.5:
             position = sample.size - 1 - int(target * sample.size)
             threshold = float(np.partition(sample, position)[position])
             if not threshold > 0:
                 break
-            index, value, count = ops.select_above(x, threshold, max(64, int(1.5 * target * x.size)), memory)
+            index, value, count = ops.select_above(
+                x, threshold, max(64, int(1.5 * target * x.size)), memory
+            )
             if k <= count == len(index):
                 return index, value
             x = x if memory is None else memory

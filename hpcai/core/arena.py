@@ -1,7 +1,8 @@
 """One flat buffer, named views, buckets as slices.
 
-Parameters, gradients and each array of optimizer state are flat and share one `Layout`. A layer's weight is a view, a bucket
-is a slice, so nothing is packed or unpacked between backward, the all-reduce and the optimizer.
+Parameters, gradients and each array of optimizer state are flat and share one `Layout`. A layer's
+weight is a view, a bucket is a slice, so nothing is packed or unpacked between backward, the
+all-reduce and the optimizer.
 """
 
 from __future__ import annotations
@@ -14,7 +15,9 @@ import numpy as np
 from hpcai.core.xp import Array
 
 ALIGN = 16
-"""Every view starts at a multiple of this many elements (64 bytes of f32): one cache line, one vector."""
+"""Every view starts at a multiple of this many elements (64 bytes of f32): one cache line, one
+vector.
+"""
 
 
 class Slot(NamedTuple):
@@ -27,7 +30,9 @@ class Slot(NamedTuple):
 
 
 class Layout(NamedTuple):
-    """The order and position of all named arrays; `size` counts elements, including the gaps that alignment leaves."""
+    """The order and position of all named arrays; `size` counts elements, including the gaps that
+    alignment leaves.
+    """
 
     slots: tuple[Slot, ...]
     size: int
@@ -53,13 +58,22 @@ def views(flat: Array, where: Layout) -> dict[str, Array]:
     return {slot.name: flat[slot.start : slot.stop].reshape(slot.shape) for slot in where.slots}
 
 
-def buckets(where: Layout, itemsize: int, bucket_bytes: int, whole: Callable[[str], Hashable] = lambda name: name) -> list[slice]:
-    """Cut the flat buffer into contiguous slices, the last first, since backward fills the buffer from its end.
+def buckets(
+    where: Layout,
+    itemsize: int,
+    bucket_bytes: int,
+    whole: Callable[[str], Hashable] = lambda name: name,
+) -> list[slice]:
+    """Cut the flat buffer into contiguous slices, the last first, since backward fills the buffer
+    from its end.
 
-    A slice ends with the array by which it reaches `bucket_bytes`. The slices cover `[0, size)` once.
+    A slice ends with the array by which it reaches `bucket_bytes`. The slices cover `[0, size)`
+    once.
 
-    Args:   itemsize: bytes of an element.
-            whole: maps the name of an array to its group; neighbours of the same group stay in one slice.
+    Args:
+        itemsize: bytes of an element.
+        whole: maps the name of an array to its group; neighbours of the same group stay in one
+            slice.
 
     >>> buckets(layout({"a": (32,), "b": (16,), "c": (16,)}), itemsize=4, bucket_bytes=128)
     [slice(32, 64, None), slice(0, 32, None)]
@@ -82,7 +96,11 @@ def gaps(where: Layout) -> list[slice]:
     [slice(6, 16, None)]
     """
     ends = [*(slot.start for slot in where.slots[1:]), where.size]
-    return [slice(slot.stop, end) for slot, end in zip(where.slots, ends, strict=False) if slot.stop < end]
+    return [
+        slice(slot.stop, end)
+        for slot, end in zip(where.slots, ends, strict=False)
+        if slot.stop < end
+    ]
 
 
 def named_slot(where: Layout, index: int) -> str:

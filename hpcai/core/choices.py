@@ -1,7 +1,8 @@
-"""Rows of the tables of optimizers, models, codecs and strategies, and the requirements that a row has of other options.
+"""Rows of the tables of optimizers, models, codecs and strategies, and the requirements that a row
+has of other options.
 
-The parser, --help and the documentation's tables are generated from the rows. train/options/compatibility.py enforces the
-requirements.
+The parser, --help and the documentation's tables are generated from the rows.
+train/options/compatibility.py enforces the requirements.
 """
 
 from __future__ import annotations
@@ -10,19 +11,24 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 Requirements = Mapping[str, Any]
-"""Name of an option, or of a mesh axis (dp, tp, pp) -> the allowed values: a single value, a tuple of values, or an `Allowed`."""
+"""Name of an option, or of a mesh axis (dp, tp, pp) -> the allowed values: a single value, a tuple
+of values, or an `Allowed`.
+"""
 
 
 class Choice(NamedTuple):
     """One value of an option such as --optimizer, as a row of that option's table.
 
-    Args:   about: a description in a few words.
-            make: the function that builds the object; each table documents the arguments.
-            options: the names of the options that configure this choice, each with its default.
-            requires: the values that other options must have, as in {"dtype": ("f32", "f64"), "device": "cpu", "zero": 0}.
-            source: the paper, if there is one.
-            sizes: for a model, the options that set its numbers of units, which `hpcai.shrink --structured` reduces. For a
-                sequence of layers they are in the order of the hidden layers; a list has one number for each layer.
+    Args:
+        about: a description in a few words.
+        make: the function that builds the object; each table documents the arguments.
+        options: the names of the options that configure this choice, each with its default.
+        requires: the values that other options must have, as in {"dtype": ("f32", "f64"), "device":
+            "cpu", "zero": 0}.
+        source: the paper, if there is one.
+        sizes: for a model, the options that set its numbers of units, which `hpcai.shrink
+            --structured` reduces. For a sequence of layers they are in the order of the hidden
+            layers; a list has one number for each layer.
     """
 
     about: str
@@ -34,9 +40,11 @@ class Choice(NamedTuple):
 
 
 class Allowed(NamedTuple):
-    """The allowed values of an option: a predicate, the values in words, and a reason or advice to append to the error.
+    """The allowed values of an option: a predicate, the values in words, and a reason or advice to
+    append to the error.
 
-    Without `words`, the error names the forbidden value ("does not work with ...") instead of the allowed ones ("needs ...").
+    Without `words`, the error names the forbidden value ("does not work with ...") instead of the
+    allowed ones ("needs ...").
     """
 
     test: Callable[[Any], bool]
@@ -61,7 +69,9 @@ def allowed(values: Any) -> Allowed:
         return values
     listed = values if isinstance(values, tuple) else (values,)
     *others, last = map(str, listed)
-    return Allowed(lambda value: value in listed, f"{', '.join(others)} or {last}" if others else last)
+    return Allowed(
+        lambda value: value in listed, f"{', '.join(others)} or {last}" if others else last
+    )
 
 
 def other_than(*forbidden: Any) -> Allowed:
@@ -75,12 +85,18 @@ def because(values: Any, reason: str) -> Allowed:
 
 
 def unmet(requires: Requirements, settings: Mapping[str, Any]) -> list[str]:
-    """Return the names of the settings that violate the requirements. Names that `settings` lacks are skipped.
+    """Return the names of the settings that violate the requirements.
+
+    Names that `settings` lacks are skipped.
 
     >>> unmet({"device": "cpu", "zero": 0, "tp": 1}, {"device": "cpu", "zero": 2})
     ['zero']
     """
-    return [name for name, values in requires.items() if name in settings and not allowed(values).test(settings[name])]
+    return [
+        name
+        for name, values in requires.items()
+        if name in settings and not allowed(values).test(settings[name])
+    ]
 
 
 def taking(table: Mapping[str, Choice], option: str) -> tuple[str, ...]:
@@ -101,6 +117,12 @@ def defaults(table: Mapping[str, Choice], option: str) -> str:
 
 
 def values(choice: Choice, options: Any) -> dict[str, Any]:
-    """Return the values of a row's options: the user's, else the row's defaults. Options of an older version may lack some."""
+    """Return the values of a row's options: the user's, else the row's defaults.
+
+    Options of an older version may lack some.
+    """
     chosen = {name: getattr(options, name, None) for name in choice.options}
-    return {name: default if chosen[name] is None else chosen[name] for name, default in choice.options.items()}
+    return {
+        name: default if chosen[name] is None else chosen[name]
+        for name, default in choice.options.items()
+    }

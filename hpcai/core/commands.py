@@ -1,4 +1,6 @@
-"""The commands, and the three equal ways to start one: `hpcai train`, `python -m hpcai train` and `python -m hpcai.train`."""
+"""The commands, and the three equal ways to start one: `hpcai train`, `python -m hpcai train` and
+`python -m hpcai.train`.
+"""
 
 from __future__ import annotations
 
@@ -33,18 +35,24 @@ COMMANDS = {
 
 
 class Invocation(NamedTuple):
-    """How a process was started through `hpcai` or `python -m hpcai`: those words, and the command's module."""
+    """How a process was started through `hpcai` or `python -m hpcai`: those words, and the
+    command's module.
+    """
 
     prefix: str
     module: str
 
 
 invocation: Invocation | None = None
-"""This process's invocation; None under `python -m hpcai.train` and in other programs. hpcai/__main__.py sets it."""
+"""This process's invocation; None under `python -m hpcai.train` and in other programs.
+
+hpcai/__main__.py sets it.
+"""
 
 
 def as_typed(command: str) -> str:
-    """Return a command of hpcai in the form by which the user has started this process, and any other text unchanged.
+    """Return a command of hpcai in the form by which the user has started this process, and any
+    other text unchanged.
 
     >>> as_typed("hpcai.data inspect")
     'python -m hpcai.data inspect'
@@ -57,7 +65,9 @@ def as_typed(command: str) -> str:
 
 
 def module_of(words: Sequence[str]) -> tuple[str, Sequence[str]]:
-    """Return the module that a command line runs, and the module's arguments. The module is empty for other command lines.
+    """Return the module that a command line runs, and the module's arguments.
+
+    The module is empty for other command lines.
 
     >>> module_of("hpcai train --lr 1".split()), module_of("python3 -m hpcai train".split()), module_of("-m mine 1".split())
     (('hpcai.train', ['--lr', '1']), ('hpcai.train', []), ('mine', ['1']))
@@ -78,17 +88,22 @@ def module_of(words: Sequence[str]) -> tuple[str, Sequence[str]]:
 
 
 def is_shadowed() -> bool:
-    """Return whether `python -m` would import another hpcai from the working folder, such as a checkout without kernels."""
+    """Return whether `python -m` would import another hpcai from the working folder, such as a
+    checkout without kernels.
+    """
     return os.path.isfile("hpcai/__init__.py") and not os.path.samefile("hpcai", PACKAGE_DIR)
 
 
 def python() -> list[str]:
-    """Return the words that start another Python, which imports this hpcai and not one in the working folder."""
+    """Return the words that start another Python, which imports this hpcai and not one in the
+    working folder.
+    """
     return [sys.executable, "-P"] if is_shadowed() else [sys.executable]
 
 
 def add_working_folder() -> None:
-    """Put the working folder into sys.path: first, as `python -m` does, or last if it has another hpcai.
+    """Put the working folder into sys.path: first, as `python -m` does, or last if it has another
+    hpcai.
 
     Processes that multiprocessing spawns inherit sys.path, and import hpcai anew.
     """

@@ -1,7 +1,8 @@
-"""The HPCAI_ environment variables: their valid values, which a program checks at its start, and a warning about unknown ones.
+"""The HPCAI_ environment variables: their valid values, which a program checks at its start, and a
+warning about unknown ones.
 
-Code that reads a variable may rely on a valid value. An empty variable counts as not set, but is an error for those of
-NEVER_EMPTY and for training options (see train/options/parser.py).
+Code that reads a variable may rely on a valid value. An empty variable counts as not set, but is an
+error for those of NEVER_EMPTY and for training options (see train/options/parser.py).
 """
 
 from __future__ import annotations
@@ -21,28 +22,43 @@ MAX_TIMEOUT_S = 1e7
 """The longest time limit: a third of a year."""
 
 ALGORITHMS = ("auto", "node", "hierarchical", "ring", "halving_doubling", "mpi", "nccl")
-"""The all-reduce algorithms. nccl is only for arrays on GPUs, so HPCAI_ALGORITHM, which applies to all arrays, cannot name it."""
+"""The all-reduce algorithms.
+
+nccl is only for arrays on GPUs, so HPCAI_ALGORITHM, which applies to all arrays, cannot name it.
+"""
 
 BARRIERS = ("flat", "cache", "numa", "one")
-"""The values of HPCAI_BARRIER: no leaders at the barrier of a node, a leader for each last-level cache or NUMA node, or one."""
+"""The values of HPCAI_BARRIER: no leaders at the barrier of a node, a leader for each last-level
+cache or NUMA node, or one.
+"""
 
 LANES = ("v3", "none")
-"""The values of HPCAI_LANES: limit the kernels to the vector instructions of older processors (v3), or to none."""
+"""The values of HPCAI_LANES: limit the kernels to the vector instructions of older processors (v3),
+or to none.
+"""
 
 
 class Variable(NamedTuple):
-    """The valid values of a variable: a predicate on its text, and the values in words, for messages."""
+    """The valid values of a variable: a predicate on its text, and the values in words, for
+    messages.
+    """
 
     is_valid: Callable[[str], bool]
     expected: str
 
 
 def _one_of(*values: str) -> Variable:
-    return Variable(lambda text: text in values, f"{', '.join(values[:-1])} or {values[-1]}" if values[1:] else values[0])
+    return Variable(
+        lambda text: text in values,
+        f"{', '.join(values[:-1])} or {values[-1]}" if values[1:] else values[0],
+    )
 
 
 def _count(least: int) -> Variable:
-    return Variable(lambda text: text.isascii() and text.isdigit() and int(text) >= least, f"an integer from {least}")
+    return Variable(
+        lambda text: text.isascii() and text.isdigit() and int(text) >= least,
+        f"an integer from {least}",
+    )
 
 
 def _is_timeout(text: str) -> bool:
@@ -85,7 +101,8 @@ VARIABLES: dict[str, Variable] = {
     "NODE": _one_of("0", "1"),
     "PROGRAM": _TEXT,
     "PROGRAM_SIZES": Variable(
-        lambda text: all(map(_count(1).is_valid, text.split(","))), "the number of ranks of each program, such as 1,10"
+        lambda text: all(map(_count(1).is_valid, text.split(","))),
+        "the number of ranks of each program, such as 1,10",
     ),
     "RANKS_PER_NODE": _count(1),
     "REACH": _one_of("0", "1"),
@@ -113,7 +130,10 @@ VARIABLES: dict[str, Variable] = {
 """All variables except TRAIN_OPTIONS, by their names without the prefix."""
 
 NEVER_EMPTY = ("ENCRYPT", "JOB_KEY_FILE")
-"""The variables that protect a job. An empty value, as from a shell variable that is not set, must not select their default."""
+"""The variables that protect a job.
+
+An empty value, as from a shell variable that is not set, must not select their default.
+"""
 
 _TRAIN_OPTIONS = """
     data data_dir label_column columns ignore_columns categorical_columns impute missing_values decimal encoding no_header
@@ -133,7 +153,10 @@ _TRAIN_OPTIONS = """
     grain reduction algorithm compress_warmup config
 """
 TRAIN_OPTIONS = tuple(_TRAIN_OPTIONS.split())
-"""The options of hpcai.train and their earlier names; each may be a variable (HPCAI_LR). A test compares them with Options."""
+"""The options of hpcai.train and their earlier names; each may be a variable (HPCAI_LR).
+
+A test compares them with Options.
+"""
 
 
 def check(environment: Mapping[str, str] = os.environ) -> None:
@@ -143,18 +166,24 @@ def check(environment: Mapping[str, str] = os.environ) -> None:
 
 
 def value_of(name: str, environment: Mapping[str, str] = os.environ) -> str:
-    """Return the value of a variable of VARIABLES, or "" if it is not set. Raises: UsageError if it is invalid."""
+    """Return the value of a variable of VARIABLES, or "" if it is not set.
+
+    Raises: UsageError if it is invalid.
+    """
     value = environment.get(PREFIX + name, "")
     (is_valid, expected) = VARIABLES[name]
     if name in NEVER_EMPTY and environment.get(PREFIX + name) == "":
-        raise UsageError(f"{PREFIX}{name} is empty; expected {expected}: give it a value or unset it")
+        raise UsageError(
+            f"{PREFIX}{name} is empty; expected {expected}: give it a value or unset it"
+        )
     if value and not is_valid(value):
         raise UsageError(f"{PREFIX}{name} is {value!r}; expected {expected}")
     return value
 
 
 def unknown(environment: Mapping[str, str] = os.environ) -> str:
-    """Return a line that lists unknown HPCAI_ variables, each with the nearest known name; "" if there are none.
+    """Return a line that lists unknown HPCAI_ variables, each with the nearest known name; "" if
+    there are none.
 
     >>> unknown({"HPCAI_TIMEOUTS": "3", "HPCAI_LR": "0.1"})
     'nothing reads HPCAI_TIMEOUTS (HPCAI_TIMEOUT_S?)'

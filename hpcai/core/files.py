@@ -10,16 +10,21 @@ from pathlib import Path
 
 def cache_folder() -> Path:
     """Return $HPCAI_CACHE, else $XDG_CACHE_HOME/hpcai, else ~/.cache/hpcai."""
-    base = os.environ.get("HPCAI_CACHE") or os.path.join(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "hpcai")
+    base = os.environ.get("HPCAI_CACHE") or os.path.join(
+        os.environ.get("XDG_CACHE_HOME") or "~/.cache", "hpcai"
+    )
     return Path(os.path.expanduser(base))
 
 
 @contextlib.contextmanager
 def replacing(path: Path) -> Iterator[Path]:
-    """Yield an empty temporary file next to `path`, and rename it to `path` after the body. An error removes the file.
+    """Yield an empty temporary file next to `path`, and rename it to `path` after the body.
 
-    The temporary name is random, since processes on other hosts or in containers may have the same process id. The file gets the
-    default permissions, even if a library recreates it as private. Raises: OSError.
+    An error removes the file.
+
+    The temporary name is random, since processes on other hosts or in containers may have the same
+    process id. The file gets the default permissions, even if a library recreates it as private.
+    Raises: OSError.
     """
     temporary = path.with_name(f".unfinished-{os.urandom(16).hex()}{path.suffix}")
     temporary.touch()

@@ -1,7 +1,8 @@
 """Makes imports cheap for a shared file system, on which every rank of a job does the same imports.
 
-Python makes four file calls for a module: it examines the folder, examines the source twice, and opens the bytecode. For
-hpcai's modules, two are left. And only a job's first rank writes bytecode, where some is missing.
+Python makes four file calls for a module: it examines the folder, examines the source twice, and
+opens the bytecode. For hpcai's modules, two are left. And only a job's first rank writes bytecode,
+where some is missing.
 """
 
 from __future__ import annotations
@@ -15,15 +16,26 @@ from types import ModuleType
 
 from hpcai.core.version import PACKAGE_DIR
 
-RANK_VARIABLES = ("OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK", "PALS_RANKID", "FLUX_TASK_RANK", "SLURM_PROCID")
+RANK_VARIABLES = (
+    "OMPI_COMM_WORLD_RANK",
+    "PMIX_RANK",
+    "PMI_RANK",
+    "PALS_RANKID",
+    "FLUX_TASK_RANK",
+    "SLURM_PROCID",
+)
 """Slurm's comes last: a launcher inside an allocation passes on that of its own daemon."""
 
 STAGED_MODULE = "_hpcai_staged"
-"""The module that Python imports at its start in an environment that hpcai.stage has copied to the node's disk."""
+"""The module that Python imports at its start in an environment that hpcai.stage has copied to the
+node's disk.
+"""
 
 
 class ListedFolder(machinery.FileFinder):
-    """Finds Python files in one listing of a folder, and leaves everything else to Python's own search."""
+    """Finds Python files in one listing of a folder, and leaves everything else to Python's own
+    search.
+    """
 
     def __init__(self, path: str):
         super().__init__(
@@ -39,7 +51,9 @@ class ListedFolder(machinery.FileFinder):
         self._names = set()
         super().invalidate_caches()
 
-    def find_spec(self, fullname: str, target: ModuleType | None = None) -> machinery.ModuleSpec | None:
+    def find_spec(
+        self, fullname: str, target: ModuleType | None = None
+    ) -> machinery.ModuleSpec | None:
         """Return how to import a module or package of this folder; None if there is none."""
         name = fullname.rpartition(".")[2]
         if name in self._names:
@@ -50,11 +64,16 @@ class ListedFolder(machinery.FileFinder):
             is_found = f"{name}.py" in self._names
         if not is_found:
             return super().find_spec(fullname, target)
-        return spec_from_file_location(fullname, source, loader=machinery.SourceFileLoader(fullname, source))
+        return spec_from_file_location(
+            fullname, source, loader=machinery.SourceFileLoader(fullname, source)
+        )
 
 
 def _finder_for(path: str) -> ListedFolder:
-    """Return the finder of one of hpcai's folders. Raises: ImportError for other paths, as sys.path_hooks expects."""
+    """Return the finder of one of hpcai's folders.
+
+    Raises: ImportError for other paths, as sys.path_hooks expects.
+    """
     if not f"{path}{os.sep}".startswith(f"{PACKAGE_DIR}{os.sep}"):
         raise ImportError("not a folder of hpcai")
     try:

@@ -1,7 +1,8 @@
 """Warnings about a run, through the logger "hpcai" and its children.
 
-A program that has configured `logging` gets them there. Otherwise they are printed on stderr. hpcai adds no handler, and makes a
-logger only for a warning, so a program's configuration may come before or after `import hpcai`.
+A program that has configured `logging` gets them there. Otherwise they are printed on stderr. hpcai
+adds no handler, and makes a logger only for a warning, so a program's configuration may come before
+or after `import hpcai`.
 """
 
 from __future__ import annotations
@@ -19,24 +20,34 @@ ROOT = "hpcai"
 
 
 def warn(message: str, program: str = ROOT) -> None:
-    """Log a warning of one line. program: the logger's name, such as "hpcai.export". Never raises for a broken stderr."""
+    """Log a warning of one line.
+
+    program: the logger's name, such as "hpcai.export". Never raises for a broken stderr.
+    """
     _log(message, program, f"{program}: warning: {message}\n")
 
 
 def notice(message: str, program: str = ROOT) -> None:
-    """Log advice, or a choice made for the user. As `warn`, but on stderr the line lacks the word "warning"."""
+    """Log advice, or a choice made for the user.
+
+    As `warn`, but on stderr the line lacks the word "warning".
+    """
     _log(message, program, f"{program}: {message}\n")
 
 
 def _log(message: str, program: str, line: str) -> None:
-    with contextlib.suppress(OSError, ValueError):  # a closed stderr, on which logging also reports a handler that failed
+    # a closed stderr, on which logging also reports a handler that failed
+    with contextlib.suppress(OSError, ValueError):
         if not _offer_to_logging(message, program):
             output.write_stderr(line)
 
 
 def _offer_to_logging(message: str, program: str) -> bool:
-    """Return whether the program's configuration has dealt with the warning, by a handler, a level or a filter."""
-    if "logging" not in sys.modules:  # then nobody has configured it, and a rank's start saves the import
+    """Return whether the program's configuration has dealt with the warning, by a handler, a level
+    or a filter.
+    """
+    if "logging" not in sys.modules:
+        # then nobody has configured it, and a rank's start saves the import
         return False
     import logging
 

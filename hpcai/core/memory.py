@@ -10,7 +10,8 @@ _ROOT = Path("/")
 
 
 def available() -> int:
-    """Return the bytes that this process can take without swapping: the least that machine, control groups and ulimit -v leave.
+    """Return the bytes that this process can take without swapping: the least that machine, control
+    groups and ulimit -v leave.
 
     All processes of a machine share its memory, so another rank may take it first.
     """
@@ -19,7 +20,9 @@ def available() -> int:
 
 
 def machine() -> int | None:
-    """Return the bytes that the kernel can give without swapping; None if the kernel does not report them."""
+    """Return the bytes that the kernel can give without swapping; None if the kernel does not
+    report them.
+    """
     for line in _lines("proc/meminfo"):
         if line.startswith("MemAvailable:"):
             return int(line.split()[1]) << 10
@@ -27,14 +30,18 @@ def machine() -> int | None:
 
 
 def control_groups() -> list[tuple[Path, int]]:
-    """Return this process's control groups (version 2 or 1) and their parents that have a limit, each with its free bytes."""
+    """Return this process's control groups (version 2 or 1) and their parents that have a limit,
+    each with its free bytes.
+    """
     groups = []
     for line in _lines("proc/self/cgroup"):
         _, controllers, path = line.split(":", 2)
         if controllers in ("", "memory"):
             top = _ROOT / ("sys/fs/cgroup/memory" if controllers else "sys/fs/cgroup")
             limit_file, usage_file = (
-                ("memory.limit_in_bytes", "memory.usage_in_bytes") if controllers else ("memory.max", "memory.current")
+                ("memory.limit_in_bytes", "memory.usage_in_bytes")
+                if controllers
+                else ("memory.max", "memory.current")
             )
             cached = "total_inactive_file" if controllers else "inactive_file"
             group = top / path.strip("/")
@@ -47,15 +54,25 @@ def control_groups() -> list[tuple[Path, int]]:
 
 
 def limit() -> int | None:
-    """Return the bytes of address space that ulimit -v leaves to this process; None if there is no limit."""
+    """Return the bytes of address space that ulimit -v leaves to this process; None if there is no
+    limit.
+    """
     limit_bytes = resource.getrlimit(resource.RLIMIT_AS)[0]
     used = next(iter(_lines("proc/self/statm")), "0").split()[0]
-    return None if limit_bytes == resource.RLIM_INFINITY else limit_bytes - int(used) * resource.getpagesize()
+    return (
+        None
+        if limit_bytes == resource.RLIM_INFINITY
+        else limit_bytes - int(used) * resource.getpagesize()
+    )
 
 
 def _reclaimable(group: Path, cached: str) -> int:
     """Return the bytes in the group's page cache: they count as used, and are given up on demand."""
-    return sum(int(line.split()[1]) for line in _lines(group / "memory.stat") if line.startswith(f"{cached} "))
+    return sum(
+        int(line.split()[1])
+        for line in _lines(group / "memory.stat")
+        if line.startswith(f"{cached} ")
+    )
 
 
 def _number(path: Path) -> int | None:

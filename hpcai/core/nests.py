@@ -1,4 +1,7 @@
-"""Nests: dicts, lists and tuples to any depth, whose other members are the leaves. JAX calls them pytrees."""
+"""Nests: dicts, lists and tuples to any depth, whose other members are the leaves.
+
+JAX calls them pytrees.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +18,18 @@ MAX_DEPTH = 64
 
 
 def leaves(nest: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
-    """Yield each leaf with its path, in the nest's own order. Raises: UsageError for a nest that contains itself.
+    """Yield each leaf with its path, in the nest's own order.
+
+    Raises: UsageError for a nest that contains itself.
 
     >>> list(leaves({"w": [1, 2], "b": 3}))
     [(('w', 0), 1), (('w', 1), 2), (('b',), 3)]
     """
     if len(path) > MAX_DEPTH:
-        raise UsageError(f"expected at most {MAX_DEPTH} levels of dicts, lists and tuples, got more; does one contain itself?")
+        raise UsageError(
+            f"expected at most {MAX_DEPTH} levels of dicts, lists and tuples, got more; does one "
+            "contain itself?"
+        )
     if isinstance(nest, Mapping):
         for key, member in nest.items():
             yield from leaves(member, (*path, key))
@@ -39,14 +47,19 @@ def with_leaves(nest: Any, replacements: Mapping[KeyPath, Any], path: KeyPath = 
     {'w': (1, 5)}
     """
     if isinstance(nest, Mapping):
-        members = {key: with_leaves(member, replacements, (*path, key)) for key, member in nest.items()}
+        members = {
+            key: with_leaves(member, replacements, (*path, key)) for key, member in nest.items()
+        }
         if not isinstance(nest, dict):
             return type(nest)(members)  # type: ignore[call-arg]
-        rebuilt = copy.copy(nest)  # keeps a defaultdict's factory, and the attributes of PyTorch's state dicts
+        # keeps a defaultdict's factory, and the attributes of PyTorch's state dicts
+        rebuilt = copy.copy(nest)
         rebuilt.update(members)
         return rebuilt
     if isinstance(nest, (list, tuple)):
-        items = [with_leaves(member, replacements, (*path, index)) for index, member in enumerate(nest)]
+        items = [
+            with_leaves(member, replacements, (*path, index)) for index, member in enumerate(nest)
+        ]
         return type(nest)(*items) if hasattr(nest, "_fields") else type(nest)(items)
     return replacements.get(path, nest)
 

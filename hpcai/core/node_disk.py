@@ -13,7 +13,18 @@ from pathlib import Path
 
 MOUNTS = Path("/proc/self/mounts")
 
-SHARED_FILE_SYSTEMS = ("nfs", "lustre", "gpfs", "beegfs", "ceph", "cifs", "dvs", "fuse.", "panfs", "wekafs")
+SHARED_FILE_SYSTEMS = (
+    "nfs",
+    "lustre",
+    "gpfs",
+    "beegfs",
+    "ceph",
+    "cifs",
+    "dvs",
+    "fuse.",
+    "panfs",
+    "wekafs",
+)
 """How the types of file systems begin that other nodes may see too."""
 
 UNMAPPED_UID = 65534
@@ -26,18 +37,23 @@ COMPILE_WAIT_S = 60.0
 
 
 def file_system(path: Path, mounts: Path = MOUNTS) -> str:
-    """Return the kernel's name of the file system that holds a path, such as "lustre"; empty if it is unknown."""
+    """Return the kernel's name of the file system that holds a path, such as "lustre"; empty if it
+    is unknown.
+    """
     try:
         entries = re.findall(r"^\S+ (\S+) (\S+)", os.fsdecode(mounts.read_bytes()), re.MULTILINE)
     except OSError:
         return ""
-    kinds = {Path(point.replace("\\040", " ")): kind for point, kind in entries}  # a later mount hides an earlier one
+    # a later mount hides an earlier one
+    kinds = {Path(point.replace("\\040", " ")): kind for point, kind in entries}
     real = Path(os.path.realpath(path))
     return next((kinds[folder] for folder in (real, *real.parents) if folder in kinds), "")
 
 
 def is_shared(folder: Path, mounts: Path = MOUNTS) -> bool:
-    """Return whether a folder is on a file system that other nodes may see; False if that is unknown."""
+    """Return whether a folder is on a file system that other nodes may see; False if that is
+    unknown.
+    """
     return file_system(folder, mounts).startswith(SHARED_FILE_SYSTEMS)
 
 
@@ -62,14 +78,18 @@ def private_folder(parent: Path) -> Path:
     with contextlib.suppress(FileExistsError):
         folder.mkdir(mode=0o700)
     status = folder.lstat()
-    is_private = status.st_uid == os.geteuid() and not status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
+    is_private = status.st_uid == os.geteuid() and not status.st_mode & (
+        stat.S_IRWXG | stat.S_IRWXO
+    )
     if not (stat.S_ISDIR(status.st_mode) and is_private):
         raise PermissionError(f"{folder} is not a private folder of this user")
     return folder
 
 
 def scratch_folder() -> Path | None:
-    """Return the private folder in the first of $TMPDIR, /tmp and /dev/shm that is local and allows one."""
+    """Return the private folder in the first of $TMPDIR, /tmp and /dev/shm that is local and allows
+    one.
+    """
     for parent in (os.environ.get("TMPDIR", ""), "/tmp", "/dev/shm"):
         if os.path.isabs(parent) and os.path.isdir(parent) and not is_shared(Path(parent)):
             with contextlib.suppress(OSError):
@@ -79,7 +99,9 @@ def scratch_folder() -> Path | None:
 
 @contextlib.contextmanager
 def locked(path: Path, wait_s: float) -> Iterator[bool]:
-    """Hold an exclusive lock on a file during the body. The kernel releases it if the process is killed.
+    """Hold an exclusive lock on a file during the body.
+
+    The kernel releases it if the process is killed.
 
     Yields: False if the lock was not had within `wait_s`, or if the file cannot be made or locked.
     """
@@ -112,7 +134,9 @@ def _acquire(descriptor: int, wait_s: float) -> bool:
 
 
 def turn_to_compile(name: str) -> contextlib.AbstractContextManager[bool]:
-    """Return a context in which no other process of this user and node compiles the code of this name."""
+    """Return a context in which no other process of this user and node compiles the code of this
+    name.
+    """
     folder = scratch_folder()
     if folder is None:
         return contextlib.nullcontext(False)

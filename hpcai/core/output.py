@@ -1,5 +1,5 @@
-"""Standard output and error that never end or block a program: a terminal may be closed or stopped (Ctrl-S), a log's disk may be
-full, and a pipe's reader may be gone or asleep.
+"""Standard output and error that never end or block a program: a terminal may be closed or stopped
+(Ctrl-S), a log's disk may be full, and a pipe's reader may be gone or asleep.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import Any
 
 WRITE_TIMEOUT_S = 5.0
-"""How long a write waits for a pipe or terminal. After a timeout, writes are dropped without waiting until the file is writable.
+"""How long a write waits for a pipe or terminal. After a timeout, writes are dropped without
+waiting until the file is writable.
 """
 
 PIECE = 1024
@@ -41,7 +42,8 @@ class _Unfailing:
 
     def _write_piece(self, piece: str) -> None:
         file = self._file
-        if self._is_standard:  # text that stayed in its buffer would turn the program's exit code into 120
+        if self._is_standard:
+            # text that stayed in its buffer would turn the program's exit code into 120
             file.flush()
             os.write(file.fileno(), piece.encode(file.encoding, file.errors or "strict"))
         else:
@@ -71,7 +73,8 @@ def unfailing(*names: str) -> Iterator[None]:
     hello
     """
     before = {name: getattr(sys, name) for name in names}
-    before = {name: file for name, file in before.items() if not isinstance(file, _Unfailing)}  # or another thread's rank did it
+    # or another thread's rank did it
+    before = {name: file for name, file in before.items() if not isinstance(file, _Unfailing)}
     for name, file in before.items():
         setattr(sys, name, _Unfailing(file))
     try:
@@ -82,7 +85,10 @@ def unfailing(*names: str) -> Iterator[None]:
 
 
 def write_stderr(text: str) -> None:
-    """Write as much of the text as stderr accepts. Unlike `unfailing` it leaves sys.stderr alone, so any thread may call it."""
+    """Write as much of the text as stderr accepts.
+
+    Unlike `unfailing` it leaves sys.stderr alone, so any thread may call it.
+    """
     if sys.stderr is not None:
         (sys.stderr if isinstance(sys.stderr, _Unfailing) else _Unfailing(sys.stderr)).write(text)
 

@@ -1,4 +1,7 @@
-"""Packed windows hold several sequences of tokens. Their targets tell where a sequence ends, and which tokens the loss counts."""
+"""Packed windows hold several sequences of tokens.
+
+Their targets tell where a sequence ends, and which tokens the loss counts.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +16,19 @@ IGNORED, END = -1, -2
 
 
 class Packing(NamedTuple):
-    """sequences: the rows of each sequence. counted: (n,) i64, the rows that have a target; only these get scores."""
+    """sequences: the rows of each sequence.
+
+    counted: (n,) i64, the rows that have a target; only these get scores.
+    """
 
     sequences: list[slice]
     counted: Array
 
 
 def packing_of(target: Array) -> Packing:
-    """Return the packing of windows with these targets, (b, context). The end of a window ends a sequence too.
+    """Return the packing of windows with these targets, (b, context).
+
+    The end of a window ends a sequence too.
 
     >>> packing_of(np.array([[7, END, 7], [IGNORED, 7, END]]))
     Packing(sequences=[slice(0, 2, None), slice(2, 3, None), slice(3, 6, None)], counted=array([0, 2, 4]))

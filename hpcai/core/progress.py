@@ -1,4 +1,7 @@
-"""Signs that loading advances, and the lines that show it. comm/patience.py waits for a rank while it gives such signs."""
+"""Signs that loading advances, and the lines that show it.
+
+comm/patience.py waits for a rank while it gives such signs.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,10 @@ class WorkCancelled(BaseException):
 
 
 def advance(nbytes: int = 0) -> None:
-    """Report bytes that were read, from any thread. Canceled work ends here, so long loops call it even without bytes."""
+    """Report bytes that were read, from any thread.
+
+    Canceled work ends here, so long loops call it even without bytes.
+    """
     global bytes_read
     bytes_read += nbytes
     if cancelled and threading.get_ident() in cancelled:
@@ -39,7 +45,9 @@ def advance(nbytes: int = 0) -> None:
 
 @contextlib.contextmanager
 def waiting_for(name: str) -> Iterator[None]:
-    """Let the body take any time without progress: a user's function, or a request that has its own timeout."""
+    """Let the body take any time without progress: a user's function, or a request that has its own
+    timeout.
+    """
     awaited.append(name)
     try:
         yield

@@ -1,4 +1,6 @@
-"""Standard JSON, which has no NaN and no infinity: these become null, and "not_finite" says where they were."""
+"""Standard JSON, which has no NaN and no infinity: these become null, and "not_finite" says where
+they were.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,9 @@ def dumps(value: Any, indent: int | None = None) -> str:
         not_finite: dict[str, str] = {}
         finite = _finite(value, (), not_finite)
         return json.dumps(
-            finite | {"not_finite": not_finite} if isinstance(finite, dict) else finite, indent=indent, allow_nan=False
+            finite | {"not_finite": not_finite} if isinstance(finite, dict) else finite,
+            indent=indent,
+            allow_nan=False,
         )
 
 
@@ -28,7 +32,9 @@ def _finite(value: Any, path: tuple[str, ...], not_finite: dict[str, str]) -> An
         not_finite[".".join(path)] = str(float(value))
         return None
     if isinstance(value, dict):
-        return {key: _finite(element, (*path, str(key)), not_finite) for key, element in value.items()}
+        return {
+            key: _finite(element, (*path, str(key)), not_finite) for key, element in value.items()
+        }
     if isinstance(value, (list, tuple)):
         return [_finite(element, (*path, str(i)), not_finite) for i, element in enumerate(value)]
     return value

@@ -19,16 +19,26 @@ LISTED_NAMES = 5
 
 
 def one_line(error: BaseException) -> str:
-    """Return an error's message as commands print it: one line of printable characters, shortened beyond LONGEST_LINE."""
+    """Return an error's message as commands print it: one line of printable characters, shortened
+    beyond LONGEST_LINE.
+    """
     text = str(error)
     if isinstance(error, MemoryError):
-        text = f"memory ran out{f' ({text})' if text else ''}; take less data or a smaller model, more ranks, or more memory"
+        text = (
+            f"memory ran out{f' ({text})' if text else ''}; take less data or a smaller model, "
+            "more ranks, or more memory"
+        )
     line = " ".join("".join(char if char.isprintable() else " " for char in text).split())
-    return line if len(line) <= LONGEST_LINE else f"{line[: LONGEST_LINE // 2]} ... {line[-LONGEST_LINE // 3 :]}"
+    return (
+        line
+        if len(line) <= LONGEST_LINE
+        else f"{line[: LONGEST_LINE // 2]} ... {line[-LONGEST_LINE // 3 :]}"
+    )
 
 
 def printable(text: str) -> str:
-    """Return a text on one line and without control characters, which could move a terminal's cursor or change its colors.
+    """Return a text on one line and without control characters, which could move a terminal's
+    cursor or change its colors.
 
     >>> print(printable("Zürich"), printable("a\x1b[2Jb"))
     Zürich a\\x1b[2Jb
@@ -37,13 +47,18 @@ def printable(text: str) -> str:
 
 
 def short_repr(value: Any) -> str:
-    """Return a value from the user for a message: a string in quotes, and shortened beyond LONGEST_VALUE.
+    """Return a value from the user for a message: a string in quotes, and shortened beyond
+    LONGEST_VALUE.
 
     >>> print(short_repr("adam"), short_repr(0.5))
     'adam' 0.5
     """
     text = repr(value) if isinstance(value, str) else str(value)
-    return text if len(text) <= LONGEST_VALUE else f"{text[: LONGEST_VALUE - 20]}... ({len(text):,} characters)"
+    return (
+        text
+        if len(text) <= LONGEST_VALUE
+        else f"{text[: LONGEST_VALUE - 20]}... ({len(text):,} characters)"
+    )
 
 
 def name_list(names: Sequence[str]) -> str:
@@ -53,7 +68,13 @@ def name_list(names: Sequence[str]) -> str:
     'a, b, c, d, e and 2 more'
     """
     more = f" and {len(names) - LISTED_NAMES:,} more" if len(names) > LISTED_NAMES else ""
-    return ", ".join(printable(name if len(name) < 40 else f"{name[:36]}...") for name in names[:LISTED_NAMES]) + more
+    return (
+        ", ".join(
+            printable(name if len(name) < 40 else f"{name[:36]}...")
+            for name in names[:LISTED_NAMES]
+        )
+        + more
+    )
 
 
 def quoted(*names: str) -> str:
@@ -95,11 +116,16 @@ def duration(seconds: float) -> str:
     if seconds < 60:
         return f"{seconds:.0f} s"
     minutes, rest = divmod(int(seconds), 60)
-    return f"{minutes // 60}:{minutes % 60:02d}:{rest:02d}" if minutes >= 60 else f"{minutes}:{rest:02d}"
+    return (
+        f"{minutes // 60}:{minutes % 60:02d}:{rest:02d}"
+        if minutes >= 60
+        else f"{minutes}:{rest:02d}"
+    )
 
 
 def did_you_mean(word: str, words: Iterable[str]) -> str:
-    """Return a suffix for an error message that suggests the closest of `words`; empty if no word is close.
+    """Return a suffix for an error message that suggests the closest of `words`; empty if no word
+    is close.
 
     >>> did_you_mean("Adamm", ["adam", "sgd"]), did_you_mean("other", ["adam", "sgd"])
     (' (is adam meant?)', '')

@@ -1,4 +1,7 @@
-"""Array libraries (numpy and cupy) and dtypes. Code asks an array for its library, instead of testing for a GPU."""
+"""Array libraries (numpy and cupy) and dtypes.
+
+Code asks an array for its library, instead of testing for a GPU.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,9 @@ DTYPES: dict[str, np.dtype] = {
     "i32": np.dtype(np.int32),
     "i64": np.dtype(np.int64),
 }
-"""The element types that collectives and kernels support, on the CPU and on GPUs, by their short names."""
+"""The element types that collectives and kernels support, on the CPU and on GPUs, by their short
+names.
+"""
 
 CPU_DTYPES: dict[str, np.dtype] = {
     "i8": np.dtype(np.int8),
@@ -40,7 +45,9 @@ CPU_DTYPES: dict[str, np.dtype] = {
 CODES: dict[np.dtype, int] = {dtype: code for code, dtype in enumerate(DTYPES.values())}
 """The number of each element type, the same as in `Type` of kernels/cpu/fold.hpp."""
 
-FOLD_CODES: dict[np.dtype, int] = CODES | {dtype: code for code, dtype in enumerate(CPU_DTYPES.values(), len(CODES))}
+FOLD_CODES: dict[np.dtype, int] = CODES | {
+    dtype: code for code, dtype in enumerate(CPU_DTYPES.values(), len(CODES))
+}
 """CODES, followed by the numbers of CPU_DTYPES."""
 
 
@@ -60,18 +67,23 @@ def namespace(x: Any) -> Any:
 
 
 def to_host(x: Array) -> Array:
-    """Return `x` in host memory: `x` itself if it is a numpy array, else a copy, which waits for the device."""
+    """Return `x` in host memory: `x` itself if it is a numpy array, else a copy, which waits for
+    the device.
+    """
     return x if namespace(x) is np else x.get()  # type: ignore[attr-defined]
 
 
 def to_library(x: Array, xp: Any) -> Array:
-    """Return `x` as an array of the library `xp`: `x` itself if possible, else a copy between host and device."""
+    """Return `x` as an array of the library `xp`: `x` itself if possible, else a copy between host
+    and device.
+    """
     return x if namespace(x) is xp else to_host(x) if xp is np else xp.asarray(x)
 
 
 def copy_into(out: Array, x: Array) -> None:
     """out[...] = x for arrays of one shape and dtype, each on a device or in the host's memory."""
-    if namespace(out) is np and namespace(x) is not np and out.flags.c_contiguous:  # cupy refuses a strided `out`
+    if namespace(out) is np and namespace(x) is not np and out.flags.c_contiguous:
+        # cupy refuses a strided `out`
         x.get(out=out)  # type: ignore[attr-defined]
     else:
         out[...] = to_library(x, namespace(out))

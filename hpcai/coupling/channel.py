@@ -1,4 +1,6 @@
-"""The channel: the solver groups of a learner rank, their steps, and the replacement of groups that fail."""
+"""The channel: the solver groups of a learner rank, their steps, and the replacement of groups that
+fail.
+"""
 
 from __future__ import annotations
 
@@ -37,9 +39,9 @@ MAX_RANKS = 1 << 20
 class GroupReport(NamedTuple):
     """A group's answer to a reset or a step.
 
-    observations: the whole arrays by name, read-only and valid until the group's next command. reward: the sum over the group's
-    ranks. terminated, truncated: as in gymnasium. dropped: empty, or why the episode is dropped; then truncated is true, and
-    there are no observations.
+    observations: the whole arrays by name, read-only and valid until the group's next command.
+    reward: the sum over the group's ranks. terminated, truncated: as in gymnasium. dropped: empty,
+    or why the episode is dropped; then truncated is true, and there are no observations.
     """
 
     group: int
@@ -51,22 +53,30 @@ class GroupReport(NamedTuple):
 
 
 class Channel:
-    """The learner's connection with groups of solver ranks. Making it is collective over the learner's ranks and the solvers.
+    """The learner's connection with groups of solver ranks.
 
-    Each learner rank has its own groups, `groups` of `count`. Commands return at once, so the groups compute while the learner
-    does. `observations` and `actions` describe the solver's arrays by name, with shape and dtype.
+    Making it is collective over the learner's ranks and the solvers.
+
+    Each learner rank has its own groups, `groups` of `count`. Commands return at once, so the
+    groups compute while the learner does. `observations` and `actions` describe the solver's arrays
+    by name, with shape and dtype.
 
     Args:
         comm: the learner's ranks, as from `hpcai.init(program="learner")`.
         group_size: the ranks of a group, which computes one simulation.
         solvers: the solver's ranks in MPI_COMM_WORLD; by default all ranks outside `comm`.
         spares: how many groups of each learner rank wait to replace a failed group.
-        command: the solver's program and arguments. MPI_Comm_spawn starts it if a group fails and no spare group is left.
+        command: the solver's program and arguments. MPI_Comm_spawn starts it if a group fails and
+            no spare group is left.
         count: the number of groups to start by `command`, in a job without solver ranks.
-        timeout_s: the longest time of a solver's start or step; by default $HPCAI_TIMEOUT_S, else 300.
-        limit: an episode has diverged if a step's reward or an observed number is larger in magnitude, or NaN.
-    Raises: UsageError, StallError (solver ranks did not connect), RankFailed, LaunchError. The job then ends with the program.
-    Cost: on the learner's node one copy of each array, by the solver's ranks; from other nodes one message a rank.
+        timeout_s: the longest time of a solver's start or step; by default $HPCAI_TIMEOUT_S, else
+            300.
+        limit: an episode has diverged if a step's reward or an observed number is larger in
+            magnitude, or NaN.
+    Raises: UsageError, StallError (solver ranks did not connect), RankFailed, LaunchError. The job
+        then ends with the program.
+    Cost: on the learner's node one copy of each array, by the solver's ranks; from other nodes one
+        message a rank.
     """
 
     def __init__(
@@ -89,7 +99,8 @@ class Channel:
         self.dropped = 0
         self._links: dict[int, Link | None] = {}
         self._spares: list[Link] = []
-        self._running: dict[int, str | None] = {}  # None, or once the group has answered: "" or its failure
+        # None, or once the group has answered: "" or its failure
+        self._running: dict[int, str | None] = {}
         self._episodes = dict[int, int]()
         self._in_episode = set[int]()
         self._pid = os.getpid()
@@ -103,9 +114,14 @@ class Channel:
             sys.excepthook = self._at_uncaught_error
         with self._ending_job_on_error():
             if not isinstance(comm, Communicator):
-                raise UsageError(f"expected the learner's ranks from hpcai.init(program='learner'), got {type(comm).__name__}")
+                raise UsageError(
+                    "expected the learner's ranks from hpcai.init(program='learner'), got "
+                    f"{type(comm).__name__}"
+                )
             if identity.encrypts():
-                raise identity.refusal("the channel to solvers", "run a coupled job without encryption")
+                raise identity.refusal(
+                    "the channel to solvers", "run a coupled job without encryption"
+                )
             learners = comm.allgather_object(self.MPI.COMM_WORLD.rank)
             ranks = comm.on_all(lambda: self._plan(learners, solvers, spares, command, count))
             comm.require_same(group_size=group_size, solvers=ranks, spares=spares, count=self.count)
@@ -113,10 +129,16 @@ class Channel:
             first = comm.broadcast_object(own)
             if differing := votes.first(comm, None if own == first else (comm.rank, own)):
                 rank, theirs = differing
-                layout.require_equal(first, theirs, "the groups of learner rank 0", f"those of rank {rank}")
+                layout.require_equal(
+                    first, theirs, "the groups of learner rank 0", f"those of rank {rank}"
+                )
         self._arrays = first
-        self.observations = {array.name: array for array in self._arrays if array.role == protocol.OBSERVATION}
-        self.actions = {array.name: array for array in self._arrays if array.role == protocol.ACTION}
+        self.observations = {
+            array.name: array for array in self._arrays if array.role == protocol.OBSERVATION
+        }
+        self.actions = {
+            array.name: array for array in self._arrays if array.role == protocol.ACTION
+        }
 
     def __enter__(self) -> Channel:
         return self
@@ -127,7 +149,9 @@ class Channel:
     # Commands and reports.
 
     def reset(self, group: int, seed: int = 0) -> None:
-        """Tell a group to begin an episode from a seed below 2**31. If the group has failed, replace it first.
+        """Tell a group to begin an episode from a seed below 2**31.
+
+        If the group has failed, replace it first.
 
         Raises: UsageError; RanksLost if there is no replacement.
         """
@@ -138,23 +162,35 @@ class Channel:
         self._start(group, self._links[group] or self._replace(group), protocol.RESET, int(seed))
 
     def send(self, group: int, actions: Mapping[str, Any]) -> None:
-        """Tell a group to make a step with these actions: whole arrays by name. Raises: UsageError."""
+        """Tell a group to make a step with these actions: whole arrays by name.
+
+        Raises: UsageError.
+        """
         self._require_idle(group)
         if (link := self._links[group]) is None or group not in self._in_episode:
-            raise UsageError(f"expected a reset of solver group {group} before a step, since it is in no episode")
+            raise UsageError(
+                f"expected a reset of solver group {group} before a step, since it is in no episode"
+            )
         if not isinstance(actions, Mapping) or actions.keys() != self.actions.keys():
             given = list(actions) if isinstance(actions, Mapping) else type(actions).__name__
-            raise UsageError(f"expected a dict with the actions {list(self.actions)}, got {short_repr(given)}")
+            raise UsageError(
+                f"expected a dict with the actions {list(self.actions)}, got {short_repr(given)}"
+            )
         for name, action in actions.items():
             values = np.asarray(action)
             view = link.views[name]
             if values.shape != view.shape or not np.can_cast(values.dtype, view.dtype, "same_kind"):
-                raise UsageError(f"expected the {self.actions[name]}, got {values.dtype} {values.shape}")
+                raise UsageError(
+                    f"expected the {self.actions[name]}, got {values.dtype} {values.shape}"
+                )
             view[...] = values
         self._start(group, link, protocol.STEP)
 
     def ready(self, wait: bool = False) -> list[int]:
-        """Return the groups whose reports have arrived. With `wait`, wait for at least one, if any group is computing."""
+        """Return the groups whose reports have arrived.
+
+        With `wait`, wait for at least one, if any group is computing.
+        """
         if wait and self._running:
             protocol.wait_until(lambda: any(map(self._has_answered, self._running)))
         return [group for group in self._running if self._has_answered(group)]
@@ -164,11 +200,13 @@ class Channel:
 
         A group that diverges or fails gives a report with `dropped`, and a warning on stderr.
 
-        Raises: UsageError if no command is under way; RankFailed if a group fails without mpirun --with-ft ulfm.
+        Raises: UsageError if no command is under way; RankFailed if a group fails without mpirun
+            --with-ft ulfm.
         """
         if not self._running or (group is not None and group not in self._running):
             raise UsageError(
-                f"expected reset or send before receive, got no command for {'any group' if group is None else group}"
+                "expected reset or send before receive, got no command for "
+                f"{'any group' if group is None else group}"
             )
         group = self.ready(wait=True)[0] if group is None else group
         protocol.wait_until(lambda: self._has_answered(group))
@@ -183,18 +221,30 @@ class Channel:
         if status == protocol.DIVERGED:
             for name, view in link.observed.items():
                 if not protocol.within(view, self.limit):
-                    return self._drop(group, f"its observation {name!r} has NaN or a number beyond {self.limit:g}")
+                    return self._drop(
+                        group, f"its observation {name!r} has NaN or a number beyond {self.limit:g}"
+                    )
             return self._drop(group, "the solver reports that it has diverged")
         if not abs(reward) <= self.limit:
             if link.command == protocol.STEP:
                 return self._drop(group, f"its reward is {reward:g}")
-            reward = 0.0  # a reset has no reward, and a solver may still send that of the step that diverged
+            # a reset has no reward, and a solver may still send that of the step that diverged
+            reward = 0.0
         if status != protocol.RUNNING:
             self._in_episode.remove(group)
-        return GroupReport(group, dict(link.observed), reward, status == protocol.TERMINATED, status == protocol.TRUNCATED)
+        return GroupReport(
+            group,
+            dict(link.observed),
+            reward,
+            status == protocol.TERMINATED,
+            status == protocol.TRUNCATED,
+        )
 
     def close(self) -> None:
-        """Wait for the steps under way, and stop this rank's groups. The end of the program does the same."""
+        """Wait for the steps under way, and stop this rank's groups.
+
+        The end of the program does the same.
+        """
         if not self._closed and not self._abort_code:
             self._closed = True
             for link in filter(None, (*self._links.values(), *self._spares)):
@@ -209,9 +259,14 @@ class Channel:
         if self._closed:
             raise UsageError("the channel is closed")
         if group not in self._links:
-            raise UsageError(f"expected a group of this rank, {self.groups[0]} to {self.groups[-1]}, got {short_repr(group)}")
+            raise UsageError(
+                f"expected a group of this rank, {self.groups[0]} to {self.groups[-1]}, got "
+                f"{short_repr(group)}"
+            )
         if group in self._running:
-            raise UsageError(f"expected a receive from solver group {group} before its next command")
+            raise UsageError(
+                f"expected a receive from solver group {group} before its next command"
+            )
 
     def _start(self, group: int, link: Link, command: int, seed: int = 0) -> None:
         self._running[group] = None
@@ -237,30 +292,56 @@ class Channel:
 
     # Groups that start and fail.
 
-    def _plan(self, learners: list[int], solvers: Any, spares: int, command: Any, count: int | None) -> list[int]:
-        """Check the arguments, and set `count` and `groups`. Return the solver's ranks. Raises: UsageError."""
+    def _plan(
+        self, learners: list[int], solvers: Any, spares: int, command: Any, count: int | None
+    ) -> list[int]:
+        """Check the arguments, and set `count` and `groups`. Return the solver's ranks.
+
+        Raises: UsageError.
+        """
         others = set(range(self.MPI.COMM_WORLD.size)) - set(learners)
-        ranks: list[Any] = sorted(others) if solvers is None else list(solvers) if isinstance(solvers, Iterable) else [None]
+        ranks: list[Any] = (
+            sorted(others)
+            if solvers is None
+            else list(solvers)
+            if isinstance(solvers, Iterable)
+            else [None]
+        )
         self._uninvited = sorted(others.intersection(ranks) or others)
-        require(group_size=(self.group_size, integer(1, MAX_RANKS)), spares=(spares, integer(0, MAX_RANKS)))
+        require(
+            group_size=(self.group_size, integer(1, MAX_RANKS)),
+            spares=(spares, integer(0, MAX_RANKS)),
+        )
         require(timeout_s=(self.timeout_s, number(above=0)), limit=(self.limit, number(above=0)))
         self._command = _checked_command(command)
         if not others.issuperset(ranks) or len(set(ranks)) < len(ranks):
-            raise UsageError(f"solvers: expected distinct ranks of MPI_COMM_WORLD outside the learner, got {short_repr(solvers)}")
+            raise UsageError(
+                "solvers: expected distinct ranks of MPI_COMM_WORLD outside the learner, got "
+                f"{short_repr(solvers)}"
+            )
         if not ranks and (count is None or not self._command):
             raise UsageError(
-                "expected solver ranks in the job, got none; start it as mpirun -n 1 python learner.py : -n 4 ./solver, "
-                "or give command and count"
+                "expected solver ranks in the job, got none; start it as mpirun -n 1 python "
+                "learner.py : -n 4 ./solver, or give command and count"
             )
         if len(ranks) % self.group_size:
-            raise UsageError(f"expected a multiple of group_size={self.group_size}, got {counted(len(ranks), 'solver rank')}")
+            raise UsageError(
+                f"expected a multiple of group_size={self.group_size}, got "
+                f"{counted(len(ranks), 'solver rank')}"
+            )
         require(count=(1 if count is None else count, integer(1, MAX_RANKS)))
-        self.count = len(ranks) // self.group_size - spares * self.comm.size if ranks else count or 0
+        self.count = (
+            len(ranks) // self.group_size - spares * self.comm.size if ranks else count or 0
+        )
         if count not in (None, self.count):
-            raise UsageError(f"count: expected the job's {counted(max(0, self.count), 'group')}, got {count}; leave count out")
+            raise UsageError(
+                f"count: expected the job's {counted(max(0, self.count), 'group')}, got {count}; "
+                "leave count out"
+            )
         if self.count < self.comm.size:
             raise UsageError(
-                f"expected {counted(1 + spares, 'solver group')} for each of {counted(self.comm.size, 'learner rank')}, got "
+                f"expected {counted(1 + spares, 'solver group')} for each of "
+                f"{counted(self.comm.size, 'learner rank')}, got "
                 f"{self.count + spares * self.comm.size} in all; start more solver ranks"
             )
         self.groups = range(self.count)[self.comm.chunk(self.count)]
@@ -276,45 +357,66 @@ class Channel:
         self._uninvited = []
         if ranks:
             self._invite(members)
-        links = [self._join(group, members[group]) if ranks else self._spawn(group) for group in numbers]
+        links = [
+            self._join(group, members[group]) if ranks else self._spawn(group) for group in numbers
+        ]
         for link in links:
             try:
                 link.greet(self.limit)
             except GroupFailed as failure:
-                raise RankFailed(f"{link.name} failed before its first exchange: {failure}") from None
+                raise RankFailed(
+                    f"{link.name} failed before its first exchange: {failure}"
+                ) from None
             layout.require_equal(links[0].arrays, link.arrays, links[0].name, link.name)
-        self._links, self._spares = dict(zip(self.groups, links, strict=False)), links[len(self.groups) :]
+        self._links, self._spares = (
+            dict(zip(self.groups, links, strict=False)),
+            links[len(self.groups) :],
+        )
         return links[0].arrays
 
     def _invite(self, members: dict[int, list[int]]) -> None:
-        """Tell each solver rank its group, and wait until all have accepted. Raises: StallError, UsageError."""
+        """Tell each solver rank its group, and wait until all have accepted.
+
+        Raises: StallError, UsageError.
+        """
         world = self.MPI.COMM_WORLD
         requests = {}
         versions = {rank: np.zeros(1, np.int64) for ranks in members.values() for rank in ranks}
         for group, ranks in members.items():
             invitation = np.array([VERSION, group, ulfm.enabled(), *ranks], np.int64).view(np.uint8)
             for rank in ranks:
-                requests[rank] = [world.Isend(invitation, rank, TAG), world.Irecv(versions[rank].view(np.uint8), rank, TAG)]
+                requests[rank] = [
+                    world.Isend(invitation, rank, TAG),
+                    world.Irecv(versions[rank].view(np.uint8), rank, TAG),
+                ]
 
         def absent() -> list[str]:
-            return [str(rank) for rank, pair in requests.items() if not self.MPI.Request.Testall(pair)]
+            return [
+                str(rank) for rank, pair in requests.items() if not self.MPI.Request.Testall(pair)
+            ]
 
         try:
             accepted = protocol.wait_until(lambda: not absent(), self.timeout_s)
         except self.MPI.Exception:
             raise RankFailed("a solver rank died before it connected") from None
         if not accepted:
-            self._uninvited, self._unanswered = list(requests), requests  # MPI still owns the requests' buffers
+            # MPI still owns the requests' buffers
+            self._uninvited, self._unanswered = list(requests), requests
             raise StallError(
-                f"the ranks {name_list(absent())} of the job did not call hpcai_connect within {self.timeout_s:g} s; "
-                "if they are no solver ranks, give solvers="
+                f"the ranks {name_list(absent())} of the job did not call hpcai_connect within "
+                f"{self.timeout_s:g} s; if they are no solver ranks, give solvers="
             )
         for version in {int(version[0]) for version in versions.values()} - {VERSION}:
-            raise UsageError(f"expected a solver with protocol {VERSION}, got {version}; compile it with this version's hpcai.h")
+            raise UsageError(
+                f"expected a solver with protocol {VERSION}, got {version}; compile it with this "
+                "version's hpcai.h"
+            )
 
     def _join(self, group: int, ranks: list[int]) -> Link:
         world = self.MPI.COMM_WORLD
-        with deadlines.collective_deadline(f"the connection with solver group {group}", 1, self.timeout_s):
+        with deadlines.collective_deadline(
+            f"the connection with solver group {group}", 1, self.timeout_s
+        ):
             together = world.Create_group(world.Get_group().Incl([world.rank, *ranks]), TAG + 1)
         return self._new_link(together, group, spawned=False)
 
@@ -327,32 +429,46 @@ class Channel:
         """Start a group by `command`. Raises: LaunchError."""
         (program, *arguments), info = self._command, self.MPI.Info.Create({"wdir": os.getcwd()})
         try:
-            with deadlines.collective_deadline(f"the start of solver group {group}", RanksLost.exit_code, self.timeout_s):
+            with deadlines.collective_deadline(
+                f"the start of solver group {group}", RanksLost.exit_code, self.timeout_s
+            ):
                 intercomm = self.MPI.COMM_SELF.Spawn(program, arguments, self.group_size, info)
             link = self._new_link(intercomm, group, spawned=True)
             for rank in range(self.group_size):
-                intercomm.Send(np.array([VERSION, group, ulfm.enabled()], np.int64).view(np.uint8), rank, TAG)
+                intercomm.Send(
+                    np.array([VERSION, group, ulfm.enabled()], np.int64).view(np.uint8), rank, TAG
+                )
         except self.MPI.Exception as error:
             reason = error.Get_error_string().splitlines()[0]
-            raise LaunchError(f"MPI_Comm_spawn could not start {program} ({reason}); it needs free slots in the job") from None
+            raise LaunchError(
+                f"MPI_Comm_spawn could not start {program} ({reason}); it needs free slots in the "
+                "job"
+            ) from None
         finally:
             info.Free()
         return link
 
     def _replace(self, group: int) -> Link:
         """Return a spare or a new group in place of a failed one. Raises: RanksLost."""
-        reason = "there is no spare group left, and no command to start one; give spares= or command="
+        reason = (
+            "there is no spare group left, and no command to start one; give spares= or command="
+        )
         link = self._spares.pop(0) if self._spares else None
         for _ in range(MAX_STARTS if self._command and link is None else 0):
             try:
                 link = self._spawn(group)
                 link.greet(self.limit)
-                layout.require_equal(self._arrays, link.arrays, "the first groups", f"the new {link.name}")
+                layout.require_equal(
+                    self._arrays, link.arrays, "the first groups", f"the new {link.name}"
+                )
                 break
             except (GroupFailed, LaunchError, UsageError) as failure:
                 if link is not None:
                     self._give_up(link, str(failure))
-                link, reason = None, f"{MAX_STARTS} new groups failed too, the last because {failure}"
+                link, reason = (
+                    None,
+                    f"{MAX_STARTS} new groups failed too, the last because {failure}",
+                )
         if link is None:
             raise RanksLost(f"solver group {group} has failed, and {reason}")
         self._links[group], link.name = link, f"solver group {group}"
@@ -362,24 +478,32 @@ class Channel:
         """End a failed group. Raises: RankFailed if the job cannot continue without it."""
         if not ulfm.enabled():
             self._abort_code = RankFailed.exit_code
-            raise RankFailed(f"{link.name} has failed: {failure}; under Open MPI's mpirun --with-ft ulfm it would be replaced")
+            raise RankFailed(
+                f"{link.name} has failed: {failure}; under Open MPI's mpirun --with-ft ulfm it "
+                "would be replaced"
+            )
         link.abandon()
 
     # The end.
 
     @contextlib.contextmanager
     def _ending_job_on_error(self) -> Iterator[None]:
-        """After an error in the body, have the program's end take the solver ranks along, which would wait for ever."""
+        """After an error in the body, have the program's end take the solver ranks along, which
+        would wait for ever.
+        """
         try:
             yield
         except BaseException as error:
-            self._abort_code = getattr(error, "exit_code", 1) if self._uninvited or self._connected else 0
+            self._abort_code = (
+                getattr(error, "exit_code", 1) if self._uninvited or self._connected else 0
+            )
             self._closed = True
             raise
 
     def _at_uncaught_error(self, *error: Any) -> None:
-        """If the job survives failures, an abort ends only the learner. End the solver ranks first, so that the learner's exit
-        code becomes the job's.
+        """If the job survives failures, an abort ends only the learner.
+
+        End the solver ranks first, so that the learner's exit code becomes the job's.
         """
         if os.getpid() == self._pid and not self.MPI.Is_finalized():
             self._dismiss()
@@ -406,16 +530,26 @@ class Channel:
             self._dismiss()
         elif self._abort_code:
             flush()
-            time.sleep(0.3 if getattr(self.comm, "rank", 0) == 0 else 1.0)  # launchers drop output that they have not read
+            # launchers drop output that they have not read
+            time.sleep(0.3 if getattr(self.comm, "rank", 0) == 0 else 1.0)
             self.MPI.COMM_WORLD.Abort(self._abort_code)
 
 
 def _checked_command(command: Any) -> list[str]:
-    """Return a command with the absolute path of its program; empty for None. Raises: UsageError."""
+    """Return a command with the absolute path of its program; empty for None.
+
+    Raises: UsageError.
+    """
     if command is None:
         return []
-    if not isinstance(command, (list, tuple)) or not command or not all(isinstance(w, (str, os.PathLike)) for w in command):
-        raise UsageError(f"command: expected a list such as ['./solver', 'case.toml'], got {short_repr(command)}")
+    if (
+        not isinstance(command, (list, tuple))
+        or not command
+        or not all(isinstance(w, (str, os.PathLike)) for w in command)
+    ):
+        raise UsageError(
+            f"command: expected a list such as ['./solver', 'case.toml'], got {short_repr(command)}"
+        )
     program, *arguments = map(os.fspath, command)
     if (path := shutil.which(program)) is None:
         raise UsageError(f"command: expected an executable program, got {short_repr(program)}")

@@ -24,7 +24,9 @@ COMMAND = struct.Struct("qq")
 REPORT = struct.Struct("qd")
 
 LAST_POLLS = 100
-"""After the timeout, so many polls must find nothing: an answer may have waited while the learner was busy."""
+"""After the timeout, so many polls must find nothing: an answer may have waited while the learner
+was busy.
+"""
 
 _unfinished: list[Any] = []
 """Requests with failed groups that MPI has not completed. They keep their buffers alive."""
@@ -34,14 +36,20 @@ Parts = list[tuple[Array, Array]]
 
 
 class GroupFailed(Exception):
-    """A rank of a solver group has died, has ended, or did not answer in time. The message says which."""
+    """A rank of a solver group has died, has ended, or did not answer in time.
+
+    The message says which.
+    """
 
 
 class Link:
-    """A communicator with a solver group, the group's arrays, and the messages of its step under way.
+    """A communicator with a solver group, the group's arrays, and the messages of its step under
+    way.
 
-    Methods that communicate raise GroupFailed. name: the group's in messages. spawned: whether MPI_Comm_spawn started the group.
-    views: the whole arrays by name. observed: read-only views of the observations. command: the last one.
+    Methods that communicate raise GroupFailed. name: the group's in messages. spawned: whether
+    MPI_Comm_spawn started the group.
+    views: the whole arrays by name. observed: read-only views of the observations. command: the
+    last one.
     """
 
     def __init__(self, comm: Any, name: str, timeout_s: float, spawned: bool):
@@ -68,7 +76,10 @@ class Link:
         self._unpacked = Parts()
 
     def greet(self, limit: float) -> None:
-        """Receive the group's arrays, and share memory with its ranks on this node. Raises: UsageError for invalid blocks."""
+        """Receive the group's arrays, and share memory with its ranks on this node.
+
+        Raises: UsageError for invalid blocks.
+        """
         hellos = np.zeros(self.size, protocol.HELLO_MESSAGE)
         self._exchange([], list(hellos.view(np.uint8).reshape(self.size, -1)))
         self.wait()
@@ -78,15 +89,30 @@ class Link:
         with _shared_file(group.nbytes) as (descriptor, memory):
             token = memory[:8].view(np.int64)[0] = secrets.randbits(63)
             inode = os.fstat(descriptor).st_ino if descriptor >= 0 else 0
-            attach[:] = (protocol.ATTACH, os.getpid(), descriptor, inode, group.nbytes, token, limit, 0)
+            attach[:] = (
+                protocol.ATTACH,
+                os.getpid(),
+                descriptor,
+                inode,
+                group.nbytes,
+                token,
+                limit,
+                0,
+            )
             for offsets, boxes in zip(attach["offsets"], group.boxes, strict=True):
-                offsets[: len(boxes)] = [-1 if box is None else at for box, at in zip(boxes, group.offsets, strict=True)]
-            self._exchange(list(attach.view(np.uint8).reshape(self.size, -1)), list(mapped.view(np.uint8)))
+                offsets[: len(boxes)] = [
+                    -1 if box is None else at for box, at in zip(boxes, group.offsets, strict=True)
+                ]
+            self._exchange(
+                list(attach.view(np.uint8).reshape(self.size, -1)), list(mapped.view(np.uint8))
+            )
             self.wait()
         self.arrays = group.arrays
         wholes = []
         for array, offset in zip(group.arrays, group.offsets, strict=True):
-            wholes.append(np.ndarray(array.shape[:: -1 if array.fortran else 1], array.dtype, memory, offset))
+            wholes.append(
+                np.ndarray(array.shape[:: -1 if array.fortran else 1], array.dtype, memory, offset)
+            )
             self.views[array.name] = wholes[-1].T if array.fortran else wholes[-1]
             if array.role == protocol.OBSERVATION:
                 self.observed[array.name] = self.views[array.name].view()
@@ -94,11 +120,21 @@ class Link:
         for rank, boxes in enumerate(group.boxes):
             shares = bool(mapped[rank, 1])
             blocks = [
-                (a.role, whole[box]) for a, whole, box in zip(self.arrays, wholes, boxes, strict=True) if box and not shares
+                (a.role, whole[box])
+                for a, whole, box in zip(self.arrays, wholes, boxes, strict=True)
+                if box and not shares
             ]
-            self._commands.append(_message([block for role, block in blocks if role == protocol.ACTION], self._packed))
-            self._reports.append(_message([block for role, block in blocks if role == protocol.OBSERVATION], self._unpacked))
-            if shares and ulfm.enabled():  # the rank has opened this process's file, so both see the same process IDs
+            self._commands.append(
+                _message([block for role, block in blocks if role == protocol.ACTION], self._packed)
+            )
+            self._reports.append(
+                _message(
+                    [block for role, block in blocks if role == protocol.OBSERVATION],
+                    self._unpacked,
+                )
+            )
+            if shares and ulfm.enabled():
+                # the rank has opened this process's file, so both see the same process IDs
                 with contextlib.suppress(OSError):
                     self._processes.append(os.pidfd_open(int(hellos["pid"][rank])))
 
@@ -118,7 +154,9 @@ class Link:
             for rank, message in enumerate(sent):
                 self._pending.append((rank, self.comm.Isend(message, self._peers[rank], TAG), None))
             for rank, message in enumerate(received):
-                self._pending.append((rank, self.comm.Irecv(message, self._peers[rank], TAG), message))
+                self._pending.append(
+                    (rank, self.comm.Irecv(message, self._peers[rank], TAG), message)
+                )
         except self.MPI.Exception as error:
             raise self._failed(rank, error) from None
 
@@ -138,7 +176,10 @@ class Link:
         if waiting and overdue and len(waiting) == len(self._pending):
             if self._polls_overdue > LAST_POLLS:
                 silent = name_list([str(rank) for rank in sorted({entry[0] for entry in waiting})])
-                raise GroupFailed(f"no answer came within {self.timeout_s:g} s (timeout_s) from its ranks {silent}")
+                raise GroupFailed(
+                    f"no answer came within {self.timeout_s:g} s (timeout_s) from its ranks "
+                    f"{silent}"
+                )
             self._polls_overdue += 1
         else:
             self._polls_overdue = 0
@@ -153,7 +194,9 @@ class Link:
         return GroupFailed(f"its rank {rank} died") if ulfm.is_failure(self.MPI, error) else error
 
     def result(self) -> tuple[int, float]:
-        """After `done`, complete the observations in `views`; return the group's status and the sum of its ranks' rewards."""
+        """After `done`, complete the observations in `views`; return the group's status and the sum
+        of its ranks' rewards.
+        """
         for in_message, in_array in self._unpacked:
             in_array[...] = in_message
         status = protocol.RUNNING
@@ -176,7 +219,9 @@ class Link:
             self.comm.Disconnect() if self.spawned else self.comm.Free()
 
     def abandon(self) -> None:
-        """End the remaining ranks of a failed group: kill those on this node, and tell the others to quit."""
+        """End the remaining ranks of a failed group: kill those on this node, and tell the others
+        to quit.
+        """
         self.ended = True
         for process in self._processes:
             with contextlib.suppress(OSError):
@@ -184,7 +229,11 @@ class Link:
         self._forget_processes()
         for rank in self._peers:
             with contextlib.suppress(self.MPI.Exception):
-                _unfinished.append(self.comm.Isend(np.array([protocol.QUIT, 0], np.int64).view(np.uint8), rank, TAG))
+                _unfinished.append(
+                    self.comm.Isend(
+                        np.array([protocol.QUIT, 0], np.int64).view(np.uint8), rank, TAG
+                    )
+                )
         for _, request, message in self._pending:
             with contextlib.suppress(self.MPI.Exception):
                 if request and message is not None:
@@ -199,7 +248,9 @@ class Link:
 
 
 def _message(blocks: list[Array], parts: Parts) -> Array:
-    """Return the bytes of a header followed by these blocks, and append each block's place in them to `parts`."""
+    """Return the bytes of a header followed by these blocks, and append each block's place in them
+    to `parts`.
+    """
     message = np.zeros(HEADER_BYTES + sum(block.nbytes for block in blocks), np.uint8)
     at = HEADER_BYTES
     for block in blocks:
@@ -210,7 +261,9 @@ def _message(blocks: list[Array], parts: Parts) -> Array:
 
 @contextlib.contextmanager
 def _shared_file(nbytes: int) -> Iterator[tuple[int, Array]]:
-    """Yield the descriptor and the bytes of a file in memory, which has no name; -1 and private bytes if it cannot be shared."""
+    """Yield the descriptor and the bytes of a file in memory, which has no name; -1 and private
+    bytes if it cannot be shared.
+    """
     if os.environ.get("HPCAI_NODE") == "0" or not hasattr(os, "memfd_create"):
         yield -1, np.zeros(nbytes, np.uint8)
         return

@@ -1,12 +1,15 @@
-"""The messages between a learner rank and the ranks of one solver group. hpcai.h has the same definitions.
+"""The messages between a learner rank and the ranks of one solver group.
 
-1. The learner sends each solver rank an invitation with the ranks of its group, on MPI_COMM_WORLD, and the solver rank accepts
-   it. They then make a communicator, with the learner as rank 0.
+hpcai.h has the same definitions.
+
+1. The learner sends each solver rank an invitation with the ranks of its group, on MPI_COMM_WORLD,
+   and the solver rank accepts it. They then make a communicator, with the learner as rank 0.
    A group that MPI_Comm_spawn has started has an intercommunicator, and gets the invitation there.
-2. Each solver rank sends a HELLO with its blocks of the arrays. The learner answers with the arrays' offsets in a file in
-   memory, and the solver rank tells whether it has mapped that file.
-3. The learner sends commands, and each solver rank answers a command with a report. A rank with the file copies its blocks
-   from and to the file; the blocks of other ranks follow the header of the message.
+2. Each solver rank sends a HELLO with its blocks of the arrays. The learner answers with the
+   arrays' offsets in a file in memory, and the solver rank tells whether it has mapped that file.
+3. The learner sends commands, and each solver rank answers a command with a report. A rank with the
+   file copies its blocks from and to the file; the blocks of other ranks follow the header of the
+   message.
 """
 
 from __future__ import annotations
@@ -33,7 +36,10 @@ STOP, RESET, STEP, ATTACH, QUIT = range(5)
 """Commands. ATTACH answers a HELLO; QUIT ends a rank whose group has failed."""
 
 RUNNING, TRUNCATED, TERMINATED, DIVERGED, GONE, HELLO = range(6)
-"""The status in a report; that of a group is the largest of its ranks. GONE: the rank's program ends before a STOP."""
+"""The status in a report; that of a group is the largest of its ranks.
+
+GONE: the rank's program ends before a STOP.
+"""
 
 DTYPES = tuple(np.dtype(name) for name in ("float32", "float64", "int32", "int64"))
 
@@ -42,23 +48,35 @@ BLOCK = np.dtype(
     + [(field, np.int64) for field in ("role", "dtype", "ndim", "fortran")]
     + [(field, np.int64, MAX_DIMS) for field in ("shape", "start", "count")]
 )
-"""A rank's block of an array, in C's order. fortran: the learner sees the dims reversed, as the solver does."""
+"""A rank's block of an array, in C's order.
 
-HELLO_MESSAGE = np.dtype([("status", np.int64), ("pid", np.int64), ("arrays", np.int64), ("blocks", BLOCK, MAX_ARRAYS)])
+fortran: the learner sees the dims reversed, as the solver does.
+"""
+
+HELLO_MESSAGE = np.dtype(
+    [("status", np.int64), ("pid", np.int64), ("arrays", np.int64), ("blocks", BLOCK, MAX_ARRAYS)]
+)
 
 ATTACH_MESSAGE = np.dtype(
     [(field, np.int64) for field in ("command", "pid", "descriptor", "inode", "bytes", "token")]
     + [("limit", np.float64), ("offsets", np.int64, MAX_ARRAYS)]
 )
-"""The file starts with the token. An offset of -1 marks a block that another rank sends. A rank reports DIVERGED if
-its observations are not `within` the limit.
+"""The file starts with the token.
+
+An offset of -1 marks a block that another rank sends. A rank reports DIVERGED if its observations
+are not `within` the limit.
 """
 
 HEADER_BYTES = 16
-"""A command starts with its code and a seed, as two i64; a report with the status as i64 and the reward as f64."""
+"""A command starts with its code and a seed, as two i64; a report with the status as i64 and the
+reward as f64.
+"""
 
 SPIN_S, MAX_SLEEP_S = 0.005, 0.002
-"""A wait yields the core for SPIN_S. It then sleeps for a 64th of the time so far, so it is late by that fraction at most."""
+"""A wait yields the core for SPIN_S.
+
+It then sleeps for a 64th of the time so far, so it is late by that fraction at most.
+"""
 
 
 def within(array: Array, limit: float) -> bool:

@@ -2,13 +2,17 @@
 
 The way of a sample:
 
-1. `sources` finds the reader for a name or a path. `loading.listing` says which of a folder's files belong to which split.
-2. Data that fit are read whole (`table`, `arrays`, `text`). Files of any size get an index (`loading.index`), and `loading.feed`
-   holds their blocks within a limit on memory.
-3. The training rows give the spec (`spec`): named inputs with scales and categories, the label, the classes. An earlier model's
-   spec comes first (`like`, `loading.fitting`), and `spec.require_match` refuses what still differs.
-4. `Dataset` joins that spec and a source (`source`) for each split. Checkpoints store the spec and a `fingerprint`.
-5. In each step the source gives a rank its share of the batch (`sharding`, `loading.order`), encoded as the spec says.
+1. `sources` finds the reader for a name or a path. `loading.listing` says which of a folder's files
+belong to which split.
+2. Data that fit are read whole (`table`, `arrays`, `text`). Files of any size get an index
+   (`loading.index`), and `loading.feed` holds their blocks within a limit on memory.
+3. The training rows give the spec (`spec`): named inputs with scales and categories, the label, the
+   classes. An earlier model's spec comes first (`like`, `loading.fitting`), and
+   `spec.require_match` refuses what still differs.
+4. `Dataset` joins that spec and a source (`source`) for each split. Checkpoints store the spec and
+a `fingerprint`.
+5. In each step the source gives a rank its share of the batch (`sharding`, `loading.order`),
+encoded as the spec says.
 """
 
 from __future__ import annotations

@@ -16,11 +16,18 @@ from hpcai.data.transforms import MAX_SIDE, Transform
 from hpcai.errors import UsageError
 
 AUGMENTATIONS = {
-    "crop:PIXELS": Choice("move by up to PIXELS in each direction", lambda n, fill: transforms.crop(padding=n, fill=fill)),
+    "crop:PIXELS": Choice(
+        "move by up to PIXELS in each direction",
+        lambda n, fill: transforms.crop(padding=n, fill=fill),
+    ),
     "flip": Choice("mirror left and right, half of the time", lambda _, fill: transforms.flip()),
-    "vflip": Choice("mirror top and bottom, half of the time", lambda _, fill: transforms.flip(vertical=True)),
+    "vflip": Choice(
+        "mirror top and bottom, half of the time", lambda _, fill: transforms.flip(vertical=True)
+    ),
     "rotate:DEGREES": Choice("rotate by up to DEGREES either way", transforms.rotate),
-    "erase:PIXELS": Choice("blank a square of PIXELS a side", transforms.erase, source="arXiv:1708.04552"),
+    "erase:PIXELS": Choice(
+        "blank a square of PIXELS a side", transforms.erase, source="arXiv:1708.04552"
+    ),
 }
 """make(argument, fill) returns the Transform. fill: the value of a blank pixel."""
 
@@ -47,36 +54,55 @@ def canonical(word: str) -> str:
     ('rotate:10', 'flip')
     """
     name, argument = parse(word)
-    return name if argument is None else f"{name.partition(':')[0]}:{str(argument).removesuffix('.0')}"
+    return (
+        name if argument is None else f"{name.partition(':')[0]}:{str(argument).removesuffix('.0')}"
+    )
 
 
 def check(words: Sequence[str], dataset: Dataset, image_channels: str | None) -> None:
     """Raise UsageError unless the samples are images, and large enough for these augmentations."""
     shape = dataset.shape
     if dataset.context or dataset.features or len(shape) not in (2, 3):
-        actual = "text" if dataset.context else "sparse samples" if dataset.features else f"samples of shape {shape}"
-        raise UsageError(f"--augment: expected images, (height, width) or (height, width, channels), got {actual}")
+        actual = (
+            "text"
+            if dataset.context
+            else "sparse samples"
+            if dataset.features
+            else f"samples of shape {shape}"
+        )
+        raise UsageError(
+            "--augment: expected images, (height, width) or (height, width, channels), got "
+            f"{actual}"
+        )
     if len(shape) == 3 and image_channels is None and shape[0] <= MAX_COLOUR_CHANNELS < shape[2]:
         raise UsageError(
-            f"--augment: samples of shape {shape} look like (channels, height, width); use --image-channels first, "
-            f"or --image-channels last if images are {shape[0]} pixels high"
+            f"--augment: samples of shape {shape} look like (channels, height, width); use "
+            f"--image-channels first, or --image-channels last if images are {shape[0]} pixels "
+            "high"
         )
     height, width = shape[1:] if len(shape) == 3 and image_channels == "first" else shape[:2]
     for word in words:
         name, argument = parse(word)
         if name.endswith(":PIXELS") and (argument or 0) >= min(height, width):
             raise UsageError(
-                f"--augment {word}: expected fewer pixels than a side of the images, which have {height} x {width}, "
-                "since whole images would be blank"
+                f"--augment {word}: expected fewer pixels than a side of the images, which have "
+                f"{height} x {width}, since whole images would be blank"
             )
 
 
-def augmented(words: Sequence[str], x: Array, seeds: Array, fill: float, channels_first: bool) -> Array:
-    """Return a batch of images after these augmentations, in the library of x. The processor does the work, also for a GPU."""
+def augmented(
+    words: Sequence[str], x: Array, seeds: Array, fill: float, channels_first: bool
+) -> Array:
+    """Return a batch of images after these augmentations, in the library of x.
+
+    The processor does the work, also for a GPU.
+    """
     moved = channels_first and x.ndim == 4
     images = np.moveaxis(to_host(x), 1, 3) if moved else to_host(x)
     images = transforms.apply(_transforms(tuple(words), fill), {"image": images}, seeds)["image"]
-    return to_library(np.ascontiguousarray(np.moveaxis(images, 3, 1) if moved else images), namespace(x))
+    return to_library(
+        np.ascontiguousarray(np.moveaxis(images, 3, 1) if moved else images), namespace(x)
+    )
 
 
 @functools.lru_cache(maxsize=4)

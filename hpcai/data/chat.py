@@ -1,6 +1,7 @@
 """Chat templates: a conversation as the text and the tokens on which a model was trained.
 
-The text equals that of transformers' `apply_chat_template`. Templates run in the process of `chat_sandbox.py`.
+The text equals that of transformers' `apply_chat_template`. Templates run in the process of
+`chat_sandbox.py`.
 """
 
 from __future__ import annotations
@@ -50,7 +51,8 @@ class ChatTemplate(NamedTuple):
         special: the texts of special tokens, by names such as eos_token.
         origin: the template's file, for messages.
         named: the model's other templates by name. Conversations with tools take tool_use.
-        now: the time that the template's `strftime_now` gives, in ISO format; empty for the clock's.
+        now: the time that the template's `strftime_now` gives, in ISO format; empty for the
+            clock's.
         closing: the text after an answer, if it is known.
     """
 
@@ -72,58 +74,97 @@ class ChatTemplate(NamedTuple):
         return any("strftime_now" in source for source in self.sources.values())
 
     def variables(self) -> set[str]:
-        """Return the names of the variables that the templates read. Raises: UsageError for an invalid template."""
+        """Return the names of the variables that the templates read.
+
+        Raises: UsageError for an invalid template.
+        """
         used = {self.source, self.named.get("tool_use", self.source)}
-        return {name for source in used for name in _SANDBOX.run(self._replace(source=source), None).split()}
+        return {
+            name
+            for source in used
+            for name in _SANDBOX.run(self._replace(source=source), None).split()
+        }
 
     def stored_in(self, files: Mapping[str, bytes]) -> dict[str, bytes]:
         """Return the files of a tokenizer, changed so that `of_files` finds this template in them."""
         present = tokenizer_folder.special_tokens(files)
-        unread = {name: text for name, text in present.items() if not any(name in source for source in self.sources.values())}
+        unread = {
+            name: text
+            for name, text in present.items()
+            if not any(name in source for source in self.sources.values())
+        }
         return tokenizer_folder.with_special_tokens(
             tokenizer_folder.with_templates(files, self.sources), {**unread, **self.special}
         )
 
-    def render(self, messages: Messages, add_generation_prompt: bool = False, **variables: Any) -> str:
+    def render(
+        self, messages: Messages, add_generation_prompt: bool = False, **variables: Any
+    ) -> str:
         """Return the text of a conversation.
 
-        add_generation_prompt: end with the beginning of the assistant's turn. variables: for the template, such as tools.
+        add_generation_prompt: end with the beginning of the assistant's turn. variables: for the
+        template, such as tools.
         Raises: UsageError if the template refuses the messages, or exceeds a limit.
         """
         if not messages:
             raise UsageError("expected at least one message, got none")
         for index, message in enumerate(messages):
             if not isinstance(message, Mapping) or "role" not in message:
-                raise UsageError(f"expected messages with a role and a content, got {message!r:.80} as message {index + 1}")
+                raise UsageError(
+                    f"expected messages with a role and a content, got {message!r:.80} as message "
+                    f"{index + 1}"
+                )
         defaults = {"tools": None, "documents": None, **self.special}
-        conversation = {"messages": [*map(_plain, messages)], "add_generation_prompt": add_generation_prompt}
-        source = self.source if variables.get("tools") is None else self.named.get("tool_use", self.source)
+        conversation = {
+            "messages": [*map(_plain, messages)],
+            "add_generation_prompt": add_generation_prompt,
+        }
+        source = (
+            self.source
+            if variables.get("tools") is None
+            else self.named.get("tool_use", self.source)
+        )
         return _SANDBOX.run(self._replace(source=source), defaults | variables | conversation)
 
     def prompt(self, tokens: Tokens, messages: Messages, **variables: Any) -> tuple[int, ...]:
         """Return the tokens after which the model writes its next answer. Raises: as `render`."""
-        return tokens.encode(self.render(messages, True, **variables))  # a template writes the leading special tokens itself
+        # a template writes the leading special tokens itself
+        return tokens.encode(self.render(messages, True, **variables))
 
     def end_tokens(self, tokens: Tokens) -> tuple[int, ...]:
-        """Return the tokens that end an answer: the tokenizer's eos_token, and the special token with which the template closes
-        an answer. They differ in base models. An eos_token that is not one token is left out.
+        """Return the tokens that end an answer: the tokenizer's eos_token, and the special token
+        with which the template closes an answer.
+
+        They differ in base models. An eos_token that is not one token is left out.
         """
         end = tokens.encode(self.special.get("eos_token", ""))
         ends = end if len(end) == 1 else ()
         closing = tokens.encode(self.closing.strip())[:1]
-        return ends + tuple(token for token in closing if token in tokens.special and token not in ends)
+        return ends + tuple(
+            token for token in closing if token in tokens.special and token not in ends
+        )
 
-    def with_answer_mask(self, tokens: Tokens, messages: Messages, limit: float = inf, **variables: Any) -> tuple[Array, Array]:
-        """Return the tokens of a conversation (n,) i64, and which of them the assistant writes (n,) bool.
+    def with_answer_mask(
+        self, tokens: Tokens, messages: Messages, limit: float = inf, **variables: Any
+    ) -> tuple[Array, Array]:
+        """Return the tokens of a conversation (n,) i64, and which of them the assistant writes (n,)
+        bool.
 
-        An answer includes the text that ends its turn, so that a model learns to stop. Answers with the weight 0 are not marked.
-        limit: answers after the first one that reaches beyond this many tokens are not marked, since each costs a whole text.
+        An answer includes the text that ends its turn, so that a model learns to stop. Answers with
+        the weight 0 are not marked.
+        limit: answers after the first one that reaches beyond this many tokens are not marked,
+        since each costs a whole text.
         Raises: as `render`; UsageError if the template leaves an answer out.
         """
         return self.masked(tokens, self.render(messages, **variables), messages, limit, variables)
 
     def masked(
-        self, tokens: Tokens, text: str, messages: Messages, limit: float, variables: Mapping[str, Any]
+        self,
+        tokens: Tokens,
+        text: str,
+        messages: Messages,
+        limit: float,
+        variables: Mapping[str, Any],
     ) -> tuple[Array, Array]:
         """Return the result of `with_answer_mask` for messages that are already rendered as `text`."""
         encoded = tokens.encode(text)
@@ -131,17 +172,22 @@ class ChatTemplate(NamedTuple):
         for index, message in enumerate(messages):
             if is_learned(message):
                 span = self._answer_span(text, messages, index, variables)
-                start, end = (_common_length(tokens.encode(text[:offset]), encoded) for offset in span)
+                start, end = (
+                    _common_length(tokens.encode(text[:offset]), encoded) for offset in span
+                )
                 mask[start:end] = True
                 if end > max(start, limit):
                     break
         return np.array(encoded, np.int64), mask
 
-    def _answer_span(self, text: str, messages: Messages, index: int, variables: Mapping[str, Any]) -> tuple[int, int]:
+    def _answer_span(
+        self, text: str, messages: Messages, index: int, variables: Mapping[str, Any]
+    ) -> tuple[int, int]:
         """Return where an answer begins and ends in the conversation's text.
 
-        The text of the first messages is not always the beginning of the whole text: some templates move the system message to
-        the last question, or drop the reasoning of earlier answers. So a marker takes the answer's place.
+        The text of the first messages is not always the beginning of the whole text: some templates
+        move the system message to the last question, or drop the reasoning of earlier answers. So a
+        marker takes the answer's place.
         """
         call_span = self._call_span(text, messages, index, variables)
         marked = [*messages[:index], {"role": "assistant", "content": _MARKER}]
@@ -154,16 +200,24 @@ class ChatTemplate(NamedTuple):
         before, marker, after = with_marker.partition(_MARKER)
         if not marker or not text.endswith(after):
             if call_span is None:
-                raise UsageError(f"{self.origin} does not write message {index + 1}, an answer, as one piece of the text")
+                raise UsageError(
+                    f"{self.origin} does not write message {index + 1}, an answer, as one piece "
+                    "of the text"
+                )
             return call_span  # a call ends with another token than an answer does
         prompt = self.render(messages[:index], True, **variables) if index else before
         closing = self.render(marked, **variables).partition(_MARKER)[2]
         start = len(prompt) if text.startswith(prompt) else _common_length(before, text)
         end = len(text) - len(after) + _common_length(closing, after)
-        return start, min(end, call_span[1]) if call_span else end  # some templates write a tool's result into the call's turn
+        # some templates write a tool's result into the call's turn
+        return start, min(end, call_span[1]) if call_span else end
 
-    def _call_span(self, text: str, messages: Messages, index: int, variables: Mapping[str, Any]) -> tuple[int, int] | None:
-        """Return the span of an answer with tool calls, if the text up to it begins the whole text; else None."""
+    def _call_span(
+        self, text: str, messages: Messages, index: int, variables: Mapping[str, Any]
+    ) -> tuple[int, int] | None:
+        """Return the span of an answer with tool calls, if the text up to it begins the whole text;
+        else None.
+        """
         if not index or not messages[index].get("tool_calls"):
             return None
         try:
@@ -176,40 +230,59 @@ class ChatTemplate(NamedTuple):
 
 
 def is_learned(message: Mapping[str, Any]) -> bool:
-    """Return whether a message is an answer that the loss counts. As in OpenAI's files, the weight 0 excludes an answer."""
+    """Return whether a message is an answer that the loss counts.
+
+    As in OpenAI's files, the weight 0 excludes an answer.
+    """
     return bool(message.get("role") == "assistant" and message.get("weight") != 0)
 
 
 def find(checkpoint: str) -> ChatTemplate | None:
-    """Return the chat template in a checkpoint's folder or above it; None if there is none. Raises: as `of_files`; OSError."""
+    """Return the chat template in a checkpoint's folder or above it; None if there is none.
+
+    Raises: as `of_files`; OSError.
+    """
     files = tokenizer_folder.of_checkpoint(checkpoint, FILES)
     return of_files(files, lambda name: str(finding.find_file(checkpoint, name) or checkpoint))
 
 
 def in_folder(folder: Path) -> ChatTemplate | None:
-    """Return the chat template in this very folder; None if there is none. Raises: as `of_files`; OSError."""
+    """Return the chat template in this very folder; None if there is none.
+
+    Raises: as `of_files`; OSError.
+    """
     return of_files(tokenizer_folder.read(folder, FILES), lambda name: str(folder / name))
 
 
-def of_files(files: Mapping[str, bytes], path_of: Callable[[str], str] = str) -> ChatTemplate | None:
-    """Return the chat template in the contents of a model's `FILES`, by name; None if there is none.
+def of_files(
+    files: Mapping[str, bytes], path_of: Callable[[str], str] = str
+) -> ChatTemplate | None:
+    """Return the chat template in the contents of a model's `FILES`, by name; None if there is
+    none.
 
     path_of: returns a file's path, for messages.
-    Raises: CheckpointError for a damaged file or an invalid template; UsageError if the package jinja2 is missing.
+    Raises: CheckpointError for a damaged file or an invalid template; UsageError if the package
+        jinja2 is missing.
     """
     special = tokenizer_folder.special_tokens(files, path_of)
     origin = f"the chat template in {path_of(CONFIG_FILE)}"
-    stored = tokenizer_folder.json_object(files.get(CONFIG_FILE), path_of(CONFIG_FILE)).get("chat_template")
+    stored = tokenizer_folder.json_object(files.get(CONFIG_FILE), path_of(CONFIG_FILE)).get(
+        "chat_template"
+    )
     if TEMPLATE_FILE in files:
         origin = path_of(TEMPLATE_FILE)
         stored = tokenizer_folder.decoded(files[TEMPLATE_FILE], origin)
     if stored is None:
         return None
     if isinstance(stored, list):
-        stored = {str(row.get("name")): row.get("template") for row in stored if isinstance(row, dict)}
+        stored = {
+            str(row.get("name")): row.get("template") for row in stored if isinstance(row, dict)
+        }
     sources = stored if isinstance(stored, dict) else {"default": stored}
     if "default" not in sources or not all(isinstance(source, str) for source in sources.values()):
-        raise CheckpointError(f"{origin} is invalid: expected a text, or a list with a template named default")
+        raise CheckpointError(
+            f"{origin} is invalid: expected a text, or a list with a template named default"
+        )
     if importlib.util.find_spec("jinja2") is None:
         raise UsageError(f"{origin} needs the package jinja2: pip install 'jinja2>=3.1.6'")
     default = sources.pop("default")
@@ -219,40 +292,65 @@ def of_files(files: Mapping[str, bytes], path_of: Callable[[str], str] = str) ->
     except UsageError as error:
         raise CheckpointError(str(error)) from None
     with contextlib.suppress(UsageError):  # the template may demand other messages
-        text = template.render([{"role": "user", "content": "?"}, {"role": "assistant", "content": _MARKER}])
+        text = template.render(
+            [{"role": "user", "content": "?"}, {"role": "assistant", "content": _MARKER}]
+        )
         template = template._replace(closing=text.partition(_MARKER)[2])
     _SANDBOX.release()  # most ranks that load a template never render it
     return template
 
 
 def _plain(message: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a message as templates expect it: with its reasoning under both usual names, and without null fields, except
-    for the content of a tool call.
+    """Return a message as templates expect it: with its reasoning under both usual names, and
+    without null fields, except for the content of a tool call.
     """
     kept = "content" if message.get("tool_calls") else None
     fields = {name: value for name, value in message.items() if value is not None or name == kept}
-    reasoning = next((fields[name] for name in ("reasoning_content", "thinking", "reasoning") if name in fields), None)
-    return fields if reasoning is None else {"thinking": reasoning, **fields, "reasoning_content": reasoning}
+    reasoning = next(
+        (fields[name] for name in ("reasoning_content", "thinking", "reasoning") if name in fields),
+        None,
+    )
+    return (
+        fields
+        if reasoning is None
+        else {"thinking": reasoning, **fields, "reasoning_content": reasoning}
+    )
 
 
 def _common_length(first: Sequence[Any], second: Sequence[Any]) -> int:
     """Return the length of the common beginning."""
-    return next((i for i, (a, b) in enumerate(zip(first, second, strict=False)) if a != b), min(len(first), len(second)))
+    return next(
+        (i for i, (a, b) in enumerate(zip(first, second, strict=False)) if a != b),
+        min(len(first), len(second)),
+    )
 
 
 class _Sandbox:
-    """The process that renders templates, for all threads. It starts when it is first needed, and again after it has ended."""
+    """The process that renders templates, for all threads.
+
+    It starts when it is first needed, and again after it has ended.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._process: subprocess.Popen[bytes] | None = None
 
     def run(self, template: ChatTemplate, variables: Mapping[str, Any] | None) -> str:
-        """Return the template's text; without variables, the names of those that it reads. Raises: UsageError."""
+        """Return the template's text; without variables, the names of those that it reads.
+
+        Raises: UsageError.
+        """
         try:
-            request = json.dumps([template.source, variables, template.now, MAX_SECONDS, MAX_CHARACTERS]).encode() + b"\n"
+            request = (
+                json.dumps(
+                    [template.source, variables, template.now, MAX_SECONDS, MAX_CHARACTERS]
+                ).encode()
+                + b"\n"
+            )
         except (TypeError, ValueError, RecursionError) as error:
-            raise UsageError(f"expected messages of texts, numbers, lists and dicts: {error}") from None
+            raise UsageError(
+                f"expected messages of texts, numbers, lists and dicts: {error}"
+            ) from None
         with self._lock:
             line = b""
             try:
@@ -263,7 +361,11 @@ class _Sandbox:
                 exit_code = 0 if line.endswith(b"\n") else self.close()
         if exit_code == -signal.SIGPROF:
             raise UsageError(f"{template.origin} takes more than {MAX_SECONDS:g} s")
-        answer = json.loads(line) if line.endswith(b"\n") else {"error": f"ended its process with exit code {exit_code}"}
+        answer = (
+            json.loads(line)
+            if line.endswith(b"\n")
+            else {"error": f"ended its process with exit code {exit_code}"}
+        )
         if "error" in answer:
             raise UsageError(f"{template.origin} {' '.join(answer['error'].split())}")
         return str(answer["text"])
@@ -277,7 +379,8 @@ class _Sandbox:
                 stdout=subprocess.PIPE,
                 stderr=subprocess.DEVNULL,
                 env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
-                start_new_session=True,  # Ctrl-C is for the caller; the process ends with its standard input
+                # Ctrl-C is for the caller; the process ends with its standard input
+                start_new_session=True,
             )
         assert self._process.stdin is not None
         assert self._process.stdout is not None

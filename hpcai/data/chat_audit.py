@@ -1,8 +1,9 @@
-"""Finds what a chat template leaves out of a conversation, and the spelling of tool calls that the template expects.
+"""Finds what a chat template leaves out of a conversation, and the spelling of tool calls that the
+template expects.
 
-Two checks complement each other. A probe renders the conversation with a marker in place of each text, since a short text may
-appear by chance; conversations of one shape share their probe. And the words of each text are sought in the real rendering,
-since a template may drop a part of a text.
+Two checks complement each other. A probe renders the conversation with a marker in place of each
+text, since a short text may appear by chance; conversations of one shape share their probe. And the
+words of each text are sought in the real rendering, since a template may drop a part of a text.
 """
 
 from __future__ import annotations
@@ -37,7 +38,10 @@ _CALLS = ("tool_calls", "function_call")
 
 
 class Said(NamedTuple):
-    """A text in a conversation. message: its index, or -1 for a variable. field: of the message, or the variable's name."""
+    """A text in a conversation.
+
+    message: its index, or -1 for a variable. field: of the message, or the variable's name.
+    """
 
     message: int
     field: str
@@ -80,57 +84,104 @@ class Audit:
         return best
 
     def check(self, number: int, line: Line, rendered: str) -> None:
-        """Count what line `number` says and its text lacks. Raises: UsageError if nothing remains of an answer with calls."""
+        """Count what line `number` says and its text lacks.
+
+        Raises: UsageError if nothing remains of an answer with calls.
+        """
         shape, texts = _marked(line)
-        lost = {*(self._lost_in_probe(shape, texts) or ()), *(said for said in texts if not _appears(said.text, rendered))}
-        with_calls = {said.message for said in texts if said.field == "tool_calls" and said not in lost}
-        if names := {said for said in lost if said.field == "tool_calls" and said.is_name and said.message in with_calls}:
+        lost = {
+            *(self._lost_in_probe(shape, texts) or ()),
+            *(said for said in texts if not _appears(said.text, rendered)),
+        }
+        with_calls = {
+            said.message for said in texts if said.field == "tool_calls" and said not in lost
+        }
+        if names := {
+            said
+            for said in lost
+            if said.field == "tool_calls" and said.is_name and said.message in with_calls
+        }:
             self._unnamed_calls += 1
             lost -= names
-        problems = {f"{self._template.origin} leaves out {_describe(said, line)}, or a part of it" for said in lost}
-        problems |= {f"{self._template.origin} does not use {name}" for name in self._unused_switches(line)}
+        problems = {
+            f"{self._template.origin} leaves out {_describe(said, line)}, or a part of it"
+            for said in lost
+        }
+        problems |= {
+            f"{self._template.origin} does not use {name}" for name in self._unused_switches(line)
+        }
         problems |= {f"the field {short_repr(name)} is not used" for name in line.unused}
         if line.messages[-1]["role"] != "assistant":
             problems.add("the messages after the last answer are left out")
         for index, message in enumerate(line.messages):
-            if self._refuses and chat.is_learned(message) and any(message.get(name) for name in _CALLS):
-                said = {said for said in texts if said.message == index and said.field in ("content", *_CALLS)}
+            if (
+                self._refuses
+                and chat.is_learned(message)
+                and any(message.get(name) for name in _CALLS)
+            ):
+                said = {
+                    said
+                    for said in texts
+                    if said.message == index and said.field in ("content", *_CALLS)
+                }
                 if said <= lost:
                     raise UsageError(
-                        f"expected a template that writes the tool calls of message {index + 1}, but {self._template.origin} "
-                        "makes an empty answer of them; write the calls as the message's content, or give another template"
+                        f"expected a template that writes the tool calls of message {index + 1}, "
+                        f"but {self._template.origin} makes an empty answer of them; write the "
+                        "calls as the message's content, or give another template"
                     )
         for problem in sorted(problems):
             self._counts[problem] += 1
             self._first_lines.setdefault(problem, number)
 
     def notes(self) -> list[str]:
-        """Say if calls are written without the function's name. That is no warning, since it suits a model of one tool."""
+        """Say if calls are written without the function's name.
+
+        That is no warning, since it suits a model of one tool.
+        """
         if not self._unnamed_calls:
             return []
         lines = counted(self._unnamed_calls, "line")
-        return [f"{self._template.origin} writes the arguments of tool_calls, but leaves out the function's name ({lines})"]
+        return [
+            f"{self._template.origin} writes the arguments of tool_calls, but leaves out the "
+            f"function's name ({lines})"
+        ]
 
     def warnings(self) -> list[str]:
         """Return a sentence for each thing that did not reach the model."""
-        undefined = sorted(name for name in self._variables if name.endswith("_token") and name not in self._template.special)
+        undefined = sorted(
+            name
+            for name in self._variables
+            if name.endswith("_token") and name not in self._template.special
+        )
         lines = [
-            f"{self._template.origin} uses {name}, which is empty, since {chat.CONFIG_FILE} does not define it"
+            f"{self._template.origin} uses {name}, which is empty, since {chat.CONFIG_FILE} does "
+            "not define it"
             for name in undefined
         ]
-        problems = sorted(self._counts, key=lambda problem: problem.startswith("the field"))  # the gravest first
+        # the gravest first
+        problems = sorted(self._counts, key=lambda problem: problem.startswith("the field"))
         for problem in problems[:MAX_WARNINGS]:
             lines.append(
-                f"{problem} ({counted(self._counts[problem], 'line')}, the first is line {self._first_lines[problem]:,})"
+                f"{problem} ({counted(self._counts[problem], 'line')}, the first is line "
+                f"{self._first_lines[problem]:,})"
             )
         if problems[MAX_WARNINGS:]:
-            lines.append(f"{counted(len(problems) - MAX_WARNINGS, 'more field')} did not reach the model")
+            lines.append(
+                f"{counted(len(problems) - MAX_WARNINGS, 'more field')} did not reach the model"
+            )
         return lines
 
     def _unused_switches(self, line: Line) -> Iterator[str]:
-        """Yield the values that are not meant to be written, such as enable_thinking, if the template does not name them."""
+        """Yield the values that are not meant to be written, such as enable_thinking, if the
+        template does not name them.
+        """
         for name, value in line.variables.items():
-            if name not in ("tools", "documents") and name not in self._variables and value not in (None, "", [], {}):
+            if (
+                name not in ("tools", "documents")
+                and name not in self._variables
+                and value not in (None, "", [], {})
+            ):
                 yield f"{short_repr(name)} of chat_template_kwargs"
         for message in line.messages:
             for name, value in message.items():
@@ -138,7 +189,9 @@ class Audit:
                     yield f"{short_repr(name)} of {message['role']} messages"
 
     def _lost_in_probe(self, shape: str, texts: list[Said]) -> list[Said] | None:
-        """Return the texts whose markers the template does not write; None if it refuses the markers."""
+        """Return the texts whose markers the template does not write; None if it refuses the
+        markers.
+        """
         missing = self._probe(shape)
         return None if missing is None else [texts[index] for index in missing]
 
@@ -148,12 +201,15 @@ class Audit:
             rendered = self._template.render(messages, **variables).lower()
         except UsageError:
             return None
-        rendered = rendered.replace("{'zk", "")  # arguments that are printed as a dict of Python's are no JSON
+        # arguments that are printed as a dict of Python's are no JSON
+        rendered = rendered.replace("{'zk", "")
         return [index for index, marker in enumerate(markers) if marker not in rendered]
 
 
 def _marked(line: Line) -> tuple[str, list[Said]]:
-    """Return the line's shape, which is JSON of the line with markers in place of its texts, and these texts."""
+    """Return the line's shape, which is JSON of the line with markers in place of its texts, and
+    these texts.
+    """
     texts: list[Said] = []
     markers: list[str] = []
     ids: dict[str, str] = {}
@@ -167,14 +223,17 @@ def _marked(line: Line) -> tuple[str, list[Said]]:
         if isinstance(value, dict):
             if key in _NAMED_BY_THE_USER:
                 form = "zk{}kz" if key == "arguments" else "zq{}qz"
-                return {mark(place, name, form): visit(place, "", part) for name, part in value.items()}
+                return {
+                    mark(place, name, form): visit(place, "", part) for name, part in value.items()
+                }
             return {name: visit(place, name, part) for name, part in value.items()}
         if key in _STRUCTURE or value is None or isinstance(value, bool):
             return value
         if isinstance(value, list):
             return [visit(place, "", part) for part in value]
         if key in _IDS:
-            return ids.setdefault(str(value), f"{len(ids):09}")  # Mistral's templates demand nine characters
+            # Mistral's templates demand nine characters
+            return ids.setdefault(str(value), f"{len(ids):09}")
         if key == "arguments":  # its quotes show whether the template quotes it once more
             return mark(place, str(value), '{{"zq{}qz": 1}}')
         return mark(place, str(value), is_name=key == "name") if str(value).strip() else value
@@ -182,18 +241,29 @@ def _marked(line: Line) -> tuple[str, list[Said]]:
     messages = []
     for index, message in enumerate(line.messages):
         kept = ("name",) if message["role"] == "tool" else ()  # it repeats the name in the call
-        messages.append({name: value if name in kept else visit((index, name), name, value) for name, value in message.items()})
-    variables = line.variables | {name: visit((-1, name), name, line.variables.get(name)) for name in ("tools", "documents")}
+        messages.append(
+            {
+                name: value if name in kept else visit((index, name), name, value)
+                for name, value in message.items()
+            }
+        )
+    variables = line.variables | {
+        name: visit((-1, name), name, line.variables.get(name)) for name in ("tools", "documents")
+    }
     return json.dumps([messages, variables, markers]), texts
 
 
 def _appears(text: str, rendered: str) -> bool:
-    """Return whether a rendering has a text, or at least its words: templates trim, indent and escape."""
+    """Return whether a rendering has a text, or at least its words: templates trim, indent and
+    escape.
+    """
     if text.strip() in rendered:
         return True
     folded = rendered.casefold()
     words = set(re.findall(r"\w+", text.casefold())) - set(re.findall(r"\w+", folded))
-    escaped = {word.casefold(): json.dumps(word)[1:-1].casefold() for word in re.findall(r"\w+", text)}
+    escaped = {
+        word.casefold(): json.dumps(word)[1:-1].casefold() for word in re.findall(r"\w+", text)
+    }
     return all(word in folded or escaped.get(word, word) in folded for word in words)
 
 
@@ -204,10 +274,14 @@ def _describe(said: Said, line: Line) -> str:
 
 
 def _spellings(line: Line) -> Iterator[Line]:
-    """Yield the equivalents of a line, the usual first: arguments as objects or texts, a missing content as "" or null."""
+    """Yield the equivalents of a line, the usual first: arguments as objects or texts, a missing
+    content as "" or null.
+    """
     for empty in ("", None):
         for spell in (_as_object, _as_text):
-            yield line._replace(messages=[_respelled(message, spell, empty) for message in line.messages])
+            yield line._replace(
+                messages=[_respelled(message, spell, empty) for message in line.messages]
+            )
 
 
 def _respelled(message: Fields, spell: Callable[[Any], Any], empty: str | None) -> Fields:
@@ -221,7 +295,10 @@ def _respelled(message: Fields, spell: Callable[[Any], Any], empty: str | None) 
     calls = message.get("tool_calls")
     if not calls or not isinstance(calls, list):
         return message
-    return message | {"content": message["content"] or empty, "tool_calls": [respell(call) for call in calls]}
+    return message | {
+        "content": message["content"] or empty,
+        "tool_calls": [respell(call) for call in calls],
+    }
 
 
 def _as_object(arguments: Any) -> Any:

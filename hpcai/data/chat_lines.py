@@ -1,4 +1,7 @@
-"""The forms of a line in a file of conversations. Each becomes messages and variables for a chat template."""
+"""The forms of a line in a file of conversations.
+
+Each becomes messages and variables for a chat template.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,9 @@ PAIRS = (
 RESERVED_VARIABLES = ("self", "tokens", "messages", "limit", "add_generation_prompt")
 """Names that `chat_template_kwargs` may not have."""
 
-EXAMPLE = '{"messages": [{"role": "user", "content": "..."}, {"role": "assistant", "content": "..."}]}'
+EXAMPLE = (
+    '{"messages": [{"role": "user", "content": "..."}, {"role": "assistant", "content": "..."}]}'
+)
 
 Fields = dict[str, Any]
 
@@ -52,10 +57,17 @@ class Line(NamedTuple):
 
 
 def read(path: Path, as_released: bool = False) -> Iterator[tuple[int, Line]]:
-    """Yield each conversation of a file with the number of its line. as_released: see `conversations.load`. Raises: DataError."""
+    """Yield each conversation of a file with the number of its line.
+
+    as_released: see `conversations.load`.
+    Raises: DataError.
+    """
     raw = text.content(path).tobytes().removeprefix(b"\xef\xbb\xbf")
     if raw.lstrip()[:1] == b"[":
-        raise DataError(f"{path}: expected a JSON object on each line, got a JSON list; convert it: jq -c '.[]' {path}")
+        raise DataError(
+            f"{path}: expected a JSON object on each line, got a JSON list; convert it: jq -c "
+            f"'.[]' {path}"
+        )
     for number, line in enumerate(raw.split(b"\n"), start=1):
         if not line.strip():
             continue
@@ -71,17 +83,28 @@ def _record(line: bytes) -> Any:
     try:
         return json.loads(line.decode())
     except (ValueError, RecursionError) as error:
-        problem = f"{error.msg} at character {error.pos + 1}" if isinstance(error, json.JSONDecodeError) else error
-        raise DataError(f"expected JSON in UTF-8 such as {EXAMPLE}, got an error: {problem}") from None
+        problem = (
+            f"{error.msg} at character {error.pos + 1}"
+            if isinstance(error, json.JSONDecodeError)
+            else error
+        )
+        raise DataError(
+            f"expected JSON in UTF-8 such as {EXAMPLE}, got an error: {problem}"
+        ) from None
 
 
 def _line(record: Any, as_released: bool) -> Line:
-    """Return a line's conversation. Each helper removes from `fields` what it uses, so that the rest can be named."""
+    """Return a line's conversation.
+
+    Each helper removes from `fields` what it uses, so that the rest can be named.
+    """
     fields = dict(record) if isinstance(record, dict) else {}
     taken = _take_messages(fields)
     if taken is None:
         got = f"the fields {name_list(list(fields))}" if fields else short_repr(record)
-        raise DataError(f'expected {EXAMPLE} or {{"prompt": "...", "completion": "..."}}, got {got}')
+        raise DataError(
+            f'expected {EXAMPLE} or {{"prompt": "...", "completion": "..."}}, got {got}'
+        )
     prompt, rest = taken
     if not _begins_with_system(prompt + rest):
         earlier = _take_earlier_messages(fields)
@@ -91,18 +114,27 @@ def _line(record: Any, as_released: bool) -> Line:
         if message["role"] == "assistant" and message.get("weight") is None and not as_released:
             message["weight"] = 0
     if not any(chat.is_learned(message) for message in messages[1:]):
-        raise DataError("expected a question and then a message with the role assistant, got no such answer")
+        raise DataError(
+            "expected a question and then a message with the role assistant, got no such answer"
+        )
 
     variables = {"tools": _take_list(fields, "tools")}
     if not as_released:
-        variables |= {"documents": _take_list(fields, "documents")} | _take_template_arguments(fields)
-    contents = [message["content"] for message in messages]  # some data sets repeat the first question in a field
-    unused = tuple(name for name, value in fields.items() if value not in (None, "", [], {}, *contents))
+        variables |= {"documents": _take_list(fields, "documents")} | _take_template_arguments(
+            fields
+        )
+    # some data sets repeat the first question in a field
+    contents = [message["content"] for message in messages]
+    unused = tuple(
+        name for name, value in fields.items() if value not in (None, "", [], {}, *contents)
+    )
     return Line(messages, variables, unused)
 
 
 def _take_messages(fields: Fields) -> tuple[list[Any], list[Any]] | None:
-    """Return the messages of a prompt, whose answers are not learned, and the other messages; None for an unknown form."""
+    """Return the messages of a prompt, whose answers are not learned, and the other messages; None
+    for an unknown form.
+    """
     name = "messages" if "messages" in fields else "conversations"
     if isinstance(fields.get(name), list):
         return [], fields.pop(name)
@@ -115,7 +147,11 @@ def _take_messages(fields: Fields) -> tuple[list[Any], list[Any]] | None:
             answered = [{"role": "assistant", "content": answered}]
         if isinstance(asked, list):
             return asked, answered
-        more = [fields.pop(name) for name in ("input", "context") if isinstance(fields.get(name), str) and fields[name]]
+        more = [
+            fields.pop(name)
+            for name in ("input", "context")
+            if isinstance(fields.get(name), str) and fields[name]
+        ]
         return [], [{"role": "user", "content": "\n\n".join([asked, *more])}, *answered]
     return None
 
@@ -128,13 +164,20 @@ def _begins_with_system(messages: list[Any]) -> bool:
 def _take_earlier_messages(fields: Fields) -> list[Fields]:
     """Return the messages in the fields `system` and `history`."""
     history = fields.pop("history", None) or []
-    if not isinstance(history, list) or not all(isinstance(pair, list) and len(pair) == 2 for pair in history):
-        raise DataError(f"expected pairs of a question and its answer as history, got {short_repr(history)}")
+    if not isinstance(history, list) or not all(
+        isinstance(pair, list) and len(pair) == 2 for pair in history
+    ):
+        raise DataError(
+            f"expected pairs of a question and its answer as history, got {short_repr(history)}"
+        )
     messages = []
     if system := fields.pop("system", None):
         messages.append({"role": "system", "content": system})
     for question, answer in history:
-        messages += [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
+        messages += [
+            {"role": "user", "content": question},
+            {"role": "assistant", "content": answer},
+        ]
     return messages
 
 
@@ -149,8 +192,12 @@ def _take_template_arguments(fields: Fields) -> Fields:
     arguments = fields.pop("chat_template_kwargs", None) or {}
     if not isinstance(arguments, dict):
         raise DataError(f"expected an object as chat_template_kwargs, got {short_repr(arguments)}")
-    if reserved := [name for name in (*RESERVED_VARIABLES, "tools", "documents") if name in arguments]:
-        raise DataError(f"expected chat_template_kwargs without {reserved[0]}, which cannot be set there")
+    if reserved := [
+        name for name in (*RESERVED_VARIABLES, "tools", "documents") if name in arguments
+    ]:
+        raise DataError(
+            f"expected chat_template_kwargs without {reserved[0]}, which cannot be set there"
+        )
     return arguments
 
 
@@ -162,7 +209,9 @@ def _message(message: Any) -> Fields:
     role = fields["role"] if "role" in fields else fields.pop("from", None)
     content = fields["content"] if "content" in fields else fields.pop("value", None)
     if not isinstance(role, str) or role not in ROLES:
-        raise DataError(f"expected the role system, user, assistant or tool, got {short_repr(role)}")
+        raise DataError(
+            f"expected the role system, user, assistant or tool, got {short_repr(role)}"
+        )
     if isinstance(content, list):
         content = "\n".join(map(_text_of_part, content))  # as the server joins them
     if not isinstance(content, str) and not (content is None and fields.get("tool_calls")):
@@ -173,6 +222,13 @@ def _message(message: Any) -> Fields:
 
 
 def _text_of_part(part: Any) -> str:
-    if not isinstance(part, dict) or part.get("type") != "text" or not isinstance(part.get("text"), str):
-        raise DataError(f'expected parts of content such as {{"type": "text", "text": "..."}}, got {short_repr(part)}')
+    if (
+        not isinstance(part, dict)
+        or part.get("type") != "text"
+        or not isinstance(part.get("text"), str)
+    ):
+        raise DataError(
+            'expected parts of content such as {"type": "text", "text": "..."}, got '
+            f"{short_repr(part)}"
+        )
     return str(part["text"])

@@ -1,7 +1,8 @@
 """The program that renders chat templates for `chat.py`: a line of JSON in, a line of JSON out.
 
-A template is code from a stranger. jinja2's sandbox keeps it from files and from Python, but bounds neither time nor memory, and
-a thread cannot be stopped. So templates run in this process, which the kernel limits. It imports nothing of hpcai.
+A template is code from a stranger. jinja2's sandbox keeps it from files and from Python, but bounds
+neither time nor memory, and a thread cannot be stopped. So templates run in this process, which the
+kernel limits. It imports nothing of hpcai.
 """
 
 from __future__ import annotations
@@ -28,15 +29,25 @@ class _GenerationTag(ext.Extension):
 
     def parse(self, parser: Parser) -> nodes.Node:
         line = next(parser.stream).lineno
-        return nodes.Scope(parser.parse_statements(("name:endgeneration",), drop_needle=True), lineno=line)
+        return nodes.Scope(
+            parser.parse_statements(("name:endgeneration",), drop_needle=True), lineno=line
+        )
 
 
 def _refuse(message: str) -> NoReturn:
     raise TemplateError(message)
 
 
-def _to_json(value: Any, ensure_ascii: bool = False, indent: Any = None, separators: Any = None, sort_keys: bool = False) -> str:
-    return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)
+def _to_json(
+    value: Any,
+    ensure_ascii: bool = False,
+    indent: Any = None,
+    separators: Any = None,
+    sort_keys: bool = False,
+) -> str:
+    return json.dumps(
+        value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys
+    )
 
 
 def _environment() -> ImmutableSandboxedEnvironment:
@@ -54,8 +65,13 @@ def _compile(source: str) -> Template:
     return _environment().from_string(source)
 
 
-def _answer(source: str, variables: dict[str, Any] | None, now: str, max_characters: int) -> dict[str, str]:
-    """Return the text or an error. Without variables, the text is the names of the variables that the template reads."""
+def _answer(
+    source: str, variables: dict[str, Any] | None, now: str, max_characters: int
+) -> dict[str, str]:
+    """Return the text or an error.
+
+    Without variables, the text is the names of the variables that the template reads.
+    """
     try:
         template = _compile(source)
         if variables is None:
@@ -68,15 +84,25 @@ def _answer(source: str, variables: dict[str, Any] | None, now: str, max_charact
     except MemoryError:
         return {"error": f"needs more than {MEMORY_BYTES >> 20:,} MiB of memory"}
     except Exception as error:  # a template can raise any class
-        return {"error": f"{'is invalid' if variables is None else 'refuses these messages'}: {str(error)[:300]}"}
-    return {"text": text} if len(text) <= max_characters else {"error": f"writes more than {max_characters:,} characters"}
+        return {
+            "error": (
+                f"{'is invalid' if variables is None else 'refuses these messages'}: "
+                f"{str(error)[:300]}"
+            )
+        }
+    return (
+        {"text": text}
+        if len(text) <= max_characters
+        else {"error": f"writes more than {max_characters:,} characters"}
+    )
 
 
 def _main() -> None:
     hard = resource.getrlimit(resource.RLIMIT_AS)[1]
     limit = MEMORY_BYTES if hard == resource.RLIM_INFINITY else min(hard, MEMORY_BYTES)
     resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
-    signal.signal(signal.SIGPROF, signal.SIG_DFL)  # it ends the process, also within a function of C
+    # it ends the process, also within a function of C
+    signal.signal(signal.SIGPROF, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGPROF])
     for line in sys.stdin.buffer:
         source, variables, now, seconds, max_characters = json.loads(line)

@@ -1,7 +1,8 @@
-"""Conversations as a data set (--data chat:FILE): packed into windows, with a target only where the assistant writes.
+"""Conversations as a data set (--data chat:FILE): packed into windows, with a target only where the
+assistant writes.
 
-A window holds whole conversations. The target of a conversation's last token is END, which tells the model where the next
-conversation begins, so that no conversation attends to another.
+A window holds whole conversations. The target of a conversation's last token is END, which tells
+the model where the next conversation begins, so that no conversation attends to another.
 """
 
 from __future__ import annotations
@@ -33,16 +34,22 @@ TOO_LONG = "longer than --context"
 
 
 class Conversation(NamedTuple):
-    """tokens, targets: (n,) i32. A target is the next token if the assistant writes it, else IGNORED; the last target is END."""
+    """tokens, targets: (n,) i32.
+
+    A target is the next token if the assistant writes it, else IGNORED; the last target is END.
+    """
 
     tokens: Array
     targets: Array
 
 
 def plain_template(begin: str = "", end: str = "") -> ChatTemplate:
-    """Return the chat template for a model that has none. begin, end: the texts of its first and its end-of-text token.
+    """Return the chat template for a model that has none.
 
-    A message begins on a new line: a blank before it would belong to its first token, and so to each answer.
+    begin, end: the texts of its first and its end-of-text token.
+
+    A message begins on a new line: a blank before it would belong to its first token, and so to
+    each answer.
     """
     return ChatTemplate(
         f"{{{{ {json.dumps(begin)} }}}}"
@@ -63,8 +70,9 @@ def load(
     """Return the conversations of a file of JSON lines, which may be compressed, as a data set.
 
     What a line says appears in its text, or the data set's warnings name it.
-    as_released: read the lines as earlier versions did, for a run that one of them began: the answers in a prompt are learned,
-        tool calls keep their spelling, and of the variables only `tools` reaches the template.
+    as_released: read the lines as earlier versions did, for a run that one of them began: the
+        answers in a prompt are learned, tool calls keep their spelling, and of the variables only
+        `tools` reaches the template.
     Raises: DataError, which names the line, for a line that is no conversation with an answer.
     """
     template = template or plain_template()
@@ -76,11 +84,16 @@ def load(
             line = stored if as_released else audit.spelled(stored)
             text = template.render(line.messages, **line.variables)
             audit.check(number, line, text)
-            encoded, is_answer = template.masked(tokens, text, line.messages, context, line.variables)
+            encoded, is_answer = template.masked(
+                tokens, text, line.messages, context, line.variables
+            )
         except UsageError as error:
             raise DataError(f"{path}, line {number:,}: {error}") from None
         except RecursionError:
-            raise DataError(f"{path}, line {number:,}: expected a conversation, got JSON that is nested too deeply") from None
+            raise DataError(
+                f"{path}, line {number:,}: expected a conversation, got JSON that is nested too "
+                "deeply"
+            ) from None
         answers = np.flatnonzero(is_answer[1:]) + 1
         if not len(answers) or answers[0] >= context:
             dropped += 1
@@ -88,22 +101,31 @@ def load(
         cut += answers[-1] >= context
         length = answers[answers < context][-1] + 1
         targets = np.append(np.where(is_answer, encoded, IGNORED)[1:length], END)
-        conversations.append(Conversation(encoded[:length].astype(np.int32), targets.astype(np.int32)))
+        conversations.append(
+            Conversation(encoded[:length].astype(np.int32), targets.astype(np.int32))
+        )
     if len(conversations) < 2:
         fitting = f" whose answer begins within --context {context}" * bool(dropped)
-        raise DataError(f"{path}: expected at least 2 conversations{fitting}, got {len(conversations)}")
+        raise DataError(
+            f"{path}: expected at least 2 conversations{fitting}, got {len(conversations)}"
+        )
 
     train, test = hold_out(len(conversations), min(TEST_FRACTION, MAX_TESTED / len(conversations)))
     held: dict[str, Any] = {}
     if validation is not None:
         train, validating = (train[index] for index in validation_split(len(train), validation))
-        held["x_validation"], held["y_validation"] = packed([conversations[i] for i in validating], context)
-    (x, y), (x_test, y_test) = (packed([conversations[i] for i in index], context) for index in (train, test))
+        held["x_validation"], held["y_validation"] = packed(
+            [conversations[i] for i in validating], context
+        )
+    (x, y), (x_test, y_test) = (
+        packed([conversations[i] for i in index], context) for index in (train, test)
+    )
     filled = sum(len(conversations[i].tokens) for i in train)
     answered = np.count_nonzero(y >= 0)
     note = (
-        f"{counted(len(train), 'conversation')} for training fill {counted(len(x), 'window')} of {context} tokens to "
-        f"{filled / x.size:.0%}; the loss counts the {answered:,} tokens of answers; {len(test):,} more are for testing"
+        f"{counted(len(train), 'conversation')} for training fill {counted(len(x), 'window')} of "
+        f"{context} tokens to {filled / x.size:.0%}; the loss counts the {answered:,} tokens of "
+        f"answers; {len(test):,} more are for testing"
     )
     problems = {"cut short": cut, "left out, since no answer begins there": dropped}
     warnings = tuple(
@@ -113,15 +135,30 @@ def load(
     )
     tested = y_test[y_test >= 0].tolist()
     token_bytes = 1.0 if tokens is BYTES else len(tokens.decode(tested).encode()) / len(tested)
-    dataset = Dataset(path.stem, x, y, x_test, y_test, (context,), tokens.size, context=context, bytes_a_token=token_bytes)
-    return dataset._replace(notes=(note, *audit.notes()), warnings=(*warnings, *audit.warnings()), **held)
+    dataset = Dataset(
+        path.stem,
+        x,
+        y,
+        x_test,
+        y_test,
+        (context,),
+        tokens.size,
+        context=context,
+        bytes_a_token=token_bytes,
+    )
+    return dataset._replace(
+        notes=(note, *audit.notes()), warnings=(*warnings, *audit.warnings()), **held
+    )
 
 
 def packed(conversations: Sequence[Conversation], context: int) -> tuple[Array, Array]:
-    """Return tokens and targets, both (windows, context) i32. The rest of a window has the token 0 and IGNORED targets.
+    """Return tokens and targets, both (windows, context) i32.
 
-    The conversations go, in their order, each into the fullest window that has room. Sorting them by length would fill windows
-    a little better, but a batch would then have only short conversations, or only long ones.
+    The rest of a window has the token 0 and IGNORED targets.
+
+    The conversations go, in their order, each into the fullest window that has room. Sorting them
+    by length would fill windows a little better, but a batch would then have only short
+    conversations, or only long ones.
     """
     windows, rooms = 0, list[tuple[int, int]]()  # (free tokens, window), sorted
     places = []

@@ -24,17 +24,20 @@ class Dataset(NamedTuple):
     """Samples as flat rows, with a description of the data.
 
     Attributes:
-        x_train, x_test, x_validation: (n, prod(shape)) u8 or floats; the model sees x * scale + shift. For text, the tokens.
-        y_train, y_test, y_validation: (n,) i64 labels below `classes`; for regression (classes = 0) (n, 1) f64 targets in units
-            of `target_unit`. Empty for text. A table may have several targets, and then a tuple of units. Packed text has tokens
-            and targets of (n, context) i32 (see core/packing.py). The training text of a private run may be separate
-            windows, x_train (n, context + 1).
+        x_train, x_test, x_validation: (n, prod(shape)) u8 or floats; the model sees x * scale +
+            shift. For text, the tokens.
+        y_train, y_test, y_validation: (n,) i64 labels below `classes`; for regression (classes = 0)
+            (n, 1) f64 targets in units of `target_unit`. Empty for text. A table may have several
+            targets, and then a tuple of units. Packed text has tokens and targets of (n, context)
+            i32 (see core/packing.py). The training text of a private run may be separate windows,
+            x_train (n, context + 1).
         context: for text, the number of tokens in a sample; else 0.
         warnings, notes: remarks on the data, which a run prints first.
-        encoding: a JSON-able description by which predictions encode new data, such as {"label": {"kind": "classes", "values":
-            [...]}}.
+        encoding: a JSON-able description by which predictions encode new data, such as {"label":
+            {"kind": "classes", "values": [...]}}.
         contents: the fingerprint of the data, which checkpoints store.
-        samples: objects that produce the training, test and maybe validation samples (see Samples). The arrays then have no rows.
+        samples: objects that produce the training, test and maybe validation samples (see Samples).
+            The arrays then have no rows.
         class_weights: (classes,) f64, the weight of each class in the loss.
         features: for sparse samples, the number of features; else 0.
         bytes_a_token: the mean length of a token in the test part; 1 if tokens are bytes.
@@ -65,7 +68,10 @@ class Dataset(NamedTuple):
     sample_weights: Array | None = None
 
     def source(self, train: bool = True) -> SampleSource:
-        """Return the source of the training or the test samples. For the validation samples see `validating`."""
+        """Return the source of the training or the test samples.
+
+        For the validation samples see `validating`.
+        """
         if self.samples:
             samples = self.samples[0 if train else 1]
             if isinstance(samples, SampleSource):
@@ -83,7 +89,9 @@ class Dataset(NamedTuple):
 
     @property
     def is_packed(self) -> bool:
-        """Whether the samples are windows with several sequences of tokens, of which only some have targets."""
+        """Whether the samples are windows with several sequences of tokens, of which only some have
+        targets.
+        """
         return bool(self.context) and self.samples is None and self.y_train.ndim == 2
 
     @property
@@ -107,11 +115,17 @@ class Dataset(NamedTuple):
 
     @property
     def inputs(self) -> dict[str, Any]:
-        """The form of the model's samples, JSON-able, from which inference builds and feeds the model."""
+        """The form of the model's samples, JSON-able, from which inference builds and feeds the
+        model.
+        """
         weights = None if self.class_weights is None else self.class_weights.tolist()
         names = ("shape", "classes", "scale", "shift", "context", "features")
         targets = {"targets": self.outputs} if not self.classes and self.outputs > 1 else {}
-        return {name: getattr(self, name) for name in names} | {"shape": list(self.shape), "class_weights": weights} | targets
+        return (
+            {name: getattr(self, name) for name in names}
+            | {"shape": list(self.shape), "class_weights": weights}
+            | targets
+        )
 
     @property
     def class_names(self) -> list[str]:
@@ -150,7 +164,8 @@ class Chunk(NamedTuple):
     """Some rows of the data to be predicted, in order.
 
     Attributes:
-        take: take(index) returns (x, target) for rows of this chunk, x as the model takes it; target is None without labels.
+        take: take(index) returns (x, target) for rows of this chunk, x as the model takes it;
+            target is None without labels.
         unseen: by column, the categories that training did not see.
         numbers: the rows' numbers in the data, if only some rows were selected.
         kept: the cells of the table's columns that go into the output, as Arrow arrays.
@@ -187,18 +202,22 @@ def unseen_warnings(unseen: dict[str, list[str]]) -> list[str]:
     ]
 
 
-def take(dataset: Dataset, index: Array, rows: Array, train: bool = True, phase: int = 0) -> tuple[Array, Array]:
+def take(
+    dataset: Dataset, index: Array, rows: Array, train: bool = True, phase: int = 0
+) -> tuple[Array, Array]:
     """Return (x, target) of the samples `index`, (b,) i64.
 
-    index, rows: arrays of the same library as the data. rows: a buffer for x, which also sets its dtype. phase: the token of a
-    text at which window 0 begins.
+    index, rows: arrays of the same library as the data. rows: a buffer for x, which also sets its
+    dtype. phase: the token of a text at which window 0 begins.
     """
     return dataset.source(train).read(index, rows, phase)
 
 
 def constant_score(dataset: Dataset) -> float | None:
-    """Return the test score of a predictor that ignores its input: the accuracy of the most common training label, or for
-    regression the mean squared error of the training mean. None if the targets are not in memory.
+    """Return the test score of a predictor that ignores its input: the accuracy of the most common
+    training label, or for regression the mean squared error of the training mean.
+
+    None if the targets are not in memory.
     """
     if not dataset.source().in_memory:
         return None
@@ -213,7 +232,10 @@ def constant_score(dataset: Dataset) -> float | None:
 
 
 def _most_common(values: Array) -> int:
-    """Return the most common of non-negative integers; of ties the smallest. Count in steps, as bincount copies to i64."""
+    """Return the most common of non-negative integers; of ties the smallest.
+
+    Count in steps, as bincount copies to i64.
+    """
     counts = np.zeros(int(values.max()) + 1, np.int64)
     for begin in range(0, len(values), _COUNT_STEP):
         counts += np.bincount(values[begin : begin + _COUNT_STEP], minlength=len(counts))
@@ -221,7 +243,9 @@ def _most_common(values: Array) -> int:
 
 
 def hold_out(n: int, fraction: float = 0.2) -> tuple[Array, Array]:
-    """Return the indices of n rows for training and for testing: a fixed shuffle, whose last `fraction` is for testing."""
+    """Return the indices of n rows for training and for testing: a fixed shuffle, whose last
+    `fraction` is for testing.
+    """
     order = np.random.Generator(np.random.Philox(key=[0, n])).permutation(n)
     cut = n - max(1, int(n * fraction))
     return order[:cut], order[cut:]

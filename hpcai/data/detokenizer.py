@@ -1,7 +1,10 @@
-"""Decodes tokens into text as they come. A character of several tokens appears whole, with its last token.
+"""Decodes tokens into text as they come.
 
-The pieces add up to what the tokenizer decodes from all tokens at once, with one exception. For one invalid byte, as where a
-text is cut off, a tokenizer with byte fallback replaces all adjacent byte tokens. Here the characters before that byte stay.
+A character of several tokens appears whole, with its last token.
+
+The pieces add up to what the tokenizer decodes from all tokens at once, with one exception. For one
+invalid byte, as where a text is cut off, a tokenizer with byte fallback replaces all adjacent byte
+tokens. Here the characters before that byte stay.
 """
 
 from __future__ import annotations
@@ -12,7 +15,8 @@ from collections.abc import Sequence
 from typing import Any
 
 PROMPT_TAIL = 8
-"""The number of a prompt's last tokens that are the context for decoding the first generated token."""
+"""The number of a prompt's last tokens that are the context for decoding the first generated token.
+"""
 
 MAX_CHARACTER_BYTES = 4
 REPLACEMENT = "\ufffd"
@@ -37,7 +41,8 @@ class Utf8Detokenizer:
 
 
 class IncrementalDetokenizer:
-    """Decodes new tokens together with those of the previous piece, because the spaces between tokens depend on them.
+    """Decodes new tokens together with those of the previous piece, because the spaces between
+    tokens depend on them.
 
     tokenizer: of the package tokenizers. before: the prompt, which may end within a character.
     """
@@ -79,9 +84,12 @@ class IncrementalDetokenizer:
         return str(self._tokenizer.decode(tokens, skip_special_tokens=False))
 
     def _context(self, prompt: Sequence[int]) -> list[int]:
-        """Return the prompt's last tokens. If they are byte tokens, only those of its last character.
+        """Return the prompt's last tokens.
 
-        Adjacent byte tokens are decoded together, so a context that began within a character would spoil the new ones.
+        If they are byte tokens, only those of its last character.
+
+        Adjacent byte tokens are decoded together, so a context that began within a character would
+        spoil the new ones.
         """
         for length in range(1, min(len(prompt), MAX_CHARACTER_BYTES) + 1):
             byte = _BYTE_TOKEN.fullmatch(self._tokenizer.id_to_token(prompt[-length]) or "")

@@ -1,4 +1,6 @@
-"""Finds and opens data files: only regular files, compressed or not, and never more content than fits into memory."""
+"""Finds and opens data files: only regular files, compressed or not, and never more content than
+fits into memory.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,11 @@ FREE_BYTES = 16 << 20
 
 _MAGIC_NUMBERS = {
     b"\x1f\x8b\x08": "gz",
-    **{b"BZh%d%b" % (level, block): "bz2" for level in range(1, 10) for block in (b"1AY&SY", b"\x17rE8P\x90")},
+    **{
+        b"BZh%d%b" % (level, block): "bz2"
+        for level in range(1, 10)
+        for block in (b"1AY&SY", b"\x17rE8P\x90")
+    },
     b"\xfd7zXZ\0": "xz",
     b"PK\x03\x04": "zip",
     b"PK\x05\x06": "zip",
@@ -52,7 +58,10 @@ _FILE_TYPES = {stat.S_IFDIR: "a folder", stat.S_IFIFO: "a FIFO", stat.S_IFSOCK: 
 
 
 def open_regular(path: Path) -> BinaryIO:
-    """Open a regular file; refuse anything else, such as a FIFO, without waiting for it. Raises: DataError."""
+    """Open a regular file; refuse anything else, such as a FIFO, without waiting for it.
+
+    Raises: DataError.
+    """
     try:
         _require_regular(path, os.stat(path).st_mode)
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
@@ -62,9 +71,13 @@ def open_regular(path: Path) -> BinaryIO:
         except DataError:
             os.close(descriptor)
             raise
-        return io.BufferedReader(_ReportingFile(descriptor), max(status.st_blksize, io.DEFAULT_BUFFER_SIZE))
+        return io.BufferedReader(
+            _ReportingFile(descriptor), max(status.st_blksize, io.DEFAULT_BUFFER_SIZE)
+        )
     except (OSError, ValueError) as error:  # ValueError: a null character in the name
-        raise DataError(f"{str(path)!r} cannot be opened: {getattr(error, 'strerror', None) or error}") from None
+        raise DataError(
+            f"{str(path)!r} cannot be opened: {getattr(error, 'strerror', None) or error}"
+        ) from None
 
 
 class _ReportingFile(io.FileIO):
@@ -78,18 +91,22 @@ class _ReportingFile(io.FileIO):
 
 def _require_regular(path: Path, mode: int) -> None:
     if not stat.S_ISREG(mode):
-        raise DataError(f"{path} is {_FILE_TYPES.get(stat.S_IFMT(mode), 'a device')}; expected a regular file")
+        raise DataError(
+            f"{path} is {_FILE_TYPES.get(stat.S_IFMT(mode), 'a device')}; expected a regular file"
+        )
 
 
 @contextmanager
 def opened(path: Path) -> Iterator[BinaryIO]:
-    """Yield the content of a file as a stream, to be read once. Decompress gz, bz2, xz, and a zip archive of one file.
+    """Yield the content of a file as a stream, to be read once.
 
-    The first bytes decide the format, not the file's name. Decompressed content is limited to MAX_EXPANSION times the compressed
-    size, and to the available memory.
+    Decompress gz, bz2, xz, and a zip archive of one file.
 
-    Raises: DataError, also from reads within the `with`, for a file that is not regular, damaged, truncated, encrypted or beyond
-        the limits.
+    The first bytes decide the format, not the file's name. Decompressed content is limited to
+    MAX_EXPANSION times the compressed size, and to the available memory.
+
+    Raises: DataError, also from reads within the `with`, for a file that is not regular, damaged,
+        truncated, encrypted or beyond the limits.
     """
     with open_regular(path) as file:
         try:
@@ -103,13 +120,17 @@ def opened(path: Path) -> Iterator[BinaryIO]:
             else:
                 yield file
         except MemoryError:
-            raise DataError(f"{path} does not fit into memory, of which {available():,} bytes are available") from None
+            raise DataError(
+                f"{path} does not fit into memory, of which {available():,} bytes are available"
+            ) from None
         except OSError as error:
             raise DataError(f"{path} cannot be read: {error.strerror or error}") from None
 
 
 def read_bytes(path: Path, max_bytes: int | None = None) -> bytes:
-    """Return the whole content of a file, decompressed. max_bytes: the limit; by default half of the available memory.
+    """Return the whole content of a file, decompressed.
+
+    max_bytes: the limit; by default half of the available memory.
 
     Raises: DataError, as `opened` does, and for longer content.
     """
@@ -141,24 +162,41 @@ def _decompressed(path: Path, file: BinaryIO, kind: str) -> BinaryIO:
     try:
         return cast(BinaryIO, importlib.import_module(_READERS[kind]).open(file))
     except ImportError:
-        raise DataError(f"{path} is {kind}, which this Python was built without; decompress it first") from None
+        raise DataError(
+            f"{path} is {kind}, which this Python was built without; decompress it first"
+        ) from None
 
 
 def _member(path: Path, file: BinaryIO) -> tuple[BinaryIO, int]:
-    """Return the only file of a zip archive, and the byte at which it begins. Metadata that macOS adds does not count."""
+    """Return the only file of a zip archive, and the byte at which it begins.
+
+    Metadata that macOS adds does not count.
+    """
     with reporting_damage(path):
         archive = zipfile.ZipFile(file)
-        members = [member for member in archive.infolist() if not member.is_dir() and not _is_macos_metadata(member.filename)]
+        members = [
+            member
+            for member in archive.infolist()
+            if not member.is_dir() and not _is_macos_metadata(member.filename)
+        ]
         if len(members) != 1:
             names = ", ".join(repr(member.filename) for member in members[:3])
-            raise DataError(f"{path} holds {len(members)} files{f' ({names}, ...)' if names else ''}; expected one")
+            raise DataError(
+                f"{path} holds {len(members)} files{f' ({names}, ...)' if names else ''}; "
+                "expected one"
+            )
         if members[0].flag_bits & 1:
-            raise DataError(f"{path}: {members[0].filename!r} in it is encrypted; extract it and give the file itself")
+            raise DataError(
+                f"{path}: {members[0].filename!r} in it is encrypted; extract it and give the "
+                "file itself"
+            )
         try:
             return cast(BinaryIO, archive.open(members[0])), members[0].header_offset
-        except (NotImplementedError, RuntimeError) as error:  # RuntimeError: this Python lacks the method
+        except (NotImplementedError, RuntimeError) as error:
+            # RuntimeError: this Python lacks the method
             raise DataError(
-                f"{path}: {members[0].filename!r} in it is compressed in an unknown way ({error}); extract it and give that"
+                f"{path}: {members[0].filename!r} in it is compressed in an unknown way "
+                f"({error}); extract it and give that"
             ) from None
 
 
@@ -169,8 +207,10 @@ def _is_macos_metadata(name: str) -> bool:
 
 @contextmanager
 def reporting_damage(path: Path | str) -> Iterator[None]:
-    """Turn errors within the `with` into DataError. For damaged data, decompressors raise almost any exception, including
-    struct.error, ValueError and UnicodeDecodeError.
+    """Turn errors within the `with` into DataError.
+
+    For damaged data, decompressors raise almost any exception, including struct.error, ValueError
+    and UnicodeDecodeError.
     """
     try:
         yield
@@ -182,7 +222,10 @@ def reporting_damage(path: Path | str) -> Iterator[None]:
 
 
 def bounded(path: Path, file: BinaryIO, content: BinaryIO, begin: int = 0) -> BinaryIO:
-    """Return a reader of `content` with the limits of `opened`. content: the decompressed bytes of `file` from byte `begin`."""
+    """Return a reader of `content` with the limits of `opened`.
+
+    content: the decompressed bytes of `file` from byte `begin`.
+    """
     return cast(BinaryIO, io.BufferedReader(_BoundedStream(path, file, content, begin), 1 << 16))
 
 
@@ -212,23 +255,32 @@ class _BoundedStream(io.RawIOBase):
         compressed = max(1, self.file.tell() - self.begin)
         if self.size > max(FREE_BYTES, MAX_EXPANSION * compressed):
             raise DataError(
-                f"{self.path} expands to more than {MAX_EXPANSION} times its size ({self.size:,} bytes from {compressed:,} "
-                "so far); if that is right, decompress it and give the file itself"
+                f"{self.path} expands to more than {MAX_EXPANSION} times its size ({self.size:,} "
+                f"bytes from {compressed:,} so far); if that is right, decompress it and give the "
+                "file itself"
             )
         buffer[: len(part)] = part
         return len(part)
 
 
 def expand_user(path: Path) -> Path:
-    """Return the path with ~ replaced by the home folder. Raises: DataError if there is no such user."""
+    """Return the path with ~ replaced by the home folder.
+
+    Raises: DataError if there is no such user.
+    """
     try:
         return path.expanduser()
     except RuntimeError:
-        raise DataError(f"{path}: there is no user {path.parts[0][1:]}; write ./{path} if the file is called so") from None
+        raise DataError(
+            f"{path}: there is no user {path.parts[0][1:]}; write ./{path} if the file is called so"
+        ) from None
 
 
 def first_existing(paths: Sequence[Path]) -> Path | None:
-    """Return the first of these paths that exists; None if none does. Raises: DataError if a path cannot be examined."""
+    """Return the first of these paths that exists; None if none does.
+
+    Raises: DataError if a path cannot be examined.
+    """
     for path in paths:
         try:
             path.stat()
@@ -236,5 +288,7 @@ def first_existing(paths: Sequence[Path]) -> Path | None:
         except (FileNotFoundError, NotADirectoryError):
             continue
         except (OSError, ValueError) as error:  # ValueError: a null character in the name
-            raise DataError(f"{str(path)!r} cannot be looked at: {getattr(error, 'strerror', None) or error}") from None
+            raise DataError(
+                f"{str(path)!r} cannot be looked at: {getattr(error, 'strerror', None) or error}"
+            ) from None
     return None

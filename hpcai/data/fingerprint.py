@@ -1,4 +1,6 @@
-"""The fingerprint of a data set, by which a resumed run recognizes its data and reads it as the earlier run did."""
+"""The fingerprint of a data set, by which a resumed run recognizes its data and reads it as the
+earlier run did.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +19,16 @@ Contents = dict[str, Any]
 """Counts and digests by name, as JSON."""
 
 FILE_CHECKSUMS = "contents of files"
-"""The entry with the checksums of files that the ranks read together. Checkpoints of released versions lack it."""
+"""The entry with the checksums of files that the ranks read together.
+
+Checkpoints of released versions lack it.
+"""
 
 
 def contents(dataset: Dataset) -> Contents:
-    """Return the fingerprint of the data that training sees. The files do not matter: they may be moved, renamed or compressed.
+    """Return the fingerprint of the data that training sees.
+
+    The files do not matter: they may be moved, renamed or compressed.
 
     Cost: one pass of xxh3, about 10 GB/s. The fingerprint reveals changes, but not a forgery.
     """
@@ -44,10 +51,16 @@ def contents(dataset: Dataset) -> Contents:
         fields |= held
     if not dataset.context:  # the length of samples is no property of a text
         fields["values a sample"] = list(dataset.shape)
-    if names := [value for value in ((dataset.encoding or {}).get("label") or {}).get("values", []) if isinstance(value, str)]:
+    if names := [
+        value
+        for value in ((dataset.encoding or {}).get("label") or {}).get("values", [])
+        if isinstance(value, str)
+    ]:
         fields["names of classes"] = xxhash.xxh3_128("\0".join(names).encode()).hexdigest()
     if columns := (dataset.encoding or {}).get("columns"):
-        fields["names or scales of columns"] = xxhash.xxh3_128(json.dumps(columns).encode()).hexdigest()
+        fields["names or scales of columns"] = xxhash.xxh3_128(
+            json.dumps(columns).encode()
+        ).hexdigest()
     if dataset.sample_weights is not None:
         fields["sample weights"] = _digest(dataset.sample_weights)
     return fields | {
@@ -59,8 +72,9 @@ def contents(dataset: Dataset) -> Contents:
 
 
 def _describe_objects(dataset: Dataset) -> Contents:
-    """Return the fingerprint of objects that produce samples. These may be too many to read, so use only their number, the first
-    and the last.
+    """Return the fingerprint of objects that produce samples.
+
+    These may be too many to read, so use only their number, the first and the last.
     """
     fields: Contents = {
         "training samples": dataset.train_samples,
@@ -74,12 +88,17 @@ def _describe_objects(dataset: Dataset) -> Contents:
         fields["validation samples"] = parts[-1][2]
     for side, part, count in parts:
         x, target = take(part, np.array([0, count - 1]), np.empty(0), train=side == "training")
-        fields |= {f"first or last {side} input": _digest(x), f"first or last {side} target": _digest(target)}
+        fields |= {
+            f"first or last {side} input": _digest(x),
+            f"first or last {side} target": _digest(target),
+        }
     return fields
 
 
 def as_checkpoint_read(dataset: Dataset, meta: dict[str, Any]) -> Dataset:
-    """Return the data set as the checkpoint's run read it, so that the run can continue. meta: the checkpoint's.
+    """Return the data set as the checkpoint's run read it, so that the run can continue.
+
+    meta: the checkpoint's.
 
     Earlier versions of hpcai read classes such as 01 as numbers.
     """
@@ -87,13 +106,24 @@ def as_checkpoint_read(dataset: Dataset, meta: dict[str, Any]) -> Dataset:
     label_encoding = (dataset.encoding or {}).get("label") or {}
     names = label_encoding.get("values") or []
     numbers = [parse_integer(name) if isinstance(name, str) else None for name in names]
-    if old_values and old_values != names and None not in numbers and old_values == sorted(set(numbers)):  # type: ignore[type-var]
+    if (
+        old_values
+        and old_values != names
+        and None not in numbers
+        and old_values == sorted(set(numbers))  # type: ignore[type-var]
+    ):
         old_class = np.array([old_values.index(number) for number in numbers])
         sides = ("y_train", "y_test", "y_validation")
-        y = {side: old_class[array] for side in sides if (array := getattr(dataset, side)) is not None}
+        y = {
+            side: old_class[array]
+            for side in sides
+            if (array := getattr(dataset, side)) is not None
+        }
         encoding = (dataset.encoding or {}) | {"label": label_encoding | {"values": old_values}}
         if strata := encoding.get("rows", {}).get("strata"):  # one for each class
-            encoding["rows"] = encoding["rows"] | {"strata": [strata[numbers.index(value)] for value in old_values]}
+            encoding["rows"] = encoding["rows"] | {
+                "strata": [strata[numbers.index(value)] for value in old_values]
+            }
         dataset = dataset._replace(classes=max(2, len(old_values)), encoding=encoding, **y)
     return dataset
 
@@ -104,7 +134,9 @@ def changed(then: Contents, now: Contents) -> str:
     if FILE_CHECKSUMS in names and FILE_CHECKSUMS not in then:
         names.remove(FILE_CHECKSUMS)
     counts = [
-        f"{_format_count(then.get(name))} {name} (now {_format_count(now[name])})" for name in names if _is_count(now.get(name))
+        f"{_format_count(then.get(name))} {name} (now {_format_count(now[name])})"
+        for name in names
+        if _is_count(now.get(name))
     ]
     return ", ".join(counts) or " and ".join(f"other {name}" for name in names)
 
@@ -129,4 +161,10 @@ def _is_count(value: Any) -> bool:
 
 
 def _format_count(count: Any) -> str:
-    return " x ".join(map(str, count)) if isinstance(count, list) else f"{count:,}" if isinstance(count, int) else "no"
+    return (
+        " x ".join(map(str, count))
+        if isinstance(count, list)
+        else f"{count:,}"
+        if isinstance(count, int)
+        else "no"
+    )

@@ -22,7 +22,12 @@ MAX_BYTES = 64 << 20
 """No published file is longer than 48 MB."""
 
 # SHA-256 of the raw content, since distributors compress it anew.
-_FILES = ("train-images-idx3-ubyte", "train-labels-idx1-ubyte", "t10k-images-idx3-ubyte", "t10k-labels-idx1-ubyte")
+_FILES = (
+    "train-images-idx3-ubyte",
+    "train-labels-idx1-ubyte",
+    "t10k-images-idx3-ubyte",
+    "t10k-labels-idx1-ubyte",
+)
 SHA256 = {
     "mnist": (
         "ba891046e6505d7aadcbbe25680a0738ad16aec93bde7f9b65e87a2fc25776db",
@@ -41,14 +46,23 @@ FORM: dict[str, Any] = {"shape": (28, 28), "classes": 10, "scale": 2 / 255, "shi
 """The form of both data sets' images, as a model takes them."""
 
 _HOW_TO_GET = {
-    "fashion-mnist": "On Debian and Ubuntu `apt-get install dataset-fashion-mnist` puts it there; elsewhere copy the four files "
-    "of github.com/zalandoresearch/fashion-mnist into a folder and name it with --data-dir",
-    "mnist": "Copy its four files (train-images-idx3-ubyte.gz and so on) into a folder and name that with --data-dir",
+    "fashion-mnist": (
+        "On Debian and Ubuntu `apt-get install dataset-fashion-mnist` puts it there; elsewhere "
+        "copy the four files of github.com/zalandoresearch/fashion-mnist into a folder and name it "
+        "with --data-dir"
+    ),
+    "mnist": (
+        "Copy its four files (train-images-idx3-ubyte.gz and so on) into a folder and name that "
+        "with --data-dir"
+    ),
 }
 
 
-def load(name: str, paths: Sequence[Path] | Path | None = None, *, folder: Path | None = None) -> Dataset:
-    """Return the data set `name` ("mnist" or "fashion-mnist") from its four files, with pixels scaled to [-1, 1].
+def load(
+    name: str, paths: Sequence[Path] | Path | None = None, *, folder: Path | None = None
+) -> Dataset:
+    """Return the data set `name` ("mnist" or "fashion-mnist") from its four files, with pixels
+    scaled to [-1, 1].
 
     paths: the four files, or a folder to search, which is the same as `folder`.
 
@@ -56,7 +70,9 @@ def load(name: str, paths: Sequence[Path] | Path | None = None, *, folder: Path 
     """
     if paths is None or isinstance(paths, Path):
         paths = files(name, paths or folder)
-    x_train, y_train, x_test, y_test = (_read(path, digest) for path, digest in zip(paths, SHA256[name], strict=True))
+    x_train, y_train, x_test, y_test = (
+        _read(path, digest) for path, digest in zip(paths, SHA256[name], strict=True)
+    )
     rows = (
         x_train.reshape(len(x_train), -1),
         y_train.astype(np.int64),
@@ -67,18 +83,28 @@ def load(name: str, paths: Sequence[Path] | Path | None = None, *, folder: Path 
 
 
 def files(name: str, folder: Path | None) -> list[Path]:
-    """Find the four files of `name`, in `folder` or /usr/share/datasets. Raises: DataError, which says how to get them."""
+    """Find the four files of `name`, in `folder` or /usr/share/datasets.
+
+    Raises: DataError, which says how to get them.
+    """
     return [_find(name, file, folder) for file in _FILES]
 
 
 def _find(name: str, file: str, folder: Path | None) -> Path:
     roots = [*([folder] if folder else []), DEBIAN]
     path = first_existing(
-        [directory / file_name for root in roots for directory in (root / name, root) for file_name in (f"{file}.gz", file)]
+        [
+            directory / file_name
+            for root in roots
+            for directory in (root / name, root)
+            for file_name in (f"{file}.gz", file)
+        ]
     )
     if path is None:
         searched = ", ".join(str(root) for root in [*roots[:-1], DEBIAN / name])
-        raise DataError(f"data set {name} was not found: no {file}[.gz] in {searched}. {_HOW_TO_GET[name]}")
+        raise DataError(
+            f"data set {name} was not found: no {file}[.gz] in {searched}. {_HOW_TO_GET[name]}"
+        )
     return path
 
 
@@ -100,13 +126,23 @@ def _explain_mismatch(raw: bytes, digest: str) -> str:
     """Return why a file is not the published one, as the end of a message."""
     for name, digests in SHA256.items():
         if digest in digests:
-            return f"has the content of {name}'s {_FILES[digests.index(digest)]}; give each file its own name and folder"
+            return (
+                f"has the content of {name}'s {_FILES[digests.index(digest)]}; give each file its "
+                "own name and folder"
+            )
     shape = _shape(raw)
     if not shape:
         return (
-            f"is not an IDX file of bytes: it starts with {raw[:4].hex(' ') or 'nothing'}, expected 00 00 08 and a count of dims"
+            f"is not an IDX file of bytes: it starts with {raw[:4].hex(' ') or 'nothing'}, "
+            "expected 00 00 08 and a count of dims"
         )
     expected = 4 + 4 * len(shape) + math.prod(shape)
     if len(raw) != expected:
-        return f"is truncated or too long: its header promises {expected:,} bytes, it has {len(raw):,}; get the file again"
-    return "differs from the published file (in its SHA-256); get the file again, or use npz: for data of your own"
+        return (
+            f"is truncated or too long: its header promises {expected:,} bytes, it has "
+            f"{len(raw):,}; get the file again"
+        )
+    return (
+        "differs from the published file (in its SHA-256); get the file again, or use npz: for "
+        "data of your own"
+    )

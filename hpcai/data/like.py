@@ -1,4 +1,6 @@
-"""Gives a data set in memory an earlier model's order of columns, scales, class numbers and target scale."""
+"""Gives a data set in memory an earlier model's order of columns, scales, class numbers and target
+scale.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +18,20 @@ from hpcai.data.dataset import Dataset
 from hpcai.data.options import DataOptions
 from hpcai.data.preprocessing import Task, decoded, scale_of
 from hpcai.data.sparse import SparseRows
-from hpcai.data.spec import UNSCALED, DataSpec, class_positions, classes_like, column_positions, has_other_target, scale_fields
+from hpcai.data.spec import (
+    UNSCALED,
+    DataSpec,
+    class_positions,
+    classes_like,
+    column_positions,
+    has_other_target,
+    scale_fields,
+)
 
 MAX_GROWTH = 10
-"""Inputs without names count as being in a model's unit if they are at most this many times as large as those that it saw."""
+"""Inputs without names count as being in a model's unit if they are at most this many times as
+large as those that it saw.
+"""
 
 FAR_TARGETS = 100
 """Targets that lie further from the model's mean, in its standard deviations, get a warning."""
@@ -34,16 +46,21 @@ def load_like(load: Callable[[DataOptions], Dataset], options: DataOptions) -> D
     before = DataSpec.of(dataset)
     dataset = read_like(dataset, model, options.task)
     after = DataSpec.of(dataset)
-    if "columns" in after.encoding and (before.scales != after.scales or scale_fields(before.label) != scale_fields(after.label)):
+    if "columns" in after.encoding and (
+        before.scales != after.scales or scale_fields(before.label) != scale_fields(after.label)
+    ):
         # A resumed run scales the table's cells once, and must get the same bits.
         return read_like(load(options._replace(like=dict(after.encoding))), model, options.task)
     return dataset
 
 
 def read_like(dataset: Dataset, model: DataSpec, task: Task | None = None) -> Dataset:
-    """Return the data set as the model's run would have read it. What does not fit stays as it is, for `require_match`.
+    """Return the data set as the model's run would have read it.
 
-    task: the one that the user asked for. Guesses rest on the test samples, since the training samples may be private.
+    What does not fit stays as it is, for `require_match`.
+
+    task: the one that the user asked for. Guesses rest on the test samples, since the training
+    samples may be private.
     """
     if dataset.context or model.context or not model.shape:
         return dataset
@@ -60,24 +77,39 @@ def read_like(dataset: Dataset, model: DataSpec, task: Task | None = None) -> Da
 
 def _inputs_like(dataset: Dataset, model: DataSpec) -> Dataset:
     data = DataSpec.of(dataset)
-    positions = column_positions([column["name"] for column in model.columns], [column["name"] for column in data.columns])
+    positions = column_positions(
+        [column["name"] for column in model.columns], [column["name"] for column in data.columns]
+    )
     if positions and min(positions) >= 0:
         kinds = [column["kind"] for column in data.columns]
-        is_alike = [column["kind"] for column in model.columns] == [kinds[position] for position in positions]
-        return _scaled_like(_with_columns(dataset, model, positions), model) if is_alike else dataset
+        is_alike = [column["kind"] for column in model.columns] == [
+            kinds[position] for position in positions
+        ]
+        return (
+            _scaled_like(_with_columns(dataset, model, positions), model) if is_alike else dataset
+        )
     return _scaled_like(dataset, model) if _has_same_unit(dataset, model) else dataset
 
 
 def _new_encoding(dataset: Dataset) -> dict[str, Any]:
-    """Return a copy of the encoding for samples that change, and so without a table's checksums of its rows."""
-    return {key: value for key, value in (dataset.encoding or {"label": None}).items() if key != "rows"}
+    """Return a copy of the encoding for samples that change, and so without a table's checksums of
+    its rows.
+    """
+    return {
+        key: value for key, value in (dataset.encoding or {"label": None}).items() if key != "rows"
+    }
 
 
 def _with_columns(dataset: Dataset, model: DataSpec, positions: list[int]) -> Dataset:
-    """Return the data set with the model's columns and categories. positions: of these columns in the data set."""
+    """Return the data set with the model's columns and categories.
+
+    positions: of these columns in the data set.
+    """
     columns = DataSpec.of(dataset).columns
     names = [
-        f"{column['name']}={value}" if value else column["name"] for column in columns for value in column.get("values", [""])
+        f"{column['name']}={value}" if value else column["name"]
+        for column in columns
+        for value in column.get("values", [""])
     ]
     starts = np.cumsum([0, *(len(column.get("values", [""])) for column in columns)])
     features: list[int] = []  # -1 for a category that the data lack
@@ -94,7 +126,9 @@ def _with_columns(dataset: Dataset, model: DataSpec, positions: list[int]) -> Da
         encoding["columns"] = columns
     for key in {"columns", "names", "scales"} & set(encoding):
         encoding[key] = [encoding[key][position] for position in positions]
-    dataset = arrays.map_inputs(dataset, lambda x: np.where(np.less(features, 0), 0, x.take(features, 1)))
+    dataset = arrays.map_inputs(
+        dataset, lambda x: np.where(np.less(features, 0), 0, x.take(features, 1))
+    )
     if unused := [names[feature] for feature in sorted(set(range(len(names))) - set(features))]:
         warning = f"not used, since the checkpoint's model does not take them: {name_list(unused)}"
         dataset = dataset._replace(warnings=(*dataset.warnings, warning))
@@ -102,18 +136,28 @@ def _with_columns(dataset: Dataset, model: DataSpec, positions: list[int]) -> Da
 
 
 def _has_same_unit(dataset: Dataset, model: DataSpec) -> bool:
-    """Return whether inputs that meet the model by position are numbers as its run read them, and not already scaled."""
+    """Return whether inputs that meet the model by position are numbers as its run read them, and
+    not already scaled.
+    """
     data = DataSpec.of(dataset)
     if dataset.x_test.dtype == np.uint8 and model.scale != 1 and model.shift == data.shift:
         return True
     is_other_table = "columns" in data.encoding and (model.inputs or not data.inputs)
-    if prod(model.shape) != prod(data.shape) or model.features or not data.is_numeric or is_other_table:
+    if (
+        prod(model.shape) != prod(data.shape)
+        or model.features
+        or not data.is_numeric
+        or is_other_table
+    ):
         return False
     if "scales" in model.encoding:
         return True
     x = _unscaled(dataset.x_test[: arrays.INSPECTED_ROWS], data)
     if model.scales:  # a model of a table also takes arrays of standardized features
-        return _distance_from_standard(scale_of(model.scales).apply(x)) <= _distance_from_standard(x) + 1
+        return (
+            _distance_from_standard(scale_of(model.scales).apply(x))
+            <= _distance_from_standard(x) + 1
+        )
     if model.scale != 1:
         return arrays.are_pixel_values(x)
     is_in_range = float(np.abs(x).max()) <= MAX_GROWTH * model.encoding.get("largest", 0)
@@ -121,7 +165,9 @@ def _has_same_unit(dataset: Dataset, model: DataSpec) -> bool:
 
 
 def _distance_from_standard(x: Array) -> float:
-    """Return by how many powers of 2 the root mean square of the columns that vary differs from 1, summed over them."""
+    """Return by how many powers of 2 the root mean square of the columns that vary differs from 1,
+    summed over them.
+    """
     varying = x[:, x.min(0) < x.max(0)].astype(np.float64)
     return float(np.abs(np.log2(np.square(varying).mean(0))).sum() / 2)
 
@@ -142,9 +188,12 @@ def _scaled_like(dataset: Dataset, model: DataSpec) -> Dataset:
         scales = model.scales or [model.common_scale] * len(data.inputs)
         if scales == data.scales:
             return dataset
-        numbers = [column for column in data.columns if column["kind"] == "number"]  # categories follow them
+        # categories follow them
+        numbers = [column for column in data.columns if column["kind"] == "number"]
         encoding["columns"] = [*map(_with_scale, numbers, scales), *data.columns[len(numbers) :]]
-        dataset = arrays.map_inputs(dataset, lambda x: scale_of(scales).apply(_unscaled(x, data)).astype(np.float32))
+        dataset = arrays.map_inputs(
+            dataset, lambda x: scale_of(scales).apply(_unscaled(x, data)).astype(np.float32)
+        )
         return dataset._replace(encoding=encoding)
     if data.scale != model.scale:
         notes = [note for note in dataset.notes if arrays.SCALED not in note]
@@ -152,9 +201,13 @@ def _scaled_like(dataset: Dataset, model: DataSpec) -> Dataset:
             encoding |= {"largest": float(dataset.x_test.max()), "whole": True}
             dataset = dataset._replace(encoding=encoding)
         else:
-            notes.append(f"x: {arrays.SCALED} from 0 to {2 / model.scale:.0f}, as in the checkpoint")
+            notes.append(
+                f"x: {arrays.SCALED} from 0 to {2 / model.scale:.0f}, as in the checkpoint"
+            )
         dataset = dataset._replace(scale=model.scale, shift=model.shift, notes=tuple(notes))
-    return arrays.with_scales(dataset, model.scales) if model.scales and not data.scales else dataset
+    return (
+        arrays.with_scales(dataset, model.scales) if model.scales and not data.scales else dataset
+    )
 
 
 def _with_scale(column: dict[str, Any], scale: dict[str, Any]) -> dict[str, Any]:
@@ -176,11 +229,15 @@ def _classes_like(dataset: Dataset, model: DataSpec) -> Dataset:
         weights = np.ones(len(classes))
         weights[numbers] = dataset.class_weights[: len(own)]
         dataset = dataset._replace(class_weights=weights)
-    return _with_label(dataset, data.label | {"kind": "classes", "values": classes}, lambda y: numbers[y])
+    return _with_label(
+        dataset, data.label | {"kind": "classes", "values": classes}, lambda y: numbers[y]
+    )
 
 
 def _as_classes(dataset: Dataset, model: DataSpec) -> Dataset:
-    """Return a regression as a classification if all its targets are classes of the model: a few rows look like numbers."""
+    """Return a regression as a classification if all its targets are classes of the model: a few
+    rows look like numbers.
+    """
     label = DataSpec.of(dataset).label
     classes = model.class_names or [*range(model.classes)]
 
@@ -196,7 +253,9 @@ def _as_classes(dataset: Dataset, model: DataSpec) -> Dataset:
 
 def _target_like(dataset: Dataset, model: DataSpec) -> Dataset:
     data = DataSpec.of(dataset)
-    are_numbers = data.label.get("kind") in ("number", "classes") and not any(isinstance(name, str) for name in data.class_names)
+    are_numbers = data.label.get("kind") in ("number", "classes") and not any(
+        isinstance(name, str) for name in data.class_names
+    )
     if model.label.get("kind") != "number" or has_other_target(model, data) or not are_numbers:
         return dataset
     scale = scale_fields(model.label)
@@ -204,13 +263,18 @@ def _target_like(dataset: Dataset, model: DataSpec) -> Dataset:
         return dataset
 
     def rescaled(y: Array) -> Array:
-        values = np.array(data.class_names, np.float64)[y] if data.classes else decoded(y, 0, data.label)
+        values = (
+            np.array(data.class_names, np.float64)[y] if data.classes else decoded(y, 0, data.label)
+        )
         return scale_of([scale]).apply(values[:, None])
 
     kept = {key: value for key, value in data.label.items() if key not in ("values", "boolean")}
     dataset = _with_label(dataset, _with_scale(kept | {"kind": "number"}, scale), rescaled)
     if dataset.samples is None and (distance := np.median(np.abs(dataset.y_test))) > FAR_TARGETS:
-        warning = f"y is {distance:.3g} standard deviations from the targets of the checkpoint's model; give y in their unit"
+        warning = (
+            f"y is {distance:.3g} standard deviations from the targets of the checkpoint's model; "
+            "give y in their unit"
+        )
         return dataset._replace(warnings=(*dataset.warnings, warning))
     return dataset
 
@@ -219,20 +283,37 @@ def _targets(dataset: Dataset) -> dict[str, Array]:
     """Return the arrays of targets by their fields. The splits of sparse rows share one matrix."""
     if dataset.samples is not None:
         return {"labels": dataset.samples[0].matrix.labels}
-    return {side: y for side in ("y_train", "y_test", "y_validation") if (y := getattr(dataset, side)) is not None}
+    return {
+        side: y
+        for side in ("y_train", "y_test", "y_validation")
+        if (y := getattr(dataset, side)) is not None
+    }
 
 
-def _with_label(dataset: Dataset, label: dict[str, Any], convert: Callable[[Array], Array]) -> Dataset:
-    """Return the data set with another encoding of its label. convert: turns the old targets into the new ones."""
+def _with_label(
+    dataset: Dataset, label: dict[str, Any], convert: Callable[[Array], Array]
+) -> Dataset:
+    """Return the data set with another encoding of its label.
+
+    convert: turns the old targets into the new ones.
+    """
     fields: dict[str, Any] = {name: convert(y) for name, y in _targets(dataset).items()}
     if dataset.samples is not None:
         matrix = dataset.samples[0].matrix._replace(**fields)
         fields = {"samples": tuple(SparseRows(matrix, part.index) for part in dataset.samples)}
     if label["kind"] == "classes":
         fields |= {"classes": max(2, len(label["values"])), "target_unit": 1.0}
-        note = f"y: the classes {name_list([*map(str, label['values'])])}, numbered as in the checkpoint"
+        note = (
+            f"y: the classes {name_list([*map(str, label['values'])])}, numbered as in the "
+            "checkpoint"
+        )
     else:
-        fields |= {"classes": 0, "target_unit": float(np.ldexp(label["deviation"], label.get("exponent", 0)))}
+        fields |= {
+            "classes": 0,
+            "target_unit": float(np.ldexp(label["deviation"], label.get("exponent", 0))),
+        }
         note = "y: regression, scaled as in the checkpoint"
     others = filter(None, (re.sub(r"(^|; )y: .*", "", other) for other in dataset.notes))
-    return dataset._replace(**fields, encoding=_new_encoding(dataset) | {"label": label}, notes=(*others, note))
+    return dataset._replace(
+        **fields, encoding=_new_encoding(dataset) | {"label": label}, notes=(*others, note)
+    )

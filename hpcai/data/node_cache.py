@@ -1,9 +1,11 @@
-"""Arrays that all ranks compute alike, such as an epoch's order: one process of a node computes each, and the others map it.
+"""Arrays that all ranks compute alike, such as an epoch's order: one process of a node computes
+each, and the others map it.
 
-Nothing here is collective, so ranks may ask at any time, from any thread, or never, and need no communicator. The first process
-that asks binds an abstract Unix socket whose name is a digest of the call. It writes the result into a file in memory, and a
-thread passes the file's descriptor to each process that connects. The kernel frees the name and the memory with their last
-user, also after a kill. A process that gets no answer computes the array itself.
+Nothing here is collective, so ranks may ask at any time, from any thread, or never, and need no
+communicator. The first process that asks binds an abstract Unix socket whose name is a digest of
+the call. It writes the result into a file in memory, and a thread passes the file's descriptor to
+each process that connects. The kernel frees the name and the memory with their last user, also
+after a kill. A process that gets no answer computes the array itself.
 """
 
 from __future__ import annotations
@@ -37,7 +39,8 @@ MIN_BYTES = 1 << 20
 
 WAIT_S = 10.0
 WAIT_S_PER_BYTE = 5e-8
-"""A process waits for another's result for WAIT_S, and about ten times as long as a shuffle takes."""
+"""A process waits for another's result for WAIT_S, and about ten times as long as a shuffle takes.
+"""
 
 NAMES = 3
 """The number of names to try in turn, since a frozen process keeps its name."""
@@ -51,14 +54,20 @@ _CREDENTIALS = struct.Struct("iII")
 _listeners = weakref.WeakSet[socket.socket]()
 
 _lacks_memory = threading.Event()
-"""Set once this node could not share an array. Its processes then stop trying, so that the node warns once."""
+"""Set once this node could not share an array.
+
+Its processes then stop trying, so that the node warns once.
+"""
 
 
 def once_per_node(function: Callable[..., Array], *arguments: Any, nbytes: int) -> Array:
-    """Return function(*arguments), in memory that the processes of this user and node share. Writes to it stay private.
+    """Return function(*arguments), in memory that the processes of this user and node share.
+
+    Writes to it stay private.
 
     Args:
-        function: a function of a module. Its result is a 1-d i64 array that is not empty, and depends on the arguments alone.
+        function: a function of a module. Its result is a 1-d i64 array that is not empty, and
+            depends on the arguments alone.
         arguments: numbers and contiguous arrays.
         nbytes: about the memory that the function takes.
     """
@@ -76,7 +85,10 @@ def once_per_node(function: Callable[..., Array], *arguments: Any, nbytes: int) 
 
 
 def _name(function: Callable[..., Array], arguments: tuple[Any, ...]) -> str:
-    """Return the name of a call's socket. Other jobs on the node may run other versions, whose results may differ."""
+    """Return the name of a call's socket.
+
+    Other jobs on the node may run other versions, whose results may differ.
+    """
     parts = [__version__, np.__version__, function.__module__, function.__qualname__]
     for argument in arguments:
         is_array = isinstance(argument, np.ndarray)
@@ -85,7 +97,10 @@ def _name(function: Callable[..., Array], arguments: tuple[Any, ...]) -> str:
 
 
 def _by_name(name: str, compute: Callable[[], Array], timeout_s: float) -> Array | None:
-    """Return the array of the process that has this name, or take the name and compute it. None if neither works."""
+    """Return the array of the process that has this name, or take the name and compute it.
+
+    None if neither works.
+    """
     for _ in range(CONNECT_ATTEMPTS):
         try:
             listener = _listen(name)
@@ -96,7 +111,8 @@ def _by_name(name: str, compute: Callable[[], Array], timeout_s: float) -> Array
             return _offer(listener, compute)
         try:
             return _receive(name, timeout_s)
-        except (ConnectionError, BlockingIOError):  # the owner does not listen yet, has a full queue, or has gone
+        except (ConnectionError, BlockingIOError):
+            # the owner does not listen yet, has a full queue, or has gone
             time.sleep(CONNECT_PAUSE_S)
         except OSError:
             return None
@@ -117,7 +133,10 @@ def _listen(name: str) -> socket.socket:
 
 
 def _receive(name: str, timeout_s: float) -> Array | None:
-    """Return the array of the process that has this name; None if that has none to share. Raises: OSError."""
+    """Return the array of the process that has this name; None if that has none to share.
+
+    Raises: OSError.
+    """
     with socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(timeout_s)
         connection.connect(name)
@@ -151,11 +170,13 @@ def _offer(listener: socket.socket, compute: Callable[[], Array]) -> Array:
         file = None
         _lacks_memory.set()
         warning = (
-            f"the ranks of {socket.gethostname()} cannot share an epoch's order ({error.strerror}), "
-            f"so each holds its own {in_bytes(array.nbytes)}"
+            f"the ranks of {socket.gethostname()} cannot share an epoch's order "
+            f"({error.strerror}), so each holds its own {in_bytes(array.nbytes)}"
         )
     try:
-        threading.Thread(target=_serve, args=(listener, file, warning), name="hpcai-node-cache", daemon=True).start()
+        threading.Thread(
+            target=_serve, args=(listener, file, warning), name="hpcai-node-cache", daemon=True
+        ).start()
     except RuntimeError:  # the limit of threads
         listener.close()
     weakref.finalize(array, _stop_listening, listener)
@@ -173,7 +194,8 @@ def _file_with(array: Array) -> IO[bytes]:
 
 
 def _new_file() -> IO[bytes]:
-    if hasattr(os, "memfd_create"):  # unlike /dev/shm it has no limit of its own, but some builds of Python lack it
+    if hasattr(os, "memfd_create"):
+        # unlike /dev/shm it has no limit of its own, but some builds of Python lack it
         return open(os.memfd_create("hpcai-node-cache"), "w+b")
     return tempfile.TemporaryFile(dir=mapping.FOLDER)
 
@@ -183,7 +205,10 @@ def _mapped(handle: int) -> Array:
 
 
 def _serve(listener: socket.socket, file: IO[bytes] | None, warning: str) -> None:
-    """Pass the file to each process that connects. Without a file say so, and warn once another process has asked."""
+    """Pass the file to each process that connects.
+
+    Without a file say so, and warn once another process has asked.
+    """
     handles = [] if file is None else [file.fileno()]
     with listener, file or contextlib.nullcontext():
         while True:

@@ -1,4 +1,6 @@
-"""Reads untrusted npz archives: nothing is unpickled, and a header alone cannot make the reader allocate memory."""
+"""Reads untrusted npz archives: nothing is unpickled, and a header alone cannot make the reader
+allocate memory.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,10 @@ SPLIT_SHORT = ("x", "y", "x_test", "y_test")
 VALIDATION = ("x_validation", "y_validation")
 """Optional arrays beside any of these sets."""
 
-_HEADERS = {(1, 0): np.lib.format.read_array_header_1_0, (2, 0): np.lib.format.read_array_header_2_0}
+_HEADERS = {
+    (1, 0): np.lib.format.read_array_header_1_0,
+    (2, 0): np.lib.format.read_array_header_2_0,
+}
 
 _PART_BYTES = 1 << 20
 
@@ -38,23 +43,35 @@ _LISTED_NAMES = 10
 def load(path: Path, task: Task | None = None, validation: Validation | None = None) -> Dataset:
     """Return the data set in an archive, with the rules of `arrays.array_dataset`.
 
-    The archive has x (n, ...) and y (n,), of which a fifth is for testing unless it also has x_test and y_test; or it has
-    x_train, y_train, x_test and y_test. x_validation and y_validation are optional.
+    The archive has x (n, ...) and y (n,), of which a fifth is for testing unless it also has x_test
+    and y_test; or it has x_train, y_train, x_test and y_test. x_validation and y_validation are
+    optional.
 
-    Raises: DataError for a file that is not such an archive, is damaged, or has arrays that do not match.
+    Raises: DataError for a file that is not such an archive, is damaged, or has arrays that do not
+        match.
     """
     try:
         named, unread = _read(path, (UNSPLIT, SPLIT, SPLIT_SHORT), VALIDATION)
         held = {key: named.pop(key) for key in VALIDATION if key in named}
         if held and validation is not None:
-            raise DataError(f"{path} has x_validation and y_validation; leave --validation out, or these arrays")
+            raise DataError(
+                f"{path} has x_validation and y_validation; leave --validation out, or these arrays"
+            )
         if "x" in named:
             arrays.check_pair(f"npz:{path}", named, least=10)
             named = _split(**named)
         dataset = arrays.array_dataset(f"npz:{path}", named | held, task, validation)
-        return dataset._replace(notes=(*dataset.notes, f"arrays that are not read: {_list_names(unread)}")) if unread else dataset
+        return (
+            dataset._replace(
+                notes=(*dataset.notes, f"arrays that are not read: {_list_names(unread)}")
+            )
+            if unread
+            else dataset
+        )
     except MemoryError:
-        raise DataError(f"{path} does not fit into memory, of which {available():,} bytes are available") from None
+        raise DataError(
+            f"{path} does not fit into memory, of which {available():,} bytes are available"
+        ) from None
 
 
 def _split(x: Array, y: Array) -> dict[str, Array]:
@@ -62,33 +79,57 @@ def _split(x: Array, y: Array) -> dict[str, Array]:
     return {"x_train": x[train], "y_train": y[train], "x_test": x[test], "y_test": y[test]}
 
 
-def read(path: Path, sets: Sequence[Sequence[str]] = (UNSPLIT, SPLIT, SPLIT_SHORT)) -> dict[str, Array]:
-    """Return, by name, the arrays of the one set of names that the archive has. SPLIT_SHORT gets the names of SPLIT.
+def read(
+    path: Path, sets: Sequence[Sequence[str]] = (UNSPLIT, SPLIT, SPLIT_SHORT)
+) -> dict[str, Array]:
+    """Return, by name, the arrays of the one set of names that the archive has.
+
+    SPLIT_SHORT gets the names of SPLIT.
 
     Raises: DataError.
     """
     return _read(path, sets)[0]
 
 
-def _read(path: Path, sets: Sequence[Sequence[str]], optional: Sequence[str] = ()) -> tuple[dict[str, Array], list[str]]:
-    """Return the arrays as `read` does, with the optional ones if all are present, and the names of the unread arrays."""
+def _read(
+    path: Path, sets: Sequence[Sequence[str]], optional: Sequence[str] = ()
+) -> tuple[dict[str, Array], list[str]]:
+    """Return the arrays as `read` does, with the optional ones if all are present, and the names of
+    the unread arrays.
+    """
     with files.open_regular(path) as file:
         kind = files.kind_of(file.read(16))
         if kind == "npy":
-            raise DataError(f"{path} is a single array (npy), not an npz archive; write both: np.savez(file, x=x, y=y)")
+            raise DataError(
+                f"{path} is a single array (npy), not an npz archive; write both: np.savez(file, "
+                "x=x, y=y)"
+            )
         if kind != "zip":
-            raise DataError(f"{path} is {f'{kind}, ' if kind else ''}not an npz archive; np.savez(file, x=x, y=y) writes one")
+            raise DataError(
+                f"{path} is {f'{kind}, ' if kind else ''}not an npz archive; np.savez(file, x=x, "
+                "y=y) writes one"
+            )
         with files.reporting_damage(path):
             archive = zipfile.ZipFile(file)
             members = _select_members(path, archive.infolist(), sets, optional)
         sizes = sum(info.file_size for info in members.values())
         if sizes > available():
-            raise DataError(f"{path} holds {sizes:,} bytes of arrays, more than the available memory ({available():,} bytes)")
+            raise DataError(
+                f"{path} holds {sizes:,} bytes of arrays, more than the available memory "
+                f"({available():,} bytes)"
+            )
         size = os.fstat(file.fileno()).st_size
-        named = {name: _read_array(f"{path}: {name}", archive, info, size) for name, info in members.items()}
-        unread = sorted({info.filename.removesuffix(".npy") for info in archive.infolist()} - set(named))
+        named = {
+            name: _read_array(f"{path}: {name}", archive, info, size)
+            for name, info in members.items()
+        }
+        unread = sorted(
+            {info.filename.removesuffix(".npy") for info in archive.infolist()} - set(named)
+        )
     if "x_test" in named and "x" in named:
-        named = {{"x": "x_train", "y": "y_train"}.get(name, name): array for name, array in named.items()}
+        named = {
+            {"x": "x_train", "y": "y_train"}.get(name, name): array for name, array in named.items()
+        }
     return named, unread
 
 
@@ -99,7 +140,10 @@ def _list_names(names: Sequence[str]) -> str:
 
 
 def _select_members(
-    path: Path, members: list[zipfile.ZipInfo], sets: Sequence[Sequence[str]], optional: Sequence[str]
+    path: Path,
+    members: list[zipfile.ZipInfo],
+    sets: Sequence[Sequence[str]],
+    optional: Sequence[str],
 ) -> dict[str, zipfile.ZipInfo]:
     """Return the members to read: one set of names, and the optional ones.
 
@@ -107,61 +151,89 @@ def _select_members(
     """
     names = [info.filename.removesuffix(".npy") for info in members]
     present = [set(candidate) for candidate in sets if set(candidate) <= set(names)]
-    sets = [candidate for candidate in sets if set(candidate) in present and not any(set(candidate) < other for other in present)]
+    sets = [
+        candidate
+        for candidate in sets
+        if set(candidate) in present and not any(set(candidate) < other for other in present)
+    ]
     if len(sets) != 1:
         raise DataError(
             f"{path} has arrays {_list_names(sorted(set(names))) or '(none)'}; "
-            "expected x and y, or x_train, y_train, x_test and y_test" + (", not both" if sets else "")
+            "expected x and y, or x_train, y_train, x_test and y_test"
+            + (", not both" if sets else "")
         )
     chosen = [*sets[0], *(optional if set(optional) <= set(names) else ())]
     if twice := [name for name in chosen if names.count(name) > 1]:
-        raise DataError(f"{path} has two arrays of the name {twice[0]}; write it anew with one of them")
+        raise DataError(
+            f"{path} has two arrays of the name {twice[0]}; write it anew with one of them"
+        )
     return {name: members[names.index(name)] for name in chosen}
 
 
-def _read_array(where: str, archive: zipfile.ZipFile, info: zipfile.ZipInfo, archive_bytes: int) -> Array:
+def _read_array(
+    where: str, archive: zipfile.ZipFile, info: zipfile.ZipInfo, archive_bytes: int
+) -> Array:
     """Read one array of the archive. `where` names it in errors."""
     if info.flag_bits & 1:
         raise DataError(f"{where} is encrypted; write the archive without a password")
-    if info.file_size > max(files.FREE_BYTES, files.MAX_EXPANSION * min(info.compress_size, archive_bytes)):
+    if info.file_size > max(
+        files.FREE_BYTES, files.MAX_EXPANSION * min(info.compress_size, archive_bytes)
+    ):
         raise DataError(
-            f"{where} expands to {info.file_size:,} bytes, more than {files.MAX_EXPANSION} times its size; "
-            "if that is right, write it with np.savez, uncompressed"
+            f"{where} expands to {info.file_size:,} bytes, more than {files.MAX_EXPANSION} times "
+            "its size; if that is right, write it with np.savez, uncompressed"
         )
     with files.reporting_damage(where):
         try:
             member = archive.open(info)
-        except (NotImplementedError, RuntimeError) as error:  # RuntimeError: this Python lacks the method
-            raise DataError(f"{where} is compressed in an unknown way ({error}); write it with np.savez") from None
+        except (NotImplementedError, RuntimeError) as error:
+            # RuntimeError: this Python lacks the method
+            raise DataError(
+                f"{where} is compressed in an unknown way ({error}); write it with np.savez"
+            ) from None
         with member:
             shape, by_columns, dtype = _read_header(where, member, info.file_size)
             values = _read_into(where, member, np.empty(prod(shape), dtype))
         return values.reshape(shape[::-1]).T if by_columns else values.reshape(shape)
 
 
-def _read_header(where: str, member: IO[bytes], size: int) -> tuple[tuple[int, ...], bool, np.dtype]:
-    """Return shape, order and dtype, after checking that the member has as many bytes as they promise. Raises: DataError."""
+def _read_header(
+    where: str, member: IO[bytes], size: int
+) -> tuple[tuple[int, ...], bool, np.dtype]:
+    """Return shape, order and dtype, after checking that the member has as many bytes as they
+    promise.
+
+    Raises: DataError.
+    """
     first = member.read(len(np.lib.format.MAGIC_PREFIX) + 2)
     if first[:-2] != np.lib.format.MAGIC_PREFIX:
         raise DataError(f"{where} is no array: it starts with {first[:8].hex(' ') or 'nothing'}")
     reader = _HEADERS.get((first[-2], first[-1]))
     if reader is None:
-        raise DataError(f"{where} is an array of format {first[-2]}.{first[-1]}; expected 1.0 or 2.0, as np.savez writes numbers")
+        raise DataError(
+            f"{where} is an array of format {first[-2]}.{first[-1]}; expected 1.0 or 2.0, as "
+            "np.savez writes numbers"
+        )
     shape, by_columns, dtype = reader(member)
     if dtype.hasobject:
-        raise DataError(f"{where} has Python objects, which only pickle could read; write numbers or, of y, texts: y.astype(str)")
+        raise DataError(
+            f"{where} has Python objects, which only pickle could read; write numbers or, of y, "
+            "texts: y.astype(str)"
+        )
     promised = prod(shape) * dtype.itemsize
     actual = size - member.tell()
     if promised != actual or not dtype.itemsize or min(shape, default=0) < 0:
         raise DataError(
-            f"{where} promises {str(dtype)[:40]} of shape {str(shape)[:40]}, {counted(promised, 'byte')}, "
-            f"and has {actual:,}; write it anew"
+            f"{where} promises {str(dtype)[:40]} of shape {str(shape)[:40]}, "
+            f"{counted(promised, 'byte')}, and has {actual:,}; write it anew"
         )
     return shape, by_columns, dtype
 
 
 def _read_into(where: str, member: IO[bytes], values: Array) -> Array:
-    """Fill `values` with the rest of the member, and return them. The end of the member verifies its checksum.
+    """Fill `values` with the rest of the member, and return them.
+
+    The end of the member verifies its checksum.
 
     Raises: DataError.
     """
@@ -171,5 +243,7 @@ def _read_into(where: str, member: IO[bytes], values: Array) -> Array:
         content[offset : offset + len(part)] = np.frombuffer(part, np.uint8)
         offset += len(part)
     if offset < len(content):
-        raise DataError(f"{where} ends after {offset:,} of {counted(len(content), 'byte')}; get the file again")
+        raise DataError(
+            f"{where} ends after {offset:,} of {counted(len(content), 'byte')}; get the file again"
+        )
     return values

@@ -23,42 +23,67 @@ ADDED = {
     "validation": None,
     "quantize": None,
 }
-"""Model options that the first version with this format did not have, each with the value that describes that version."""
+"""Model options that the first version with this format did not have, each with the value that
+describes that version.
+"""
 
 
 def completed(meta: Mapping[str, Any], path: str) -> dict[str, Any]:
-    """Return a manifest's `meta` with everything that a model needs to compute. path: the checkpoint's, for messages.
+    """Return a manifest's `meta` with everything that a model needs to compute.
 
-    Until 2026-12-21 a manifest did not store the form of its model's samples (`inputs`, `encoding`), only the name of its data.
-    Tables and arrays are therefore read again, with a warning, since they may have changed.
-    Raises: CheckpointError if they cannot be read, or for a checkpoint of hpcai.rl or hpcai.Embeddings.
+    path: the checkpoint's, for messages.
+
+    Until 2026-12-21 a manifest did not store the form of its model's samples (`inputs`,
+    `encoding`), only the name of its data. Tables and arrays are therefore read again, with a
+    warning, since they may have changed.
+    Raises: CheckpointError if they cannot be read, or for a checkpoint of hpcai.rl or
+        hpcai.Embeddings.
     """
     if "reinforcement" in meta:
-        raise CheckpointError(f"expected a model of hpcai.train or hpcai.fit, got an agent in {path}; use hpcai.rl.load")
+        raise CheckpointError(
+            f"expected a model of hpcai.train or hpcai.fit, got an agent in {path}; use "
+            "hpcai.rl.load"
+        )
     if "embeddings" in meta:
         raise CheckpointError(
-            f"expected a model of hpcai.train or hpcai.fit, got embedding tables in {path}; use hpcai.Embeddings"
+            f"expected a model of hpcai.train or hpcai.fit, got embedding tables in {path}; use "
+            "hpcai.Embeddings"
         )
     if "inputs" in meta:
         return dict(meta)
     identity = ADDED | meta["identity"]
     if (known := _known_form(identity)) is not None:
         return {**meta, "identity": identity, "inputs": known.inputs | {"own_model": False}}
-    inputs, encoding = _read_form(path, identity.get("data"), identity.get("label"), tuple(identity.get("ignore", ())))
-    return {**meta, "identity": identity, "inputs": inputs | {"own_model": False}, "encoding": encoding}
+    inputs, encoding = _read_form(
+        path, identity.get("data"), identity.get("label"), tuple(identity.get("ignore", ()))
+    )
+    return {
+        **meta,
+        "identity": identity,
+        "inputs": inputs | {"own_model": False},
+        "encoding": encoding,
+    }
 
 
 FIRST_READING: dict[str, Any] = {"label": None}
-"""Stands for the encoding of a checkpoint that has none. Such a run took every column of a table as it was."""
+"""Stands for the encoding of a checkpoint that has none.
+
+Such a run took every column of a table as it was.
+"""
 
 
 def encoding_of(meta: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Return how the run of a checkpoint read its data, for DataOptions.like. meta: the checkpoint's; empty for no checkpoint."""
+    """Return how the run of a checkpoint read its data, for DataOptions.like.
+
+    meta: the checkpoint's; empty for no checkpoint.
+    """
     return meta.get("inputs", {}) | (meta.get("encoding") or FIRST_READING) if meta else None
 
 
 def _known_form(identity: Mapping[str, Any]) -> Dataset | None:
-    """Return a data set, maybe without rows, in the form that the model takes; None if the training data must be read."""
+    """Return a data set, maybe without rows, in the form that the model takes; None if the training
+    data must be read.
+    """
     empty = np.empty((0, 1), np.uint8)
     spec = identity.get("data", "")
     if identity["model"] == "gpt":
@@ -70,18 +95,27 @@ def _known_form(identity: Mapping[str, Any]) -> Dataset | None:
 
 
 @functools.cache
-def _read_form(path: str, spec: str | None, label: str | None, ignore: tuple[str, ...]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return `inputs` and `encoding` of a checkpoint's training data. Warn once, however often the checkpoint is opened."""
+def _read_form(
+    path: str, spec: str | None, label: str | None, ignore: tuple[str, ...]
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return `inputs` and `encoding` of a checkpoint's training data.
+
+    Warn once, however often the checkpoint is opened.
+    """
     try:
         if spec is None:
             raise DataError("their name was not stored either")
         dataset = sources.load(spec, None, label, ignore, like=FIRST_READING)
     except (DataError, UsageError) as error:
         raise CheckpointError(
-            f"{path} is of an earlier version, which did not store the form and scale of samples, and they cannot be taken from "
-            f"the training data: {error}; start this in the folder where training was started, or resume the run with --data "
-            "where they are now, which writes a newer checkpoint"
+            f"{path} is of an earlier version, which did not store the form and scale of samples, "
+            f"and they cannot be taken from the training data: {error}; start this in the folder "
+            "where training was started, or resume the run with --data where they are now, which "
+            "writes a newer checkpoint"
         ) from None
-    warning = f"{path} is of an earlier version, which did not store the form and scale of samples; they are taken from {spec}"
+    warning = (
+        f"{path} is of an earlier version, which did not store the form and scale of samples; they "
+        f"are taken from {spec}"
+    )
     log.warn(f"{warning}, which must be as it was in training")
     return dataset.inputs, json.loads(json.dumps(dataset.encoding))

@@ -28,21 +28,29 @@ class DataOptions(NamedTuple):
         ignore: columns of a table to leave out.
         context: the number of tokens in a sample of a text.
         categorical: columns of a table whose values are names.
-        task: whether labels are classes or regression targets; None decides by their values (see `make_targets`).
+        task: whether labels are classes or regression targets; None decides by their values (see
+            `make_targets`).
         validation: the fraction of the training samples to hold out, and the seed that draws them.
         tokens: the tokenizer of a text.
-        hash_bits: if not 0, a table becomes sparse samples whose features are hashed into 2**hash_bits buckets.
-        impute: "mean" replaces a table's missing numbers by the mean of the training rows, and leaves out rows without a
-            label. With None these are errors. A missing name is always a category of its own.
+        hash_bits: if not 0, a table becomes sparse samples whose features are hashed into
+            2**hash_bits buckets.
+        impute: "mean" replaces a table's missing numbers by the mean of the training rows, and
+            leaves out rows without a label. With None these are errors. A missing name is always a
+            category of its own.
         columns: (name, one of KINDS) for the columns of a table whose kind is not to be guessed.
-        missing: further cells that stand for a missing value. If it is empty but not None, texts such as NA are names.
-        decimal, encoding: the decimal mark and the character encoding of a table; None guesses them.
-        has_header: whether a table names its columns; otherwise they are column1, column2 and so on.
-        group, time: the column whose groups stay on one side of the split, or whose latest rows are for testing.
+        missing: further cells that stand for a missing value. If it is empty but not None, texts
+            such as NA are names.
+        decimal, encoding: the decimal mark and the character encoding of a table; None guesses
+            them.
+        has_header: whether a table names its columns; otherwise they are column1, column2 and so
+            on.
+        group, time: the column whose groups stay on one side of the split, or whose latest rows are
+            for testing.
         weight: the column with each row's weight in the training loss.
         validation_if_small: applies to a small table if `validation` is None.
-        like: the inputs and the encoding of an earlier run (see DataSpec.parse). The data get its order of columns, their kinds,
-            scales and categories, its class numbers and its target's scale.
+        like: the inputs and the encoding of an earlier run (see DataSpec.parse). The data get its
+            order of columns, their kinds, scales and categories, its class numbers and its target's
+            scale.
         template: turns a conversation into text; None: a plain template.
         as_released: read conversations as earlier versions did (see `conversations.load`).
     """

@@ -1,4 +1,6 @@
-"""Preprocessing that is fitted on the training rows: standardization of numbers, and the encoding of labels as targets."""
+"""Preprocessing that is fitted on the training rows: standardization of numbers, and the encoding
+of labels as targets.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +16,10 @@ from hpcai.core.xp import Array
 from hpcai.errors import DataError
 
 FEW_CLASSES = 20
-"""Integer labels with at most this many different values are classes; with more, only if they count from 0 without a gap. In
-either case a class must have at least two labels on average.
+"""Integer labels with at most this many different values are classes; with more, only if they count
+from 0 without a gap.
+
+In either case a class must have at least two labels on average.
 """
 
 MAX_CLASSES = 1_000
@@ -28,10 +32,15 @@ MAX_EXACT = 2**53
 """Above this number f64 cannot represent all integers."""
 
 MAX_DEVIATIONS = 1e15
-"""The limit for distances from the mean, in deviations. No model can use larger numbers: their squares soon overflow f32."""
+"""The limit for distances from the mean, in deviations.
+
+No model can use larger numbers: their squares soon overflow f32.
+"""
 
 _MAX_PLAIN_EXPONENT = 300
-"""A column whose largest magnitude is between 2^-300 and 2^300 needs no exponent: its squares and differences fit f64."""
+"""A column whose largest magnitude is between 2^-300 and 2^300 needs no exponent: its squares and
+differences fit f64.
+"""
 
 MAX_ENCODED_COLUMNS = 20_000
 """A checkpoint's manifest describes the columns of a table only if there are at most this many."""
@@ -57,7 +66,8 @@ def is_number(cell: str) -> bool:
 
 
 def parse_integer(cell: str) -> int | None:
-    """Return the exact integer in a cell, in any spelling; None if the cell is not an integer or is very long.
+    """Return the exact integer in a cell, in any spelling; None if the cell is not an integer or is
+    very long.
 
     >>> parse_integer("9007199254740993.0"), parse_integer("9.007199254740993e15"), parse_integer("0.5"), parse_integer("1e5000")
     (9007199254740993, 9007199254740993, None, None)
@@ -81,14 +91,19 @@ def round_trips(cell: str, number: float) -> bool:
     if len(cell) > _MAX_DIGITS:
         return False
     exact = Decimal(cell.strip())
-    return exact in (Decimal(repr(float(number))), Decimal(f"{number:.{len(exact.as_tuple().digits) - 1}e}"))
+    return exact in (
+        Decimal(repr(float(number))),
+        Decimal(f"{number:.{len(exact.as_tuple().digits) - 1}e}"),
+    )
 
 
 class Scale(NamedTuple):
     """Standardizes each column: z = (x * 2^-exponent - mean) / deviation.
 
-    z is 0 in a column whose deviation is 0, which has no information, and where x is NaN: a missing number counts as the mean.
-    mean, deviation: (columns,) f64; exponent: (columns,) integers, 0 except for columns of huge or tiny numbers.
+    z is 0 in a column whose deviation is 0, which has no information, and where x is NaN: a missing
+    number counts as the mean.
+    mean, deviation: (columns,) f64; exponent: (columns,) integers, 0 except for columns of huge or
+    tiny numbers.
     """
 
     mean: Array
@@ -113,15 +128,21 @@ class Scale(NamedTuple):
 
 def scale_of(columns: Sequence[Mapping[str, Any]]) -> Scale:
     """Return the scale of columns from their dicts: the inverse of `Scale.described`."""
-    mean, deviation = (np.array([column[key] for column in columns], np.float64) for key in ("mean", "deviation"))
-    return Scale(mean, deviation, np.array([column.get("exponent", 0) for column in columns], np.int64))
+    mean, deviation = (
+        np.array([column[key] for column in columns], np.float64) for key in ("mean", "deviation")
+    )
+    return Scale(
+        mean, deviation, np.array([column.get("exponent", 0) for column in columns], np.int64)
+    )
 
 
 def fit_scale(x: Array) -> Scale:
-    """Return the scale of x: (rows, columns) with at least one row, of finite numbers or NaN for missing ones.
+    """Return the scale of x: (rows, columns) with at least one row, of finite numbers or NaN for
+    missing ones.
 
-    A constant column has the deviation 0, however its sum is rounded. For other columns the mean is computed twice, the second
-    time after the first mean is subtracted, so that columns with little variation keep their digits.
+    A constant column has the deviation 0, however its sum is rounded. For other columns the mean is
+    computed twice, the second time after the first mean is subtracted, so that columns with little
+    variation keep their digits.
     """
     x = np.asarray(x, np.float64)
     present: Any = True
@@ -138,12 +159,20 @@ def fit_scale(x: Array) -> Scale:
     correction = centred.mean(0, where=present)
     centred -= correction
     constant = minimum == maximum
-    deviation = np.where(constant, 0.0, np.sqrt(np.square(centred, out=centred).sum(0, where=present) / len(x)))
-    return Scale(np.where(constant, np.ldexp(minimum, -exponent), rough_mean + correction), deviation, exponent)
+    deviation = np.where(
+        constant, 0.0, np.sqrt(np.square(centred, out=centred).sum(0, where=present) / len(x))
+    )
+    return Scale(
+        np.where(constant, np.ldexp(minimum, -exponent), rough_mean + correction),
+        deviation,
+        exponent,
+    )
 
 
 def column_groups(rows: int, columns: int) -> list[slice]:
-    """Return slices of columns that are large enough to be worth a pass, and small enough to take little memory."""
+    """Return slices of columns that are large enough to be worth a pass, and small enough to take
+    little memory.
+    """
     step = max(1, _GROUP // max(1, rows))
     return [slice(begin, min(begin + step, columns)) for begin in range(0, columns, step)]
 
@@ -152,10 +181,12 @@ class Targets(NamedTuple):
     """Encoded labels.
 
     Attributes:
-        train, test: (n,) i64 class numbers; for regression (n, labels) f64 distances from the training mean, in `unit`.
+        train, test: (n,) i64 class numbers; for regression (n, labels) f64 distances from the
+            training mean, in `unit`.
         classes: their number; 0 for regression.
-        encoding: a JSON-able dict by which predictions are decoded: {"kind": "classes", "values": [...]} in the order of the
-            class numbers, or {"kind": "number", "mean": ..., "deviation": ...}; for several labels see `joined_targets`.
+        encoding: a JSON-able dict by which predictions are decoded: {"kind": "classes", "values":
+            [...]} in the order of the class numbers, or {"kind": "number", "mean": ...,
+            "deviation": ...}; for several labels see `joined_targets`.
         description: a phrase for the user.
     """
 
@@ -169,32 +200,49 @@ class Targets(NamedTuple):
 
 
 def make_targets(train: Array, test: Array, task: Task | None = None) -> Targets:
-    """Encode labels, (n,) finite numbers or booleans, as classes or regression targets. Without `task` their values decide.
+    """Encode labels, (n,) finite numbers or booleans, as classes or regression targets.
 
-    Integers are classes if they have at most FEW_CLASSES different values or are 0, 1, ... without a gap, and if each value
-    occurs twice on average. All other numbers, such as ages and counts, are regression targets. Classes differ by exact value,
-    also beyond 2^53.
+    Without `task` their values decide.
 
-    Raises: DataError for too many classes, and for regression targets that f64 cannot represent or that are too far from the
-        mean.
+    Integers are classes if they have at most FEW_CLASSES different values or are 0, 1, ... without
+    a gap, and if each value occurs twice on average. All other numbers, such as ages and counts,
+    are regression targets. Classes differ by exact value, also beyond 2^53.
+
+    Raises: DataError for too many classes, and for regression targets that f64 cannot represent or
+        that are too far from the mean.
     """
     train, test = _of_one_dtype(train, test)
-    if task == "regression" or (task is None and not _are_integers(train[:100])):  # without sorting millions of labels
+    if task == "regression" or (task is None and not _are_integers(train[:100])):
+        # without sorting millions of labels
         return _regression_targets(train, test)
     values = np.unique(np.concatenate([train, test]))
-    is_classification = task == "classification" or (task is None and are_classes(values, len(train) + len(test)))
+    is_classification = task == "classification" or (
+        task is None and are_classes(values, len(train) + len(test))
+    )
     if is_classification:
         train = np.searchsorted(values, train)
         test = np.searchsorted(values, test)
-        targets = class_targets(train, test, [_plain(value) for value in values.tolist()], requested=task is not None)
+        targets = class_targets(
+            train, test, [_plain(value) for value in values.tolist()], requested=task is not None
+        )
     else:
         targets = _regression_targets(train, test)
-    return targets if task else targets._replace(description=targets.description + _other_task_advice(values, is_classification))
+    return (
+        targets
+        if task
+        else targets._replace(
+            description=targets.description + _other_task_advice(values, is_classification)
+        )
+    )
 
 
 def _other_task_advice(values: Array, is_classification: bool) -> str:
     """Return advice on how to choose the other task for integer labels; empty for other labels."""
-    if not _are_integers(values) or len(values) < 3 or max(-float(values[0]), float(values[-1])) > MAX_EXACT:
+    if (
+        not _are_integers(values)
+        or len(values) < 3
+        or max(-float(values[0]), float(values[-1])) > MAX_EXACT
+    ):
         return ""
     return (
         "; --task regression takes its values as numbers"
@@ -206,34 +254,62 @@ def _other_task_advice(values: Array, is_classification: bool) -> str:
 def class_targets(train: Array, test: Array, values: list[Any], requested: bool = False) -> Targets:
     """Return class targets. Raises: DataError for too many classes.
 
-    train, test: indices into `values`, the classes; requested: whether the user asked for classification.
+    train, test: indices into `values`, the classes; requested: whether the user asked for
+    classification.
     """
     if len(values) > (MAX_REQUESTED_CLASSES if requested else MAX_CLASSES):
-        advice = "; --task classification takes more" if len(values) <= MAX_REQUESTED_CLASSES else ""
-        raise DataError(f"the label has {len(values):,} different values, too many to be classes{advice}")
+        advice = (
+            "; --task classification takes more" if len(values) <= MAX_REQUESTED_CLASSES else ""
+        )
+        raise DataError(
+            f"the label has {len(values):,} different values, too many to be classes{advice}"
+        )
     seen = np.unique(train)
     names = [str(value) for value in values]
     absent = [str(values[i]) for i in np.setdiff1d(test, seen)]
     warnings = []
     if absent:
-        warnings.append(f"only rows for testing have {name_list(absent)} as their label: no model can learn these classes")
+        warnings.append(
+            f"only rows for testing have {name_list(absent)} as their label: no model can learn "
+            "these classes"
+        )
     if len(seen) < 2:
-        warnings.append(f"all rows for training have the label {names[seen[0]]}: there is nothing to learn")
-    description = f"classification with {counted(len(values), 'class', 'classes')} ({name_list(names)})"
+        warnings.append(
+            f"all rows for training have the label {names[seen[0]]}: there is nothing to learn"
+        )
+    description = (
+        f"classification with {counted(len(values), 'class', 'classes')} ({name_list(names)})"
+    )
     encoding = {"kind": "classes", "values": values}
     return Targets(
-        train.astype(np.int64), test.astype(np.int64), max(2, len(values)), 1.0, encoding, description, tuple(warnings)
+        train.astype(np.int64),
+        test.astype(np.int64),
+        max(2, len(values)),
+        1.0,
+        encoding,
+        description,
+        tuple(warnings),
     )
 
 
 def joined_targets(parts: Sequence[Targets]) -> Targets:
-    """Return several regression targets as one. Their encoding has their names as "values", and their own as "columns"."""
+    """Return several regression targets as one.
+
+    Their encoding has their names as "values", and their own as "columns".
+    """
     names = [part.encoding["name"] for part in parts]
-    encoding = {"name": ",".join(names), "kind": "numbers", "values": names, "columns": [part.encoding for part in parts]}
+    encoding = {
+        "name": ",".join(names),
+        "kind": "numbers",
+        "values": names,
+        "columns": [part.encoding for part in parts],
+    }
     train = np.concatenate([part.train for part in parts], 1)
     test = np.concatenate([part.test for part in parts], 1)
     warnings = tuple(warning for part in parts for warning in part.warnings)
-    return Targets(train, test, 0, tuple(part.unit for part in parts), encoding, "regression", warnings)
+    return Targets(
+        train, test, 0, tuple(part.unit for part in parts), encoding, "regression", warnings
+    )
 
 
 def label_columns(label: Mapping[str, Any]) -> list[Mapping[str, Any]]:
@@ -242,28 +318,42 @@ def label_columns(label: Mapping[str, Any]) -> list[Mapping[str, Any]]:
 
 
 def outputs_of(encoding: Mapping[str, Any]) -> int:
-    """Return the number of values that a model predicts for a row. encoding: has the fields of Dataset.inputs."""
+    """Return the number of values that a model predicts for a row.
+
+    encoding: has the fields of Dataset.inputs.
+    """
     return int(encoding["classes"] or encoding.get("targets", 1))
 
 
 def decoded(scores: Array, classes: int, label: dict[str, Any] | None) -> Array:
-    """Return the label, as written in the data, for each row of scores (n, outputs): (n,), or (n, labels) for several.
+    """Return the label, as written in the data, for each row of scores (n, outputs): (n,), or (n,
+    labels) for several.
 
-    label: the label's encoding. Without an encoding, return class numbers, (n,), or for regression the scores unchanged.
+    label: the label's encoding. Without an encoding, return class numbers, (n,), or for regression
+    the scores unchanged.
     """
     label = label or {}
     if label.get("kind") == "number":
         return np.ldexp(scores[:, 0] * label["deviation"] + label["mean"], label.get("exponent", 0))
     if label.get("kind") == "numbers":
-        return np.stack([decoded(scores[:, i:], 0, column) for i, column in enumerate(label["columns"])], 1)
+        return np.stack(
+            [decoded(scores[:, i:], 0, column) for i, column in enumerate(label["columns"])], 1
+        )
     if not classes:
         return scores
     best = scores.argmax(1)
-    return best if "values" not in label else np.asarray(class_values(label))[np.minimum(best, len(label["values"]) - 1)]
+    return (
+        best
+        if "values" not in label
+        else np.asarray(class_values(label))[np.minimum(best, len(label["values"]) - 1)]
+    )
 
 
 def class_values(label: Mapping[str, Any]) -> list[Any]:
-    """Return the classes in the type of the data. A manifest stores booleans as numbers or texts, with the field "boolean"."""
+    """Return the classes in the type of the data.
+
+    A manifest stores booleans as numbers or texts, with the field "boolean".
+    """
     if label.get("boolean") and len(label["values"]) <= 2:
         return [str(value).lower() in ("1", "true") for value in label["values"]]
     return list(label["values"])
@@ -277,7 +367,9 @@ def encoded(values: Array, label: Mapping[str, Any]) -> Array:
     if label["kind"] in ("number", "numbers"):
         columns = label_columns(label)
         if np.size(values) % len(columns):
-            raise DataError(f"expected {len(columns)} labels for each row, got {np.size(values):,} in all")
+            raise DataError(
+                f"expected {len(columns)} labels for each row, got {np.size(values):,} in all"
+            )
         return scale_of(columns).apply(_exact_floats(np.asarray(values)).reshape(-1, len(columns)))
     known = np.asarray(label["values"])
     if (known.dtype.kind in "US") != (values.dtype.kind in "US"):
@@ -287,7 +379,8 @@ def encoded(values: Array, label: Mapping[str, Any]) -> Array:
     classes = order[position]
     if len(wrong := np.flatnonzero(known[classes] != values)):
         raise DataError(
-            f"{printable(str(values[wrong[0]]))!r} is none of the model's classes ({name_list(list(map(str, known.tolist())))})"
+            f"{printable(str(values[wrong[0]]))!r} is none of the model's classes "
+            f"({name_list(list(map(str, known.tolist())))})"
         )
     return classes
 
@@ -302,10 +395,15 @@ def _plain(value: Any) -> Any:
 
 
 def are_classes(values: Array, labels: int) -> bool:
-    """Return whether so many labels with these sorted, different values are classes. See `make_targets`."""
+    """Return whether so many labels with these sorted, different values are classes.
+
+    See `make_targets`.
+    """
     if not _are_integers(values) or 2 * len(values) > labels:
         return False
-    count_from_zero = len(values) <= MAX_CLASSES and values[0] == 0 and values[-1] == len(values) - 1
+    count_from_zero = (
+        len(values) <= MAX_CLASSES and values[0] == 0 and values[-1] == len(values) - 1
+    )
     return len(values) <= FEW_CLASSES or bool(count_from_zero)
 
 
@@ -314,24 +412,43 @@ def _regression_targets(train: Array, test: Array) -> Targets:
     scale = fit_scale(both[0][:, None])
     warnings = []
     if not scale.deviation[0]:
-        warnings.append(f"all rows for training have the label {train[0]}: there is nothing to learn")
+        warnings.append(
+            f"all rows for training have the label {train[0]}: there is nothing to learn"
+        )
         scale = scale._replace(deviation=np.ones(1))
     z = [scale.apply(part[:, None]) for part in both]
     if not (np.abs(z[1]) < MAX_DEVIATIONS).all():
         worst = test[np.abs(z[1][:, 0]).argmax()]
         raise DataError(
-            f"the label {worst} of a row for testing is too far from the training rows' to be predicted; leave it out"
+            f"the label {worst} of a row for testing is too far from the training rows' to be "
+            "predicted; leave it out"
         )
     unit = float(np.ldexp(scale.deviation[0], scale.exponent[0]))
-    return Targets(z[0], z[1], 0, unit, {"kind": "number"} | scale.described(0), "regression", tuple(warnings))
+    return Targets(
+        z[0], z[1], 0, unit, {"kind": "number"} | scale.described(0), "regression", tuple(warnings)
+    )
 
 
 def _exact_floats(values: Array) -> Array:
-    """Return values as f64. Raises: DataError for integers that f64 cannot represent, and for numbers beyond its range."""
+    """Return values as f64.
+
+    Raises: DataError for integers that f64 cannot represent, and for numbers beyond its range.
+    """
     with np.errstate(over="ignore"):
         floats = values.astype(np.float64)
-    doubtful = values[np.abs(floats) >= MAX_EXACT] if values.dtype.kind in "iuO" else values[~np.isfinite(floats)]
-    wrong = next((value for value in doubtful.tolist() if not np.isfinite(np.float64(value)) or int(float(value)) != value), None)
+    doubtful = (
+        values[np.abs(floats) >= MAX_EXACT]
+        if values.dtype.kind in "iuO"
+        else values[~np.isfinite(floats)]
+    )
+    wrong = next(
+        (
+            value
+            for value in doubtful.tolist()
+            if not np.isfinite(np.float64(value)) or int(float(value)) != value
+        ),
+        None,
+    )
     if wrong is not None:
         raise DataError(
             f"the label {wrong} is beyond what f64 holds exactly, so regression would change it; "
@@ -341,16 +458,22 @@ def _exact_floats(values: Array) -> Array:
 
 
 def _of_one_dtype(train: Array, test: Array) -> tuple[Array, Array]:
-    """Return both arrays in one dtype that holds all their values: numpy would promote i64 and u64 to f64, which merges large
-    values.
+    """Return both arrays in one dtype that holds all their values: numpy would promote i64 and u64
+    to f64, which merges large values.
     """
-    parts = [part.astype(np.int64) if part.dtype.kind == "b" else np.asarray(part) for part in (train, test)]
+    parts = [
+        part.astype(np.int64) if part.dtype.kind == "b" else np.asarray(part)
+        for part in (train, test)
+    ]
     kinds = {part.dtype.kind for part in parts}
     if kinds == {"i", "u"}:
         exact = [part.astype(object) for part in parts]
         low = min(part.min() for part in exact)
         high = max(part.max() for part in exact)
-        return tuple(part.astype(np.int64 if high < 2**63 else np.uint64 if low >= 0 else object) for part in exact)  # type: ignore
+        return tuple(
+            part.astype(np.int64 if high < 2**63 else np.uint64 if low >= 0 else object)
+            for part in exact
+        )  # type: ignore
     if kinds <= {"i"} or kinds <= {"u"} or "O" in kinds:
         return parts[0], parts[1]
     floats = [_exact_floats(part) for part in parts]

@@ -19,13 +19,20 @@ def require_pillow() -> None:
 
 
 def resized(images: Array, height: int, width: int) -> Array:
-    """Return images, (b, h, w) or (b, h, w, c), scaled to this size, in their dtype. Pillow computes in u8 or f32."""
+    """Return images, (b, h, w) or (b, h, w, c), scaled to this size, in their dtype.
+
+    Pillow computes in u8 or f32.
+    """
     from PIL import Image
 
     def scaled(pixels: Array) -> Array:
-        return np.asarray(Image.fromarray(pixels).resize((width, height), Image.Resampling.BILINEAR))
+        return np.asarray(
+            Image.fromarray(pixels).resize((width, height), Image.Resampling.BILINEAR)
+        )
 
-    source = _with_channels(images if images.dtype == np.uint8 else images.astype(np.float32, copy=False))
+    source = _with_channels(
+        images if images.dtype == np.uint8 else images.astype(np.float32, copy=False)
+    )
     out = np.empty((len(images), height, width, source.shape[3]), source.dtype)
     for image, result in zip(source, out, strict=True):
         if image.dtype == np.uint8 and image.shape[2] == 3:
@@ -37,9 +44,13 @@ def resized(images: Array, height: int, width: int) -> Array:
 
 
 def rotated(images: Array, angles: Array, fill: float) -> Array:
-    """Return images, (b, h, w) or (b, h, w, c), each rotated anticlockwise by its angle in radians, in their dtype."""
+    """Return images, (b, h, w) or (b, h, w, c), each rotated anticlockwise by its angle in radians,
+    in their dtype.
+    """
     b, h, w, c = _with_channels(images).shape
-    framed = np.full((b, h + 3, w + 3, c), fill, np.float64 if images.dtype.itemsize > 4 else np.float32)
+    framed = np.full(
+        (b, h + 3, w + 3, c), fill, np.float64 if images.dtype.itemsize > 4 else np.float32
+    )
     framed[:, 1:-2, 1:-2] = _with_channels(images)
     out = np.empty((b, h, w, c), framed.dtype)
     _rotate_into(out, framed, angles)
@@ -48,7 +59,10 @@ def rotated(images: Array, angles: Array, fill: float) -> Array:
 
 @compiled
 def _rotate_into(out: Array, framed: Array, angles: Array) -> None:
-    """Interpolate bilinearly. framed: the images with 1 pixel before and 2 behind, so that a position needs no test."""
+    """Interpolate bilinearly.
+
+    framed: the images with 1 pixel before and 2 behind, so that a position needs no test.
+    """
     b, h, w, c = out.shape
     middle_y = (h - 1) / 2
     middle_x = (w - 1) / 2
@@ -58,15 +72,23 @@ def _rotate_into(out: Array, framed: Array, angles: Array) -> None:
         image = framed[i]
         for row in range(h):
             for column in range(w):
-                y = min(max(middle_y + 1 + cos * (row - middle_y) + sin * (column - middle_x), 0.0), h + 1.0)
-                x = min(max(middle_x + 1 - sin * (row - middle_y) + cos * (column - middle_x), 0.0), w + 1.0)
+                y = min(
+                    max(middle_y + 1 + cos * (row - middle_y) + sin * (column - middle_x), 0.0),
+                    h + 1.0,
+                )
+                x = min(
+                    max(middle_x + 1 - sin * (row - middle_y) + cos * (column - middle_x), 0.0),
+                    w + 1.0,
+                )
                 top = int(y)
                 left = int(x)
                 down = y - top
                 right = x - left
                 for k in range(c):
                     upper = image[top, left, k] * (1 - right) + image[top, left + 1, k] * right
-                    lower = image[top + 1, left, k] * (1 - right) + image[top + 1, left + 1, k] * right
+                    lower = (
+                        image[top + 1, left, k] * (1 - right) + image[top + 1, left + 1, k] * right
+                    )
                     out[i, row, column, k] = upper * (1 - down) + lower * down
 
 

@@ -1,4 +1,7 @@
-"""The samples that each rank sees: a function of (seed, epoch, step). Global batches are equal for any number of ranks."""
+"""The samples that each rank sees: a function of (seed, epoch, step).
+
+Global batches are equal for any number of ranks.
+"""
 
 from __future__ import annotations
 
@@ -24,27 +27,38 @@ def steps_per_epoch(n: int, batch: int) -> int:
 
 
 def global_batch(n: int, batch: int, seed: int, step: int, xp: Any = np) -> Array:
-    """Return the indices of the samples of global step `step`: (batch,) i64, fewer at an epoch's end.
+    """Return the indices of the samples of global step `step`: (batch,) i64, fewer at an epoch's
+    end.
 
-    Each epoch shuffles all n samples by (seed, epoch) and cuts them into batches, so every sample occurs exactly once an epoch.
+    Each epoch shuffles all n samples by (seed, epoch) and cuts them into batches, so every sample
+    occurs exactly once an epoch.
     xp: the array library of the result; an epoch's order is copied to a device once.
     """
     epoch, position = divmod(step, steps_per_epoch(n, batch))
-    permutation = _cached_order(n, seed, epoch) if xp is np else _order_on_device(n, seed, epoch, xp)
+    permutation = (
+        _cached_order(n, seed, epoch) if xp is np else _order_on_device(n, seed, epoch, xp)
+    )
     return permutation[position * batch : (position + 1) * batch]
 
 
 def shard(index: Array, rank: int, size: int, grain: int = 1, shares: Sequence[int] = ()) -> Array:
-    """Return this rank's contiguous part of a global batch, in whole grains of `grain` samples (the last may be shorter).
+    """Return this rank's contiguous part of a global batch, in whole grains of `grain` samples (the
+    last may be shorter).
 
-    shares: the lengths of the ranks' parts relative to each other; by default parts differ by one grain at most. Parts may be
-    empty. Gradients are sums over samples divided by the global count, so no sample is dropped or counted twice.
+    shares: the lengths of the ranks' parts relative to each other; by default parts differ by one
+    grain at most. Parts may be empty. Gradients are sums over samples divided by the global count,
+    so no sample is dropped or counted twice.
     """
-    return index[shard_start(len(index), rank, size, grain, shares) : shard_start(len(index), rank + 1, size, grain, shares)]
+    return index[
+        shard_start(len(index), rank, size, grain, shares) : shard_start(
+            len(index), rank + 1, size, grain, shares
+        )
+    ]
 
 
 def shard_start(n: int, rank: int, size: int, grain: int = 1, shares: Sequence[int] = ()) -> int:
-    """Return the position of the first sample of this rank's part in a global batch of n samples, as `shard` cuts it.
+    """Return the position of the first sample of this rank's part in a global batch of n samples,
+    as `shard` cuts it.
 
     >>> [shard_start(12, rank, 3, shares=(3, 2, 1)) for rank in range(3)]
     [0, 6, 10]
@@ -54,17 +68,25 @@ def shard_start(n: int, rank: int, size: int, grain: int = 1, shares: Sequence[i
 
 
 def phase(context: int, seed: int, epoch: int) -> int:
-    """Return the token, below `context`, at which an epoch's first window begins, so that each epoch cuts the text elsewhere."""
+    """Return the token, below `context`, at which an epoch's first window begins, so that each
+    epoch cuts the text elsewhere.
+    """
     return int(random.generator(seed, epoch).integers(context)) if context else 0
 
 
 def order(n: int, seed: int, epoch: int, xp: Any = np) -> Array:
-    """Return the order of the samples in an epoch: (n,) i64. Cost: 17 to 50 ns and 8 bytes a sample, once a node."""
+    """Return the order of the samples in an epoch: (n,) i64.
+
+    Cost: 17 to 50 ns and 8 bytes a sample, once a node.
+    """
     return to_library(shuffled(n, seed, epoch), xp)
 
 
 def shuffled(n: int, seed: int, stream: int) -> Array:
-    """Return the numbers below n in the order that a stream of the seed gives them. A node holds one copy."""
+    """Return the numbers below n in the order that a stream of the seed gives them.
+
+    A node holds one copy.
+    """
     return once_per_node(_permutation, n, random.check_seed(seed), stream, nbytes=8 * n)
 
 
@@ -75,7 +97,10 @@ def _permutation(n: int, seed: int, stream: int) -> Array:
 _cached_order = lru_cache(maxsize=2)(order)
 
 _on_device = threading.local()
-"""This thread's last order on a GPU. Ranks that are threads may use different devices and streams, so they share none."""
+"""This thread's last order on a GPU.
+
+Ranks that are threads may use different devices and streams, so they share none.
+"""
 
 
 def _order_on_device(n: int, seed: int, epoch: int, xp: Any) -> Array:

@@ -1,4 +1,7 @@
-"""Sources: the one way in which training gets the samples of a split. That of files is in loading/file_source.py."""
+"""Sources: the one way in which training gets the samples of a split.
+
+That of files is in loading/file_source.py.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,8 @@ if TYPE_CHECKING:
 
 
 class Samples(Protocol):
-    """The protocol of objects that produce samples on request, for data that is not an array in memory.
+    """The protocol of objects that produce samples on request, for data that is not an array in
+    memory.
 
     Every rank has its own object, and asks it for its shard of each batch.
     """
@@ -29,15 +33,20 @@ class Samples(Protocol):
         """Return the number of samples, which is the same on all ranks."""
 
     def take(self, index: Array, /) -> tuple[Any, Any]:
-        """Return (x, target) of the samples `index`, (b,) i64: arrays with a row for each sample, in that order.
+        """Return (x, target) of the samples `index`, (b,) i64: arrays with a row for each sample,
+        in that order.
 
-        x: (b, ...) floats, which become the run's dtype, or integers. target: (b,) integers below `classes`, (b, context) tokens,
-        or (b, k) regression targets. The same indices give the same samples on every rank.
+        x: (b, ...) floats, which become the run's dtype, or integers. target: (b,) integers below
+        `classes`, (b, context) tokens, or (b, k) regression targets. The same indices give the same
+        samples on every rank.
         """
 
 
 class BatchDivision(NamedTuple):
-    """How global batches are drawn and cut into parts. It is equal on all ranks. grain, shares: see sharding.shard."""
+    """How global batches are drawn and cut into parts.
+
+    It is equal on all ranks. grain, shares: see sharding.shard.
+    """
 
     batch: int
     seed: int
@@ -53,13 +62,21 @@ class BatchDivision(NamedTuple):
 
 
 class SampleSource:
-    """The samples of one split, as a model takes them. A source defines `__len__` and `read`; the rest has defaults."""
+    """The samples of one split, as a model takes them.
+
+    A source defines `__len__` and `read`; the rest has defaults.
+    """
 
     in_memory = False
-    """Whether the samples are the data set's arrays, so that reading is fast and repeatable, and calls no communicator."""
+    """Whether the samples are the data set's arrays, so that reading is fast and repeatable, and
+    calls no communicator.
+    """
 
     in_files = False
-    """Whether the ranks read the samples from files together. Another process gets such a source by pickle."""
+    """Whether the ranks read the samples from files together.
+
+    Another process gets such a source by pickle.
+    """
 
     def __len__(self) -> int:
         """Return the number of samples, which is the same on all ranks."""
@@ -70,25 +87,34 @@ class SampleSource:
 
         Args:
             index: (b,) i64, in the library of the buffer.
-            buffer: see `new_buffer`. x may be a view of it, and has its dtype unless x are integers.
+            buffer: see `new_buffer`. x may be a view of it, and has its dtype unless x are
+                integers.
             phase: the token of a text at which window 0 begins.
         """
         raise NotImplementedError
 
     def new_buffer(self, samples: int, dtype: Any) -> Array:
-        """Return a buffer for reading this many samples, in the library of the data. It is empty if the source needs none."""
+        """Return a buffer for reading this many samples, in the library of the data.
+
+        It is empty if the source needs none.
+        """
         return np.empty((0, 0), dtype)
 
     def gather(self, index: Array, dtype: Any) -> tuple[Array, Array]:
         """As `read`, with a new buffer."""
         return self.read(index, self.new_buffer(len(index), dtype))
 
-    def share(self, step: int, division: BatchDivision, part: int, buffer: Array) -> tuple[Array, Array, Array, int]:
-        """Return x, the targets and the indices of a part of a step's global batch, and that batch's length.
+    def share(
+        self, step: int, division: BatchDivision, part: int, buffer: Array
+    ) -> tuple[Array, Array, Array, int]:
+        """Return x, the targets and the indices of a part of a step's global batch, and that
+        batch's length.
 
         Collective for files, unless `bind` was told that the ranks are asynchronous.
         """
-        batch = sharding.global_batch(len(self), division.batch, division.seed, step, namespace(buffer))
+        batch = sharding.global_batch(
+            len(self), division.batch, division.seed, step, namespace(buffer)
+        )
         index = sharding.shard(batch, part, division.parts, division.grain, division.shares)
         x, target = self.read(index, buffer, self._phase(step, division))
         return x, target, index, len(batch)
@@ -97,7 +123,9 @@ class SampleSource:
         return 0
 
     def bind(self, comm: Communicator, asynchronous: bool = False) -> None:
-        """Prepare to give shares to these ranks, which may be others than before. The order stays. Collective.
+        """Prepare to give shares to these ranks, which may be others than before.
+
+        The order stays. Collective.
 
         asynchronous: whether a rank may ask for any part of any step, without the other ranks.
         """
@@ -124,7 +152,9 @@ class RowSource(SampleSource):
     def read(self, index: Array, buffer: Array, phase: int = 0) -> tuple[Array, Array]:
         """See SampleSource."""
         if len(self.x) != len(self.y):
-            raise ValueError(f"take expected a label for each row, got {len(self.y)} for {len(self.x)}")
+            raise ValueError(
+                f"take expected a label for each row, got {len(self.y)} for {len(self.x)}"
+            )
         return batch_into(buffer, self.x, index, self), self.y[index]
 
     def new_buffer(self, samples: int, dtype: Any) -> Array:
@@ -135,7 +165,10 @@ class RowSource(SampleSource):
 
 @dataclass
 class TextSource(SampleSource):
-    """The windows of a text. For training it has one window fewer than would fit, so the first can begin at any phase."""
+    """The windows of a text.
+
+    For training it has one window fewer than would fit, so the first can begin at any phase.
+    """
 
     tokens: Array
     context: int
@@ -178,7 +211,10 @@ class WindowSource(SampleSource):
 
 @dataclass
 class ObjectSource(SampleSource):
-    """The checked results of a `Samples` object. shape: of a sample; None for sparse ones, whose length varies."""
+    """The checked results of a `Samples` object.
+
+    shape: of a sample; None for sparse ones, whose length varies.
+    """
 
     samples: Samples
     shape: tuple[int, ...] | None
@@ -191,7 +227,8 @@ class ObjectSource(SampleSource):
         """See SampleSource."""
         x, target = take_samples((self.samples,), index, buffer.dtype)
         is_column_of_labels = self.classes and target.dtype.kind == "i" and target.shape[1:] == (1,)
-        if is_column_of_labels and x.dtype.kind == "f":  # integers may be tokens, with a target for each
+        if is_column_of_labels and x.dtype.kind == "f":
+            # integers may be tokens, with a target for each
             target = target[:, 0]
         check_batch(x, target, self.shape or x.shape[1:], self.classes)
         return x, target
@@ -204,7 +241,9 @@ class ObjectSource(SampleSource):
     where={"context >= 1": "windows of 1 token at least", "phase >= 0": "a phase from 0"},
 )
 def windows(content: Array, index: Array, context: int, phase: int = 0) -> tuple[Array, Array]:
-    """Return windows of tokens, and the token after each: two (b, context) i64 arrays. Window i begins at phase + i * context.
+    """Return windows of tokens, and the token after each: two (b, context) i64 arrays.
+
+    Window i begins at phase + i * context.
 
     >>> windows(np.frombuffer(b"abcdefg", np.uint8), np.array([1]), 2)
     (array([[ 99, 100]]), array([[100, 101]]))
@@ -224,7 +263,8 @@ def windows(content: Array, index: Array, context: int, phase: int = 0) -> tuple
     where={"b <= capacity": "a buffer that holds the batch"},
 )
 def batch_into(out: Array, rows: Array, index: Array, dataset: Any) -> Array:
-    """Fill the first len(index) rows of `out` with scaled and shifted samples, and return them as (b, *dataset.shape).
+    """Fill the first len(index) rows of `out` with scaled and shifted samples, and return them as
+    (b, *dataset.shape).
 
     dataset: a Dataset or a RowSource.
     """
@@ -232,18 +272,22 @@ def batch_into(out: Array, rows: Array, index: Array, dataset: Any) -> Array:
     return out[: len(index)].reshape(len(index), *dataset.shape)
 
 
-def take_samples(samples: tuple[Samples, ...], index: Array, dtype: Any, train: bool = True) -> tuple[Array, Array]:
+def take_samples(
+    samples: tuple[Samples, ...], index: Array, dtype: Any, train: bool = True
+) -> tuple[Array, Array]:
     """Return (x, target) of the samples `index`: x in `dtype` or i64, target in f64 or i64.
 
     Raises: DataError unless the object returns numbers with a row for each sample.
     """
     source = samples[0 if train else 1]
-    requested = index if len(index) else np.zeros(1, np.int64)  # a shard may be empty, which few objects expect
+    # a shard may be empty, which few objects expect
+    requested = index if len(index) else np.zeros(1, np.int64)
     x, target = (foreign.as_numpy(array) for array in source.take(requested))
     if len(x) != len(requested) or len(target) != len(requested) or x.ndim < 2:
         raise DataError(
-            f"take gave x of shape {x.shape} and targets of shape {target.shape} for {counted(len(requested), 'sample')}; "
-            f"expected ({len(requested)}, ...) and ({len(requested)},) or ({len(requested)}, k)"
+            f"take gave x of shape {x.shape} and targets of shape {target.shape} for "
+            f"{counted(len(requested), 'sample')}; expected ({len(requested)}, ...) and "
+            f"({len(requested)},) or ({len(requested)}, k)"
         )
     if x.dtype.kind not in "fiub" or target.dtype.kind not in "fiub":
         raise DataError(f"take gave x of {x.dtype} and targets of {target.dtype}; expected numbers")
@@ -253,17 +297,31 @@ def take_samples(samples: tuple[Samples, ...], index: Array, dtype: Any, train: 
 
 
 def check_batch(x: Array, target: Array, shape: tuple[int, ...], classes: int) -> None:
-    """Raise DataError for samples whose shape is not `shape`, that of the first sample, and for labels that are not classes."""
+    """Raise DataError for samples whose shape is not `shape`, that of the first sample, and for
+    labels that are not classes.
+    """
     if len(x) and x.shape[1:] != shape:
-        raise DataError(f"take gave samples of shape {x.shape[1:]}, but before of shape {shape}; expected one shape")
+        raise DataError(
+            f"take gave samples of shape {x.shape[1:]}, but before of shape {shape}; expected one "
+            "shape"
+        )
     if not classes and target.dtype.kind == "i" and target.ndim == 1:
-        raise DataError("take gave integers as targets, but the objects have no attribute classes (how many); give it, or floats")
+        raise DataError(
+            "take gave integers as targets, but the objects have no attribute classes (how many); "
+            "give it, or floats"
+        )
     if classes and (target.dtype.kind != "i" or (target.ndim == 2 and x.dtype.kind == "f")):
         actual = f"{target.dtype} of shape {target.shape}"
-        raise DataError(f"take gave targets of {actual}; expected integers from 0 to below the {classes} classes, (b,)")
+        raise DataError(
+            f"take gave targets of {actual}; expected integers from 0 to below the {classes} "
+            "classes, (b,)"
+        )
     if classes and target.dtype.kind == "i" and target.ndim == 1 and len(target):
         lowest = int(target.min())
         highest = int(target.max())
         if lowest < 0 or highest >= classes:
             wrong = lowest if lowest < 0 else highest
-            raise DataError(f"take gave the label {wrong}; expected integers from 0 to below the {classes} classes")
+            raise DataError(
+                f"take gave the label {wrong}; expected integers from 0 to below the {classes} "
+                "classes"
+            )

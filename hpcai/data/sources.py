@@ -25,9 +25,12 @@ from hpcai.data.validation import Validation, split
 from hpcai.errors import DataError, UsageError
 
 Form = Literal["images", "arrays", "table", "sparse", "text"]
-"""The form of a source's samples. It decides which models can learn from them, and how predictions read them.
+"""The form of a source's samples.
 
-"images" is a fixed data set whose labels are class numbers. A "table" gives dense or, when hashed, sparse samples.
+It decides which models can learn from them, and how predictions read them.
+
+"images" is a fixed data set whose labels are class numbers. A "table" gives dense or, when hashed,
+sparse samples.
 """
 
 
@@ -41,9 +44,10 @@ class Source(NamedTuple):
         form: the form of its samples.
         suffixes: file name endings that suggest this source.
         options: the training options that it takes, among those that only some sources take.
-        read_raw: read_raw(path) returns the samples as they are in the file, for predictions: arrays by name for the form
-            "arrays", a CsrMatrix for "sparse".
-        loaded: whether the ranks read it together through loaders, so that `files` and `load` only refuse.
+        read_raw: read_raw(path) returns the samples as they are in the file, for predictions:
+            arrays by name for the form "arrays", a CsrMatrix for "sparse".
+        loaded: whether the ranks read it together through loaders, so that `files` and `load` only
+            refuse.
     """
 
     about: str
@@ -57,7 +61,10 @@ class Source(NamedTuple):
 
 
 def _one_file(spec: str, folder: Path | None) -> list[Path]:
-    """Return the file of a spec KIND:PATH: at that path, or below the folder. Raises: DataError if it is absent."""
+    """Return the file of a spec KIND:PATH: at that path, or below the folder.
+
+    Raises: DataError if it is absent.
+    """
     path = expand_user(Path(spec.partition(":")[2]))
     candidates = [path] if path.is_absolute() or folder is None else [path, folder / path]
     if existing := first_existing(candidates):
@@ -74,14 +81,19 @@ def _read_table(spec: str, paths: list[Path], options: DataOptions) -> Dataset:
 
 
 def table_files(spec: str, folder: Path | None) -> tuple[dict[str, list[Path]], list[str]]:
-    """Return the files of csv:PATH by split or under "all", and warnings about a folder's other files. Raises: DataError."""
+    """Return the files of csv:PATH by split or under "all", and warnings about a folder's other
+    files.
+
+    Raises: DataError.
+    """
     return _tables_at(files(spec, folder)[0])
 
 
 def _tables_at(path: Path) -> tuple[dict[str, list[Path]], list[str]]:
     if not path.is_dir():
         return {"all": [path]}, []
-    from hpcai.data.loading.listing import files_by_split  # here, since one file needs none of the loader's modules
+    # here, since one file needs none of the loader's modules
+    from hpcai.data.loading.listing import files_by_split
 
     suffixes = [suffix + codec for suffix in SOURCES["csv:PATH"].suffixes for codec in _CODECS]
     found, warnings = files_by_split(str(path), suffixes)
@@ -91,7 +103,10 @@ def _tables_at(path: Path) -> tuple[dict[str, list[Path]], list[str]]:
 
 
 def _only_in_parts(spec: str, *_: Any) -> Any:
-    raise UsageError(f"{spec}: expected data that fit into memory here; hpcai.data.loader reads such files in batches")
+    raise UsageError(
+        f"{spec}: expected data that fit into memory here; hpcai.data.loader reads such files in "
+        "batches"
+    )
 
 
 _CODECS = ("", ".gz", ".bz2", ".xz")
@@ -104,14 +119,27 @@ _NOTES = (".md", ".txt", ".json", ".pdf", ".html", ".yml", ".yaml", ".names", ".
 
 
 TABLE_OPTIONS = (
-    *("label_column", "ignore_columns", "categorical_columns", "columns", "impute", "missing_values", "decimal", "encoding"),
+    *(
+        "label_column",
+        "ignore_columns",
+        "categorical_columns",
+        "columns",
+        "impute",
+        "missing_values",
+        "decimal",
+        "encoding",
+    ),
     *("no_header", "group_column", "time_column", "weight_column"),
 )
 """The training options that only tables take."""
 
 SOURCES = {
-    "digits": Source("8x8 digits, in the package", lambda spec, folder: [], lambda spec, paths, options: digits()),
-    "fashion-mnist": Source("28x28 clothes", idx.files, lambda spec, paths, options: idx.load(spec, paths)),
+    "digits": Source(
+        "8x8 digits, in the package", lambda spec, folder: [], lambda spec, paths, options: digits()
+    ),
+    "fashion-mnist": Source(
+        "28x28 clothes", idx.files, lambda spec, paths, options: idx.load(spec, paths)
+    ),
     "mnist": Source("28x28 digits", idx.files, lambda spec, paths, options: idx.load(spec, paths)),
     "csv:PATH": Source(
         "a table: CSV, Excel, Parquet, Feather, JSON, ARFF, Stata or SAS",
@@ -119,7 +147,20 @@ SOURCES = {
         _read_table,
         "table",
         suffixes=(
-            *(".csv", ".tsv", ".tab", ".dat", ".data", ".arff", ".parquet", ".pq", ".feather", ".arrow", ".json", ".jsonl"),
+            *(
+                ".csv",
+                ".tsv",
+                ".tab",
+                ".dat",
+                ".data",
+                ".arff",
+                ".parquet",
+                ".pq",
+                ".feather",
+                ".arrow",
+                ".json",
+                ".jsonl",
+            ),
             *(".ndjson", ".xlsx", ".xlsm", ".xlsb", ".xls", ".ods", ".dta", ".sas7bdat", ".xpt"),
         ),
         options=(*TABLE_OPTIONS, "hash_bits", "task"),
@@ -154,7 +195,12 @@ SOURCES = {
         "conversations as JSON lines; the loss counts only the answers",
         _one_file,
         lambda spec, paths, options: conversations.load(
-            paths[0], options.context, options.tokens, options.template, options.validation, options.as_released
+            paths[0],
+            options.context,
+            options.tokens,
+            options.template,
+            options.validation,
+            options.as_released,
         ),
         "text",
         options=("context", "tokenizer"),
@@ -166,7 +212,15 @@ SOURCES = {
         "arrays",
         suffixes=(".tar", ".tgz"),
         options=(
-            *("label_column", "ignore_columns", "categorical_columns", "columns", "impute", "missing_values", "decimal"),
+            *(
+                "label_column",
+                "ignore_columns",
+                "categorical_columns",
+                "columns",
+                "impute",
+                "missing_values",
+                "decimal",
+            ),
             *("task", "data_memory", "skip_broken"),
         ),
         loaded=True,
@@ -180,7 +234,11 @@ SOURCES = {
         loaded=True,
     ),
 }
-"""Rows by name. In a spec, as --data takes it, a path replaces PATH. The part of a name before the colon is its kind."""
+"""Rows by name.
+
+In a spec, as --data takes it, a path replaces PATH. The part of a name before the colon is its
+kind.
+"""
 
 NAMES = tuple(SOURCES)
 
@@ -188,7 +246,8 @@ NAMES = tuple(SOURCES)
 def find(spec: str) -> Source | None:
     """Return the row for a spec such as "mnist" or "csv:table.csv"; None if there is none."""
     kind, colon, path = spec.partition(":")
-    if kind == "chat" and path.isidentifier():  # a function in a user's module, as before there was this source
+    if kind == "chat" and path.isidentifier():
+        # a function in a user's module, as before there was this source
         return None
     return SOURCES.get(f"{kind}:PATH" if colon else spec)
 
@@ -210,7 +269,10 @@ def is_loaded(spec: str) -> bool:
 
 
 def place_of(spec: str, folder: str | None) -> str:
-    """Return the PATH of a spec KIND:PATH: as it is, or below the data folder if only that exists. Raises: UsageError."""
+    """Return the PATH of a spec KIND:PATH: as it is, or below the data folder if only that exists.
+
+    Raises: UsageError.
+    """
     require(spec)
     place = os.path.expanduser(spec.partition(":")[2])
     below = folder or read_environment()[1]
@@ -236,7 +298,10 @@ def names_with_option(option: str) -> list[str]:
 
 
 def forms_for(encoding: Mapping[str, Any]) -> tuple[Form, ...]:
-    """Return the forms of data that a trained model takes. encoding: Dataset.inputs and Dataset.encoding of its training data."""
+    """Return the forms of data that a trained model takes.
+
+    encoding: Dataset.inputs and Dataset.encoding of its training data.
+    """
     if encoding["context"]:
         return ("text",)
     if "columns" in encoding:
@@ -253,16 +318,21 @@ def kinds(names: Iterable[str] = SOURCES) -> list[str]:
 
 
 def read_environment() -> tuple[str | None, Path | None]:
-    """Return the meaning of $HPCAI_DATA: (the name of a data set, None), or (None, the folder of data files).
+    """Return the meaning of $HPCAI_DATA: (the name of a data set, None), or (None, the folder of
+    data files).
 
-    Names of data sets come first, so a folder called mnist is written ./mnist. A value that is neither counts as a name.
+    Names of data sets come first, so a folder called mnist is written ./mnist. A value that is
+    neither counts as a name.
     Raises: UsageError for a path that is not a folder.
     """
     value = os.path.expanduser(os.environ.get("HPCAI_DATA", ""))
     is_name = value in SOURCES or value.lower().startswith(tuple(f"{kind}:" for kind in kinds()))
     is_folder = bool(value) and not is_name and ("/" in value or os.path.isdir(value))
     if is_folder and not os.path.isdir(value):
-        raise UsageError(f"$HPCAI_DATA is {value!r}, which is no folder; expected a folder, or a data set as in csv:{value}")
+        raise UsageError(
+            f"$HPCAI_DATA is {value!r}, which is no folder; expected a folder, or a data set as "
+            f"in csv:{value}"
+        )
     return (None if is_folder else value or None), (Path(value) if is_folder else None)
 
 
@@ -288,19 +358,36 @@ def load(
     """Load a data set by its name, as --data takes it.
 
     Args:
-        spec: digits, fashion-mnist, mnist, csv:PATH, npz:PATH, svmlight:PATH, text:PATH or chat:PATH.
+        spec: digits, fashion-mnist, mnist, csv:PATH, npz:PATH, svmlight:PATH, text:PATH or
+            chat:PATH.
         folder: where to look for files; by default the folder $HPCAI_DATA.
-        label, ignore, categorical: a table's column to predict, columns to leave out, and columns whose values are names.
+        label, ignore, categorical: a table's column to predict, columns to leave out, and columns
+            whose values are names.
         context, tokens: the number of tokens in a sample of a text, and its tokenizer.
         task: "classification" or "regression"; by default the labels' values decide.
         validation: the fraction of the training samples to hold out, and the seed that draws them.
-        hash_bits: if not 0, a table becomes sparse samples whose features are hashed into 2**hash_bits buckets.
+        hash_bits: if not 0, a table becomes sparse samples whose features are hashed into
+            2**hash_bits buckets.
         impute: "mean" accepts missing cells in a table, as --impute does.
-        table: further fields of DataOptions, such as columns, missing, decimal, encoding, has_header, group and time.
+        table: further fields of DataOptions, such as columns, missing, decimal, encoding,
+            has_header, group and time.
     Raises: UsageError for an unknown name, DataError for data that is absent or damaged.
     """
     return load_dataset(
-        spec, folder, DataOptions(label, ignore, context, categorical, task, validation, tokens, hash_bits, impute, **table)
+        spec,
+        folder,
+        DataOptions(
+            label,
+            ignore,
+            context,
+            categorical,
+            task,
+            validation,
+            tokens,
+            hash_bits,
+            impute,
+            **table,
+        ),
     )
 
 
@@ -313,20 +400,29 @@ def files(spec: str, folder: Path | None = None) -> list[Path]:
 
 
 def require(spec: str) -> Source:
-    """Return the row for a spec. Raises: UsageError for an unknown name, or a kind without its path."""
+    """Return the row for a spec.
+
+    Raises: UsageError for an unknown name, or a kind without its path.
+    """
     kind, colon, path = spec.partition(":")
     if (source := find(spec)) and (path or not colon):
         return source
-    hint = f" (is {completed} meant?)" if (completed := with_kind(spec)) else did_you_mean(kind, kinds())
+    hint = (
+        f" (is {completed} meant?)"
+        if (completed := with_kind(spec))
+        else did_you_mean(kind, kinds())
+    )
     for short, name in zip(kinds(), SOURCES, strict=True):
         hint = hint.replace(f"is {short} meant", f"is {name} meant")
     raise UsageError(f"unknown data set {spec!r}{hint}; there are {', '.join(SOURCES)}")
 
 
 def with_kind(spec: str, kind: str = "") -> str:
-    """Return a bare path, pattern or URL as a spec KIND:PATH; empty if `spec` has a kind already, or none is found.
+    """Return a bare path, pattern or URL as a spec KIND:PATH; empty if `spec` has a kind already,
+    or none is found.
 
-    A folder's files decide its kind, and a file's suffix. kind: of an existing file with an unknown suffix.
+    A folder's files decide its kind, and a file's suffix. kind: of an existing file with an unknown
+    suffix.
 
     >>> with_kind("table.csv.gz"), with_kind("other"), with_kind("csv:table.csv"), with_kind("clicks/*.parquet")
     ('csv:table.csv.gz', '', '', 'data-files:clicks/*.parquet')
@@ -359,25 +455,38 @@ def kind_by_suffix(name: str) -> str:
 
 
 def _kind_of_folder(folder: str) -> str:
-    """Return token-files for tokens beside a tokenizer, csv for tables that only its reader takes, else data-files."""
+    """Return token-files for tokens beside a tokenizer, csv for tables that only its reader takes,
+    else data-files.
+    """
     has_tokenizer = os.path.isfile(os.path.join(folder, text.FILE))
     has_tables = False
     for parent, folders, names in os.walk(folder):
-        if any(os.path.islink(os.path.join(parent, name)) for name in folders):  # the listing follows them, with care
+        if any(os.path.islink(os.path.join(parent, name)) for name in folders):
+            # the listing follows them, with care
             return "data-files"
         folders[:] = sorted(name for name in folders if not name.startswith("."))
         for name in sorted(name.lower() for name in names):
-            if name.startswith(".") or name.endswith(_NOTES) or name.partition(".")[0] in ("readme", "license", "licence"):
+            if (
+                name.startswith(".")
+                or name.endswith(_NOTES)
+                or name.partition(".")[0] in ("readme", "license", "licence")
+            ):
                 continue
             if kind_by_suffix(name) != "csv" or {*Path(name).suffixes[-2:]} & {*_STREAMED_TABLES}:
-                return "token-files" if has_tokenizer and name.endswith((".npy", ".bin")) else "data-files"
+                return (
+                    "token-files"
+                    if has_tokenizer and name.endswith((".npy", ".bin"))
+                    else "data-files"
+                )
             has_tables = True
     return "csv" if has_tables else "data-files"
 
 
 def digits() -> Dataset:
-    """Return the UCI handwritten digits embedded in the package: 1,797 images of 8x8 pixels from 0 to 16 (CC BY 4.0, see
-    digits.LICENSE), scaled to [-1, 1]. Every fifth image is for testing, so that both parts have images of all writers.
+    """Return the UCI handwritten digits embedded in the package: 1,797 images of 8x8 pixels from 0
+    to 16 (CC BY 4.0, see digits.LICENSE), scaled to [-1, 1].
+
+    Every fifth image is for testing, so that both parts have images of all writers.
 
     >>> digits().x_train.shape, digits().x_test.shape
     ((1438, 64), (359, 64))
@@ -387,4 +496,14 @@ def digits() -> Dataset:
     x = np.ascontiguousarray(cells[:, :64])
     y = cells[:, 64].astype(np.int64)
     test = np.arange(len(cells)) % 5 == 4
-    return Dataset("digits", x[~test], y[~test], x[test], y[test], shape=(8, 8), classes=10, scale=1 / 8, shift=-1.0)
+    return Dataset(
+        "digits",
+        x[~test],
+        y[~test],
+        x[test],
+        y[test],
+        shape=(8, 8),
+        classes=10,
+        scale=1 / 8,
+        shift=-1.0,
+    )

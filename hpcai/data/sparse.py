@@ -1,4 +1,6 @@
-"""Sparse samples in memory: rows of cells, each with a feature's index and its value (see ops/reference/sparse.py)."""
+"""Sparse samples in memory: rows of cells, each with a feature's index and its value (see
+ops/reference/sparse.py).
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,9 @@ class CsrMatrix(NamedTuple):
     def require_features(self, name: str, known: int) -> None:
         """Raise DataError if the matrix has a feature beyond the `known` features of a model."""
         if self.features > known:
-            raise DataError(f"{name} has feature {self.features - 1:,}; the model knows those below {known:,}")
+            raise DataError(
+                f"{name} has feature {self.features - 1:,}; the model knows those below {known:,}"
+            )
 
 
 class FrequentFeatures(NamedTuple):
@@ -45,8 +49,8 @@ class FrequentFeatures(NamedTuple):
     Attributes:
         features: (SLOTS,), as `frequent_features` returns them.
         heads: (rows of the matrix,).
-        curvature: (SLOTS,), an estimate of the largest sum of second derivatives of a sample's logistic loss, in the Hessian's
-            row for each feature's weight. Slot 0 is for the bias.
+        curvature: (SLOTS,), an estimate of the largest sum of second derivatives of a sample's
+            logistic loss, in the Hessian's row for each feature's weight. Slot 0 is for the bias.
     """
 
     features: Array
@@ -55,7 +59,9 @@ class FrequentFeatures(NamedTuple):
 
 
 class SparseRows:
-    """Selected rows of a matrix as `dataset.Samples`. x: (b, longest row) cells; shorter rows are padded with zeros.
+    """Selected rows of a matrix as `dataset.Samples`.
+
+    x: (b, longest row) cells; shorter rows are padded with zeros.
 
     is_shared: whether other ranks read the same memory, so that the matrix must not change.
     """
@@ -71,11 +77,16 @@ class SparseRows:
 
     @functools.cached_property
     def frequent(self) -> FrequentFeatures:
-        """The frequent features. Their cells move to the front of each row of the matrix, where order has no meaning."""
+        """The frequent features.
+
+        Their cells move to the front of each row of the matrix, where order has no meaning.
+        """
         if self.is_shared:
             self.matrix = self.matrix._replace(cells=self.matrix.cells.copy())
         cells, starts, _ = self.matrix
-        features, values = unpacked(cells[np.random.default_rng(0).integers(0, len(cells), SAMPLED_CELLS)])
+        features, values = unpacked(
+            cells[np.random.default_rng(0).integers(0, len(cells), SAMPLED_CELLS)]
+        )
         cells_per_row = len(cells) / (len(starts) - 1)
         sizes = np.abs(values).astype(np.float64) * cells_per_row
         kept = frequent_features(features, SLOTS)
@@ -85,7 +96,9 @@ class SparseRows:
         curvature = np.bincount(slots[is_frequent], sizes[is_frequent] / SAMPLED_CELLS, SLOTS)
         curvature[0] = 1.0
         ops.put_first_into(cells, heads, starts, kept)
-        return FrequentFeatures(kept, heads, np.minimum(curvature * (1 + sizes.mean()) / 4, MAX_CURVATURE))
+        return FrequentFeatures(
+            kept, heads, np.minimum(curvature * (1 + sizes.mean()) / 4, MAX_CURVATURE)
+        )
 
     def take(self, index: Array) -> tuple[Array, Array]:
         """Return (x, target) of these rows."""
@@ -107,16 +120,30 @@ class RowSplit(NamedTuple):
     held: int
 
 
-def sparse_dataset(name: str, matrix: CsrMatrix, y: Targets, rows: RowSplit, features: int) -> Dataset:
+def sparse_dataset(
+    name: str, matrix: CsrMatrix, y: Targets, rows: RowSplit, features: int
+) -> Dataset:
     """Return the rows of a matrix as a data set. The targets `y` replace the matrix's labels."""
     labels = np.zeros((len(matrix.starts) - 1, *y.train.shape[1:]), y.train.dtype)
     labels[rows.train], labels[rows.others] = y.train, y.test
     matrix = matrix._replace(labels=labels)
     cut = len(rows.others) - rows.held
-    parts = [SparseRows(matrix, index) for index in (rows.train, rows.others[:cut], rows.others[cut:])]
+    parts = [
+        SparseRows(matrix, index) for index in (rows.train, rows.others[:cut], rows.others[cut:])
+    ]
     shape = (parts[0].longest,)
     no_labels = np.zeros(0, np.int64)
     empty = np.zeros((0, *shape))
     samples = tuple(parts if rows.held else parts[:2])
-    dataset = Dataset(name, empty, no_labels, empty, no_labels, shape, y.classes, target_unit=y.unit, warnings=y.warnings)
+    dataset = Dataset(
+        name,
+        empty,
+        no_labels,
+        empty,
+        no_labels,
+        shape,
+        y.classes,
+        target_unit=y.unit,
+        warnings=y.warnings,
+    )
     return dataset._replace(samples=samples, features=features)

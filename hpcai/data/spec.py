@@ -1,6 +1,7 @@
 """What a model's samples are, and the one comparison by which columns and classes meet by name.
 
-A source reads its data like the earlier model (DataOptions.like). `require_match` then refuses what still differs.
+A source reads its data like the earlier model (DataOptions.like). `require_match` then refuses what
+still differs.
 """
 
 from __future__ import annotations
@@ -29,9 +30,10 @@ class DataSpec(NamedTuple):
     """The samples of a data set, or those that a trained model takes.
 
     Attributes:
-        shape, classes, scale, shift, context, features: see Dataset. The shape is empty if a checkpoint does not state it.
-        encoding: as checkpoints store it. It names inputs by "columns" (tables), "names" (columns of numbers, with "scales" if
-            these are standardized) or "input_columns" (files).
+        shape, classes, scale, shift, context, features: see Dataset. The shape is empty if a
+            checkpoint does not state it.
+        encoding: as checkpoints store it. It names inputs by "columns" (tables), "names" (columns
+            of numbers, with "scales" if these are standardized) or "input_columns" (files).
     """
 
     shape: tuple[int, ...] = ()
@@ -44,8 +46,14 @@ class DataSpec(NamedTuple):
 
     @classmethod
     def parse(cls, stored: Mapping[str, Any]) -> DataSpec:
-        """Return the spec of a checkpoint's inputs and encoding in one mapping, as in DataOptions.like and Restored.encoding."""
-        fields = {name: stored[name] for name in ("classes", "scale", "shift", "context", "features") if name in stored}
+        """Return the spec of a checkpoint's inputs and encoding in one mapping, as in
+        DataOptions.like and Restored.encoding.
+        """
+        fields = {
+            name: stored[name]
+            for name in ("classes", "scale", "shift", "context", "features")
+            if name in stored
+        }
         return cls(shape=tuple(stored.get("shape", ())), encoding=stored, **fields)
 
     @classmethod
@@ -67,21 +75,32 @@ class DataSpec(NamedTuple):
 
     @property
     def columns(self) -> list[dict[str, Any]]:
-        """The named inputs as a table's encoding describes them, each number with its scale; empty without names."""
+        """The named inputs as a table's encoding describes them, each number with its scale; empty
+        without names.
+        """
         if "columns" in self.encoding or not self.inputs:
             return list(self.encoding.get("columns") or ())
         scales = self.scales or [self.common_scale] * len(self.inputs)
-        return [{"name": name, "kind": "number", **scale} for name, scale in zip(self.inputs, scales, strict=True)]
+        return [
+            {"name": name, "kind": "number", **scale}
+            for name, scale in zip(self.inputs, scales, strict=True)
+        ]
 
     @property
     def is_numeric(self) -> bool:
-        """Whether each input is one number of a sample: there are no categories, dates or hashed columns."""
+        """Whether each input is one number of a sample: there are no categories, dates or hashed
+        columns.
+        """
         columns = self.encoding.get("columns") or ()
-        return not self.features and all(column["kind"] == "number" and "date" not in column for column in columns)
+        return not self.features and all(
+            column["kind"] == "number" and "date" not in column for column in columns
+        )
 
     @property
     def scales(self) -> list[dict[str, Any]]:
-        """How each number of a sample is standardized (see preprocessing.scale_of); empty if none is."""
+        """How each number of a sample is standardized (see preprocessing.scale_of); empty if none
+        is.
+        """
         scales = list(self.encoding.get("scales", ()))
         for column in self.encoding.get("columns") or ():
             scales += [scale_fields(column)] * len(column.get("values", [None]))
@@ -90,7 +109,10 @@ class DataSpec(NamedTuple):
     @property
     def common_scale(self) -> dict[str, Any]:
         """`scale` and `shift`, which bytes have, as the scale of a column."""
-        return {"mean": -self.shift / self.scale if self.shift else 0.0, "deviation": 1 / self.scale}
+        return {
+            "mean": -self.shift / self.scale if self.shift else 0.0,
+            "deviation": 1 / self.scale,
+        }
 
     @property
     def label(self) -> dict[str, Any]:
@@ -104,11 +126,14 @@ class DataSpec(NamedTuple):
 
     @property
     def class_names(self) -> list[Any]:
-        """The classes as the data write them, in the order of the model's outputs; empty if they are only numbered."""
+        """The classes as the data write them, in the order of the model's outputs; empty if they
+        are only numbered.
+        """
         return list(self.label["values"]) if self.label.get("kind") == "classes" else []
 
     def table_encoding(self, label: str = LABELS[0]) -> dict[str, Any] | None:
-        """Return the encoding by which a table becomes this model's scaled samples; None if its inputs have no names.
+        """Return the encoding by which a table becomes this model's scaled samples; None if its
+        inputs have no names.
 
         label: the name of the label's column, if the model has none for it.
         """
@@ -116,13 +141,23 @@ class DataSpec(NamedTuple):
             return None
         if "columns" in self.encoding:
             return dict(self.encoding)
-        plain = {"kind": "classes", "values": [*range(self.classes)]} if self.classes else {"kind": "number", **UNSCALED}
-        return {"columns": self.columns, "label": {"name": label, **(self.label or plain)}, "missing": []}
+        plain = (
+            {"kind": "classes", "values": [*range(self.classes)]}
+            if self.classes
+            else {"kind": "number", **UNSCALED}
+        )
+        return {
+            "columns": self.columns,
+            "label": {"name": label, **(self.label or plain)},
+            "missing": [],
+        }
 
 
 def scale_fields(column: Mapping[str, Any]) -> dict[str, Any]:
     """Return the scale in the encoding of a column or a label."""
-    return UNSCALED | {key: column[key] for key in ("mean", "deviation", "exponent") if key in column}
+    return UNSCALED | {
+        key: column[key] for key in ("mean", "deviation", "exponent") if key in column
+    }
 
 
 def _folded(name: str) -> str:
@@ -130,7 +165,9 @@ def _folded(name: str) -> str:
 
 
 def _class_key(value: Any) -> str:
-    """Return what remains of a class in any format: 1, 1.0, "1" and "True" are one, as are "Cat" and "cat"."""
+    """Return what remains of a class in any format: 1, 1.0, "1" and "True" are one, as are "Cat"
+    and "cat".
+    """
     text = _folded(str(value))
     if not is_number(text):
         return {"false": "0", "true": "1"}.get(text, text)
@@ -138,8 +175,12 @@ def _class_key(value: Any) -> str:
     return str(float(text) if integer is None else integer)
 
 
-def _positions(wanted: Sequence[Any], present: Sequence[Any], key: Callable[[Any], str]) -> list[int]:
-    """Return where each wanted value is present, or -1: as it is, else by a key that is unique on both sides."""
+def _positions(
+    wanted: Sequence[Any], present: Sequence[Any], key: Callable[[Any], str]
+) -> list[int]:
+    """Return where each wanted value is present, or -1: as it is, else by a key that is unique on
+    both sides.
+    """
     position_of = {value: position for position, value in enumerate(present)}
     matches = match_names(wanted, position_of, key)
     return [position_of[matches[value]] if value in matches else -1 for value in wanted]
@@ -168,7 +209,8 @@ def _listed(values: Iterable[Any]) -> str:
 
 
 def match_columns(wanted: Sequence[str], present: Sequence[str], where: str) -> list[str]:
-    """Return the present name of each wanted column: the same, else the only one that differs just in case.
+    """Return the present name of each wanted column: the same, else the only one that differs just
+    in case.
 
     Raises: DataError that names the columns that are missing, or one that is present twice.
 
@@ -179,19 +221,24 @@ def match_columns(wanted: Sequence[str], present: Sequence[str], where: str) -> 
     if missing := _unmatched(wanted, positions):
         others = f" (nor {name_list(missing[1:])})" if missing[1:] else ""
         raise DataError(
-            f"{where} has no column {printable(missing[0])!r}{others}, which the model was trained on; "
-            f"its columns are {list_columns(present)}"
+            f"{where} has no column {printable(missing[0])!r}{others}, which the model was "
+            f"trained on; its columns are {list_columns(present)}"
         )
     matched = {present[position]: position for position in positions}
     for position, name in enumerate(present):
         if matched.get(name, position) != position:
-            raise DataError(f"{where} has two columns {printable(name)!r}; rename the one that training did not have")
+            raise DataError(
+                f"{where} has two columns {printable(name)!r}; rename the one that training did "
+                "not have"
+            )
     return [present[position] for position in positions]
 
 
 def classes_like(model: DataSpec, data_classes: Sequence[Any]) -> list[Any]:
-    """Return the classes of a run that starts from a model. Shared classes keep their numbers, and new ones take those of the
-    classes that the data lack. Wholly other classes stay as they are.
+    """Return the classes of a run that starts from a model.
+
+    Shared classes keep their numbers, and new ones take those of the classes that the data lack.
+    Wholly other classes stay as they are.
 
     >>> model = DataSpec.parse({"label": {"kind": "classes", "values": ["cat", "bee", "ant"]}})
     >>> classes_like(model, ["ant", "cat"]), classes_like(model, ["ant", "cat", "dog"]), classes_like(model, [1, 2])
@@ -202,7 +249,8 @@ def classes_like(model: DataSpec, data_classes: Sequence[Any]) -> list[Any]:
     new = _unmatched(data_classes, numbers)
     if len(new) == len(data_classes) or (new and not model.class_names):
         return list(data_classes)
-    if len(data_classes) >= len(classes):  # no class is only the model's, so all can have the data's spelling
+    if len(data_classes) >= len(classes):
+        # no class is only the model's, so all can have the data's spelling
         spelling = dict(zip(numbers, data_classes, strict=True))
         classes = [spelling.get(number, name) for number, name in enumerate(classes)]
     free = sorted(set(range(len(classes))) - set(numbers))
@@ -220,7 +268,8 @@ class ChosenLabel(NamedTuple):
 
 
 def choose_label(names: Sequence[str], asked: str | None, where: str) -> ChosenLabel:
-    """Return the column that was asked for, else the only one of LABELS, else the one called label; all up to case.
+    """Return the column that was asked for, else the only one of LABELS, else the one called label;
+    all up to case.
 
     Raises: UsageError that asks for --label-column.
 
@@ -232,27 +281,43 @@ def choose_label(names: Sequence[str], asked: str | None, where: str) -> ChosenL
         [position] = column_positions([asked], names)
         if position < 0:
             hint = did_you_mean(asked, names[:1000])
-            raise UsageError(f"{where}: expected a column {printable(asked)!r}{hint}, got {list_columns(names)}; {advice}")
+            raise UsageError(
+                f"{where}: expected a column {printable(asked)!r}{hint}, got "
+                f"{list_columns(names)}; {advice}"
+            )
         return ChosenLabel(names[position])
     candidates = [name for name in names if _folded(name) in LABELS]
     if not candidates:
-        raise UsageError(f"{where}: expected a column named {' or '.join(LABELS)}, got {list_columns(names)}; {advice}")
+        raise UsageError(
+            f"{where}: expected a column named {' or '.join(LABELS)}, got {list_columns(names)}; "
+            f"{advice}"
+        )
     if len(candidates) == 1:
         return ChosenLabel(candidates[0])
     [position] = column_positions(LABELS[:1], candidates)
     if position < 0:
-        raise UsageError(f"{where}: expected one column that may be the label, got {name_list(candidates)}; {advice}")
+        raise UsageError(
+            f"{where}: expected one column that may be the label, got {name_list(candidates)}; "
+            f"{advice}"
+        )
     label = candidates.pop(position)
-    return ChosenLabel(label, (f"the label is the column {label!r}, not {name_list(candidates)}; --label-column names another",))
+    return ChosenLabel(
+        label,
+        (
+            f"the label is the column {label!r}, not {name_list(candidates)}; --label-column "
+            "names another",
+        ),
+    )
 
 
 def require_match(model: DataSpec, data: DataSpec, where: str, transfer: bool = False) -> list[str]:
-    """Raise DataError unless a model's inputs and outputs mean in these data what they meant in its training.
+    """Raise DataError unless a model's inputs and outputs mean in these data what they meant in its
+    training.
 
     Args:
         where: names the model in messages.
-        transfer: whether the model is trained further, so that it may learn other classes, another target or wholly other
-            columns. Its parameters then decide which shapes fit.
+        transfer: whether the model is trained further, so that it may learn other classes, another
+            target or wholly other columns. Its parameters then decide which shapes fit.
     Returns: warnings about what is transferred or cannot be checked.
     """
     warnings = []
@@ -268,7 +333,10 @@ def require_match(model: DataSpec, data: DataSpec, where: str, transfer: bool = 
 
 
 class _Mismatch(NamedTuple):
-    """text: follows the model's name. can_be_learned: by further training. is_unknown: one side has no names to compare."""
+    """text: follows the model's name.
+
+    can_be_learned: by further training. is_unknown: one side has no names to compare.
+    """
 
     text: str
     can_be_learned: bool = False
@@ -280,7 +348,10 @@ def _compare_forms(model: DataSpec, data: DataSpec) -> _Mismatch | None:
         expected = model.encoding.get(key)
         actual = data.encoding.get(key)
         if expected is not None and expected != actual:
-            return _Mismatch(f"was trained on data with {key} {expected}, but this run has {key} {actual}", can_be_learned=True)
+            return _Mismatch(
+                f"was trained on data with {key} {expected}, but this run has {key} {actual}",
+                can_be_learned=True,
+            )
     return None
 
 
@@ -290,13 +361,22 @@ def _compare_inputs(model: DataSpec, data: DataSpec) -> _Mismatch | None:
     if not model.shape or (prod(model.shape) != prod(data.shape) and not model.features):
         return None  # nothing is known, or the shapes are the difference
     if _scaling(model) != _scaling(data):
-        text = f"was trained on inputs with {_describe_scaling(model)}, but this run's have others: {_describe_scaling(data)}"
+        text = (
+            f"was trained on inputs with {_describe_scaling(model)}, but this run's have others: "
+            f"{_describe_scaling(data)}"
+        )
         return _Mismatch(f"{text}; give numbers of the same scale and type", can_be_learned=True)
     if model.inputs:
-        text = f"was trained on the columns {name_list(model.inputs)}; this run's have no names, and are taken in that order"
+        text = (
+            f"was trained on the columns {name_list(model.inputs)}; this run's have no names, and "
+            "are taken in that order"
+        )
         return _Mismatch(text, is_unknown=True)
     if data.inputs:
-        return _Mismatch(f"has no names for its inputs; it gets {name_list(data.inputs)} in this order", is_unknown=True)
+        return _Mismatch(
+            f"has no names for its inputs; it gets {name_list(data.inputs)} in this order",
+            is_unknown=True,
+        )
     return None
 
 
@@ -307,14 +387,23 @@ def _scaling(spec: DataSpec) -> list[dict[str, Any]]:
 
 
 def _describe_scaling(spec: DataSpec) -> str:
-    return "scales for each column" if spec.scales else f"scale {spec.scale:.6g} and shift {spec.shift:.6g}"
+    return (
+        "scales for each column"
+        if spec.scales
+        else f"scale {spec.scale:.6g} and shift {spec.shift:.6g}"
+    )
 
 
 def _compare_columns(model: DataSpec, data: DataSpec) -> _Mismatch | None:
     positions = column_positions(model.inputs, data.inputs)
-    both = f"was trained on the columns {name_list(model.inputs)}, but this run has {name_list(data.inputs)}"
+    both = (
+        f"was trained on the columns {name_list(model.inputs)}, but this run has "
+        f"{name_list(data.inputs)}"
+    )
     if max(positions) < 0:
-        return _Mismatch(f"{both}; give the same names to columns that mean the same", can_be_learned=True)
+        return _Mismatch(
+            f"{both}; give the same names to columns that mean the same", can_be_learned=True
+        )
     if missing := _unmatched(model.inputs, positions):
         return _Mismatch(f"{both}, without {name_list(missing)}; add or rename these")
     if extra := _unmatched(data.inputs, column_positions(data.inputs, model.inputs)):
@@ -323,15 +412,24 @@ def _compare_columns(model: DataSpec, data: DataSpec) -> _Mismatch | None:
     actual = _meanings(data)
     for name, meaning, position in zip(model.inputs, expected, positions, strict=True):
         if meaning != actual[position]:
-            text = f"read the column {printable(name)!r} as {_describe(meaning)}, but this run as {_describe(actual[position])}"
-            return _Mismatch(f"{text}; give the table itself as data, without options that change this column")
-    if positions != sorted(positions) and not model.features:  # a hashed feature's place follows from its name
+            text = (
+                f"read the column {printable(name)!r} as {_describe(meaning)}, but this run as "
+                f"{_describe(actual[position])}"
+            )
+            return _Mismatch(
+                f"{text}; give the table itself as data, without options that change this column"
+            )
+    if positions != sorted(positions) and not model.features:
+        # a hashed feature's place follows from its name
         return _Mismatch(f"{both}; give them in the model's order")
     return None
 
 
 def _meanings(spec: DataSpec) -> list[list[dict[str, Any]]]:
-    """Return for each input what decides its features. How a file spells numbers and dates does not."""
+    """Return for each input what decides its features.
+
+    How a file spells numbers and dates does not.
+    """
     meanings = defaultdict(list)
     for column in spec.columns:
         keys = ("kind", "part", "values", "mean", "deviation", "exponent")
@@ -345,7 +443,10 @@ def _describe(parts: Sequence[Mapping[str, Any]]) -> str:
         return f"the categories {_listed(parts[0]['values'])}"
     if "mean" not in parts[0]:
         return "hashed categories"
-    return ", ".join(f"{part.get('part', 'numbers')} with mean {part['mean']:g} and std {part['deviation']:g}" for part in parts)
+    return ", ".join(
+        f"{part.get('part', 'numbers')} with mean {part['mean']:g} and std {part['deviation']:g}"
+        for part in parts
+    )
 
 
 def _compare_classes(model: DataSpec, data: DataSpec) -> _Mismatch | None:
@@ -358,12 +459,17 @@ def _compare_classes(model: DataSpec, data: DataSpec) -> _Mismatch | None:
         return None
     both = f"has the classes {_listed(expected)}, but this run has {_listed(actual)}"
     if data.classes > model.classes and not model.encoding.get("own_model"):
-        return _Mismatch(f"{both}; its {model.classes:,} outputs are too few for {_listed(_unmatched(actual, numbers))}")
+        return _Mismatch(
+            f"{both}; its {model.classes:,} outputs are too few for "
+            f"{_listed(_unmatched(actual, numbers))}"
+        )
     if not model.class_names or not data.class_names:
         return _Mismatch(f"{both}, which are taken in this order", is_unknown=True)
     if any(number not in (-1, position) for position, number in enumerate(numbers)):
         return _Mismatch(f"{both}; give them in the model's order")
-    return _Mismatch(f"{both}: it has not learned {_listed(_unmatched(actual, numbers))}", can_be_learned=True)
+    return _Mismatch(
+        f"{both}: it has not learned {_listed(_unmatched(actual, numbers))}", can_be_learned=True
+    )
 
 
 def has_other_target(model: DataSpec, data: DataSpec) -> bool:
@@ -378,12 +484,20 @@ def _compare_targets(model: DataSpec, data: DataSpec) -> _Mismatch | None:
     expected = label_columns(model.label)
     actual = label_columns(data.label)
     if has_other_target(model, data):
-        positions = column_positions([column["name"] for column in actual], [column["name"] for column in expected])
+        positions = column_positions(
+            [column["name"] for column in actual], [column["name"] for column in expected]
+        )
         is_in_place = all(position in (-1, i) for i, position in enumerate(positions))
-        text = f"predicts {printable(model.target)}, but this run {printable(data.target)}; see --label-column"
+        text = (
+            f"predicts {printable(model.target)}, but this run {printable(data.target)}; see "
+            "--label-column"
+        )
         return _Mismatch(text, can_be_learned=is_in_place)
     for before, now in zip(map(scale_fields, expected), map(scale_fields, actual), strict=False):
         if before != now:
-            text = f"predicts {_describe([before])}, but this run's targets count as {_describe([now])}"
+            text = (
+                f"predicts {_describe([before])}, but this run's targets count as "
+                f"{_describe([now])}"
+            )
             return _Mismatch(text, can_be_learned=not (model.label and data.label))
     return None

@@ -1,6 +1,7 @@
 """The arithmetic of sounds: mel bands, spectrograms and sample rates.
 
-Each function takes one sound and calls no BLAS, so the bits of its result depend neither on the batch nor on threads.
+Each function takes one sound and calls no BLAS, so the bits of its result depend neither on the
+batch nor on threads.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ _HZ_A_MEL, _KNEE_MEL, _LOG_STEP = 200 / 3, 15.0, math.log(6.4) / 27
 
 
 class MelBank(NamedTuple):
-    """A Hann window, and triangular filters without their zeros: filter i has the entries from starts[i] to starts[i + 1]."""
+    """A Hann window, and triangular filters without their zeros: filter i has the entries from
+    starts[i] to starts[i + 1].
+    """
 
     window: Array
     bins: Array
@@ -33,24 +36,42 @@ class MelBank(NamedTuple):
 
 
 def mel_bank(sample_rate: int, window: int, bands: int) -> MelBank:
-    """Return filters of equal area, evenly spaced on the mel scale. Raises: UsageError if a filter covers no frequency bin."""
+    """Return filters of equal area, evenly spaced on the mel scale.
+
+    Raises: UsageError if a filter covers no frequency bin.
+    """
     linear = sample_rate / 2 / _HZ_A_MEL
-    mels = np.linspace(0, linear if linear < _KNEE_MEL else _KNEE_MEL + math.log(linear / _KNEE_MEL) / _LOG_STEP, bands + 2)
-    edges = _HZ_A_MEL * np.where(mels < _KNEE_MEL, mels, _KNEE_MEL * np.exp(_LOG_STEP * (mels - _KNEE_MEL)))
+    mels = np.linspace(
+        0,
+        linear if linear < _KNEE_MEL else _KNEE_MEL + math.log(linear / _KNEE_MEL) / _LOG_STEP,
+        bands + 2,
+    )
+    edges = _HZ_A_MEL * np.where(
+        mels < _KNEE_MEL, mels, _KNEE_MEL * np.exp(_LOG_STEP * (mels - _KNEE_MEL))
+    )
     hz = np.fft.rfftfreq(window, 1 / sample_rate)
-    filters = np.array([np.interp(hz, edges[i : i + 3], (0, 2 / (edges[i + 2] - edges[i]), 0)) for i in range(bands)])
+    filters = np.array(
+        [
+            np.interp(hz, edges[i : i + 3], (0, 2 / (edges[i + 2] - edges[i]), 0))
+            for i in range(bands)
+        ]
+    )
     if empty := int((filters.max(1) < 1e-12).sum()):
         raise UsageError(
-            f"log_mel: expected bands that a window of {window} values resolves, got {bands} of which {empty} would be empty; "
-            "give fewer bands or a longer window"
+            f"log_mel: expected bands that a window of {window} values resolves, got {bands} of "
+            f"which {empty} would be empty; give fewer bands or a longer window"
         )
     rows, bins = np.nonzero(filters)
     hann = np.hanning(window + 1)[:-1].astype(np.float32)
-    return MelBank(hann, bins, filters[rows, bins].astype(np.float32), np.searchsorted(rows, np.arange(bands)))
+    return MelBank(
+        hann, bins, filters[rows, bins].astype(np.float32), np.searchsorted(rows, np.arange(bands))
+    )
 
 
 def log_mel(sound: Array, bank: MelBank, hop: int, floor: float) -> Array:
-    """Return the power of a sound, (time,), in each frame and band: (1 + time // hop, bands) f32, in decibels."""
+    """Return the power of a sound, (time,), in each frame and band: (1 + time // hop, bands) f32,
+    in decibels.
+    """
     window = len(bank.window)
     padded = np.zeros(len(sound) + window, np.float32)
     padded[window // 2 : window // 2 + len(sound)] = sound
@@ -59,19 +80,26 @@ def log_mel(sound: Array, bank: MelBank, hop: int, floor: float) -> Array:
     for begin in range(0, len(frames), _FRAMES_AT_ONCE):
         spectrum = np.fft.rfft(frames[begin : begin + _FRAMES_AT_ONCE] * bank.window)
         power = spectrum.real**2 + spectrum.imag**2
-        out[begin : begin + _FRAMES_AT_ONCE] = np.add.reduceat(power[:, bank.bins] * bank.weights, bank.starts, 1)
+        out[begin : begin + _FRAMES_AT_ONCE] = np.add.reduceat(
+            power[:, bank.bins] * bank.weights, bank.starts, 1
+        )
     return 10 * np.log10(np.maximum(out, np.float32(floor)))
 
 
 def resampled(sound: Array, rate: int, new_rate: int) -> Array:
-    """Return a sound, (time, ...), at another sample rate as f32, without the frequencies above half of either rate."""
+    """Return a sound, (time, ...), at another sample rate as f32, without the frequencies above
+    half of either rate.
+    """
     if rate == new_rate:
         return sound.astype(np.float32)
     down = rate // math.gcd(rate, new_rate)
     up = new_rate // math.gcd(rate, new_rate)
-    periods = _fast_length(-(-(len(sound) + rate // 20 + 1) // down))  # 50 ms of silence keep the end from the beginning
+    # 50 ms of silence keep the end from the beginning
+    periods = _fast_length(-(-(len(sound) + rate // 20 + 1) // down))
     spectrum = np.fft.rfft(sound, periods * down, 0)[: (periods * min(up, down) + 1) // 2]
-    return (np.fft.irfft(spectrum, periods * up, 0)[: -(-len(sound) * up // down)] * (up / down)).astype(np.float32)
+    return (
+        np.fft.irfft(spectrum, periods * up, 0)[: -(-len(sound) * up // down)] * (up / down)
+    ).astype(np.float32)
 
 
 def _fast_length(least: int) -> int:

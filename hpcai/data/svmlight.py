@@ -1,7 +1,9 @@
-"""Reads sparse samples in the format of svmlight and libsvm: one sample a line, `label feature:value feature:value ...`.
+"""Reads sparse samples in the format of svmlight and libsvm: one sample a line, `label
+feature:value feature:value ...`.
 
-Features are integers from 0 or 1; a feature that a line omits is 0. Comments (`# ...`) and `qid:N` are ignored. A file is read in
-blocks of lines, so reading takes little more memory than the samples do.
+Features are integers from 0 or 1; a feature that a line omits is 0. Comments (`# ...`) and `qid:N`
+are ignored. A file is read in blocks of lines, so reading takes little more memory than the samples
+do.
 """
 
 from __future__ import annotations
@@ -40,31 +42,45 @@ def load(path: Path, task: Task | None = None, validation: Validation | None = N
     rows = matrix(path)
     if len(rows.labels) < 10 or not len(rows.cells):
         raise DataError(
-            f"{path} has {counted(len(rows.labels), 'sample')} with {counted(len(rows.cells), 'value')}; expected at least 10"
+            f"{path} has {counted(len(rows.labels), 'sample')} with "
+            f"{counted(len(rows.cells), 'value')}; expected at least 10"
         )
     return dataset(path.stem, rows, task, validation)
 
 
 def matrix(path: Path) -> CsrMatrix:
-    """Return all samples of a file, which may be compressed, in order. Raises: DataError that names an invalid line."""
+    """Return all samples of a file, which may be compressed, in order.
+
+    Raises: DataError that names an invalid line.
+    """
     empty = (np.zeros(0), np.zeros(0, np.int64), np.zeros(0, np.int64))
     blocks = [empty, *(_parse(path, first, block) for first, block in _blocks(path))]
     labels, lengths, cells = (np.concatenate([block[i] for block in blocks]) for i in range(3))
     return CsrMatrix(cells, np.concatenate([[0], np.cumsum(lengths)]), labels)
 
 
-def dataset(name: str, matrix: CsrMatrix, task: Task | None = None, validation: Validation | None = None) -> Dataset:
-    """Return the rows of a matrix as a data set, of which a fixed fifth is for testing. The matrix has the file's labels."""
+def dataset(
+    name: str, matrix: CsrMatrix, task: Task | None = None, validation: Validation | None = None
+) -> Dataset:
+    """Return the rows of a matrix as a data set, of which a fixed fifth is for testing.
+
+    The matrix has the file's labels.
+    """
     cells, _, labels = matrix
     train, others = hold_out(len(labels))
     kept, held = (
-        validation_split(len(train), validation, labels[train]) if validation else (np.arange(len(train)), np.zeros(0, np.int64))
+        validation_split(len(train), validation, labels[train])
+        if validation
+        else (np.arange(len(train)), np.zeros(0, np.int64))
     )
     train, others = train[kept], np.concatenate([others, train[held]])
     y = make_targets(labels[train], labels[others], task)
     features = matrix.features
     samples = sparse.sparse_dataset(name, matrix, y, RowSplit(train, others, len(held)), features)
-    note = f"{counted(features, 'feature')}, {len(cells) / len(labels):.1f} of them in a sample; y: {y.description}"
+    note = (
+        f"{counted(features, 'feature')}, {len(cells) / len(labels):.1f} of them in a sample; y: "
+        f"{y.description}"
+    )
     return samples._replace(notes=(note,), encoding={"label": y.encoding})
 
 
@@ -76,7 +92,10 @@ def _blocks(path: Path) -> Iterator[tuple[int, bytes]]:
         while part := content.read(BLOCK_BYTES):
             lines, newline, rest = (rest + part).rpartition(b"\n")
             if len(rest) > BLOCK_BYTES:
-                raise DataError(f"{path}: line {number + lines.count(10) + bool(newline):,} is longer than {BLOCK_BYTES:,} bytes")
+                raise DataError(
+                    f"{path}: line {number + lines.count(10) + bool(newline):,} is longer than "
+                    f"{BLOCK_BYTES:,} bytes"
+                )
             if newline:
                 yield number, lines + newline
                 number += lines.count(10) + 1
@@ -85,21 +104,31 @@ def _blocks(path: Path) -> Iterator[tuple[int, bytes]]:
 
 
 def _parse(path: Path, first: int, block: bytes) -> tuple[Array, Array, Array]:
-    """Return the labels of the samples in a block, the number of cells in each, and all cells. Raises: DataError."""
+    """Return the labels of the samples in a block, the number of cells in each, and all cells.
+
+    Raises: DataError.
+    """
     if (parsed := read_samples(block)) is not None:
         return parsed
     samples = list[list[bytes]]()
     for number, line in enumerate(_IGNORED.sub(b"", block).split(b"\n"), first):
         if not _is_sample(line):
             raise DataError(
-                f"{path}: line {number:,} is {printable(line[:60].decode('latin-1').strip())!r}; expected a number and "
-                f"feature:value pairs, as in 1 3:0.5 17:2, with whole features from 0 to below {MAX_FEATURES:,} and values that "
-                "f32 holds"
+                f"{path}: line {number:,} is {printable(line[:60].decode('latin-1').strip())!r}; "
+                "expected a number and feature:value pairs, as in 1 3:0.5 17:2, with whole "
+                f"features from 0 to below {MAX_FEATURES:,} and values that f32 holds"
             )
         samples += [line.split()] if line.strip() else []
     pairs = [cell.split(b":") for _, *cells in samples for cell in cells]
-    cells = packed(np.array([int(feature) for feature, _ in pairs], np.int64), np.array([float(value) for _, value in pairs]))
-    return np.array([float(label) for label, *_ in samples]), np.array([len(sample) - 1 for sample in samples], np.int64), cells
+    cells = packed(
+        np.array([int(feature) for feature, _ in pairs], np.int64),
+        np.array([float(value) for _, value in pairs]),
+    )
+    return (
+        np.array([float(label) for label, *_ in samples]),
+        np.array([len(sample) - 1 for sample in samples], np.int64),
+        cells,
+    )
 
 
 def _is_sample(line: bytes) -> bool:
@@ -109,5 +138,6 @@ def _is_sample(line: bytes) -> bool:
     label, *pairs = [cell.split(b":") for cell in line.split()] or [[b"0"]]
     largest = float(np.finfo(np.float32).max)
     return math.isfinite(float(label[0])) and all(
-        int(feature[:20]) < MAX_FEATURES and abs(float(value)) <= largest for feature, value in pairs
+        int(feature[:20]) < MAX_FEATURES and abs(float(value)) <= largest
+        for feature, value in pairs
     )

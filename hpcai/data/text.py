@@ -1,4 +1,5 @@
-"""Tokenizers, and text as a data set: a sample is a window of tokens, and the last tenth of a file is for testing.
+"""Tokenizers, and text as a data set: a sample is a window of tokens, and the last tenth of a file
+is for testing.
 
 A language model reads bytes, or the tokens of the tokenizer.json in its run's folder.
 """
@@ -29,11 +30,16 @@ FILE = "tokenizer.json"
 CONFIG_FILE = "tokenizer_config.json"
 
 LONG_TEXT = 4096
-"""Other threads run while a text of more characters is tokenized. Only `encode_batch` releases the GIL, and it starts threads."""
+"""Other threads run while a text of more characters is tokenized.
+
+Only `encode_batch` releases the GIL, and it starts threads.
+"""
 
 PIECE_BYTES = 1 << 20
-"""Text is tokenized in pieces of at least this length. A piece ends after a line, or before a blank if the line continues for as
-long again. A tokenizer needs about 90 bytes of memory for each byte of a piece.
+"""Text is tokenized in pieces of at least this length.
+
+A piece ends after a line, or before a blank if the line continues for as long again. A tokenizer
+needs about 90 bytes of memory for each byte of a piece.
 """
 
 HEAD_BYTES = 4096
@@ -45,7 +51,10 @@ _JSON_START = re.compile(rb'(\xef\xbb\xbf)?[\s\[]*\{\s*"[^"\n]*"\s*:')
 
 
 class Detokenizer(Protocol):
-    """Decodes the tokens of one text incrementally. A character of several tokens appears whole, with its last token."""
+    """Decodes the tokens of one text incrementally.
+
+    A character of several tokens appears whole, with its last token.
+    """
 
     def add(self, token: int) -> str:
         """Return the characters that this token completes; sometimes none."""
@@ -59,7 +68,8 @@ class Tokens(NamedTuple):
 
     Attributes:
         encode: encode(text) returns the text's tokens.
-        decoder: decoder(before=()) returns a Detokenizer for a text that follows the tokens `before`.
+        decoder: decoder(before=()) returns a Detokenizer for a text that follows the tokens
+            `before`.
         size: the size of the vocabulary.
         begin: the special tokens with which the tokenizer begins each text.
         special: all special tokens.
@@ -74,7 +84,9 @@ class Tokens(NamedTuple):
     source: bytes = b""
 
     def prompt(self, text: str) -> tuple[int, ...]:
-        """Return the tokens of a text that a model is to continue, without the special tokens that end a text."""
+        """Return the tokens of a text that a model is to continue, without the special tokens that
+        end a text.
+        """
         return self.begin + self.encode(text)
 
     def decode(self, tokens: Iterable[int]) -> str:
@@ -88,7 +100,10 @@ class Tokens(NamedTuple):
 
 
 def _encode_utf8(text: str) -> tuple[int, ...]:
-    """Return the UTF-8 bytes. Lone surrogates, which JSON can carry, become question marks, as they have no bytes."""
+    """Return the UTF-8 bytes.
+
+    Lone surrogates, which JSON can carry, become question marks, as they have no bytes.
+    """
     return tuple(text.encode("utf-8", "replace"))
 
 
@@ -96,7 +111,9 @@ BYTES = Tokens(_encode_utf8, Utf8Detokenizer, 256)
 """A token is a byte of the text in UTF-8."""
 
 
-def of_file(path: Path, with_settings: bool = False, vocabulary: int = 0, as_released: bool = False) -> Tokens:
+def of_file(
+    path: Path, with_settings: bool = False, vocabulary: int = 0, as_released: bool = False
+) -> Tokens:
     """Return the tokenizer in a tokenizer.json, with the settings beside it.
 
     as_released: of the settings take only the added tokens, as earlier versions did.
@@ -110,30 +127,42 @@ def of_file(path: Path, with_settings: bool = False, vocabulary: int = 0, as_rel
         added = json.dumps({"added_tokens_decoder": config.get("added_tokens_decoder", {})})
         return of_content(path.read_bytes(), str(path), with_settings, vocabulary, added.encode())
     contents = folder.read(path.parent, (FILE, CONFIG_FILE))
-    return of_content(contents[FILE], str(path), with_settings, vocabulary, contents.get(CONFIG_FILE, b""))
+    return of_content(
+        contents[FILE], str(path), with_settings, vocabulary, contents.get(CONFIG_FILE, b"")
+    )
 
 
-def of_content(raw: bytes, path: str, with_settings: bool = False, vocabulary: int = 0, config: bytes = b"") -> Tokens:
+def of_content(
+    raw: bytes, path: str, with_settings: bool = False, vocabulary: int = 0, config: bytes = b""
+) -> Tokens:
     """Return the tokenizer for the content of a tokenizer.json.
 
-    with_settings: apply the file's truncation, padding, dropout and special tokens to each text, as earlier versions did.
-    vocabulary: the number of tokens of the model, if there is one; config: its tokenizer_config.json. See `_fitted`.
-    Raises: CheckpointError for content that is not a tokenizer; UsageError if the package tokenizers is missing.
+    with_settings: apply the file's truncation, padding, dropout and special tokens to each text, as
+    earlier versions did.
+    vocabulary: the number of tokens of the model, if there is one; config: its
+    tokenizer_config.json. See `_fitted`.
+    Raises: CheckpointError for content that is not a tokenizer; UsageError if the package
+        tokenizers is missing.
     """
     try:
         from tokenizers import Tokenizer
     except ImportError:
-        raise UsageError(f"{path} needs the package tokenizers: pip install 'tokenizers<1'") from None
+        raise UsageError(
+            f"{path} needs the package tokenizers: pip install 'tokenizers<1'"
+        ) from None
     try:
         tokenizer = Tokenizer.from_buffer(raw)
     except Exception as error:  # the package raises no other class
         raise CheckpointError(
-            f"{path} is not a tokenizer: {error}; expected a tokenizer.json, or a folder that has one"
+            f"{path} is not a tokenizer: {error}; expected a tokenizer.json, or a folder that has "
+            "one"
         ) from None
     if vocabulary and (fitted := _fitted(tokenizer, vocabulary, config, path)):
         raw = fitted
         tokenizer = Tokenizer.from_buffer(fitted)
-    if folder.json_object(config or None, f"the {CONFIG_FILE} beside {path}").get("split_special_tokens"):
+    if folder.json_object(config or None, f"the {CONFIG_FILE} beside {path}").get(
+        "split_special_tokens"
+    ):
         tokenizer.encode_special_tokens = True
     if not with_settings:  # the settings are meant for the batches of the tokenizer's own training
         tokenizer.no_truncation()
@@ -144,13 +173,17 @@ def of_content(raw: bytes, path: str, with_settings: bool = False, vocabulary: i
     def encode(text: str) -> tuple[int, ...]:
         try:
             if len(text) > LONG_TEXT and threading.active_count() > 1:
-                return tuple(tokenizer.encode_batch([text], add_special_tokens=with_settings)[0].ids)
+                return tuple(
+                    tokenizer.encode_batch([text], add_special_tokens=with_settings)[0].ids
+                )
             return tuple(tokenizer.encode(text, add_special_tokens=with_settings).ids)
         except Exception as error:  # as above
             raise UsageError(f"{path} has no tokens for this text: {error}") from None
 
     size = max(tokenizer.get_vocab().values(), default=-1) + 1  # token ids may have gaps
-    special = frozenset(token for token, added in tokenizer.get_added_tokens_decoder().items() if added.special)
+    special = frozenset(
+        token for token, added in tokenizer.get_added_tokens_decoder().items() if added.special
+    )
     return Tokens(
         encode,
         partial(IncrementalDetokenizer, tokenizer),
@@ -162,16 +195,23 @@ def of_content(raw: bytes, path: str, with_settings: bool = False, vocabulary: i
 
 
 def _fitted(tokenizer: Any, vocabulary: int, config: bytes, path: str) -> bytes:
-    """Return the tokenizer.json whose added tokens are those of the model; nothing if they are already. Raises: CheckpointError.
+    """Return the tokenizer.json whose added tokens are those of the model; nothing if they are
+    already.
 
-    As in transformers, the added tokens of tokenizer_config.json count too. An added token that the model lacks, such as that of
-    Gemma 3's images, is dropped, so that its spelling is ordinary text.
+    Raises: CheckpointError.
+
+    As in transformers, the added tokens of tokenizer_config.json count too. An added token that the
+    model lacks, such as that of Gemma 3's images, is dropped, so that its spelling is ordinary
+    text.
     """
     from tokenizers import AddedToken
 
     known = {added.content for added in tokenizer.get_added_tokens_decoder().values()}
     try:
-        listed = sorted(json.loads(config or "{}").get("added_tokens_decoder", {}).items(), key=lambda pair: int(pair[0]))
+        listed = sorted(
+            json.loads(config or "{}").get("added_tokens_decoder", {}).items(),
+            key=lambda pair: int(pair[0]),
+        )
         flags = ("single_word", "lstrip", "rstrip", "normalized", "special")
         missing = [
             AddedToken(added["content"], **{name: added[name] for name in flags if name in added})
@@ -180,17 +220,24 @@ def _fitted(tokenizer: Any, vocabulary: int, config: bytes, path: str) -> bytes:
         ]
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
         raise CheckpointError(
-            f"the {CONFIG_FILE} beside {path} is damaged: {error!r:.200}; repair it, or download it again"
+            f"the {CONFIG_FILE} beside {path} is damaged: {error!r:.200}; repair it, or download "
+            "it again"
         ) from None
     tokenizer.add_tokens(missing)
     if not missing and max(tokenizer.get_added_tokens_decoder(), default=0) < vocabulary:
         return b""
     fields = json.loads(tokenizer.to_str())
-    return json.dumps(fields | {"added_tokens": [added for added in fields["added_tokens"] if added["id"] < vocabulary]}).encode()
+    return json.dumps(
+        fields
+        | {"added_tokens": [added for added in fields["added_tokens"] if added["id"] < vocabulary]}
+    ).encode()
 
 
 def _leading_special_tokens(tokenizer: Any, path: str) -> tuple[int, ...]:
-    """Return the special tokens that the tokenizer's post-processor puts before each text. Raises: CheckpointError."""
+    """Return the special tokens that the tokenizer's post-processor puts before each text.
+
+    Raises: CheckpointError.
+    """
     try:
         encoding = tokenizer.encode("a")
     except Exception:  # it has no token for this letter
@@ -198,16 +245,24 @@ def _leading_special_tokens(tokenizer: Any, path: str) -> tuple[int, ...]:
     except BaseException as error:
         if type(error).__name__ != "PanicException":  # which the package does not export
             raise
-        raise CheckpointError(f"{path} is not a tokenizer: its post_processor names tokens that it has not") from None
+        raise CheckpointError(
+            f"{path} is not a tokenizer: its post_processor names tokens that it has not"
+        ) from None
     return tuple(
-        token for token, _ in takewhile(lambda pair: pair[1], zip(encoding.ids, encoding.special_tokens_mask, strict=True))
+        token
+        for token, _ in takewhile(
+            lambda pair: pair[1], zip(encoding.ids, encoding.special_tokens_mask, strict=True)
+        )
     )
 
 
 def load(path: Path, context: int, known: Tokens = BYTES) -> Dataset:
-    """Return the tokens of a file, which may be compressed, as a data set. Byte tokens accept any encoding without null bytes.
+    """Return the tokens of a file, which may be compressed, as a data set.
 
-    known: the tokenizer. Raises: DataError for a file that is not text, or is too short for a window in each part.
+    Byte tokens accept any encoding without null bytes.
+
+    known: the tokenizer.
+    Raises: DataError for a file that is not text, or is too short for a window in each part.
     """
     text = content(path)
     cut = first_test_byte(text, known)
@@ -216,16 +271,28 @@ def load(path: Path, context: int, known: Tokens = BYTES) -> Dataset:
     if len(test) < context + 1 or len(train) < 2 * context:
         length = counted(len(train) + len(test), "byte" if known is BYTES else "token")
         raise DataError(
-            f"text {path} has {length}, {len(test):,} of them for testing; --context {context} needs "
-            f"{max(10 * (context + 1), 3 * context):,} at least: take a longer text or a smaller --context"
+            f"text {path} has {length}, {len(test):,} of them for testing; --context {context} "
+            f"needs {max(10 * (context + 1), 3 * context):,} at least: take a longer text or a "
+            "smaller --context"
         )
     no_labels = np.zeros(0, np.int64)
     token_bytes = 1.0 if known is BYTES else (len(text) - cut) / len(test)
     dataset = Dataset(
-        path.stem, train, no_labels, test, no_labels, (context,), known.size, context=context, bytes_a_token=token_bytes
+        path.stem,
+        train,
+        no_labels,
+        test,
+        no_labels,
+        (context,),
+        known.size,
+        context=context,
+        bytes_a_token=token_bytes,
     )
     if is_json(text[:HEAD_BYTES].tobytes()):
-        advice = "`hpcai data shard --tokenizer` makes token files of the texts in JSON lines, and chat:PATH reads conversations"
+        advice = (
+            "`hpcai data shard --tokenizer` makes token files of the texts in JSON lines, and "
+            "chat:PATH reads conversations"
+        )
         return dataset._replace(warnings=(f"{path} {JSON_AS_TEXT}; {advice}",))
     return dataset
 
@@ -236,7 +303,10 @@ def is_json(head: bytes) -> bool:
 
 
 def first_test_byte(text: Array, tokens: Tokens) -> int:
-    """Return where the last tenth of a text begins. Unless tokens are bytes, move on to the beginning of a character."""
+    """Return where the last tenth of a text begins.
+
+    Unless tokens are bytes, move on to the beginning of a character.
+    """
     start = len(text) - len(text) // 10
     while tokens is not BYTES and start < len(text) and text[start] >> 6 == 0b10:
         start += 1
@@ -244,7 +314,10 @@ def first_test_byte(text: Array, tokens: Tokens) -> int:
 
 
 def encoded(path: Path, text: Array, tokens: Tokens) -> Array:
-    """Return the tokens of UTF-8 text (n,) u8, as u8, u16 or u32. Raises: DataError for other text, unless tokens are bytes."""
+    """Return the tokens of UTF-8 text (n,) u8, as u8, u16 or u32.
+
+    Raises: DataError for other text, unless tokens are bytes.
+    """
     if tokens is BYTES:
         return text
     begin = 0
@@ -255,13 +328,19 @@ def encoded(path: Path, text: Array, tokens: Tokens) -> Array:
         try:
             pieces.append(np.array(tokens.encode(piece.decode()), dtype))
         except UnicodeDecodeError as error:
-            raise DataError(f"{path} is not UTF-8 ({error}), which a tokenizer needs; convert it (iconv -t UTF-8)") from None
+            raise DataError(
+                f"{path} is not UTF-8 ({error}), which a tokenizer needs; convert it (iconv -t "
+                "UTF-8)"
+            ) from None
         begin += len(piece)
     return np.concatenate([np.zeros(0, dtype), *pieces])
 
 
 def _first_piece(raw: bytes) -> bytes:
-    """Return the first piece of a text that begins with `raw`. If `raw` is shorter than two pieces, it is the whole text."""
+    """Return the first piece of a text that begins with `raw`.
+
+    If `raw` is shorter than two pieces, it is the whole text.
+    """
     if end := raw.find(b"\n", PIECE_BYTES) + 1:
         return raw[:end]
     if len(raw) < 2 * PIECE_BYTES:
@@ -280,9 +359,13 @@ def content(path: Path) -> Array:
     kind = files.kind_of(raw[:16])
     if kind or (null := raw.find(0)) >= 0:
         problem = (
-            f"is {kind}, not plain text" if kind else f"is not plain text: byte {null:,} is null, as in binary files and UTF-16"
+            f"is {kind}, not plain text"
+            if kind
+            else f"is not plain text: byte {null:,} is null, as in binary files and UTF-16"
         )
-        raise DataError(f"{path} {problem}; give its text as UTF-8 (iconv -f UTF-16 -t UTF-8, pdftotext)")
+        raise DataError(
+            f"{path} {problem}; give its text as UTF-8 (iconv -f UTF-16 -t UTF-8, pdftotext)"
+        )
     return np.frombuffer(raw, np.uint8)
 
 
@@ -291,8 +374,12 @@ def require_one_vocabulary(paths: Iterable[Path | None]) -> None:
     vocabularies = {}
     for path in paths:
         if path is not None and path.is_file():
-            with contextlib.suppress(ValueError, LookupError, TypeError):  # reported where the tokenizer is read
+            # reported where the tokenizer is read
+            with contextlib.suppress(ValueError, LookupError, TypeError):
                 vocabularies[path] = json.loads(path.read_bytes())["model"]["vocab"]
     for first, other in pairwise(vocabularies):
         if vocabularies[first] != vocabularies[other]:
-            raise UsageError(f"expected the vocabulary of {first}, got another in {other}; make the token files with that")
+            raise UsageError(
+                f"expected the vocabulary of {first}, got another in {other}; make the token "
+                "files with that"
+            )

@@ -1,7 +1,10 @@
-"""Holds out training samples for validation. A run chooses its best checkpoint and its end by these, not by the test samples.
+"""Holds out training samples for validation.
 
-The split depends only on the seed, so it is the same on any number of ranks and after a resume. It is stratified, as with
-sklearn's train_test_split(stratify=y): every class gives the same fraction, and keeps at least one sample for training.
+A run chooses its best checkpoint and its end by these, not by the test samples.
+
+The split depends only on the seed, so it is the same on any number of ranks and after a resume. It
+is stratified, as with sklearn's train_test_split(stratify=y): every class gives the same fraction,
+and keeps at least one sample for training.
 """
 
 from __future__ import annotations
@@ -21,13 +24,17 @@ STREAM = 2**63
 
 
 class Validation(NamedTuple):
-    """fraction: the part of the training samples to hold out, above 0 and below 1; seed: draws these samples."""
+    """fraction: the part of the training samples to hold out, above 0 and below 1; seed: draws
+    these samples.
+    """
 
     fraction: float
     seed: int
 
 
-def validation_split(n: int, validation: Validation, labels: Array | None = None) -> tuple[Array, Array]:
+def validation_split(
+    n: int, validation: Validation, labels: Array | None = None
+) -> tuple[Array, Array]:
     """Split n samples, and return the sorted indices for training and for validation.
 
     labels: (n,) or (n, 1); if they have few different values, each value gives the same fraction.
@@ -46,24 +53,31 @@ def validation_split(n: int, validation: Validation, labels: Array | None = None
     order = random.generator(validation.seed, STREAM).permutation(n)
     if labels is not None and np.shape(labels)[1:] == (1,):
         labels = labels[:, 0]
-    values, group, sizes = np.unique(np.zeros(n) if labels is None else labels, return_inverse=True, return_counts=True)
+    values, group, sizes = np.unique(
+        np.zeros(n) if labels is None else labels, return_inverse=True, return_counts=True
+    )
     if len(values) * 2 > n:  # regression targets, or texts that name single samples
         values = values[:1]
         group = np.zeros(n, np.int64)
         sizes = np.array([n])
     ranked = order[np.argsort(group[order], kind="stable")]
     ends = np.cumsum(sizes)
-    chosen = [ranked[end - quota : end] for end, quota in zip(ends, _quotas(sizes, count), strict=True)]
+    chosen = [
+        ranked[end - quota : end] for end, quota in zip(ends, _quotas(sizes, count), strict=True)
+    ]
     held = np.sort(np.concatenate(chosen))
     return np.setdiff1d(np.arange(n), held, assume_unique=True), held
 
 
 def _quotas(sizes: Array, count: int) -> Array:
-    """Return how many samples each group gives, by the largest remainder: `count` in all, if each group can keep one."""
+    """Return how many samples each group gives, by the largest remainder: `count` in all, if each
+    group can keep one.
+    """
     exact = sizes * (count / sizes.sum())
     quotas = np.minimum(np.floor(exact).astype(np.int64), sizes - 1)
     order = np.argsort(quotas - exact, kind="stable")
-    while quotas.sum() < count and (quotas < sizes - 1).any():  # one pass, unless many groups have one sample each
+    while quotas.sum() < count and (quotas < sizes - 1).any():
+        # one pass, unless many groups have one sample each
         for i in order:
             if quotas.sum() < count and quotas[i] < sizes[i] - 1:
                 quotas[i] += 1
@@ -71,9 +85,11 @@ def _quotas(sizes: Array, count: int) -> Array:
 
 
 def split(dataset: Dataset, validation: Validation | None) -> Dataset:
-    """Return the data set with some training samples held out for validation; of a text, its tail in one piece.
+    """Return the data set with some training samples held out for validation; of a text, its tail
+    in one piece.
 
-    Call this only if no scale was fitted on the training rows. Tables and arrays split before they fit their scales.
+    Call this only if no scale was fitted on the training rows. Tables and arrays split before they
+    fit their scales.
     """
     if validation is None or dataset.validates:
         return dataset
@@ -83,10 +99,14 @@ def split(dataset: Dataset, validation: Validation | None) -> Dataset:
         return dataset._replace(samples=(Subset(first, train), others[0], Subset(first, held)))
     if dataset.context:
         return _split_text(dataset, validation)
-    train, held = validation_split(dataset.train_samples, validation, dataset.y_train if dataset.classes else None)
+    train, held = validation_split(
+        dataset.train_samples, validation, dataset.y_train if dataset.classes else None
+    )
     x = dataset.x_train
     y = dataset.y_train
-    return dataset._replace(x_train=x[train], y_train=y[train], x_validation=x[held], y_validation=y[held])
+    return dataset._replace(
+        x_train=x[train], y_train=y[train], x_validation=x[held], y_validation=y[held]
+    )
 
 
 def _split_text(dataset: Dataset, validation: Validation) -> Dataset:
@@ -95,21 +115,29 @@ def _split_text(dataset: Dataset, validation: Validation) -> Dataset:
     cut = n - round(n * validation.fraction)
     if n - cut < context + 1 or cut < 2 * context:
         raise DataError(
-            f"--validation {validation.fraction:g} leaves {cut:,} bytes for training and {n - cut:,} for validation; --context "
-            f"{context} needs {2 * context:,} and {context + 1:,} at least"
+            f"--validation {validation.fraction:g} leaves {cut:,} bytes for training and "
+            f"{n - cut:,} for validation; --context {context} needs {2 * context:,} and "
+            f"{context + 1:,} at least"
         )
     no_labels = np.zeros(0, np.int64)
-    return dataset._replace(x_train=dataset.x_train[:cut], x_validation=dataset.x_train[cut:], y_validation=no_labels)
+    return dataset._replace(
+        x_train=dataset.x_train[:cut], x_validation=dataset.x_train[cut:], y_validation=no_labels
+    )
 
 
 def split_off_validation(dataset: Dataset, count: int) -> Dataset:
-    """Return the data set with its last `count` test rows as validation rows, on which no scale was fitted either."""
+    """Return the data set with its last `count` test rows as validation rows, on which no scale was
+    fitted either.
+    """
     if not count:
         return dataset
     x = dataset.x_test
     y = dataset.y_test
     return dataset._replace(
-        x_test=np.ascontiguousarray(x[:-count]), y_test=y[:-count], x_validation=x[-count:], y_validation=y[-count:]
+        x_test=np.ascontiguousarray(x[:-count]),
+        y_test=y[:-count],
+        x_validation=x[-count:],
+        y_validation=y[-count:],
     )
 
 

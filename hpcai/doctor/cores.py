@@ -1,4 +1,6 @@
-"""Many ranks on a node: where the ranks and their shared memory lie, and the fastest way for them to meet."""
+"""Many ranks on a node: where the ranks and their shared memory lie, and the fastest way for them
+to meet.
+"""
 
 from __future__ import annotations
 
@@ -25,28 +27,49 @@ GROUP_SIZES, FOLD_SIZES = (8, 1 << 10, 1 << 16), tuple(1 << k for k in range(7, 
 """Bytes of the all-reduces on which the groups are timed, and both ways to fold a short array."""
 
 TURNS, CALLS, GAIN = 15, 50, 0.95
-"""The turns of each plan, and the calls of a turn. A plan replaces the untuned one if it takes at most GAIN times as long."""
+"""The turns of each plan, and the calls of a turn.
+
+A plan replaces the untuned one if it takes at most GAIN times as long.
+"""
 
 
 def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
-    """Yield the doctor's lines on placement and barriers, of the first node whose ranks share memory. Collective."""
+    """Yield the doctor's lines on placement and barriers, of the first node whose ranks share
+    memory.
+
+    Collective.
+    """
     node = comm.split_by_node()
     lines = []
-    if (memory := node._memory) is not None and (ranks := node.gather_object((topology.location(), memory.numa_node()))):
+    if (memory := node._memory) is not None and (
+        ranks := node.gather_object((topology.location(), memory.numa_node()))
+    ):
         locations, homes = zip(*ranks, strict=True)
         lines.append(("placement", placement(locations, homes, len(topology.numa_nodes())), True))
         if node.size > FEW or memory.planned_by != "untuned":
             hint = ": --tune on one node measures" if memory.planned_by == "untuned" else ""
-            lines.append(("barrier", f"{describe(memory.plan, locations)} ({memory.planned_by}{hint})", True))
+            lines.append(
+                ("barrier", f"{describe(memory.plan, locations)} ({memory.planned_by}{hint})", True)
+            )
     yield from votes.first(comm, lines) or []
 
 
 def placement(locations: Sequence[Location], homes: Sequence[int], numa_nodes: int) -> str:
-    """Describe where the ranks of a node run. homes: the NUMA node of each rank's shared segments, or -1."""
+    """Describe where the ranks of a node run.
+
+    homes: the NUMA node of each rank's shared segments, or -1.
+    """
     if numa_nodes > 1 and any(location.numa is None for location in locations):
-        return f"ranks move between {numa_nodes} NUMA nodes, away from their memory: bind each rank to its cores"
+        return (
+            f"ranks move between {numa_nodes} NUMA nodes, away from their memory: bind each rank "
+            "to its cores"
+        )
     caches = {location.cache for location in locations}
-    text = "ranks are not bound to one last-level cache each" if None in caches else counted(len(caches), "last-level cache")
+    text = (
+        "ranks are not bound to one last-level cache each"
+        if None in caches
+        else counted(len(caches), "last-level cache")
+    )
     if numa_nodes <= 1:
         return f"{text}, 1 NUMA node"
     text = f"{text}, {len({location.numa for location in locations})} of {numa_nodes} NUMA nodes"
@@ -54,7 +77,8 @@ def placement(locations: Sequence[Location], homes: Sequence[int], numa_nodes: i
         return text
     if far := sum(home != location.numa for home, location in zip(homes, locations, strict=True)):
         return (
-            f"{text}; the shared segments of {counted(far, 'rank')} lie on another NUMA node: check the memory policy (numactl)"
+            f"{text}; the shared segments of {counted(far, 'rank')} lie on another NUMA node: "
+            "check the memory policy (numactl)"
         )
     return f"{text}; each rank's shared segments lie on its own NUMA node"
 
@@ -62,14 +86,23 @@ def placement(locations: Sequence[Location], homes: Sequence[int], numa_nodes: i
 def describe(plan: BarrierPlan, locations: Sequence[Location]) -> str:
     """Describe a plan as it works on ranks with these locations."""
     leaders = set(barriers.leaders(plan.groups, locations))
-    groups = "flat" if barriers.NO_LEADER in leaders else f"{counted(len(leaders), 'group')} with a leader"
-    return f"{groups}; every rank folds arrays up to {tuning.format_size(plan.unshared_bytes)} whole"
+    groups = (
+        "flat"
+        if barriers.NO_LEADER in leaders
+        else f"{counted(len(leaders), 'group')} with a leader"
+    )
+    return (
+        f"{groups}; every rank folds arrays up to {tuning.format_size(plan.unshared_bytes)} whole"
+    )
 
 
 def tune(comm: Communicator) -> int:
-    """Time the plans for the barrier of a node, print the times, and cache the best plan. Collective.
+    """Time the plans for the barrier of a node, print the times, and cache the best plan.
 
-    Returns the number of failures: 1 if the cache cannot be written, else 0, also if there is nothing to tune.
+    Collective.
+
+    Returns the number of failures: 1 if the cache cannot be written, else 0, also if there is
+    nothing to tune.
     """
     if comm._memory is None or comm.size <= FEW:
         return 0
@@ -77,10 +110,14 @@ def tune(comm: Communicator) -> int:
     default = barriers.untuned(comm.size)
     distinct: dict[tuple[int, ...], BarrierPlan] = {}
     for groups in (default.groups, *BARRIERS):
-        distinct.setdefault(tuple(barriers.leaders(groups, locations)), default._replace(groups=groups))
+        distinct.setdefault(
+            tuple(barriers.leaders(groups, locations)), default._replace(groups=groups)
+        )
     plans = list(distinct.values())
     times = [plan_times(comm, plans, nbytes) for nbytes in GROUP_SIZES]
-    ratios = [statistics.geometric_mean(row[i] / row[0] for row in times) for i in range(len(plans))]
+    ratios = [
+        statistics.geometric_mean(row[i] / row[0] for row in times) for i in range(len(plans))
+    ]
     best = plans[ratios.index(min(ratios))] if min(ratios) <= GAIN else default
 
     ways = [best._replace(unshared_bytes=nbytes) for nbytes in (barriers.SHORT_BYTES, 0)]
@@ -92,7 +129,9 @@ def tune(comm: Communicator) -> int:
         _show("the barrier's groups", [plan.groups for plan in plans], GROUP_SIZES, times)
         _show("what a rank folds", ["the whole array", "one part"], FOLD_SIZES, fold_times)
         print(f"\nbarrier: {describe(best, locations)}")
-    return tuning.save_to_cache(comm, lambda: barriers.save(best, comm.size), staging.key(comm.size))
+    return tuning.save_to_cache(
+        comm, lambda: barriers.save(best, comm.size), staging.key(comm.size)
+    )
 
 
 def plan_times(comm: Communicator, plans: Sequence[BarrierPlan], nbytes: int) -> list[float]:
@@ -110,7 +149,18 @@ def plan_times(comm: Communicator, plans: Sequence[BarrierPlan], nbytes: int) ->
     return [statistics.median(samples) for samples in times]
 
 
-def _show(subject: str, names: Sequence[str], sizes: Sequence[int], times: Sequence[Sequence[float]]) -> None:
-    print(f"\nmicroseconds of an all-reduce, by {subject}\n\n| bytes | {' | '.join(names)} |\n|{'---|' * (len(names) + 1)}")
+def _show(
+    subject: str, names: Sequence[str], sizes: Sequence[int], times: Sequence[Sequence[float]]
+) -> None:
+    print(
+        "\n"
+        f"microseconds of an all-reduce, by {subject}\n"
+        "\n"
+        f"| bytes | {' | '.join(names)} |\n"
+        f"|{'---|' * (len(names) + 1)}"
+    )
     for nbytes, row in zip(sizes, times, strict=True):
-        print(f"| {tuning.format_size(nbytes)} | {' | '.join(f'{1e6 * seconds:,.1f}' for seconds in row)} |")
+        print(
+            f"| {tuning.format_size(nbytes)} | "
+            f"{' | '.join(f'{1e6 * seconds:,.1f}' for seconds in row)} |"
+        )

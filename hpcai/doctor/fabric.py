@@ -21,7 +21,12 @@ PACKAGES = ("mpich", "openmpi", "impi-rt")
 DEVICE_FILES = ("/dev/infiniband/uverbs", "/dev/cxi", "/dev/hfi1")
 """How the paths begin that a library opens to use an adapter."""
 
-PROVIDER_VARIABLES = ("FI_PROVIDER", "I_MPI_OFI_PROVIDER", "MPIR_CVAR_OFI_USE_PROVIDER", "OMPI_MCA_mtl_ofi_provider_include")
+PROVIDER_VARIABLES = (
+    "FI_PROVIDER",
+    "I_MPI_OFI_PROVIDER",
+    "MPIR_CVAR_OFI_USE_PROVIDER",
+    "OMPI_MCA_mtl_ofi_provider_include",
+)
 """The variables that choose libfabric's provider."""
 
 WITHOUT_FABRIC = {
@@ -35,7 +40,8 @@ WITHOUT_FABRIC = {
 class MpiOnHost(NamedTuple):
     """What a rank sees of its MPI library.
 
-    removal: the command that removes the library if it is a package of the Python environment; else empty.
+    removal: the command that removes the library if it is a package of the Python environment; else
+    empty.
     tcp_variables: the variables that limit it to TCP.
     has_device_open: whether the process has opened an adapter.
     """
@@ -54,35 +60,52 @@ def findings(comm: Communicator) -> Iterator[Finding]:
     if fabrics:
         verdict = judge(fabrics, inspect(), len(comm.layout.nodes))
     elif is_first and some_host_has_one:
-        verdict = "no active adapter, unlike other hosts: exclude the host, and tell the site", False
+        verdict = (
+            "no active adapter, unlike other hosts: exclude the host, and tell the site",
+            False,
+        )
     elif is_first:
         verdict = "no active adapter of InfiniBand, Slingshot, Omni-Path, EFA or RoCE", True
     yield from by_hosts(comm, "fabric", verdict)
 
 
 def judge(fabrics: list[host.FabricAdapter], mpi: MpiOnHost, nodes: int) -> Verdict:
-    """Describe whether MPI uses a host's adapters. A job on one node needs none, so it only gets the advice."""
+    """Describe whether MPI uses a host's adapters.
+
+    A job on one node needs none, so it only gets the advice.
+    """
     kind = fabrics[0].kind
     fabric = f"{kind} ({', '.join(adapter.device for adapter in fabrics if adapter.kind == kind)})"
     build = mismatch.site_mpi_command()
     problems = []
     if mpi.removal:
-        effect = "may use it without the site's drivers and settings" if mpi.has_device_open else "does not use it"
+        effect = (
+            "may use it without the site's drivers and settings"
+            if mpi.has_device_open
+            else "does not use it"
+        )
         problems.append(
-            f"MPI is a package of this Python environment, and {effect}: `module load` the site's MPI, run "
-            f"`{mpi.removal}; {build}`, and start with the site's launcher"
+            f"MPI is a package of this Python environment, and {effect}: `module load` the site's "
+            f"MPI, run `{mpi.removal}; {build}`, and start with the site's launcher"
         )
     if mpi.tcp_variables:
         names = " ".join(mpi.tcp_variables)
-        problems.append(f"the environment limits MPI to TCP: run `unset {names}`, or drop the launcher's option that sets it")
+        problems.append(
+            f"the environment limits MPI to TCP: run `unset {names}`, or drop the launcher's "
+            "option that sets it"
+        )
     if not problems and not mpi.has_device_open and nodes > 1:
         problems.append(
-            f"MPI has not opened it, so it sends over TCP: `module load` an MPI that is built for {kind} and run `{build}`; "
-            "a container needs the host's MPI and its device files"
+            "MPI has not opened it, so it sends over TCP: `module load` an MPI that is built for "
+            f"{kind} and run `{build}`; a container needs the host's MPI and its device files"
         )
     if problems:
         return f"{fabric} is active, but {'; and '.join(problems)}", nodes == 1
-    return f"{fabric}, {'which MPI has opened' if mpi.has_device_open else 'which one node does not need'}", True
+    return (
+        f"{fabric}, "
+        f"{'which MPI has opened' if mpi.has_device_open else 'which one node does not need'}",
+        True,
+    )
 
 
 def inspect() -> MpiOnHost:
@@ -96,7 +119,9 @@ def inspect() -> MpiOnHost:
 
 
 def removal(libraries: set[Path]) -> str:
-    """Return the command that removes the package of this Python environment which holds one of the libraries; else empty."""
+    """Return the command that removes the package of this Python environment which holds one of the
+    libraries; else empty.
+    """
     from importlib import metadata  # only one rank of a node pays for its files
 
     prefix = Path(sys.prefix).resolve()
@@ -105,7 +130,9 @@ def removal(libraries: set[Path]) -> str:
         if is_of_conda and any(library.is_relative_to(prefix) for library in libraries):
             return f"conda remove --force {package} mpi4py"
         with contextlib.suppress(metadata.PackageNotFoundError):
-            files = [file for file in metadata.files(package) or () if file.name.startswith("libmpi")]
+            files = [
+                file for file in metadata.files(package) or () if file.name.startswith("libmpi")
+            ]
             if libraries & {Path(file.locate()).resolve() for file in files}:
                 return f"pip uninstall {package}"
     return ""
@@ -117,16 +144,27 @@ def tcp_variables(variables: Mapping[str, str]) -> list[str]:
     >>> tcp_variables({"UCX_TLS": "tcp,self", "FI_PROVIDER": "^tcp"})
     ['UCX_TLS']
     """
-    names = [name for name in (*PROVIDER_VARIABLES, "UCX_TLS") if _lists_only_sockets(variables.get(name, ""))]
-    if variables.get("OMPI_MCA_pml") == "ob1" and _lists_only_sockets(variables.get("OMPI_MCA_btl", "")):
+    names = [
+        name
+        for name in (*PROVIDER_VARIABLES, "UCX_TLS")
+        if _lists_only_sockets(variables.get(name, ""))
+    ]
+    if variables.get("OMPI_MCA_pml") == "ob1" and _lists_only_sockets(
+        variables.get("OMPI_MCA_btl", "")
+    ):
         names += ["OMPI_MCA_pml", "OMPI_MCA_btl"]  # Open MPI's other layers for messages ignore btl
     return names
 
 
 def _lists_only_sockets(value: str) -> bool:
-    """value: transports with commas or semicolons. A list that begins with ^ excludes them, and gives False."""
+    """value: transports with commas or semicolons.
+
+    A list that begins with ^ excludes them, and gives False.
+    """
     transports = set(re.split(r"[,;] *", value.lower()))
-    return transports <= WITHOUT_FABRIC and not transports.isdisjoint(("tcp", "sockets", "udp", "net"))
+    return transports <= WITHOUT_FABRIC and not transports.isdisjoint(
+        ("tcp", "sockets", "udp", "net")
+    )
 
 
 def _open_files() -> Iterable[str]:

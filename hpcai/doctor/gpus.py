@@ -1,9 +1,12 @@
-"""Trials of GPU transfers between ranks. `hpcai.doctor` runs each trial as a separate job, since an unsupported path may crash.
+"""Trials of GPU transfers between ranks.
+
+`hpcai.doctor` runs each trial as a separate job, since an unsupported path may crash.
 
     mpirun -n 2 python -m hpcai.doctor.gpus node    # ranks of a node address each other's GPUs
     srun -N 2 -n 2 python -m hpcai.doctor.gpus mpi  # the MPI library takes addresses of GPUs
 
-The trial of MPI caches its own result: "no" before each risky part, and "yes" after it. So it can be started by hand too.
+The trial of MPI caches its own result: "no" before each risky part, and "yes" after it. So it can
+be started by hand too.
 """
 
 from __future__ import annotations
@@ -42,7 +45,9 @@ from hpcai.errors import HpcaiError, UsageError
 from hpcai.ops.gpu import device
 
 SIZES = (8, 1 << 12, 1 << 17, 1 << 24)
-"""Bytes of the arrays of a trial. MPI libraries use different protocols for short and long messages."""
+"""Bytes of the arrays of a trial. MPI libraries use different protocols for short and long
+messages.
+"""
 
 TRIAL_S = 90
 """How long a trial may take; the first use of a GPU compiles kernels."""
@@ -66,12 +71,17 @@ DEVICE_FILES = Path("/dev")
 
 
 def findings(comm: Communicator) -> Iterator[Finding]:
-    """Yield (name, description, ok), equal on all ranks; without a GPU only one finding. Collective."""
+    """Yield (name, description, ok), equal on all ranks; without a GPU only one finding.
+
+    Collective.
+    """
     description, xp = _local_gpu(comm.split_by_node().rank)
     absent = votes.first(comm, description if xp is None else None)
     if absent is not None:
         if votes.any_true(comm, xp is not None):
-            hosts = comm.allreduce_object({socket.gethostname()} if xp is None else set(), operator.or_)
+            hosts = comm.allreduce_object(
+                {socket.gethostname()} if xp is None else set(), operator.or_
+            )
             absent = f"not on all ranks: {absent} (on {host_list(hosts)})"
         yield "GPU", absent, True
         return
@@ -81,16 +91,24 @@ def findings(comm: Communicator) -> Iterator[Finding]:
     if votes.any_true(comm, len(votes.distinct(comm.split_by_node(), accessible_gpus())) > 1):
         yield (
             "  visible GPUs",
-            "expected a node's ranks to have access to the same GPUs, got different ones: cgroups or containers isolate them, "
-            "which blocks CUDA IPC; request GPUs by --gpus-per-node, or use one container a node",
+            "expected a node's ranks to have access to the same GPUs, got different ones: cgroups "
+            "or containers isolate them, which blocks CUDA IPC; request GPUs by --gpus-per-node, "
+            "or use one container a node",
             False,
         )
     node_names = comm.allreduce_object([trial_job.node_name(launch().name, os.environ)], _first_two)
     yield "  between ranks", *comm.on_root(lambda: _node(trial("node", node_names[:1])))
     if is_encrypted(comm.transport):
-        yield "  GPUs and MPI", "the job encrypts its messages, so between nodes arrays go through pinned memory", True
+        yield (
+            "  GPUs and MPI",
+            "the job encrypts its messages, so between nodes arrays go through pinned memory",
+            True,
+        )
     else:
-        yield "  GPUs and MPI", *comm.on_root(lambda: _mpi(trial("mpi", node_names), comm.transport.describe()))
+        yield (
+            "  GPUs and MPI",
+            *comm.on_root(lambda: _mpi(trial("mpi", node_names), comm.transport.describe())),
+        )
 
 
 def _first_two(a: list[str], b: list[str]) -> list[str]:
@@ -98,7 +116,10 @@ def _first_two(a: list[str], b: list[str]) -> list[str]:
 
 
 def accessible_gpus() -> tuple[str, ...]:
-    """Return the device files of the GPUs that this rank may open. CUDA IPC depends on these, not on CUDA_VISIBLE_DEVICES."""
+    """Return the device files of the GPUs that this rank may open.
+
+    CUDA IPC depends on these, not on CUDA_VISIBLE_DEVICES.
+    """
     names = []
     for path in sorted(DEVICE_FILES.glob("nvidia[0-9]*")):
         with contextlib.suppress(OSError):  # a cgroup leaves the file visible and denies the open
@@ -108,7 +129,9 @@ def accessible_gpus() -> tuple[str, ...]:
 
 
 def _local_gpu(local_rank: int) -> tuple[str, Any]:
-    """Return a description of this rank's GPU and its array library; or the reason why there is no GPU, and None."""
+    """Return a description of this rank's GPU and its array library; or the reason why there is no
+    GPU, and None.
+    """
     try:
         xp = device.gpu(local_rank)
     except UsageError as error:
@@ -119,12 +142,19 @@ def _local_gpu(local_rank: int) -> tuple[str, Any]:
 def describe(xp: Any) -> str:
     """Return the current GPU's name, with the versions of its driver and of cupy."""
     driver = xp.cuda.runtime.driverGetVersion()
-    return f"{device.describe(xp)}; driver for CUDA {driver // 1000}.{driver % 1000 // 10}, cupy {xp.__version__}"
+    return (
+        f"{device.describe(xp)}; driver for CUDA {driver // 1000}.{driver % 1000 // 10}, cupy "
+        f"{xp.__version__}"
+    )
 
 
 def _node(outcome: Mapping[str, Any]) -> tuple[str, bool]:
     if outcome.get("directly"):
-        return f"a node's ranks address each other's GPUs (16 MiB reduced on 2 ranks in {1e3 * outcome['seconds']:.2f} ms)", True
+        return (
+            "a node's ranks address each other's GPUs (16 MiB reduced on 2 ranks in "
+            f"{1e3 * outcome['seconds']:.2f} ms)",
+            True,
+        )
     return f"arrays go through pinned memory of the hosts: {outcome['why']}", True
 
 
@@ -134,22 +164,34 @@ def _mpi(outcome: Mapping[str, Any], name: str) -> tuple[str, bool]:
     where = " and ".join(outcome["hosts"])
     where = f"between {where}" if len(outcome["hosts"]) > 1 else f"on {where}"
     if not outcome.get("directly"):
-        verdict = f"does not take addresses of GPUs {where} ({outcome['why']}): pinned memory instead"
+        verdict = (
+            f"does not take addresses of GPUs {where} ({outcome['why']}): pinned memory instead"
+        )
     elif outcome.get("collectives"):
         verdict = f"takes addresses of GPUs {where}"
     else:
-        verdict = f"takes addresses of GPUs {where}, in messages only, which is all that hpcai needs"
+        verdict = (
+            f"takes addresses of GPUs {where}, in messages only, which is all that hpcai needs"
+        )
     if "not_kept" in outcome:
-        cached = f"which could not be kept ({outcome['not_kept']}); set HPCAI_CACHE to a folder that all nodes see"
+        cached = (
+            f"which could not be kept ({outcome['not_kept']}); set HPCAI_CACHE to a folder that "
+            "all nodes see"
+        )
     elif len(outcome["hosts"]) > 1:
         cached = "HPCAI_GPU_MPI=auto now uses this result"
     else:
-        cached = "to use that between nodes, start the doctor on 2 nodes" if outcome.get("directly") else "the fabric may differ"
+        cached = (
+            "to use that between nodes, start the doctor on 2 nodes"
+            if outcome.get("directly")
+            else "the fabric may differ"
+        )
     return f"{name} {verdict}; {cached}", True
 
 
 def trial(path: str, hosts: Sequence[str]) -> dict[str, Any]:
-    """Run a trial as a separate job on 2 ranks of one or two hosts, and return all that it has reported before it ended.
+    """Run a trial as a separate job on 2 ranks of one or two hosts, and return all that it has
+    reported before it ended.
 
     The key `why` explains a failure.
     """
@@ -188,10 +230,15 @@ def _await_end(process: subprocess.Popen[str]) -> tuple[str, str]:
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(END_S)
         process.kill()
-        return (error.stdout or b"").decode(errors="replace"), f"a trial did not end within {TRIAL_S} s"
+        return (error.stdout or b"").decode(
+            errors="replace"
+        ), f"a trial did not end within {TRIAL_S} s"
     lines = [line for line in errors.splitlines() if line.strip()] or ["no message"]
     cause = next(filter(CAUSE.search, lines), lines[-1])
-    return printed, f"a trial ended with exit code {process.returncode}: {one_line(RuntimeError(cause))}"
+    return (
+        printed,
+        f"a trial ended with exit code {process.returncode}: {one_line(RuntimeError(cause))}",
+    )
 
 
 def main(path: str) -> int:
@@ -248,7 +295,10 @@ def _require_equal(comm: Communicator, x: Array, expected: Array, name: str) -> 
 
 
 def _try_transfers(comm: Communicator, xp: Any) -> float:
-    """Send and reduce arrays of all SIZES, and return the seconds of the last all-reduce. Raises: HpcaiError (wrong values)."""
+    """Send and reduce arrays of all SIZES, and return the seconds of the last all-reduce.
+
+    Raises: HpcaiError (wrong values).
+    """
     other = 1 - comm.rank
     seconds = 0.0
     for nbytes in SIZES:

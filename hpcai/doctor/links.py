@@ -1,4 +1,6 @@
-"""The link between nodes: the share of its speed that an all-reduce uses, and what limits that share."""
+"""The link between nodes: the share of its speed that an all-reduce uses, and what limits that
+share.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +18,18 @@ from hpcai.comm.launch import host
 from hpcai.doctor import tuning
 
 SIZES, LONG_S, TURNS = (1 << 20, 1 << 22, 1 << 24, 1 << 26), 0.05, 3
-"""The array grows through these bytes until an all-reduce takes LONG_S seconds. The best of TURNS turns counts."""
+"""The array grows through these bytes until an all-reduce takes LONG_S seconds.
+
+The best of TURNS turns counts.
+"""
 
 FULL = 0.7
 """From this share on, the link counts as the limit."""
 
 
 class LinkUse(NamedTuple):
-    """The bits per second that leave each node in an all-reduce of `nbytes`, and if ranks only send and receive.
+    """The bits per second that leave each node in an all-reduce of `nbytes`, and if ranks only send
+    and receive.
 
     carriers: the ranks of a node that use the link in that all-reduce.
     """
@@ -38,12 +44,16 @@ def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
     """Yield the doctor's lines on the link; none for one node. Collective."""
     if comm.selection().shape.nodes > 1:
         rate, interface = comm.allreduce_object(host.fastest_link(), min)
-        for name, text in zip(("link", "  limit"), describe(measure(comm), rate, interface), strict=False):
+        for name, text in zip(
+            ("link", "  limit"), describe(measure(comm), rate, interface), strict=False
+        ):
             yield name, text, True
 
 
 def measure(comm: Communicator) -> LinkUse:
-    """Time a long all-reduce, and plain transfers of as many bytes by the same ranks. Collective; equal on all ranks.
+    """Time a long all-reduce, and plain transfers of as many bytes by the same ranks.
+
+    Collective; equal on all ranks.
 
     Of an array of n bytes at least 2n(N-1)/N must leave each of N nodes, and only these count.
     """
@@ -54,7 +64,11 @@ def measure(comm: Communicator) -> LinkUse:
         reduce()  # connects
         if tuning.seconds_of(comm, reduce, 1) > LONG_S:
             break
-    algorithm = comm._preferred if comm._preferred != "auto" else cost_model.choose(nbytes, shape, constants)
+    algorithm = (
+        comm._preferred
+        if comm._preferred != "auto"
+        else cost_model.choose(nbytes, shape, constants)
+    )
     carriers = table.rails(comm.layout, Call("allreduce", x.size, x.itemsize), algorithm)
     local_rank = comm.split_by_node().rank
     rail = comm.split(local_rank if local_rank < carriers else None)
@@ -65,18 +79,27 @@ def measure(comm: Communicator) -> LinkUse:
                 rail.allgather(x[: x.size // carriers], algorithm="ring")
 
     transfer()
-    seconds = np.min([[tuning.seconds_of(comm, side, 1) for side in (reduce, transfer)] for _ in range(TURNS)], 0)
+    seconds = np.min(
+        [[tuning.seconds_of(comm, side, 1) for side in (reduce, transfer)] for _ in range(TURNS)], 0
+    )
     allreduce, plain = 16 * nbytes * (shape.nodes - 1) / shape.nodes / seconds
     return LinkUse(nbytes, allreduce, plain, carriers)
 
 
 def describe(use: LinkUse, rate: float, interface: str) -> list[str]:
-    """Return the share of the link in words, and advice if it is small. rate: the link's bits per second, 0 if unknown.
+    """Return the share of the link in words, and advice if it is small.
+
+    rate: the link's bits per second, 0 if unknown.
 
     A virtual interface reports any rate, so a rate that the measurement exceeds counts as unknown.
     """
-    text = f"an all-reduce of {tuning.format_size(use.nbytes)} sends {_gbit(use.allreduce)} from each node"
-    carriers = "1 rank of a node carries" if use.carriers == 1 else f"{use.carriers} ranks of a node carry"
+    text = (
+        f"an all-reduce of {tuning.format_size(use.nbytes)} sends {_gbit(use.allreduce)} from each "
+        "node"
+    )
+    carriers = (
+        "1 rank of a node carries" if use.carriers == 1 else f"{use.carriers} ranks of a node carry"
+    )
     plain = f"{use.allreduce / use.plain:.0%} of plain transfers ({_gbit(use.plain)}); {carriers}"
     if max(use.allreduce, use.plain) > 1.05 * rate:
         return [f"{text}, {plain}; the link's own speed is unknown"]
@@ -84,8 +107,16 @@ def describe(use: LinkUse, rate: float, interface: str) -> list[str]:
     if use.allreduce >= FULL * rate:
         return [line]
     if use.plain >= FULL * rate:
-        return [line, "the work on the nodes: try --tune, and arrays from comm.split_by_node().symmetric_empty"]
-    return [line, "the cores that carry, or a slower link on the way: try more ranks on each node, bound to cores"]
+        return [
+            line,
+            "the work on the nodes: try --tune, and arrays from "
+            "comm.split_by_node().symmetric_empty",
+        ]
+    return [
+        line,
+        "the cores that carry, or a slower link on the way: try more ranks on each node, bound to "
+        "cores",
+    ]
 
 
 def _gbit(bits_per_s: float) -> str:

@@ -1,4 +1,5 @@
-"""How a site has set up the ranks of each node: their cores, /dev/shm, descriptors, and the file system of their imports.
+"""How a site has set up the ranks of each node: their cores, /dev/shm, descriptors, and the file
+system of their imports.
 
 Each check is a function from facts to a verdict. One rank of each node gathers the facts.
 """
@@ -25,26 +26,52 @@ from hpcai.doctor.verdicts import Finding, Verdict, by_hosts
 SHARED_MEMORY = "/dev/shm"
 
 MIN_SHARED_BYTES = 16 << 20
-"""An allowance in /dev/shm for a rank's segments of MPI. hpcai's own shared memory normally lies elsewhere."""
+"""An allowance in /dev/shm for a rank's segments of MPI.
+
+hpcai's own shared memory normally lies elsewhere.
+"""
 
 OWN_DESCRIPTORS = 128
-"""An allowance for a rank's files, and for the descriptors of MPI that do not depend on the job's size."""
+"""An allowance for a rank's files, and for the descriptors of MPI that do not depend on the job's
+size.
+"""
 
 SLOW_IMPORTS_S = 10.0
 
 MANY_RANKS = 512
-"""From so many ranks on, imports from a shared file system get advice even if they were fast this time."""
+"""From so many ranks on, imports from a shared file system get advice even if they were fast this
+time.
+"""
 
-NETWORK_MOUNTS = ("lustre", "gpfs", "nfs", "dvs", "beegfs", "panfs", "ceph", "wekafs", "cifs", "fuse.glusterfs", "fuse.daos")
-"""How the kernel's names of network file systems begin. Other FUSE mounts may be a container's image."""
+NETWORK_MOUNTS = (
+    "lustre",
+    "gpfs",
+    "nfs",
+    "dvs",
+    "beegfs",
+    "panfs",
+    "ceph",
+    "wekafs",
+    "cifs",
+    "fuse.glusterfs",
+    "fuse.daos",
+)
+"""How the kernel's names of network file systems begin.
+
+Other FUSE mounts may be a container's image.
+"""
 
 STAGING = (
-    "copy the environment to the nodes' own disks: `export HPCAI_STAGE=/tmp` in slurm/site.sh, or `python -m hpcai.stage /tmp`"
+    "copy the environment to the nodes' own disks: `export HPCAI_STAGE=/tmp` in slurm/site.sh, or "
+    "`python -m hpcai.stage /tmp`"
 )
 
 
 class NodeCores(NamedTuple):
-    """The processors of a node. cpus: the logical processors that the job may use. threads: those of one core."""
+    """The processors of a node.
+
+    cpus: the logical processors that the job may use. threads: those of one core.
+    """
 
     cpus: int
     threads: int
@@ -52,47 +79,75 @@ class NodeCores(NamedTuple):
 
 
 def findings(comm: Communicator) -> Iterator[Finding]:
-    """Yield (name, description, ok) for the fabric and for each check of this module, equal on all ranks. Collective."""
+    """Yield (name, description, ok) for the fabric and for each check of this module, equal on all
+    ranks.
+
+    Collective.
+    """
     node = comm.split_by_node()
     nodes = len(comm.layout.nodes)
     yield from fabric.findings(comm)
     masks = node.gather_object(frozenset(os.sched_getaffinity(0)))
     checks: dict[str, Verdict | None] = dict.fromkeys(("binding", SHARED_MEMORY, "descriptors"))
     if masks is not None:
-        cores = NodeCores(host.node_cores(), topology.threads_per_core(), len(topology.numa_nodes()))
-        checks["binding"] = binding(masks, cores, nodes, binding_command(comm.transport.describe(), cores, node.size))
+        cores = NodeCores(
+            host.node_cores(), topology.threads_per_core(), len(topology.numa_nodes())
+        )
+        checks["binding"] = binding(
+            masks, cores, nodes, binding_command(comm.transport.describe(), cores, node.size)
+        )
         checks[SHARED_MEMORY] = shared_memory_size(*_shared_bytes(), node.size)
-        checks["descriptors"] = descriptors(*resource.getrlimit(resource.RLIMIT_NOFILE), comm.layout.largest, nodes)
+        checks["descriptors"] = descriptors(
+            *resource.getrlimit(resource.RLIMIT_NOFILE), comm.layout.largest, nodes
+        )
     for name, verdict in checks.items():
         yield from by_hosts(comm, name, verdict)
-    slowest = comm.allreduce_object((job.loading_s() or 0.0, socket.gethostname(), file_system(Path(sys.prefix))), max)
+    slowest = comm.allreduce_object(
+        (job.loading_s() or 0.0, socket.gethostname(), file_system(Path(sys.prefix))), max
+    )
     yield "imports", *imports(*slowest, comm.size)
 
 
 def binding(masks: Sequence[frozenset[int]], cores: NodeCores, nodes: int, command: str) -> Verdict:
-    """Describe how the ranks of a node are bound. masks: each rank's logical processors. command: one that binds them well."""
+    """Describe how the ranks of a node are bound.
+
+    masks: each rank's logical processors. command: one that binds them well.
+    """
     ranks = len(masks)
     used = len(frozenset[int]().union(*masks))
     advice = f"start with `{command}`"
     overlap = sum(map(len, masks)) > used
     if overlap and ranks > cores.cpus:
-        return f"{counted(ranks, 'rank')} share {counted(cores.cpus, 'processor')}: start fewer ranks on a node", True
+        return (
+            f"{counted(ranks, 'rank')} share {counted(cores.cpus, 'processor')}: start fewer "
+            "ranks on a node",
+            True,
+        )
     for mask in sorted(set(masks), key=lambda mask: (len(mask), sorted(mask))):
         if (inside := sum(other <= mask for other in masks)) > len(mask):
-            crowd = f"{counted(inside, 'rank')} are bound to the same {counted(len(mask), 'processor')}"
+            crowd = (
+                f"{counted(inside, 'rank')} are bound to the same {counted(len(mask), 'processor')}"
+            )
             return f"{crowd} of {cores.cpus}: {advice}", False
     if overlap:
-        if min(map(len, masks)) >= cores.cpus:  # on several NUMA nodes they leave their memory behind
+        if min(map(len, masks)) >= cores.cpus:
+            # on several NUMA nodes they leave their memory behind
             return f"ranks are not bound to cores: {advice}", nodes == 1 or cores.numa_nodes <= 1
-        return f"the cores of ranks overlap: {advice}", nodes == 1 or len(set(masks)) <= max(1, cores.numa_nodes)
+        return f"the cores of ranks overlap: {advice}", nodes == 1 or len(set(masks)) <= max(
+            1, cores.numa_nodes
+        )
     if 2 * used <= cores.cpus // cores.threads:
         return f"ranks are bound to {used} of {cores.cpus} processors; to use all, {advice}", True
     return "each rank has cores of its own", True
 
 
 def binding_command(library: str, cores: NodeCores, ranks: int) -> str:
-    """Return the options of this job's launcher that give each of a node's ranks an equal share of the cores."""
-    row = launcher.row_of(launcher.launch().name) or (launcher.OPEN_MPI if "Open MPI" in library else launcher.HYDRA)
+    """Return the options of this job's launcher that give each of a node's ranks an equal share of
+    the cores.
+    """
+    row = launcher.row_of(launcher.launch().name) or (
+        launcher.OPEN_MPI if "Open MPI" in library else launcher.HYDRA
+    )
     if row is launcher.HYDRA and "Intel" in library:
         return "mpiexec -genv I_MPI_PIN 1 -genv I_MPI_PIN_DOMAIN auto"
     cpus = max(1, cores.cpus // ranks)
@@ -107,9 +162,9 @@ def shared_memory_size(free_bytes: int, memory_bytes: int, ranks: int) -> Verdic
         return "has room for MPI's segments", True
     wanted = f"{max(1, memory_bytes // 2 >> 30)}g"
     text = (
-        f"only {in_bytes(free_bytes)} are free for {counted(ranks, 'rank')}, so MPI may crash with a bus error: "
-        f"delete your old files there, start the container with `--shm-size={wanted}`, "
-        f"or ask the site for `mount -o remount,size={wanted} /dev/shm`"
+        f"only {in_bytes(free_bytes)} are free for {counted(ranks, 'rank')}, so MPI may crash "
+        "with a bus error: delete your old files there, start the container with "
+        f"`--shm-size={wanted}`, or ask the site for `mount -o remount,size={wanted} /dev/shm`"
     )
     return text, False
 
@@ -125,9 +180,11 @@ def _shared_bytes() -> tuple[int, int]:
 
 
 def descriptors(soft: int, hard: int, ranks: int, nodes: int) -> Verdict:
-    """Describe the limit on a rank's open files, in a job of so many nodes with up to so many ranks.
+    """Describe the limit on a rank's open files, in a job of so many nodes with up to so many
+    ranks.
 
-    MPI may have two descriptors for each rank of the node and, over TCP, for each node; a stall report adds its connections.
+    MPI may have two descriptors for each rank of the node and, over TCP, for each node; a stall
+    report adds its connections.
     """
     needed = OWN_DESCRIPTORS + 2 * (ranks + nodes) + min(ASKERS, ranks + nodes)
     if soft == resource.RLIM_INFINITY or soft >= needed:
@@ -142,11 +199,21 @@ def descriptors(soft: int, hard: int, ranks: int, nodes: int) -> Verdict:
 
 
 def imports(seconds: float, slowest_host: str, kind: str, ranks: int) -> Verdict:
-    """Describe the time before MPI started on the slowest rank. kind: the file system of its Python environment."""
-    took = f"took {seconds:.1f} s on the slowest rank ({slowest_host})" if seconds else "were not timed"
+    """Describe the time before MPI started on the slowest rank.
+
+    kind: the file system of its Python environment.
+    """
+    took = (
+        f"took {seconds:.1f} s on the slowest rank ({slowest_host})"
+        if seconds
+        else "were not timed"
+    )
     text = f"{took}, from {kind or 'an unknown file system'}"
     if kind.startswith(NETWORK_MOUNTS) and (seconds >= SLOW_IMPORTS_S or ranks >= MANY_RANKS):
         return f"{text}; {STAGING}", seconds < SLOW_IMPORTS_S
     if seconds >= SLOW_IMPORTS_S:
-        return f"{text}; if that lies on a shared file system, as a container's image may, {STAGING}", True
+        return (
+            f"{text}; if that lies on a shared file system, as a container's image may, {STAGING}",
+            True,
+        )
     return text, True

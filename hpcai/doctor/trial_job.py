@@ -1,4 +1,5 @@
-"""Starts a job of 2 ranks from within a running job, on one or two of its nodes, so that its crash ends nothing else.
+"""Starts a job of 2 ranks from within a running job, on one or two of its nodes, so that its crash
+ends nothing else.
 
 The launcher is the running job's. The row of PALS follows its documentation, and was never run.
 """
@@ -16,9 +17,20 @@ from hpcai.comm.launch import launcher
 
 LAUNCHER_PREFIXES = (
     *("PMI", "MPI_LOCAL", "HYDI_", "SLURM_", "SRUN_", "PALS_", "FLUX_", "PRTE_LAUNCHED"),
-    *("OMPI_COMM_", "OMPI_UNIVERSE_", "OMPI_FIRST_", "OMPI_APP_", "OMPI_NUM_", "OMPI_MCA_orte_", "OMPI_MCA_ess"),
+    *(
+        "OMPI_COMM_",
+        "OMPI_UNIVERSE_",
+        "OMPI_FIRST_",
+        "OMPI_APP_",
+        "OMPI_NUM_",
+        "OMPI_MCA_orte_",
+        "OMPI_MCA_ess",
+    ),
 )
-"""Prefixes of the variables that describe the running job and this rank. The new job must not inherit them."""
+"""Prefixes of the variables that describe the running job and this rank.
+
+The new job must not inherit them.
+"""
 
 ALLOCATION_VARIABLES = (
     *("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_CLUSTER_NAME", "SLURM_NETWORK", "SLURM_MPI_TYPE"),
@@ -34,7 +46,18 @@ OPEN_MPI_SETTINGS = {
 }
 """Open MPI needs these variables to start 2 ranks in a container, or on one core."""
 
-FORWARDED_PREFIXES = ("PATH", "LD_", "PYTHON", "HPCAI_", "XDG_CACHE_HOME", "CUDA_HOME", "CUDA_PATH", "CUPY_", "UCX_", *SETTINGS)
+FORWARDED_PREFIXES = (
+    "PATH",
+    "LD_",
+    "PYTHON",
+    "HPCAI_",
+    "XDG_CACHE_HOME",
+    "CUDA_HOME",
+    "CUDA_PATH",
+    "CUPY_",
+    "UCX_",
+    *SETTINGS,
+)
 """The variables that Open MPI is told to pass on, since it passes none by ssh."""
 
 STEP_WAIT_S = 20
@@ -42,24 +65,52 @@ STEP_WAIT_S = 20
 
 
 def node_name(launched_by: str, variables: Mapping[str, str]) -> str:
-    """Return the name by which the launcher knows this node. mpirun may copy the first node's $SLURMD_NODENAME to all ranks."""
+    """Return the name by which the launcher knows this node.
+
+    mpirun may copy the first node's $SLURMD_NODENAME to all ranks.
+    """
     if launched_by == launcher.SRUN.name and "SLURMD_NODENAME" in variables:
         return variables["SLURMD_NODENAME"]
     host = socket.gethostname()
     return host.partition(".")[0] if "SLURM_JOB_ID" in variables else host
 
 
-def command(launched_by: str, hosts: Sequence[str], variables: Mapping[str, str]) -> list[str] | None:
-    """Return the launcher and its options for 2 ranks on one or two hosts; None if no launcher is known to do that.
+def command(
+    launched_by: str, hosts: Sequence[str], variables: Mapping[str, str]
+) -> list[str] | None:
+    """Return the launcher and its options for 2 ranks on one or two hosts; None if no launcher is
+    known to do that.
 
     launched_by: the name of the running job's launcher. variables: this rank's environment.
     """
     names = ",".join(hosts)
     if launched_by == launcher.SRUN.name:
-        sharing = ["--overlap", "--overcommit", "--cpu-bind=none", f"--immediate={STEP_WAIT_S}", "--kill-on-bad-exit=1"]
-        return ["srun", *_plugin(variables), *sharing, f"--nodes={len(hosts)}", "--ntasks=2", f"--nodelist={names}"]
+        sharing = [
+            "--overlap",
+            "--overcommit",
+            "--cpu-bind=none",
+            f"--immediate={STEP_WAIT_S}",
+            "--kill-on-bad-exit=1",
+        ]
+        return [
+            "srun",
+            *_plugin(variables),
+            *sharing,
+            f"--nodes={len(hosts)}",
+            "--ntasks=2",
+            f"--nodelist={names}",
+        ]
     if launched_by == launcher.PALS.name:
-        return ["mpiexec", "-n", "2", "--ppn", str(2 // len(hosts)), "--hosts", names, "--no-transfer"]
+        return [
+            "mpiexec",
+            "-n",
+            "2",
+            "--ppn",
+            str(2 // len(hosts)),
+            "--hosts",
+            names,
+            "--no-transfer",
+        ]
     sibling = Path(sys.executable).with_name("mpirun")
     mpirun = str(sibling) if sibling.exists() else shutil.which("mpirun")
     if mpirun is None:
@@ -69,14 +120,37 @@ def command(launched_by: str, hosts: Sequence[str], variables: Mapping[str, str]
     if launched_by == launcher.HYDRA.name:
         return [mpirun, "-n", "2", "-ppn", "1", "-hosts", names]
     if launched_by == launcher.OPEN_MPI.name:
-        forwarded = [word for name in sorted(variables) if name.startswith(FORWARDED_PREFIXES) for word in ("-x", name)]
-        return [mpirun, "-n", "2", "--host", names, "--map-by", "node", "--bind-to", "none", *forwarded]
+        forwarded = [
+            word
+            for name in sorted(variables)
+            if name.startswith(FORWARDED_PREFIXES)
+            for word in ("-x", name)
+        ]
+        return [
+            mpirun,
+            "-n",
+            "2",
+            "--host",
+            names,
+            "--map-by",
+            "node",
+            "--bind-to",
+            "none",
+            *forwarded,
+        ]
     return None
 
 
-def environment(launched_by: str, hosts: Sequence[str], variables: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment for `command`. An mpirun for one host gets no allocation, so that it stays on this node."""
-    kept = {name: value for name, value in variables.items() if not name.startswith(LAUNCHER_PREFIXES)}
+def environment(
+    launched_by: str, hosts: Sequence[str], variables: Mapping[str, str]
+) -> dict[str, str]:
+    """Return the environment for `command`.
+
+    An mpirun for one host gets no allocation, so that it stays on this node.
+    """
+    kept = {
+        name: value for name, value in variables.items() if not name.startswith(LAUNCHER_PREFIXES)
+    }
     if launched_by == launcher.SRUN.name or len(hosts) > 1:
         kept |= {name: variables[name] for name in ALLOCATION_VARIABLES if name in variables}
         kept["SLURM_OVERLAP"] = "1"  # the running job holds all resources
@@ -84,8 +158,12 @@ def environment(launched_by: str, hosts: Sequence[str], variables: Mapping[str, 
 
 
 def _plugin(variables: Mapping[str, str]) -> list[str]:
-    """Return srun's option for the running step's MPI plugin. Without it, $SLURM_MPI_TYPE or the site's default counts."""
-    if "SLURM_MPI_TYPE" in variables or "PALS_APID" in variables:  # Cray's plugin sets PMI's variables too
+    """Return srun's option for the running step's MPI plugin.
+
+    Without it, $SLURM_MPI_TYPE or the site's default counts.
+    """
+    if "SLURM_MPI_TYPE" in variables or "PALS_APID" in variables:
+        # Cray's plugin sets PMI's variables too
         return []
     if "PMIX_RANK" in variables:
         return ["--mpi=pmix"]

@@ -1,4 +1,6 @@
-"""`python -m hpcai.doctor --tune`: times the algorithms of collectives on this machine, and caches the result."""
+"""`python -m hpcai.doctor --tune`: times the algorithms of collectives on this machine, and caches
+the result.
+"""
 
 from __future__ import annotations
 
@@ -23,66 +25,105 @@ LONG_BYTES = 1 << 20
 """An array of so many bytes is long: the ranks have then chosen how such arrays travel."""
 
 MAX_RING_RANKS = 256
-"""With more ranks, and several on a node, the ring through all ranks is not tried: it has 2 P steps, and "auto" avoids it."""
+"""With more ranks, and several on a node, the ring through all ranks is not tried: it has 2 P
+steps, and "auto" avoids it.
+"""
 
 TURN_S, LONGEST_S = 0.4, 1.0
-"""Time for one algorithm at one size, and the time of a call after which no larger sizes are tried."""
+"""Time for one algorithm at one size, and the time of a call after which no larger sizes are tried.
+"""
 
 STAGED_SIZES, STAGED_TURNS = tuple(1 << k for k in range(14, 26)), 15
-"""Bytes of the ordinary arrays on which both paths within a node are timed (16 KiB to 32 MiB), and the turns of each path."""
+"""Bytes of the ordinary arrays on which both paths within a node are timed (16 KiB to 32 MiB), and
+the turns of each path.
+"""
 
 
 def tune(comm: Communicator, largest: int) -> int:
-    """Measure the algorithms, fit the constants of the cost model, print them and write them to the cache. Collective.
+    """Measure the algorithms, fit the constants of the cost model, print them and write them to the
+    cache.
 
-    Returns the number of failures: 1 if the cache cannot be written, else 0, also if there is nothing to tune.
+    Collective.
+
+    Returns the number of failures: 1 if the cache cannot be written, else 0, also if there is
+    nothing to tune.
     """
     if comm.size > 1 and comm.reaches:
         return tune_node(comm, largest)
     if comm.size == 1 or comm.shares_memory:
         if comm.rank == 0:
-            print("\nnothing to tune for long arrays: these ranks reduce them in one way. Start it across nodes.")
+            print(
+                "\n"
+                "nothing to tune for long arrays: these ranks reduce them in one way. Start it "
+                "across nodes."
+            )
         return 0
     shape = comm.selection().shape
     names = runnable(comm)
     measured = [(name, nbytes, seconds) for nbytes, name, seconds in measure(comm, names, largest)]
     overhead_s = checking_s(comm)
     as_chosen = [
-        (name, n, seconds if name == "mpi" else max(seconds - overhead_s, seconds / 20)) for name, n, seconds in measured
+        (name, n, seconds if name == "mpi" else max(seconds - overhead_s, seconds / 20))
+        for name, n, seconds in measured
     ]
     constants = cost_model.fit(as_chosen, shape)
     if comm.rank == 0:
         show(measured, names, shape, constants)
     library = comm.transport.describe()
-    return save_to_cache(comm, lambda: str(cost_model.save(constants, library, shape)), cost_model.key(library, shape))
+    return save_to_cache(
+        comm,
+        lambda: str(cost_model.save(constants, library, shape)),
+        cost_model.key(library, shape),
+    )
 
 
 def checking_s(comm: Communicator) -> float:
-    """Return the seconds that Python's checks add to a call that names its algorithm. "auto" skips them. Collective."""
+    """Return the seconds that Python's checks add to a call that names its algorithm. "auto" skips
+    them.
+
+    Collective.
+    """
     calls = [_reduction(comm, np.zeros(0, np.float32), name) for name in ("ring", "auto")]
-    named_s, auto_s = np.median([[seconds_of(comm, call, 20) for call in calls] for _ in range(5)], axis=0)
+    named_s, auto_s = np.median(
+        [[seconds_of(comm, call, 20) for call in calls] for _ in range(5)], axis=0
+    )
     return max(0.0, float(named_s - auto_s))
 
 
 def tune_node(comm: Communicator, largest: int) -> int:
-    """Time both paths for ordinary arrays on a node, print them, and cache the crossover sizes. Return the number of failures."""
+    """Time both paths for ordinary arrays on a node, print them, and cache the crossover sizes.
+
+    Return the number of failures.
+    """
     sizes = [size for size in STAGED_SIZES if size <= max(largest, STAGED_SIZES[0])]
-    times = {kind: [staging_times(comm, kind, nbytes) for nbytes in sizes] for kind in staging.Limits._fields}
-    limits = staging.Limits(*[staging.best_limit(sizes, *zip(*pairs, strict=True)) for pairs in times.values()])
+    times = {
+        kind: [staging_times(comm, kind, nbytes) for nbytes in sizes]
+        for kind in staging.Limits._fields
+    }
+    limits = staging.Limits(
+        *[staging.best_limit(sizes, *zip(*pairs, strict=True)) for pairs in times.values()]
+    )
     if comm.rank == 0:
         print("\nmicroseconds through segments / by cross-memory attach\n")
         print(f"| bytes | {' | '.join(times)} |\n|{'---|' * (len(times) + 1)}")
         for i, nbytes in enumerate(sizes):
-            cells = [f"{1e6 * staged:,.1f} / {1e6 * reached:,.1f}" for staged, reached in (pairs[i] for pairs in times.values())]
+            cells = [
+                f"{1e6 * staged:,.1f} / {1e6 * reached:,.1f}"
+                for staged, reached in (pairs[i] for pairs in times.values())
+            ]
             print(f"| {format_size(nbytes)} | {' | '.join(cells)} |")
         print(f"\nthrough segments up to: {format_limits(limits)}")
     return save_to_cache(comm, lambda: staging.save(limits, comm.size), staging.key(comm.size))
 
 
 def staging_times(comm: Communicator, kind: str, nbytes: int) -> tuple[float, float]:
-    """Return the seconds of a collective on an ordinary array, through segments and by cross-memory attach. Collective.
+    """Return the seconds of a collective on an ordinary array, through segments and by cross-memory
+    attach.
 
-    The two paths take turns, and the array is written before each call. Each time is the median of the slowest rank's times.
+    Collective.
+
+    The two paths take turns, and the array is written before each call. Each time is the median of
+    the slowest rank's times.
     """
     x = np.zeros((comm.size, max(1, nbytes // 4 // comm.size)), np.float32)
     source = np.zeros_like(x)
@@ -103,12 +144,19 @@ def format_limits(limits: staging.Limits) -> str:
 
 
 def save_to_cache(comm: Communicator, save: Callable[[], str], key: str) -> int:
-    """Write the tuning result on rank 0, and print its path. Return the number of failures. Collective."""
+    """Write the tuning result on rank 0, and print its path.
+
+    Return the number of failures. Collective.
+    """
     try:
         path = comm.on_root(save)
     except OSError as error:
         if comm.rank == 0:
-            print(f"hpcai.doctor: error: what was tuned could not be kept: {error}; set HPCAI_CACHE to a folder", file=sys.stderr)
+            print(
+                f"hpcai.doctor: error: what was tuned could not be kept: {error}; set HPCAI_CACHE "
+                "to a folder",
+                file=sys.stderr,
+            )
         return 1
     if comm.rank == 0:
         print(f"\nkept in {path} for {key}")
@@ -134,8 +182,9 @@ def runnable(comm: Communicator) -> list[str]:
 def measure(comm: Communicator, names: list[str], largest: int) -> Iterator[tuple[int, str, float]]:
     """Yield (bytes, algorithm, seconds a call). Collective.
 
-    The algorithms take turns at each size. The seconds are the median over all rounds of the slowest rank's time. Ranks connect
-    to their neighbors at the first long array, so each algorithm reduces a long array first.
+    The algorithms take turns at each size. The seconds are the median over all rounds of the
+    slowest rank's time. Ranks connect to their neighbors at the first long array, so each algorithm
+    reduces a long array first.
     """
     for name in names:
         comm.allreduce(np.zeros(LONG_BYTES // 4, np.float32), algorithm=name)
@@ -167,16 +216,28 @@ def seconds_of(comm: Communicator, call: Callable[[], object], count: int) -> fl
     return float(comm.allreduce(np.array([(perf_counter() - begin) / count]), "max")[0])
 
 
-def show(measured: list[tuple[str, int, float]], names: list[str], shape: WorldShape, constants: cost_model.Constants) -> None:
-    """Print a table of the measured times, the fitted model's choice, and how much slower it is than the fastest algorithm."""
+def show(
+    measured: list[tuple[str, int, float]],
+    names: list[str],
+    shape: WorldShape,
+    constants: cost_model.Constants,
+) -> None:
+    """Print a table of the measured times, the fitted model's choice, and how much slower it is
+    than the fastest algorithm.
+    """
     times = {(name, nbytes): seconds for name, nbytes, seconds in measured}
-    print(f"\n| bytes | {' | '.join(f'{name}, us' for name in names)} | choice | slower than the best by |")
+    print(
+        "\n"
+        f"| bytes | {' | '.join(f'{name}, us' for name in names)} | choice | slower than the best "
+        "by |"
+    )
     print("|---" * (len(names) + 3) + "|")
     for nbytes in sorted({nbytes for _, nbytes, _ in measured}):
         row = {name: times[name, nbytes] for name in names}
         choice = cost_model.choose(nbytes, shape, constants)
         cells = " | ".join(f"{1e6 * seconds:,.0f}" for seconds in row.values())
-        timed_as = "ring" if choice == "hierarchical" and choice not in row else choice  # the same with one rank on each node
+        # the same with one rank on each node
+        timed_as = "ring" if choice == "hierarchical" and choice not in row else choice
         slower = "" if choice == SHORT else f"{row[timed_as] / min(row.values()) - 1:.0%}"
         print(f"| {format_size(nbytes)} | {cells} | {choice} | {slower} |")
     print(f"\n{', '.join(f'{name} {value:.3g}' for name, value in constants._asdict().items())}")

@@ -24,8 +24,12 @@ NAMED_HOSTS = 32
 """How many names of hosts, or ranges of names, a line shows."""
 
 
-def by_hosts(comm: Communicator, name: str, verdict: Verdict | None, must_agree: bool = False) -> Iterator[Finding]:
-    """Yield a finding for each different verdict, the most common first; equal on all ranks. Collective.
+def by_hosts(
+    comm: Communicator, name: str, verdict: Verdict | None, must_agree: bool = False
+) -> Iterator[Finding]:
+    """Yield a finding for each different verdict, the most common first; equal on all ranks.
+
+    Collective.
 
     verdict: None on ranks that have none, such as all but one rank of a node.
     must_agree: whether a verdict other than the most common one is a fault.
@@ -43,12 +47,22 @@ def lines(name: str, hosts: HostsByVerdict, must_agree: bool = False) -> Iterato
     """Yield the findings of `by_hosts`. Faults are shown rather than other differences."""
     if not hosts:
         return
-    usual, *others = sorted(hosts, key=lambda verdict: (-len(hosts[verdict]), not verdict[1], verdict))
+    usual, *others = sorted(
+        hosts, key=lambda verdict: (-len(hosts[verdict]), not verdict[1], verdict)
+    )
     others.sort(key=lambda verdict: verdict[1])
     text, ok = usual
     yield name, f"{text} (on {counted(len(hosts[usual]), 'host')})" if others else text, ok
     for text, ok in others[: MAX_VERDICTS - 1]:
-        yield "  but", f"on {host_list(hosts[text, ok], NAMED_HOSTS)}: {text}", ok and not must_agree
+        yield (
+            "  but",
+            f"on {host_list(hosts[text, ok], NAMED_HOSTS)}: {text}",
+            ok and not must_agree,
+        )
     if hidden := others[MAX_VERDICTS - 1 :]:
         where = host_list((host for verdict in hidden for host in hosts[verdict]), NAMED_HOSTS)
-        yield "  but", f"on {where}: {counted(len(hidden), 'other result')}", all(ok for _, ok in hidden) and not must_agree
+        yield (
+            "  but",
+            f"on {where}: {counted(len(hidden), 'other result')}",
+            all(ok for _, ok in hidden) and not must_agree,
+        )

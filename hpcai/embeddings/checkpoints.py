@@ -1,7 +1,7 @@
 """Checkpoints of embedding tables, in the format of all hpcai's checkpoints.
 
-The tables and the dense arrays have one flat layout, as in one process. A rank's rows of a table are one run of that layout, so
-any number of ranks can read them.
+The tables and the dense arrays have one flat layout, as in one process. A rank's rows of a table
+are one run of that layout, so any number of ranks can read them.
 """
 
 from __future__ import annotations
@@ -32,7 +32,9 @@ KEEP = 2
 
 
 class TableShard(NamedTuple):
-    """A rank's part of a table of this shape: the ids of its rows, their values, and their optimizer state."""
+    """A rank's part of a table of this shape: the ids of its rows, their values, and their
+    optimizer state.
+    """
 
     shape: tuple[int, int]
     rows: slice
@@ -41,7 +43,10 @@ class TableShard(NamedTuple):
 
 
 class TableCheckpoints:
-    """Saves and restores the shards of all ranks. The methods are collective; `Embeddings` documents them."""
+    """Saves and restores the shards of all ranks.
+
+    The methods are collective; `Embeddings` documents them.
+    """
 
     def __init__(self, comm: Communicator, shards: dict[str, TableShard], optimizer: str):
         self.comm = comm
@@ -51,9 +56,12 @@ class TableCheckpoints:
         self.dtype = first.values.dtype
         self.state_arrays = [f"optimizer.{key}" for key in first.state]
         self.continued: dict[str, int] = {}
-        """For each store, the last step that these tables have written to it or were restored from."""
+        """For each store, the last step that these tables have written to it or were restored from.
+        """
 
-    def save(self, run_dir: str | Path, step: int, info: Mapping[str, Any], dense: Mapping[str, Array]) -> str:
+    def save(
+        self, run_dir: str | Path, step: int, info: Mapping[str, Any], dense: Mapping[str, Array]
+    ) -> str:
         """Write a checkpoint, and return its path."""
         store = self._open(run_dir, dense)
         capture = self.capture(step, self.comm.on_root(lambda: _as_json(info)), dense)
@@ -63,8 +71,12 @@ class TableCheckpoints:
         self.continued[_address(store)] = step
         return path
 
-    def restore(self, run_dir: str | Path, dense: Mapping[str, Array]) -> tuple[int, dict[str, Any]] | None:
-        """Fill the shards and `dense` from the newest intact checkpoint, and return its step and info; None if there is none."""
+    def restore(
+        self, run_dir: str | Path, dense: Mapping[str, Array]
+    ) -> tuple[int, dict[str, Any]] | None:
+        """Fill the shards and `dense` from the newest intact checkpoint, and return its step and
+        info; None if there is none.
+        """
         store = self._open(run_dir, dense)
         restored = finding.search(store, "", lambda reader: self.read(reader, dense), self.comm)
         if restored is not None:
@@ -80,8 +92,13 @@ class TableCheckpoints:
             runs += self._other_runs(layout, dense)
         return Capture(Manifest("embeddings", step, meta, [format.whole_layout(layout)]), runs)
 
-    def read(self, reader: CheckpointReader, dense: Mapping[str, Array]) -> tuple[int, dict[str, Any]]:
-        """Fill this rank's rows from the files, and the dense arrays from rank 0. Return the step and the info."""
+    def read(
+        self, reader: CheckpointReader, dense: Mapping[str, Array]
+    ) -> tuple[int, dict[str, Any]]:
+        """Fill this rank's rows from the files, and the dense arrays from rank 0.
+
+        Return the step and the info.
+        """
         reader.require_kind("embeddings")
         layout = self._layout(dense)
         self._require_same_tables(reader, layout)
@@ -106,24 +123,42 @@ class TableCheckpoints:
         def check() -> Store:
             if not isinstance(run_dir, (str, os.PathLike)) or not str(run_dir):
                 raise UsageError(f"run_dir: expected a folder or a URL, got {short_repr(run_dir)}")
-            if naming.NAMED.fullmatch(last := naming.split(str(run_dir))[1]) or last == "checkpoints":
-                raise UsageError(f"run_dir: expected the folder above checkpoints/step-N, got {run_dir}")
+            if (
+                naming.NAMED.fullmatch(last := naming.split(str(run_dir))[1])
+                or last == "checkpoints"
+            ):
+                raise UsageError(
+                    f"run_dir: expected the folder above checkpoints/step-N, got {run_dir}"
+                )
             if not isinstance(dense, Mapping):
-                raise UsageError(f"dense: expected a dict of numpy arrays, got {type(dense).__name__}")
+                raise UsageError(
+                    f"dense: expected a dict of numpy arrays, got {type(dense).__name__}"
+                )
             for name, array in dense.items():
                 if not isinstance(name, str) or not 0 < len(name) <= 200 or name in self.shards:
-                    raise UsageError(f"dense: expected a name that no table has, got {short_repr(name)}")
-                if not isinstance(array, np.ndarray) or array.dtype != self.dtype or not array.flags.writeable:
+                    raise UsageError(
+                        f"dense: expected a name that no table has, got {short_repr(name)}"
+                    )
+                if (
+                    not isinstance(array, np.ndarray)
+                    or array.dtype != self.dtype
+                    or not array.flags.writeable
+                ):
                     got = (
                         f"{'read-only ' * (not array.flags.writeable)}{array.dtype}"
                         if isinstance(array, np.ndarray)
                         else type(array).__name__
                     )
-                    raise UsageError(f"dense[{name!r}]: expected a writeable numpy array of {self.dtype}, got {got}")
+                    raise UsageError(
+                        f"dense[{name!r}]: expected a writeable numpy array of {self.dtype}, got "
+                        f"{got}"
+                    )
             return storage.open_store(f"{str(run_dir).rstrip('/')}/checkpoints")
 
         store = self.comm.on_all(check)
-        self.comm.require_same(run_dir=str(run_dir), dense={name: array.shape for name, array in dense.items()})
+        self.comm.require_same(
+            run_dir=str(run_dir), dense={name: array.shape for name, array in dense.items()}
+        )
         return store
 
     def _layout(self, dense: Mapping[str, Array]) -> arena.Layout:
@@ -140,43 +175,59 @@ class TableCheckpoints:
         }
 
     def _prepare(self, retention: Retention) -> None:
-        """Set aside the checkpoints that these tables do not continue: `restore` would take them for newer ones."""
+        """Set aside the checkpoints that these tables do not continue: `restore` would take them
+        for newer ones.
+        """
         store = retention.store
         last = self.continued.get(_address(retention.store), -1)
         try:
             store.probe()
             store.discard()
             if others := [name for name in store.names() if naming.step_of(name) > last]:
-                log.notice(f"moved checkpoints that this run does not continue to {store.set_aside(others)}")
+                log.notice(
+                    "moved checkpoints that this run does not continue to "
+                    f"{store.set_aside(others)}"
+                )
             retention.scan()
         except OSError as error:
-            raise CheckpointError(f"checkpoints cannot be written to {_address(store)}: {one_line(error)}") from None
+            raise CheckpointError(
+                f"checkpoints cannot be written to {_address(store)}: {one_line(error)}"
+            ) from None
 
     def _table_runs(self, layout: arena.Layout) -> Iterator[ArrayRun]:
         """Yield this rank's rows and their optimizer state, as views."""
         for slot, shard in zip(layout.slots, self.shards.values(), strict=False):
-            for array, values in zip(["params", *self.state_arrays], [shard.values, *shard.state.values()], strict=True):
-                yield ArrayRun(array, slot.start + shard.rows.start * shard.shape[1], values.reshape(-1))
+            for array, values in zip(
+                ["params", *self.state_arrays], [shard.values, *shard.state.values()], strict=True
+            ):
+                yield ArrayRun(
+                    array, slot.start + shard.rows.start * shard.shape[1], values.reshape(-1)
+                )
 
     def _other_runs(self, layout: arena.Layout, dense: Mapping[str, Array]) -> Iterator[ArrayRun]:
         """Yield the dense arrays, and zeros wherever else the format expects elements."""
         slots = layout.slots[len(self.shards) :]
         yield from (ArrayRun("params", slot.start, dense[slot.name].reshape(-1)) for slot in slots)
         for array in ("params", *self.state_arrays):
-            for part in arena.gaps(layout) + [slice(slot.start, slot.stop) for slot in slots if array != "params"]:
+            for part in arena.gaps(layout) + [
+                slice(slot.start, slot.stop) for slot in slots if array != "params"
+            ]:
                 yield ArrayRun(array, part.start, np.zeros(part.stop - part.start, self.dtype))
 
     def _require_same_tables(self, reader: CheckpointReader, layout: arena.Layout) -> None:
         own = self._identity(layout)
         theirs = reader.meta["identity"]
         pairs = [(field, own[field], theirs[field]) for field in ("dtype", "optimizer")]
-        arrays = ([f"{name} {tuple(shape)}" for name, shape in side["parameters"]] + ["(none further)"] for side in (own, theirs))
+        arrays = (
+            [f"{name} {tuple(shape)}" for name, shape in side["parameters"]] + ["(none further)"]
+            for side in (own, theirs)
+        )
         pairs += [("array", expected, got) for expected, got in zip(*arrays, strict=False)]
         for field, expected, got in pairs:
             if expected != got:
                 raise CheckpointError(
-                    f"expected a checkpoint with the {field} {expected}, got {got} in {reader.path}; "
-                    "give the settings of its run, or another folder"
+                    f"expected a checkpoint with the {field} {expected}, got {got} in "
+                    f"{reader.path}; give the settings of its run, or another folder"
                 )
 
 
@@ -190,7 +241,11 @@ def _as_json(info: Any) -> dict[str, Any]:
     try:
         copy = json.loads(json.dumps(info, allow_nan=False))
     except (TypeError, ValueError, RecursionError) as error:
-        raise UsageError(f"info: expected a dict of JSON values, got {short_repr(info)} ({error})") from None
+        raise UsageError(
+            f"info: expected a dict of JSON values, got {short_repr(info)} ({error})"
+        ) from None
     if not isinstance(copy, dict) or schema.depth(copy) >= schema.MAX_DEPTH:
-        raise UsageError(f"info: expected a dict of fewer than {schema.MAX_DEPTH} levels, got {short_repr(info)}")
+        raise UsageError(
+            f"info: expected a dict of fewer than {schema.MAX_DEPTH} levels, got {short_repr(info)}"
+        )
     return copy

@@ -1,7 +1,10 @@
-"""Embedding tables over ranks. Each rank owns a contiguous range of each table's rows, and their optimizer state.
+"""Embedding tables over ranks.
 
-A lookup sends each distinct id to the row's owner, which answers with the row. An update sends ids and gradients to the owner,
-which runs the optimizer on these rows only. So the work of a step does not grow with the tables.
+Each rank owns a contiguous range of each table's rows, and their optimizer state.
+
+A lookup sends each distinct id to the row's owner, which answers with the row. An update sends ids
+and gradients to the owner, which runs the optimizer on these rows only. So the work of a step does
+not grow with the tables.
 """
 
 from __future__ import annotations
@@ -36,7 +39,9 @@ MAX_ROWS = 1 << 40
 MAX_WIDTH = 1 << 16
 
 BLOCK_ELEMENTS = 1 << 16
-"""Each block of about so many initial values has a random stream of its own, so that a rank draws only its own blocks."""
+"""Each block of about so many initial values has a random stream of its own, so that a rank draws
+only its own blocks.
+"""
 
 FAILED, LOOKUP = -1, -2
 """The codes of a call that ranks compare. The code of an update is its learning rate."""
@@ -64,20 +69,26 @@ def _collective(method: Callable[P, T]) -> Callable[P, T]:
 
 
 class Embeddings:
-    """Embedding tables whose rows are sharded over ranks. All ranks call the methods together, and all raise their errors.
+    """Embedding tables whose rows are sharded over ranks.
 
-    Args:   shapes: each table's name, with its numbers of rows and columns.
-            optimizer: one of `hpcai.optim` that treats each element on its own; default `sgd()`.
-            seed: the initial values depend on the seed and the table's name, not on the number of ranks.
-            std: the standard deviation of the normal initial values, for all tables or by name.
-            dtype: float32 or float64.
-            reproducible: send each gradient to the row's owner, instead of one sum for each distinct id. If the ranks have
-            consecutive parts of a batch, the tables then have the same bits on any number of ranks.
-            comm: the ranks, as an hpcai or mpi4py communicator; default: all.
+    All ranks call the methods together, and all raise their errors.
+
+    Args:
+        shapes: each table's name, with its numbers of rows and columns.
+        optimizer: one of `hpcai.optim` that treats each element on its own; default `sgd()`.
+        seed: the initial values depend on the seed and the table's name, not on the number of
+            ranks.
+        std: the standard deviation of the normal initial values, for all tables or by name.
+        dtype: float32 or float64.
+        reproducible: send each gradient to the row's owner, instead of one sum for each distinct
+            id. If the ranks have consecutive parts of a batch, the tables then have the same bits
+            on any number of ranks.
+        comm: the ranks, as an hpcai or mpi4py communicator; default: all.
     Attributes:
         steps: the number of updates so far.
         comm: the ranks.
-    Raises: UsageError, also if the ranks' arguments differ, or if the tables do not fit into memory.
+    Raises: UsageError, also if the ranks' arguments differ, or if the tables do not fit into
+        memory.
 
     >>> from hpcai.comm import threads
     >>> def program(comm):
@@ -109,7 +120,9 @@ class Embeddings:
         self._optimizer = sgd() if optimizer is None else optimizer
         self._reproducible = bool(reproducible)
         self.steps = 0
-        self._shapes, stds, self._dtype = own_comm.on_all(lambda: _checked(shapes, self._optimizer, seed, std, dtype))
+        self._shapes, stds, self._dtype = own_comm.on_all(
+            lambda: _checked(shapes, self._optimizer, seed, std, dtype)
+        )
         own_comm.require_same(
             "give all ranks the same tables",
             shapes=self._shapes,
@@ -120,7 +133,9 @@ class Embeddings:
             reproducible=self._reproducible,
         )
         self._bounds = {
-            name: np.array([own_comm.chunk(rows, rank).start for rank in range(own_comm.size)] + [rows])
+            name: np.array(
+                [own_comm.chunk(rows, rank).start for rank in range(own_comm.size)] + [rows]
+            )
             for name, (rows, _) in self._shapes.items()
         }
         self._require_memory()
@@ -131,44 +146,69 @@ class Embeddings:
     def lookup(self, ids: Mapping[str, Any]) -> dict[str, Array]:
         """Return copies of the rows with these ids.
 
-        Args:   ids: for some of the tables, an array of integers of any shape. Ranks may give other tables and shapes, or none.
-                The tables are in host memory, to which arrays on a GPU are copied.
-        Returns: for each of these tables a numpy array of the ids' shape, with a further axis for the columns.
+        Args:
+            ids: for some of the tables, an array of integers of any shape. Ranks may give other
+                tables and shapes, or none. The tables are in host memory, to which arrays on a GPU
+                are copied.
+        Returns: for each of these tables a numpy array of the ids' shape, with a further axis for
+            the columns.
         Raises: UsageError (an unknown table, an id that is no row).
-        Cost:   an all-to-all of counts and two exchanges for all tables together; each distinct id and its row travel once.
+        Cost: an all-to-all of counts and two exchanges for all tables together; each distinct id
+            and its row travel once.
         """
 
         def distinct() -> dict[str, _Routed]:
-            return {name: _Routed(*_distinct(array)) for name, array in self._checked_ids(ids).items()}
+            return {
+                name: _Routed(*_distinct(array)) for name, array in self._checked_ids(ids).items()
+            }
 
         routed, sent, received, requested = self._send_ids(distinct, lambda: LOOKUP)
-        rows = [shard.values.take(own, 0) for shard, own in zip(self._shards.values(), requested, strict=True)]
-        answers = dict(zip(self._shards, exchange_rows(self._comm, rows, received, sent), strict=True))
+        rows = [
+            shard.values.take(own, 0)
+            for shard, own in zip(self._shards.values(), requested, strict=True)
+        ]
+        answers = dict(
+            zip(self._shards, exchange_rows(self._comm, rows, received, sent), strict=True)
+        )
         return {name: answers[name].take(routed[name].values, 0) for name in ids}
 
     @_collective
     def update(self, ids: Mapping[str, Any], gradients: Mapping[str, Any], lr: float) -> None:
-        """Make one step of the optimizer on the rows that any rank names. Other rows and their optimizer state stay as they are.
+        """Make one step of the optimizer on the rows that any rank names.
 
-        A row's gradient is the sum over all its occurrences on all ranks. For a mean, divide by the size of the whole batch.
+        Other rows and their optimizer state stay as they are.
 
-        Args:   ids: as for `lookup`.
-                gradients: of the loss, for the arrays that `lookup(ids)` returns, and of their shapes.
-                lr: the learning rate, equal on all ranks.
-        Raises: UsageError; NonFiniteError if a gradient is NaN or infinite. The tables are then unchanged.
-        Cost:   as `lookup`.
+        A row's gradient is the sum over all its occurrences on all ranks. For a mean, divide by the
+        size of the whole batch.
+
+        Args:
+            ids: as for `lookup`.
+            gradients: of the loss, for the arrays that `lookup(ids)` returns, and of their shapes.
+            lr: the learning rate, equal on all ranks.
+        Raises: UsageError; NonFiniteError if a gradient is NaN or infinite. The tables are then
+            unchanged.
+        Cost: as `lookup`.
         """
 
         def summed() -> dict[str, _Routed]:
             require(lr=(lr, number(0)))
             checked = self._checked_ids(ids)
             if not isinstance(gradients, Mapping) or gradients.keys() != ids.keys():
-                got = list(gradients) if isinstance(gradients, Mapping) else type(gradients).__name__
-                raise UsageError(f"gradients: expected a dict with the keys of ids, {list(ids)}, got {got}")
-            return {name: self._routed_gradient(name, array, gradients.get(name)) for name, array in checked.items()}
+                got = (
+                    list(gradients) if isinstance(gradients, Mapping) else type(gradients).__name__
+                )
+                raise UsageError(
+                    f"gradients: expected a dict with the keys of ids, {list(ids)}, got {got}"
+                )
+            return {
+                name: self._routed_gradient(name, array, gradients.get(name))
+                for name, array in checked.items()
+            }
 
         routed, sent, received, requested = self._send_ids(summed, lambda: lr)
-        arrived = exchange_rows(self._comm, [table.values for table in routed.values()], sent, received)
+        arrived = exchange_rows(
+            self._comm, [table.values for table in routed.values()], sent, received
+        )
         for shard, own, gradient in zip(self._shards.values(), requested, arrived, strict=True):
             if len(own):
                 self._update_rows(shard, *_sum_by_id(own, gradient), float(lr))
@@ -177,35 +217,53 @@ class Embeddings:
     def shard(self, name: str) -> tuple[slice, Array]:
         """Return the ids of this rank's rows of a table, and these rows. Not collective.
 
-        The rows are not a copy: write into them to start from values of your own. Raises: UsageError (an unknown table).
+        The rows are not a copy: write into them to start from values of your own.
+        Raises: UsageError (an unknown table).
         """
         self._require_table(name)
         return self._shards[name].rows, self._shards[name].values
 
     @_collective
-    def save(self, run_dir: str | Path, info: Mapping[str, Any] | None = None, dense: Mapping[str, Array] | None = None) -> str:
-        """Write the checkpoint `run_dir/checkpoints/step-N`, where N is `steps`. Each node writes its own rows.
+    def save(
+        self,
+        run_dir: str | Path,
+        info: Mapping[str, Any] | None = None,
+        dense: Mapping[str, Array] | None = None,
+    ) -> str:
+        """Write the checkpoint `run_dir/checkpoints/step-N`, where N is `steps`.
 
-        The two newest checkpoints stay. Checkpoints that these tables do not continue move to a folder `previous-N`.
+        Each node writes its own rows.
 
-        Args:   run_dir: a folder that all ranks share, or a URL.
-                info: JSON values to keep, such as the position in the data. Rank 0's are written.
-                dense: further numpy arrays of the tables' dtype, such as the weights of other layers. Rank 0's are written.
+        The two newest checkpoints stay. Checkpoints that these tables do not continue move to a
+        folder `previous-N`.
+
+        Args:
+            run_dir: a folder that all ranks share, or a URL.
+            info: JSON values to keep, such as the position in the data. Rank 0's are written.
+            dense: further numpy arrays of the tables' dtype, such as the weights of other layers.
+                Rank 0's are written.
         Returns: the checkpoint's path.
-        Raises: CheckpointError if it cannot be written, in which case older checkpoints stay; UsageError.
-        Cost:   the memory of one more copy of this rank's rows and optimizer state.
+        Raises: CheckpointError if it cannot be written, in which case older checkpoints stay;
+            UsageError.
+        Cost: the memory of one more copy of this rank's rows and optimizer state.
         """
-        return self._checkpoints.save(run_dir, self.steps, {} if info is None else info, {} if dense is None else dense)
+        return self._checkpoints.save(
+            run_dir, self.steps, {} if info is None else info, {} if dense is None else dense
+        )
 
     @_collective
-    def restore(self, run_dir: str | Path, dense: Mapping[str, Array] | None = None) -> dict[str, Any] | None:
-        """Read rows, optimizer state and `steps` from the newest intact checkpoint, which any number of ranks may have written.
+    def restore(
+        self, run_dir: str | Path, dense: Mapping[str, Array] | None = None
+    ) -> dict[str, Any] | None:
+        """Read rows, optimizer state and `steps` from the newest intact checkpoint, which any
+        number of ranks may have written.
 
-        Args:   run_dir: as for `save`.
-                dense: arrays of the names and shapes that `save` was given. They are filled in place.
+        Args:
+            run_dir: as for `save`.
+            dense: arrays of the names and shapes that `save` was given. They are filled in place.
         Returns: the checkpoint's `info`; None if `run_dir` has no checkpoint yet.
-        Raises: CheckpointError if the checkpoint has other tables or another optimizer. Also if all checkpoints are damaged;
-                the rows may then be partly overwritten.
+        Raises: CheckpointError if the checkpoint has other tables or another optimizer. Also if all
+            checkpoints are damaged; the rows may then be partly overwritten.
         """
         restored = self._checkpoints.restore(run_dir, {} if dense is None else dense)
         if restored is None:
@@ -218,19 +276,24 @@ class Embeddings:
 
         `Run.track` uses it, and saves the rows of all ranks for any number of ranks.
         """
-        tables = {name: {"rows": shard.values, **shard.state} for name, shard in self._shards.items()}
+        tables = {
+            name: {"rows": shard.values, **shard.state} for name, shard in self._shards.items()
+        }
         return {"steps": self.steps, "optimizer": self._optimizer.name, "tables": tables}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from this rank's `state_dict`. Not collective. Raises: CheckpointError for other tables or settings."""
+        """Continue from this rank's `state_dict`. Not collective.
+
+        Raises: CheckpointError for other tables or settings.
+        """
         own = self.state_dict()
         expected = _described(own)
         got = _described(state)
         for name in expected | got:
             if expected.get(name) != got.get(name):
                 raise CheckpointError(
-                    f"{name}: expected {expected.get(name, 'nothing')} in the tables' state, got {got.get(name, 'nothing')}; "
-                    "give the settings of their run"
+                    f"{name}: expected {expected.get(name, 'nothing')} in the tables' state, got "
+                    f"{got.get(name, 'nothing')}; give the settings of their run"
                 )
         for name, arrays in own["tables"].items():
             for key, array in arrays.items():
@@ -239,14 +302,19 @@ class Embeddings:
 
     def _require_memory(self) -> None:
         copies = 1 + len(self._optimizer.init(np.zeros(1, self._dtype)))
-        own = sum(int(np.diff(self._bounds[name])[self._comm.rank]) * width for name, (_, width) in self._shapes.items())
-        needed = self._comm.split_by_node().allreduce_object(own * copies * self._dtype.itemsize, operator.add)
+        own = sum(
+            int(np.diff(self._bounds[name])[self._comm.rank]) * width
+            for name, (_, width) in self._shapes.items()
+        )
+        needed = self._comm.split_by_node().allreduce_object(
+            own * copies * self._dtype.itemsize, operator.add
+        )
         free = available()
         if shortage := votes.first(self._comm, (needed, free) if needed > free else None):
             nbytes, limit = shortage
             raise UsageError(
-                f"expected tables that fit into a node's {limit:,} free bytes, got {nbytes:,} bytes with their optimizer "
-                "state; use more nodes or smaller tables"
+                f"expected tables that fit into a node's {limit:,} free bytes, got {nbytes:,} "
+                "bytes with their optimizer state; use more nodes or smaller tables"
             )
 
     def _new_shard(self, name: str, seed: int, std: float) -> TableShard:
@@ -255,21 +323,33 @@ class Embeddings:
         block_rows = BLOCK_ELEMENTS // shape[1]
         values = np.zeros((own.stop - own.start, shape[1]), self._dtype)
         for first in range(own.start - own.start % block_rows, own.stop, block_rows) if std else ():
-            stream = generator(seed, ((zlib.crc32(name.encode()) << 32) + first // block_rows) % 2**64)
-            block = stream.standard_normal((min(block_rows, own.stop - first), shape[1]), np.float32)[max(0, own.start - first) :]
+            stream = generator(
+                seed, ((zlib.crc32(name.encode()) << 32) + first // block_rows) % 2**64
+            )
+            block = stream.standard_normal(
+                (min(block_rows, own.stop - first), shape[1]), np.float32
+            )[max(0, own.start - first) :]
             values[max(0, first - own.start) :][: len(block)] = block * std
-        state = {key: array.reshape(values.shape) for key, array in self._optimizer.init(values.reshape(-1)).items()}
+        state = {
+            key: array.reshape(values.shape)
+            for key, array in self._optimizer.init(values.reshape(-1)).items()
+        }
         return TableShard(shape, own, values, state)
 
     def _require_table(self, name: Any) -> None:
         if name not in self._shapes:
             hint = did_you_mean(str(name), self._shapes)
-            raise UsageError(f"expected one of the tables {short_repr(list(self._shapes))}, got {short_repr(name)}{hint}")
+            raise UsageError(
+                f"expected one of the tables {short_repr(list(self._shapes))}, got "
+                f"{short_repr(name)}{hint}"
+            )
 
     def _checked_ids(self, ids: Mapping[str, Any]) -> dict[str, Array]:
         """Return the ids of all tables as i64, in the tables' order."""
         if not isinstance(ids, Mapping):
-            raise UsageError(f"ids: expected a dict with an array for each table, got {type(ids).__name__}")
+            raise UsageError(
+                f"ids: expected a dict with an array for each table, got {type(ids).__name__}"
+            )
         checked = dict.fromkeys(self._shapes, np.zeros(0, np.int64))
         for name, given in ids.items():
             self._require_table(name)
@@ -277,15 +357,22 @@ class Embeddings:
             rows = self._shapes[name][0]
             if array.size and not 0 <= array.min() <= array.max() < rows:
                 wrong = array.min() if array.min() < 0 else array.max()
-                raise UsageError(f"ids[{name!r}]: expected ids from 0 to {rows - 1:,}, got {wrong:,} on rank {self._comm.rank}")
+                raise UsageError(
+                    f"ids[{name!r}]: expected ids from 0 to {rows - 1:,}, got {wrong:,} on rank "
+                    f"{self._comm.rank}"
+                )
             checked[name] = array.astype(np.int64, copy=False)
         return checked
 
     def _routed_gradient(self, name: str, ids: Array, given: Any) -> _Routed:
         shape = (*ids.shape, self._shapes[name][1])
-        gradient = _as_array(f"gradients[{name!r}]", [] if given is None else given, "iuf", "numbers")
+        gradient = _as_array(
+            f"gradients[{name!r}]", [] if given is None else given, "iuf", "numbers"
+        )
         if gradient.shape != shape and (gradient.size or ids.size):
-            raise UsageError(f"gradients[{name!r}]: expected the shape {shape}, got {gradient.shape}")
+            raise UsageError(
+                f"gradients[{name!r}]: expected the shape {shape}, got {gradient.shape}"
+            )
         with np.errstate(over="ignore", invalid="ignore"):
             ids = ids.reshape(-1)
             gradient = gradient.astype(self._dtype, copy=False).reshape(-1, shape[-1])
@@ -297,18 +384,20 @@ class Embeddings:
                 ids, gradient = _sum_by_id(ids, gradient)
         if not np.isfinite(gradient).all():
             raise NonFiniteError(
-                f"gradients[{name!r}]: expected finite numbers, got NaN or infinity in step {self.steps + 1:,} on rank "
-                f"{self._comm.rank}; try a lower learning rate"
+                f"gradients[{name!r}]: expected finite numbers, got NaN or infinity in step "
+                f"{self.steps + 1:,} on rank {self._comm.rank}; try a lower learning rate"
             )
         return _Routed(ids, gradient)
 
     def _send_ids(
         self, route: Callable[[], dict[str, _Routed]], code: Callable[[], float]
     ) -> tuple[dict[str, _Routed], Array, Array, list[Array]]:
-        """Check a call by `route`, and send its ids to their owners. The counts carry the call's code, so checks cost no message.
+        """Check a call by `route`, and send its ids to their owners.
 
-        Returns: the result of `route`; the (ranks, tables) numbers of ids sent and received; for each table the requested
-        indices into this rank's rows.
+        The counts carry the call's code, so checks cost no message.
+
+        Returns: the result of `route`; the (ranks, tables) numbers of ids sent and received; for
+            each table the requested indices into this rank's rows.
         """
         header = np.full((self._comm.size, 1 + len(self._shapes)), FAILED, np.float64)
         failure = None
@@ -316,7 +405,11 @@ class Embeddings:
             routed = route()
             header[:, 0] = code()
             for column, (name, table) in enumerate(routed.items(), 1):
-                header[:, column] = np.diff(table.ids.searchsorted(self._bounds[name])) if self._comm.size > 1 else len(table.ids)
+                header[:, column] = (
+                    np.diff(table.ids.searchsorted(self._bounds[name]))
+                    if self._comm.size > 1
+                    else len(table.ids)
+                )
         except HpcaiError as error:
             failure = error
         sent = header[:, 1:].astype(np.int64)
@@ -325,23 +418,49 @@ class Embeddings:
             raise self._comm.broadcast_object(failure, int(np.argmax(codes == FAILED)))  # type: ignore[misc]
         if (codes != codes[0]).any():
             rank = int(np.argmax(codes != codes[0]))
-            first, other = ("lookup" if code == LOOKUP else f"update with lr={code}" for code in codes[[0, rank]])
-            raise UsageError(f"expected the same call on all ranks, got {first} on rank 0 and {other} on rank {rank}")
+            first, other = (
+                "lookup" if code == LOOKUP else f"update with lr={code}"
+                for code in codes[[0, rank]]
+            )
+            raise UsageError(
+                f"expected the same call on all ranks, got {first} on rank 0 and {other} on rank "
+                f"{rank}"
+            )
         received = header[:, 1:].astype(np.int64)
-        arrived = exchange_rows(self._comm, [table.ids for table in routed.values()], sent, received)
-        return routed, sent, received, [ids - shard.rows.start for ids, shard in zip(arrived, self._shards.values(), strict=True)]
+        arrived = exchange_rows(
+            self._comm, [table.ids for table in routed.values()], sent, received
+        )
+        return (
+            routed,
+            sent,
+            received,
+            [
+                ids - shard.rows.start
+                for ids, shard in zip(arrived, self._shards.values(), strict=True)
+            ],
+        )
 
     def _update_rows(self, shard: TableShard, rows: Array, gradient: Array, lr: float) -> None:
         arrays = [shard.values, *shard.state.values()]
         copies = [array.take(rows, 0) for array in arrays]
         params, *state = (copy.reshape(-1) for copy in copies)
-        self._optimizer.update(params, gradient.reshape(-1), dict(zip(shard.state, state, strict=True)), self.steps, lr, 1.0)
+        self._optimizer.update(
+            params,
+            gradient.reshape(-1),
+            dict(zip(shard.state, state, strict=True)),
+            self.steps,
+            lr,
+            1.0,
+        )
         for array, copy in zip(arrays, copies, strict=True):
             array[rows] = copy
 
 
 class TablesState:
-    """Tables as the RunState of a run whose checkpoints are those of `Embeddings.save`. info: as for `save`."""
+    """Tables as the RunState of a run whose checkpoints are those of `Embeddings.save`.
+
+    info: as for `save`.
+    """
 
     def __init__(self, tables: Embeddings, info: dict[str, Any]):
         self._tables = tables
@@ -362,19 +481,41 @@ def _checked(
 ) -> tuple[dict[str, tuple[int, int]], dict[str, float], np.dtype]:
     """Return the shapes, each table's standard deviation, and the dtype. Raises: UsageError."""
     if not isinstance(shapes, Mapping) or not shapes:
-        raise UsageError(f"shapes: expected a dict such as {{'user': (1000, 16)}}, got {short_repr(shapes)}")
+        raise UsageError(
+            f"shapes: expected a dict such as {{'user': (1000, 16)}}, got {short_repr(shapes)}"
+        )
     stds = std if isinstance(std, Mapping) else dict.fromkeys(shapes, std)
     if stds.keys() != shapes.keys():
-        raise UsageError(f"std: expected a number, or a dict with the keys {list(shapes)}, got {list(stds)}")
+        raise UsageError(
+            f"std: expected a number, or a dict with the keys {list(shapes)}, got {list(stds)}"
+        )
     for name, shape in shapes.items():
-        if not (isinstance(name, str) and 0 < len(name) <= 200 and isinstance(shape, (tuple, list)) and len(shape) == 2):
-            raise UsageError(f"shapes: expected a name with (rows, columns), got {short_repr(name)} with {short_repr(shape)}")
-        require(**{f"rows of {name}": (shape[0], integer(1, MAX_ROWS)), f"columns of {name}": (shape[1], integer(1, MAX_WIDTH))})
+        if not (
+            isinstance(name, str)
+            and 0 < len(name) <= 200
+            and isinstance(shape, (tuple, list))
+            and len(shape) == 2
+        ):
+            raise UsageError(
+                f"shapes: expected a name with (rows, columns), got {short_repr(name)} with "
+                f"{short_repr(shape)}"
+            )
+        require(
+            **{
+                f"rows of {name}": (shape[0], integer(1, MAX_ROWS)),
+                f"columns of {name}": (shape[1], integer(1, MAX_WIDTH)),
+            }
+        )
         require(std=(stds[name], number(0, 1e30)))
     require(seed=(seed, integer(0, 2**64 - 1)))
-    if not isinstance(optimizer, Optimizer) or (optimizer.name in OPTIMIZERS and optimizer.name not in ELEMENTWISE):
+    if not isinstance(optimizer, Optimizer) or (
+        optimizer.name in OPTIMIZERS and optimizer.name not in ELEMENTWISE
+    ):
         got = optimizer.name if isinstance(optimizer, Optimizer) else short_repr(optimizer)
-        raise UsageError(f"optimizer: expected one that treats each element on its own, such as hpcai.optim.adam(), got {got}")
+        raise UsageError(
+            "optimizer: expected one that treats each element on its own, such as "
+            f"hpcai.optim.adam(), got {got}"
+        )
     if dtype is None or not any(_is_dtype(dtype, kind) for kind in (np.float32, np.float64)):
         raise UsageError(f"dtype: expected numpy's float32 or float64, got {short_repr(dtype)}")
     sizes = {name: (int(shapes[name][0]), int(shapes[name][1])) for name in sorted(shapes)}
@@ -385,7 +526,9 @@ def _described(state: Mapping[str, Any]) -> dict[str, str]:
     """Return the optimizer of a `state_dict`, and the dtype and shape of each array."""
     described = {"optimizer": state["optimizer"]}
     for name, arrays in state["tables"].items():
-        described |= {f"{key} of {name}": f"{array.dtype} {array.shape}" for key, array in arrays.items()}
+        described |= {
+            f"{key} of {name}": f"{array.dtype} {array.shape}" for key, array in arrays.items()
+        }
     return described
 
 
@@ -399,8 +542,11 @@ def _is_dtype(given: Any, kind: type) -> bool:
 def _as_array(argument: str, given: Any, kinds: str, expected: str) -> Array:
     try:
         array = foreign.as_numpy(given)
-    except (TypeError, ValueError, RuntimeError) as error:  # RuntimeError: PyTorch's, for a tensor that requires a gradient
-        raise UsageError(f"{argument}: expected an array of {expected}, got {type(given).__name__} ({error})") from None
+    except (TypeError, ValueError, RuntimeError) as error:
+        # RuntimeError: PyTorch's, for a tensor that requires a gradient
+        raise UsageError(
+            f"{argument}: expected an array of {expected}, got {type(given).__name__} ({error})"
+        ) from None
     if array.size and array.dtype.kind not in kinds:
         raise UsageError(f"{argument}: expected an array of {expected}, got {array.dtype}")
     return array
@@ -413,7 +559,12 @@ def _distinct(ids: Array) -> tuple[Array, Array]:
 
 
 def _sum_by_id(ids: Array, rows: Array) -> tuple[Array, Array]:
-    """Return the distinct ids in rising order, and the sum of each id's rows. The sums are taken in f64, in the rows' order."""
+    """Return the distinct ids in rising order, and the sum of each id's rows.
+
+    The sums are taken in f64, in the rows' order.
+    """
     (distinct, positions), width = _distinct(ids), rows.shape[1]
-    sums = np.bincount((positions[:, None] * width + np.arange(width)).reshape(-1), rows.reshape(-1))
+    sums = np.bincount(
+        (positions[:, None] * width + np.arange(width)).reshape(-1), rows.reshape(-1)
+    )
     return distinct, sums.astype(rows.dtype, copy=False).reshape(-1, width)

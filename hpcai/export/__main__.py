@@ -2,7 +2,8 @@
 
 hpcai export runs/gpt --to hf --output gpt-folder            # transformers' AutoModelForCausalLM loads it
 hpcai export runs/lora --to peft --output adapter            # LoRA's adapters alone, which peft loads
-hpcai export runs/lora --to checkpoint --output runs/merged  # a run's folder that needs no base model
+hpcai export runs/lora --to checkpoint --output runs/merged  # a run's folder that needs no base
+model
 hpcai export runs/digits --to safetensors --output digits.safetensors
 hpcai export runs/digits --to torch-state-dict --output digits.pt
 hpcai export runs/digits --to onnx --output digits.onnx          # onnxruntime and others run it without hpcai
@@ -34,11 +35,23 @@ from hpcai.errors import HpcaiError, UsageError
 from hpcai.export import gpt2, peft, pretrained, tensors
 from hpcai.nn import quantised, untrained
 
-FORMATS = ("checkpoint", "hf", "hf-gpt2", "onnx", "onnx-cached", "peft", "safetensors", "torch-state-dict")
+FORMATS = (
+    "checkpoint",
+    "hf",
+    "hf-gpt2",
+    "onnx",
+    "onnx-cached",
+    "peft",
+    "safetensors",
+    "torch-state-dict",
+)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command with these arguments (default: the command line's); return the exit code. Only rank 0 works."""
+    """Run the command with these arguments (default: the command line's); return the exit code.
+
+    Only rank 0 works.
+    """
     if launch().rank:
         return 0
     try:
@@ -51,14 +64,28 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _export(arguments: Sequence[str] | None) -> str:
     parser = Parser("hpcai.export", __doc__)
-    parser.add_argument("source", type=local_path, help="a run's folder or a checkpoint; with --from the other library's folder")
+    parser.add_argument(
+        "source",
+        type=local_path,
+        help="a run's folder or a checkpoint; with --from the other library's folder",
+    )
     parser.add_argument(
         "--to",
         choices=FORMATS,
-        help="the format to write; hf: a gpt or a llama for transformers; onnx-cached: a gpt with a key/value cache",
+        help=(
+            "the format to write; hf: a gpt or a llama for transformers; onnx-cached: a gpt with a "
+            "key/value cache"
+        ),
     )
-    parser.add_argument("--from", dest="origin", choices=("hf", "hf-gpt2"), help="the format to read")
-    parser.add_argument("--output", type=local_path, required=True, help="the file or folder to write, which must not exist")
+    parser.add_argument(
+        "--from", dest="origin", choices=("hf", "hf-gpt2"), help="the format to read"
+    )
+    parser.add_argument(
+        "--output",
+        type=local_path,
+        required=True,
+        help="the file or folder to write, which must not exist",
+    )
     args = parser.parse_args(arguments)
     output = Path(args.output)
     if bool(args.to) == bool(args.origin):
@@ -81,7 +108,10 @@ def _export(arguments: Sequence[str] | None) -> str:
 
 
 def _names(model: Weights) -> dict[str, str]:
-    """Return the names of a model's columns and classes as JSON, if it has any. Its scales are left out."""
+    """Return the names of a model's columns and classes as JSON, if it has any.
+
+    Its scales are left out.
+    """
     spec = DataSpec.parse(model.encoding or {})
     names = {"columns": spec.inputs, "labels": [*map(str, spec.class_names)]}
     return {key: json.dumps(values) for key, values in names.items() if values}
@@ -107,7 +137,9 @@ def _write(checkpoint: str, form: str, path: Path) -> None:
         path.write_bytes(onnx_file.content(model, cached=form == "onnx-cached"))
         return
     arrays = quantised.dequantise_all(model.arrays, model.described.group)
-    model = model._replace(arrays=untrained.for_file(untrained.ParametersWithState(arrays, model.untrained)))
+    model = model._replace(
+        arrays=untrained.for_file(untrained.ParametersWithState(arrays, model.untrained))
+    )
     if form == "safetensors":
         tensors.write_tensors(model.arrays, path, _names(model))
     elif form == "torch-state-dict":
@@ -120,7 +152,9 @@ def _write(checkpoint: str, form: str, path: Path) -> None:
 
 
 def _add_ledger(checkpoint: str, form: str, path: Path) -> None:
-    """Write the private steps that the model has seen into an exported folder; warn that a single file lacks them."""
+    """Write the private steps that the model has seen into an exported folder; warn that a single
+    file lacks them.
+    """
     starts = privacy.spent(finding.newest(checkpoint))
     if not starts or form == "checkpoint":  # a checkpoint has them in its manifest
         return
@@ -128,12 +162,17 @@ def _add_ledger(checkpoint: str, form: str, path: Path) -> None:
         (path / privacy.FILE).write_text(json.dumps({"starts": starts}, indent=1))
         return
     steps = counted(sum(start["steps"] for start in starts), "private step")
-    message = f"--to {form} drops the privacy ledger of {steps}; a run that starts from this file will not count them"
+    message = (
+        f"--to {form} drops the privacy ledger of {steps}; a run that starts from this file will "
+        "not count them"
+    )
     log.warn(message, "hpcai.export")
 
 
 def _import(source: str, run: Path) -> None:
-    """Create a run's folder from a model of transformers: a checkpoint, and the tokenizer's files if tokens are not bytes."""
+    """Create a run's folder from a model of transformers: a checkpoint, and the tokenizer's files
+    if tokens are not bytes.
+    """
     model = gpt2.read(Path(source))
     folder = hub.folder_of(source) or Path(source)
     if ignored := config.not_applied(folder):
@@ -141,7 +180,9 @@ def _import(source: str, run: Path) -> None:
         log.warn(message, "hpcai.export")
     tokens = model.described.inputs.classes
     if not (folder / text.FILE).is_file() and tokens != text.BYTES.size:
-        raise UsageError(f"{source} has {tokens:,} tokens but no {text.FILE}: save its tokenizer there too")
+        raise UsageError(
+            f"{source} has {tokens:,} tokens but no {text.FILE}: save its tokenizer there too"
+        )
     if privacy.spent(original := finding.newest(source)):
         model = model._replace(parents=(*model.parents, privacy.parent("import", original)))
     run.mkdir(parents=True)
@@ -155,9 +196,10 @@ def _import(source: str, run: Path) -> None:
 def state_dict(weights: Weights) -> dict[str, Array]:
     """Return the parameters as `load_state_dict` of a torch module takes them.
 
-    For a gpt the module is transformers' GPT2LMHeadModel, for a llama its class of transformers. Otherwise it has an nn.Linear,
-    nn.Conv2d or nn.GroupNorm with the name of each such layer, and its images are (channels, height, width). Parameters of other
-    layers, and of a user's own model, are unchanged.
+    For a gpt the module is transformers' GPT2LMHeadModel, for a llama its class of transformers.
+    Otherwise it has an nn.Linear, nn.Conv2d or nn.GroupNorm with the name of each such layer, and
+    its images are (channels, height, width). Parameters of other layers, and of a user's own model,
+    are unchanged.
     """
     described = weights.described
     if not described.is_builtin:
@@ -167,8 +209,11 @@ def state_dict(weights: Weights) -> dict[str, Array]:
         return {"lm_head.weight": converted["model.embed_tokens.weight"]} | converted
     if described.name == "gpt":
         converted = gpt2.tensors(weights)
-        return converted | {"lm_head.weight": converted.get("lm_head.weight", converted["transformer.wte.weight"])}
-    converted, channels = dict(weights.arrays), 0  # channels: of the previous matrix, if it was a convolution
+        return converted | {
+            "lm_head.weight": converted.get("lm_head.weight", converted["transformer.wte.weight"])
+        }
+    # channels: of the previous matrix, if it was a convolution
+    converted, channels = dict(weights.arrays), 0
     for layer in described.build().layers:
         if not layer.matrix:
             continue

@@ -1,7 +1,8 @@
-"""Writes GPT-2 in the format of Hugging Face's transformers: config.json, model.safetensors and tokenizer.json.
+"""Writes GPT-2 in the format of Hugging Face's transformers: config.json, model.safetensors and
+tokenizer.json.
 
-hpcai's gpt has the same layers; checkpoint/pretrained/gpt2.py has their names. "Ours" is a parameter's name in hpcai and "theirs"
-its name in transformers.
+hpcai's gpt has the same layers; checkpoint/pretrained/gpt2.py has their names. "Ours" is a
+parameter's name in hpcai and "theirs" its name in transformers.
 """
 
 from __future__ import annotations
@@ -12,7 +13,13 @@ from pathlib import Path
 import numpy as np
 
 from hpcai.checkpoint.pretrained import hub
-from hpcai.checkpoint.pretrained.gpt2 import TRANSPOSED, config_of, hf_shape, names, require_representable
+from hpcai.checkpoint.pretrained.gpt2 import (
+    TRANSPOSED,
+    config_of,
+    hf_shape,
+    names,
+    require_representable,
+)
 from hpcai.checkpoint.weights import Weights
 from hpcai.checkpoint.weights import read as read_weights
 from hpcai.core.xp import Array
@@ -24,12 +31,18 @@ def require(weights: Weights) -> None:
     """Raise UsageError for a model that GPT-2 cannot represent."""
     described = weights.described
     if not described.is_language:
-        raise UsageError(f"{weights.path} has model {described.name}; GPT-2 is for --model gpt, --to safetensors for all")
+        raise UsageError(
+            f"{weights.path} has model {described.name}; GPT-2 is for --model gpt, --to "
+            "safetensors for all"
+        )
     require_representable(described.transformer, weights.path)
 
 
 def tensors(weights: Weights) -> dict[str, Array]:
-    """Return a gpt's parameters with the names and shapes of transformers. Raises: UsageError for another model."""
+    """Return a gpt's parameters with the names and shapes of transformers.
+
+    Raises: UsageError for another model.
+    """
     require(weights)
     model = weights.described.transformer
     converted: dict[str, Array] = {}
@@ -42,14 +55,19 @@ def tensors(weights: Weights) -> dict[str, Array]:
 
 
 def write(weights: Weights, folder: Path, tokenizer: bytes | None) -> None:
-    """Write the folder that transformers load. tokenizer: the content of a tokenizer.json; None: tokens are bytes.
+    """Write the folder that transformers load.
+
+    tokenizer: the content of a tokenizer.json; None: tokens are bytes.
 
     Raises: UsageError, OSError.
     """
     converted = tensors(weights)
     described = weights.described
     config = config_of(described.transformer, described.inputs.eos_token_ids, weights.path)
-    tokenizer_config = {"tokenizer_class": "PreTrainedTokenizerFast", "model_max_length": described.transformer.max_positions}
+    tokenizer_config = {
+        "tokenizer_class": "PreTrainedTokenizerFast",
+        "model_max_length": described.transformer.max_positions,
+    }
     write_tensors(converted, folder / "model.safetensors")
     (folder / "config.json").write_text(json.dumps(config, indent=2) + "\n")
     (folder / "tokenizer.json").write_bytes(tokenizer or bytes_tokenizer())
@@ -57,7 +75,10 @@ def write(weights: Weights, folder: Path, tokenizer: bytes | None) -> None:
 
 
 def read(folder: Path) -> Weights:
-    """Return the model of a folder that transformers wrote. Raises: CheckpointError, also for a model that hpcai lacks."""
+    """Return the model of a folder that transformers wrote.
+
+    Raises: CheckpointError, also for a model that hpcai lacks.
+    """
     if not hub.is_name(str(folder)) and not (folder / hub.CONFIG).is_file():
         raise CheckpointError(f"{folder} has no config.json; give a folder of transformers")
     return read_weights(str(folder))._replace(path="")
@@ -65,10 +86,24 @@ def read(folder: Path) -> Weights:
 
 def bytes_tokenizer() -> bytes:
     """Return the tokenizer.json of a model whose tokens are bytes: byte-level BPE without merges."""
-    printable = [*range(33, 127), *range(161, 173), *range(174, 256)]  # the others are written as characters from 256 on
+    # the others are written as characters from 256 on
+    printable = [*range(33, 127), *range(161, 173), *range(174, 256)]
     others = [byte for byte in range(256) if byte not in printable]
-    characters = {byte: chr(byte) for byte in printable} | {byte: chr(256 + i) for i, byte in enumerate(others)}
-    level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": True, "use_regex": False}
+    characters = {byte: chr(byte) for byte in printable} | {
+        byte: chr(256 + i) for i, byte in enumerate(others)
+    }
+    level = {
+        "type": "ByteLevel",
+        "add_prefix_space": False,
+        "trim_offsets": True,
+        "use_regex": False,
+    }
     model = {"type": "BPE", "vocab": {characters[byte]: byte for byte in range(256)}, "merges": []}
-    tokenizer = {"version": "1.0", "added_tokens": [], "pre_tokenizer": level, "decoder": level, "model": model}
+    tokenizer = {
+        "version": "1.0",
+        "added_tokens": [],
+        "pre_tokenizer": level,
+        "decoder": level,
+        "model": model,
+    }
     return json.dumps(tokenizer, ensure_ascii=False, indent=1).encode()

@@ -1,6 +1,9 @@
-"""Writes a gpt or a llama as a folder that transformers loads. checkpoint/pretrained/ reads such folders.
+"""Writes a gpt or a llama as a folder that transformers loads.
 
-A model that came from transformers gets its config.json back, and the files of its tokenizer, chat template and generation.
+checkpoint/pretrained/ reads such folders.
+
+A model that came from transformers gets its config.json back, and the files of its tokenizer, chat
+template and generation.
 """
 
 from __future__ import annotations
@@ -27,11 +30,15 @@ SHORT = {"bfloat16": bfloat16, "float16": np.dtype(np.float16)}
 def write(weights: Weights, folder: Path) -> None:
     """Write the model and the files beside it into an existing folder. Raises: UsageError, OSError.
 
-    Weights keep the 16 bits of the original model if that rounds none of them; trained weights are f32.
+    Weights keep the 16 bits of the original model if that rounds none of them; trained weights are
+    f32.
     """
     described = weights.described
     if not described.is_language:
-        raise UsageError(f"expected a gpt or a llama, got {described.label} in {weights.path}; take --to safetensors")
+        raise UsageError(
+            f"expected a gpt or a llama, got {described.label} in {weights.path}; take --to "
+            "safetensors"
+        )
     config = _original_config(weights)
     if config is None and described.transformer.family == "gpt":
         gpt2.write(weights, folder, None)
@@ -40,7 +47,9 @@ def write(weights: Weights, folder: Path) -> None:
         converted = tensors(weights)
         dtype = str(config.get("dtype") or config.get("torch_dtype"))
         with np.errstate(over="ignore"):
-            is_exact = dtype in SHORT and all(np.array_equal(x, x.astype(SHORT[dtype])) for x in converted.values())
+            is_exact = dtype in SHORT and all(
+                np.array_equal(x, x.astype(SHORT[dtype])) for x in converted.values()
+            )
         if is_exact:
             converted = {name: x.astype(SHORT[dtype]) for name, x in converted.items()}
         else:
@@ -49,27 +58,38 @@ def write(weights: Weights, folder: Path) -> None:
         (folder / hub.CONFIG).write_text(json.dumps(config, indent=2) + "\n")
         (folder / text.FILE).write_bytes(gpt2.bytes_tokenizer())
         if described.inputs.config is None:
-            (folder / "tokenizer_config.json").write_text('{"tokenizer_class": "PreTrainedTokenizerFast"}\n')
-    if described.inputs.classes != text.BYTES.size:  # tokens are not bytes, even if the model's own tokenizer is missing
+            (folder / "tokenizer_config.json").write_text(
+                '{"tokenizer_class": "PreTrainedTokenizerFast"}\n'
+            )
+    if described.inputs.classes != text.BYTES.size:
+        # tokens are not bytes, even if the model's own tokenizer is missing
         (folder / text.FILE).unlink()
     copy_files(weights.path, folder)
 
 
 def copy_files(checkpoint: str, folder: Path) -> None:
-    """Copy the files that go with a language model's weights into a folder. Raises: CheckpointError, OSError."""
+    """Copy the files that go with a language model's weights into a folder.
+
+    Raises: CheckpointError, OSError.
+    """
     for name, content in tokenizer_folder.of_checkpoint(checkpoint).items():
         (folder / name).write_bytes(content)
 
 
 def tensors(weights: Weights) -> dict[str, Array]:
-    """Return the parameters of a llama, or of a pretrained gpt, as the tensors of transformers. Raises: UsageError."""
+    """Return the parameters of a llama, or of a pretrained gpt, as the tensors of transformers.
+
+    Raises: UsageError.
+    """
     converted = dict[str, Array]()
     for piece in _translated(_original_config(weights) or _llama_config(weights)).pieces:
         if piece.theirs not in converted:
             converted[piece.theirs] = np.empty(piece.shape, np.float32)
         rows = converted[piece.theirs][piece.rows]
         values = weights.arrays[piece.ours][tuple(slice(*ends) for ends in piece.box)]
-        rows[...] = values.reshape(rows.shape[::-1]).T if piece.transposed else values.reshape(rows.shape)
+        rows[...] = (
+            values.reshape(rows.shape[::-1]).T if piece.transposed else values.reshape(rows.shape)
+        )
     return converted
 
 
@@ -78,7 +98,9 @@ def _translated(config: dict[str, Any]) -> Translation:
 
 
 def _original_config(weights: Weights) -> dict[str, Any] | None:
-    """Return the config.json that the model came with; None if there is none, or if the model has changed its form since."""
+    """Return the config.json that the model came with; None if there is none, or if the model has
+    changed its form since.
+    """
     described = weights.described
     if described.inputs.config is None:
         return None

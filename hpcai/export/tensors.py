@@ -11,7 +11,12 @@ import numpy as np
 from hpcai.core.xp import Array, bfloat16
 from hpcai.errors import CheckpointError, HpcaiError, UsageError
 
-_DTYPES = {"F64": np.dtype(np.float64), "F32": np.dtype(np.float32), "F16": np.dtype(np.float16), "BF16": bfloat16}
+_DTYPES = {
+    "F64": np.dtype(np.float64),
+    "F32": np.dtype(np.float32),
+    "F16": np.dtype(np.float16),
+    "BF16": bfloat16,
+}
 
 
 def import_optional(package: str) -> Any:
@@ -23,24 +28,35 @@ def import_optional(package: str) -> Any:
         raise UsageError(f"this format needs the package {name}: pip install {name}") from None
 
 
-def write_tensors(tensors: dict[str, Array], path: Path, metadata: dict[str, str] | None = None) -> None:
+def write_tensors(
+    tensors: dict[str, Array], path: Path, metadata: dict[str, str] | None = None
+) -> None:
     """Write a safetensors file that transformers can load too."""
-    path.touch()  # raises OSError if the file cannot be written; the package would raise its own error
+    # raises OSError if the file cannot be written; the package would raise its own error
+    path.touch()
     mode = path.stat().st_mode
     package = import_optional("safetensors")
     arrays = {key: np.asarray(x, order="C") for key, x in tensors.items()}
     try:
-        import_optional("safetensors.numpy").save_file(arrays, path, {"format": "pt"} | (metadata or {}))
+        import_optional("safetensors.numpy").save_file(
+            arrays, path, {"format": "pt"} | (metadata or {})
+        )
     except package.SafetensorError as error:
         raise HpcaiError(f"{path} cannot be written: {error}") from None
     path.chmod(mode)  # the package makes the file readable only by its owner
 
 
 def read_tensors(folder: Path) -> dict[str, Array]:
-    """Return all floating-point tensors of a folder's safetensors files. Raises: CheckpointError."""
+    """Return all floating-point tensors of a folder's safetensors files.
+
+    Raises: CheckpointError.
+    """
     files = sorted(folder.glob("*.safetensors"))
     if not files:
-        raise CheckpointError(f"{folder} has no safetensors file; transformers write one: model.save_pretrained(folder)")
+        raise CheckpointError(
+            f"{folder} has no safetensors file; transformers write one: "
+            "model.save_pretrained(folder)"
+        )
     package = import_optional("safetensors")
     tensors = dict[str, Array]()
     for path in files:
@@ -50,7 +66,9 @@ def read_tensors(folder: Path) -> dict[str, Array]:
             raise CheckpointError(f"{path} is damaged: {error}") from None
         for name, entry in stored:
             if entry["dtype"] in _DTYPES:
-                tensors[name] = np.frombuffer(entry["data"], _DTYPES[entry["dtype"]]).reshape(entry["shape"])
+                tensors[name] = np.frombuffer(entry["data"], _DTYPES[entry["dtype"]]).reshape(
+                    entry["shape"]
+                )
     return tensors
 
 

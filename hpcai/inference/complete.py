@@ -36,43 +36,72 @@ def complete(
     quantize: str = "",
     speculate: int = 0,
 ) -> Iterator[str]:
-    """Return the text by which a language model continues a prompt, in pieces as they come. Collective.
+    """Return the text by which a language model continues a prompt, in pieces as they come.
 
-    Args:   checkpoint: a run's folder, a folder of checkpoints, or a checkpoint (step-N); or the URL of one of these.
-            prompt: at least one character. Or a conversation, to which a model with a chat template answers: a list of
-                messages such as {"role": "user", "content": "Hello"}.
-            comm: the ranks that compute, as for `fit`.
-            most: the maximum number of new tokens (bytes, for a model over bytes). None: as many as fit into the context.
-                A text ends earlier with the model's end-of-text token, if it has one.
-            temperature: 0 always takes the likeliest token; 1 draws by the model's probabilities; in between are likelier texts.
-            top_k, top_p: draw only from the k likeliest tokens, or from the likeliest whose probabilities add up to p.
-            seed: of the draws. The same request gives the same text, on any ranks.
-            stop: a text, or several; the answer ends before the first of them.
-            mesh: how ranks share the model, as in "tp=2,pp=2"; by default tp takes as many ranks as the model allows.
-            quantize: "bf16", "int8" or "int4" rounds the model's matrices while they are loaded; "" keeps them.
-            speculate: at temperature 0, check up to this many tokens a step that are guessed from the text so far. The text
-                stays the same.
-    Returns: an iterator, which gives the same pieces on all ranks; all ranks must consume it together.
-    Raises: CheckpointError; UsageError for a model that writes no text, a prompt that is longer than its context, and invalid
-            values. On all ranks alike.
-    Cost:   for each token, the time to read the ranks' weights from memory.
+    Collective.
+
+    Args:
+        checkpoint: a run's folder, a folder of checkpoints, or a checkpoint (step-N); or the URL of
+            one of these.
+        prompt: at least one character. Or a conversation, to which a model with a chat template
+            answers: a list of messages such as {"role": "user", "content": "Hello"}.
+        comm: the ranks that compute, as for `fit`.
+        most: the maximum number of new tokens (bytes, for a model over bytes). None: as many as fit
+            into the context. A text ends earlier with the model's end-of-text token, if it has one.
+        temperature: 0 always takes the likeliest token; 1 draws by the model's probabilities; in
+            between are likelier texts.
+        top_k, top_p: draw only from the k likeliest tokens, or from the likeliest whose
+            probabilities add up to p.
+        seed: of the draws. The same request gives the same text, on any ranks.
+        stop: a text, or several; the answer ends before the first of them.
+        mesh: how ranks share the model, as in "tp=2,pp=2"; by default tp takes as many ranks as the
+            model allows.
+        quantize: "bf16", "int8" or "int4" rounds the model's matrices while they are loaded; ""
+            keeps them.
+        speculate: at temperature 0, check up to this many tokens a step that are guessed from the
+            text so far. The text stays the same.
+    Returns: an iterator, which gives the same pieces on all ranks; all ranks must consume it
+        together.
+    Raises: CheckpointError; UsageError for a model that writes no text, a prompt that is longer
+        than its context, and invalid values. On all ranks alike.
+    Cost: for each token, the time to read the ranks' weights from memory.
     """
     generator = TextGenerator(checkpoint, comm, mesh, quantize, speculate)
-    return generator.stream(prompt, most=most, temperature=temperature, top_k=top_k, top_p=top_p, seed=seed, stop=stop)
+    return generator.stream(
+        prompt, most=most, temperature=temperature, top_k=top_k, top_p=top_p, seed=seed, stop=stop
+    )
 
 
 class TextGenerator:
-    """A loaded language model that writes one text after another. All calls are collective; see `complete` for the arguments."""
+    """A loaded language model that writes one text after another.
 
-    def __init__(self, checkpoint: str | Path, comm: Any = None, mesh: str = "", quantize: str = "", speculate: int = 0):
+    All calls are collective; see `complete` for the arguments.
+    """
+
+    def __init__(
+        self,
+        checkpoint: str | Path,
+        comm: Any = None,
+        mesh: str = "",
+        quantize: str = "",
+        speculate: int = 0,
+    ):
         self._comm = comm
         with self._raising_everywhere():
             self._comm = comm = job.default(comm)
             if not mesh and comm.size > 1:
-                mesh = comm.on_root(lambda: default_mesh(finding.newest(str(checkpoint)).described, comm.size))
+                mesh = comm.on_root(
+                    lambda: default_mesh(finding.newest(str(checkpoint)).described, comm.size)
+                )
             rank_mesh = meshes.mesh(comm, meshes.sizes(mesh, comm.size))
             restored = with_sparse_kernels(restore(str(checkpoint), rank_mesh, quantize=quantize))
-            self._engine = Engine(restored, slots=restored.mesh.pp.size, cache_tokens=0, quantize=quantize, speculate=speculate)
+            self._engine = Engine(
+                restored,
+                slots=restored.mesh.pp.size,
+                cache_tokens=0,
+                quantize=quantize,
+                speculate=speculate,
+            )
             self._path = restored.path
             self._tokenizer = load_tokenizer(restored.path, self._engine.vocabulary)
 
@@ -83,13 +112,19 @@ class TextGenerator:
             template = self._comm.on_root(lambda: chat.find(self._path))
             if template is None:
                 raise UsageError(
-                    f"{self._path} has no chat template ({chat.TEMPLATE_FILE}, or in {chat.CONFIG_FILE}); "
-                    "give a text to continue, or take a model that was tuned for chat"
+                    f"{self._path} has no chat template ({chat.TEMPLATE_FILE}, or in "
+                    f"{chat.CONFIG_FILE}); give a text to continue, or take a model that was "
+                    "tuned for chat"
                 )
         return template
 
     def stream(
-        self, prompt: str | chat.Messages, *, most: int | None = None, stop: str | Sequence[str] = (), **sampling: Any
+        self,
+        prompt: str | chat.Messages,
+        *,
+        most: int | None = None,
+        stop: str | Sequence[str] = (),
+        **sampling: Any,
     ) -> Iterator[str]:
         """Return the pieces of the text that follows a prompt, or of the answer to a conversation."""
         engine = self._engine
@@ -101,7 +136,8 @@ class TextGenerator:
                 hidden = frozenset[int]()
             else:
                 template = self.template
-                prompt_tokens = self._comm.on_root(lambda: template.prompt(tokenizer, prompt))  # a template may read the clock
+                # a template may read the clock
+                prompt_tokens = self._comm.on_root(lambda: template.prompt(tokenizer, prompt))
                 ends = tuple((token,) for token in template.end_tokens(tokenizer))
                 hidden = tokenizer.special
             stop = [stop] if isinstance(stop, str) else [*stop]
@@ -120,14 +156,19 @@ class TextGenerator:
         try:
             yield
         except HpcaiError as error:
-            error.everywhere = not isinstance(error, (StallError, RankFailed)) and (self._comm is None or job.has_all(self._comm))
+            error.everywhere = not isinstance(error, (StallError, RankFailed)) and (
+                self._comm is None or job.has_all(self._comm)
+            )
             raise
 
 
-def _stream_text(engine: Engine, decoder: Detokenizer, checker: StopChecker, hidden: frozenset[int]) -> Iterator[str]:
+def _stream_text(
+    engine: Engine, decoder: Detokenizer, checker: StopChecker, hidden: frozenset[int]
+) -> Iterator[str]:
     while engine.busy and not checker.stopped:
         for output in engine.step():
-            shown = output.ended != "stop" and output.token not in hidden  # "stop": it is the end-of-text token
+            # "stop": it is the end-of-text token
+            shown = output.ended != "stop" and output.token not in hidden
             if shown and not checker.stopped and (piece := checker.add(decoder.add(output.token))):
                 yield piece
     if not checker.stopped:

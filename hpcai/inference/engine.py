@@ -1,8 +1,9 @@
-"""Text generation for many requests at once: each forward pass computes the next token of all running sequences.
+"""Text generation for many requests at once: each forward pass computes the next token of all
+running sequences.
 
-On a pipeline of P stages the sequences form P groups. In each step a stage computes another group and sends its activations to
-the next stage. So all stages are always busy, and a group's tokens leave the last stage P - 1 steps after its batch was
-scheduled.
+On a pipeline of P stages the sequences form P groups. In each step a stage computes another group
+and sends its activations to the next stage. So all stages are always busy, and a group's tokens
+leave the last stage P - 1 steps after its batch was scheduled.
 """
 
 from __future__ import annotations
@@ -30,10 +31,11 @@ from hpcai.ops.packed import PAGE
 class GenerationRequest(NamedTuple):
     """A request for text.
 
-    prompt: tokens, at least one. most: the maximum number of new tokens. temperature, top_k, top_p, seed: see SamplingParams.
-    stop: sequences of tokens; the output ends with the first one that it contains. ignore_eos: continue after the model's
-    end-of-text token. top_logprobs: how many of the likeliest tokens each output lists. json_schema: the text of a schema, if the
-    output is to be JSON.
+    prompt: tokens, at least one. most: the maximum number of new tokens. temperature, top_k, top_p,
+    seed: see SamplingParams.
+    stop: sequences of tokens; the output ends with the first one that it contains. ignore_eos:
+    continue after the model's end-of-text token. top_logprobs: how many of the likeliest tokens
+    each output lists. json_schema: the text of a schema, if the output is to be JSON.
     """
 
     prompt: tuple[int, ...]
@@ -51,8 +53,9 @@ class GenerationRequest(NamedTuple):
 class TokenOutput(NamedTuple):
     """A new token of a request.
 
-    ended: the finish reason, "stop" or "length"; "refused", with a `message`, if the JSON schema cannot be followed further; ""
-    if more follows. logprob: at temperature 1. likeliest: (token, logprob) for the request's top_logprobs.
+    ended: the finish reason, "stop" or "length"; "refused", with a `message`, if the JSON schema
+    cannot be followed further; "" if more follows. logprob: at temperature 1. likeliest: (token,
+    logprob) for the request's top_logprobs.
     """
 
     id: int
@@ -64,12 +67,16 @@ class TokenOutput(NamedTuple):
 
 
 class Engine:
-    """Generates text for requests. All ranks of the restored model's mesh make the same calls in the same order.
+    """Generates text for requests.
 
-    An output depends only on its own request: not on other requests, their order, or how a prompt is cut into batches. On one
-    mesh its scores have the same bits; on another mesh they differ by rounding.
+    All ranks of the restored model's mesh make the same calls in the same order.
 
-    Texts take pages of the KV cache as they grow. When it is full, the youngest requests pause until older ones have ended.
+    An output depends only on its own request: not on other requests, their order, or how a prompt
+    is cut into batches. On one mesh its scores have the same bits; on another mesh they differ by
+    rounding.
+
+    Texts take pages of the KV cache as they grow. When it is full, the youngest requests pause
+    until older ones have ended.
     """
 
     def __init__(
@@ -84,22 +91,30 @@ class Engine:
     ):
         """Pack the model's weights. Collective.
 
-        Args:   restored: a language model; it may be dropped afterwards.
-                slots: how many sequences are computed together.
-                cache_tokens: positions in the KV cache, for all sequences; None: a quarter of `slots` whole contexts, or as
-                    many as fit into memory. If not even one context fits, the context is shorter.
-                most_rows: the most tokens in a batch. Larger batches read long prompts faster, and delay other requests.
-                quantize: "bf16", "int8" or "int4" rounds the matrices; "" keeps them.
-                speculate: the most guessed tokens that a step checks; see Sequence.guess. Outputs stay the same.
+        Args:
+            restored: a language model; it may be dropped afterwards.
+            slots: how many sequences are computed together.
+            cache_tokens: positions in the KV cache, for all sequences; None: a quarter of `slots`
+                whole contexts, or as many as fit into memory. If not even one context fits, the
+                context is shorter.
+            most_rows: the most tokens in a batch. Larger batches read long prompts faster, and
+                delay other requests.
+            quantize: "bf16", "int8" or "int4" rounds the matrices; "" keeps them.
+            speculate: the most guessed tokens that a step checks; see Sequence.guess. Outputs stay
+                the same.
         Raises: UsageError for another model, and for invalid options.
         """
         described = restored.described
         if not described.is_language:
-            raise UsageError(f"{restored.path} has the model {described.label}; text comes from a gpt or a llama")
+            raise UsageError(
+                f"{restored.path} has the model {described.label}; text comes from a gpt or a llama"
+            )
         self.context = described.transformer.max_positions
         self.vocabulary = described.transformer.tokens
         if not isinstance(speculate, int) or not 0 <= speculate <= MAX_GUESSES:
-            raise UsageError(f"--speculate: expected an integer from 0 to {MAX_GUESSES}, got {speculate!r}")
+            raise UsageError(
+                f"--speculate: expected an integer from 0 to {MAX_GUESSES}, got {speculate!r}"
+            )
         self._eos = tuple((token,) for token in described.inputs.eos_token_ids)
         self.grammars = JsonGrammars()  # replaced by a caller that has the tokenizer
         most_pages = memory_check.cache_pages(described, restored.mesh, quantize)
@@ -111,8 +126,11 @@ class Engine:
         self._runner = ModelRunner(restored, self.pages, quantize)
         self._width = described.transformer.width
         self._tp, self.weight_bytes = restored.mesh.tp, self._runner.weight_bytes
-        self._scheduler = Scheduler(slots, self.pages, context_pages, max(most_rows, slots), self.pp.size, speculate)
-        self._batches = deque[ScheduledBatch | None]([None] * self.pp.size, self.pp.size)  # the batch of each stage
+        self._scheduler = Scheduler(
+            slots, self.pages, context_pages, max(most_rows, slots), self.pp.size, speculate
+        )
+        # the batch of each stage
+        self._batches = deque[ScheduledBatch | None]([None] * self.pp.size, self.pp.size)
         self._received: Array | None = None
 
     @property
@@ -131,8 +149,13 @@ class Engine:
         return self.pages - self.free
 
     def submit(self, id: int, asked: GenerationRequest) -> None:
-        """Add a request; `step` returns its tokens under this id. Raises: UsageError for an invalid request."""
-        if id in self._scheduler.running or any(sequence.id == id for sequence in self._scheduler.waiting):
+        """Add a request; `step` returns its tokens under this id.
+
+        Raises: UsageError for an invalid request.
+        """
+        if id in self._scheduler.running or any(
+            sequence.id == id for sequence in self._scheduler.waiting
+        ):
             raise UsageError(f"request {id} is under way already")
         self._check(asked)
         params = SamplingParams(asked.temperature, asked.top_k, asked.top_p, asked.seed)
@@ -147,7 +170,11 @@ class Engine:
         self._scheduler.remove(id)
 
     def step(self) -> list[TokenOutput]:
-        """Compute one batch, and return the new tokens: at most one a request, and one more for each right guess. Collective."""
+        """Compute one batch, and return the new tokens: at most one a request, and one more for
+        each right guess.
+
+        Collective.
+        """
         self._batches.appendleft(self._scheduler.schedule())
         batch = self._batches[self.pp.rank]
         finished = self._batches[-1]
@@ -160,7 +187,9 @@ class Engine:
         outputs = list[TokenOutput]()
         rows = finished.rows
         wrong = set[int]()
-        for sequence, end, sampled in zip(finished.sequences, rows.ends, self._sample(finished.sequences, x), strict=True):
+        for sequence, end, sampled in zip(
+            finished.sequences, rows.ends, self._sample(finished.sequences, x), strict=True
+        ):
             position = int(rows.positions[end])
             if not self._is_running(sequence) or sequence.id in wrong:
                 continue
@@ -172,7 +201,10 @@ class Engine:
         return outputs
 
     def room(self, prompt: int) -> int:
-        """Return how many new tokens fit into the context after `prompt` tokens. The last new token needs no position."""
+        """Return how many new tokens fit into the context after `prompt` tokens.
+
+        The last new token needs no position.
+        """
         return self.context - prompt + 1
 
     def _forward(self, batch: ScheduledBatch) -> Array:
@@ -180,7 +212,11 @@ class Engine:
         x = self._runner.embed(batch.rows) if self.pp.rank == 0 else self._received
         assert x is not None
         x = self._runner.run(x, batch.rows)
-        return self._runner.score(x, batch.rows) if self.pp.rank == self.pp.size - 1 and batch.sequences else x
+        return (
+            self._runner.score(x, batch.rows)
+            if self.pp.rank == self.pp.size - 1 and batch.sequences
+            else x
+        )
 
     def _exchange(self, x: Array | None) -> None:
         """Send x to the next stage, and receive this stage's input for the next step."""
@@ -193,13 +229,20 @@ class Engine:
             sent.wait()
 
     def _sample(self, sequences: list[Sequence], scores: Array | None) -> list[list[list[float]]]:
-        """Return for each sequence tokens and their log probabilities: the next token, then the likeliest ones. On all stages."""
-        sampled = np.zeros((len(sequences), 2, 1 + max(sequence.top_logprobs for sequence in sequences)))
+        """Return for each sequence tokens and their log probabilities: the next token, then the
+        likeliest ones.
+
+        On all stages.
+        """
+        sampled = np.zeros(
+            (len(sequences), 2, 1 + max(sequence.top_logprobs for sequence in sequences))
+        )
         if self.pp.rank == self.pp.size - 1:
             assert scores is not None
             rank = self._tp.rank
             ranks = self._tp.size
-            own = slice(rank * len(sequences) // ranks, (rank + 1) * len(sequences) // ranks)  # the ranks share the rows
+            # the ranks share the rows
+            own = slice(rank * len(sequences) // ranks, (rank + 1) * len(sequences) // ranks)
             if sequences[own]:
                 _sample_into(sampled[own], sequences[own], scores[own])
             if ranks > 1:
@@ -212,8 +255,12 @@ class Engine:
         """Return False if the sequence was canceled or preempted after its batch was scheduled."""
         return self._scheduler.running.get(sequence.id) is sequence
 
-    def _append(self, sequence: Sequence, tokens: list[float], logprobs: list[float]) -> TokenOutput:
-        (token, logprob), *likeliest = zip(map(int, tokens[: 1 + sequence.top_logprobs]), logprobs, strict=False)
+    def _append(
+        self, sequence: Sequence, tokens: list[float], logprobs: list[float]
+    ) -> TokenOutput:
+        (token, logprob), *likeliest = zip(
+            map(int, tokens[: 1 + sequence.top_logprobs]), logprobs, strict=False
+        )
         finish_reason = sequence.append(token)
         if finish_reason:
             self._scheduler.remove(sequence.id)
@@ -229,18 +276,33 @@ class Engine:
         hint = f"; {fitting} would" if fitting > 0 else ""
         problems = [
             (not request.prompt, "the prompt is empty; it needs at least one token"),
-            (outside is not None, f"the prompt has the token {outside}; expected tokens from 0 to {self.vocabulary - 1}"),
+            (
+                outside is not None,
+                f"the prompt has the token {outside}; expected tokens from 0 to "
+                f"{self.vocabulary - 1}",
+            ),
             (request.most < 1, f"expected at least 1 new token, got {request.most}"),
             (
                 request.most > fitting,
-                f"a prompt of {prompt} and {request.most} new ones do not fit the model's context of {self.context}{hint}",
+                f"a prompt of {prompt} and {request.most} new ones do not fit the model's context "
+                f"of {self.context}{hint}",
             ),
-            (not 0 <= request.temperature < inf, f"temperature is {request.temperature}; expected a finite number from 0"),
-            (request.top_k < 0, f"top_k is {request.top_k}; expected at least 1, or 0 for all tokens"),
-            (not 0 <= request.top_p <= 1, f"top_p is {request.top_p}; expected a number from 0 to 1"),
+            (
+                not 0 <= request.temperature < inf,
+                f"temperature is {request.temperature}; expected a finite number from 0",
+            ),
+            (
+                request.top_k < 0,
+                f"top_k is {request.top_k}; expected at least 1, or 0 for all tokens",
+            ),
+            (
+                not 0 <= request.top_p <= 1,
+                f"top_p is {request.top_p}; expected a number from 0 to 1",
+            ),
             (
                 not 0 <= request.top_logprobs <= sampling.MAX_TOP_LOGPROBS,
-                f"top_logprobs is {request.top_logprobs}; expected 0 to {sampling.MAX_TOP_LOGPROBS}",
+                f"top_logprobs is {request.top_logprobs}; expected 0 to "
+                f"{sampling.MAX_TOP_LOGPROBS}",
             ),
             (not all(request.stop), "a stop sequence is empty"),
         ]
@@ -255,9 +317,15 @@ class Engine:
 def _sample_into(sampled: Array, sequences: list[Sequence], scores: Array) -> None:
     """Write each sequence's tokens and log probabilities; see Engine._sample."""
     positions = [len(sequence.tokens) for sequence in sequences]
-    allowed = {i: sequence.matcher.allowed for i, sequence in enumerate(sequences) if sequence.matcher}
-    tokens, logprobs = sampling.sample_tokens(scores, [sequence.params for sequence in sequences], positions, allowed)
+    allowed = {
+        i: sequence.matcher.allowed for i, sequence in enumerate(sequences) if sequence.matcher
+    }
+    tokens, logprobs = sampling.sample_tokens(
+        scores, [sequence.params for sequence in sequences], positions, allowed
+    )
     sampled[:, 0, 0], sampled[:, 1, 0] = tokens, logprobs
     for i, sequence in enumerate(sequences):
         if count := sequence.top_logprobs:
-            sampled[i, :, 1 : 1 + count] = sampling.likeliest_tokens(scores[i], count, tokens[i], logprobs[i])
+            sampled[i, :, 1 : 1 + count] = sampling.likeliest_tokens(
+                scores[i], count, tokens[i], logprobs[i]
+            )

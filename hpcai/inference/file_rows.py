@@ -1,4 +1,6 @@
-"""Reads files of any size in parts, encoded for a restored model: whatever --data data-files and token-files read."""
+"""Reads files of any size in parts, encoded for a restored model: whatever --data data-files and
+token-files read.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,10 @@ Unseen = dict[str, list[str]]
 
 
 class FileRows(NamedTuple):
-    """The samples to predict. is_subset: whether they are only some of their files' samples. memory: of each rank."""
+    """The samples to predict.
+
+    is_subset: whether they are only some of their files' samples. memory: of each rank.
+    """
 
     samples: SourceIndex
     is_subset: bool
@@ -42,21 +47,28 @@ class FileRows(NamedTuple):
 
 
 def find_rows(place: str, restored: Restored, subset: str, ranks: LoaderRanks) -> FileRows:
-    """Return "all" samples of a source, or those that training took for "test" or "train". Collective.
+    """Return "all" samples of a source, or those that training took for "test" or "train".
+
+    Collective.
 
     Raises: UsageError, DataError, on all ranks.
     """
     memory = memory_limit(None, ranks)
     options = ReadOptions(memory // 2, as_table=True)
     if context := restored.inputs.context:
-        options = options._replace(context=context, token_dtype=encoders.token_dtype(restored.inputs.classes))
+        options = options._replace(
+            context=context, token_dtype=encoders.token_dtype(restored.inputs.classes)
+        )
     choose = (lambda found: [ALL]) if subset == "all" else listing.each_split
     indexes = build_splits(listing.places_of(place), options, Storage(), ranks, choose)
     first = next(iter(indexes.values()))
     ranks.on_all(lambda: media.require_for(first.columns))
     warnings = first.warnings
     if restored.encoding.get(held_out.FILES, {}).get("transformed"):
-        warnings.append("the model was trained on samples after transforms, but these files are predicted as they are")
+        warnings.append(
+            "the model was trained on samples after transforms, but these files are predicted as "
+            "they are"
+        )
     for warning in warnings if ranks.rank == 0 else ():
         log.warn(warning)
     index = first if subset == "all" else ranks.share(lambda: _split(indexes, subset, restored))
@@ -71,12 +83,16 @@ def _split(indexes: Mapping[str, SourceIndex], subset: str, restored: Restored) 
     if not indexes.keys() & {"train", ALL}:
         raise DataError(f"{name}: expected samples for training, got only {name_list([*indexes])}")
     has_own_validation = len(indexes.keys() & {"test", "validation"}) == 2
-    validation = Validation(*record["validation"]) if record.get("validation") and not has_own_validation else None
+    validation = (
+        Validation(*record["validation"])
+        if record.get("validation") and not has_own_validation
+        else None
+    )
     train, test, *_ = held_out.divide(indexes, validation)
     if subset == "test" and record.get("test") != held_out.identity_of(test):
         raise DataError(
-            f"{name}: cannot find the rows for --rows test: training did not hold them out of these files; "
-            "give the data as training read them, or take --rows all"
+            f"{name}: cannot find the rows for --rows test: training did not hold them out of "
+            "these files; give the data as training read them, or take --rows all"
         )
     return test if subset == "test" else train
 
@@ -88,7 +104,8 @@ class FileParts:
         labelled: whether to read labels, if the files have them.
         keep: columns, or patterns of their names, whose cells the chunks carry.
         part_size: about the samples of a part.
-        by_position: returns the model's inputs for samples in an array, if its inputs have no names.
+        by_position: returns the model's inputs for samples in an array, if its inputs have no
+            names.
 
     Attributes:
         kept: the kept columns, as Arrow arrays without rows.
@@ -132,7 +149,10 @@ class FileParts:
         where = self.rows.samples.name
         label = _label_among([*first], spec, where)
         if spec.label.get("kind") == "numbers" and labelled:
-            raise UsageError(f"{where}: labels of several columns are read only from a table; give csv:PATH, or --no-labels")
+            raise UsageError(
+                f"{where}: labels of several columns are read only from a table; give csv:PATH, "
+                "or --no-labels"
+            )
         if label and labelled and spec.classes:
             classes = spec.class_names or [*range(spec.classes)]
             has_names = any(isinstance(name, str) for name in classes)
@@ -141,11 +161,16 @@ class FileParts:
         elif label and labelled:
             self._targets = encoders.NumberTargets(label, spec)
         if label and self._targets and (marks := spec.encoding.get("missing")):
-            self._targets = functools.partial(encoders.without_missing_labels, label, marks, self._targets)
+            self._targets = functools.partial(
+                encoders.without_missing_labels, label, marks, self._targets
+            )
         if not spec.inputs:
             self._inputs = encoders.input_columns(first, label, where)
             if not self._inputs:
-                raise DataError(f"{where}: expected a column of arrays or columns of numbers, got {name_list([*first])}")
+                raise DataError(
+                    f"{where}: expected a column of arrays or columns of numbers, got "
+                    f"{name_list([*first])}"
+                )
 
     def _encode(self, unseen: Unseen, batch: Columns) -> tuple[Array, Array | None]:
         """Return x and the targets of a batch, and add its unseen categories to `unseen`."""
@@ -167,7 +192,10 @@ class FileParts:
         kinds = {column.name: column for column in self.rows.samples.columns}
         for name in self._kept_names:
             if kinds[name].kind not in ("numbers", "nullable", "text") or kinds[name].shape:
-                raise UsageError(f"--keep-columns: expected numbers or texts, got {kinds[name]} in {name!r}; leave it out")
+                raise UsageError(
+                    f"--keep-columns: expected numbers or texts, got {kinds[name]} in {name!r}; "
+                    "leave it out"
+                )
         values = self._kept_source.values(ids)
         return {name: _as_written(values[name], kinds[name]) for name in self._kept_names}
 
@@ -185,15 +213,24 @@ class FileParts:
 
         def take(index: Array) -> tuple[Array, Array | None]:
             ids = begin + index
-            return self._source.encoded(functools.partial(self._encode, unseen), self._source.values(ids), ids)
+            return self._source.encoded(
+                functools.partial(self._encode, unseen), self._source.values(ids), ids
+            )
 
         ids = np.arange(begin, end)
-        numbers = self.rows.samples.original_numbers(ids) if self.rows.is_subset and not self.spec.context else None
+        numbers = (
+            self.rows.samples.original_numbers(ids)
+            if self.rows.is_subset and not self.spec.context
+            else None
+        )
         return Chunk(end - begin, take, unseen, numbers, self._kept_cells(ids))
 
 
 def _as_written(values: Array, column: FileColumn) -> Any:
-    """Return kept cells as an Arrow array. Classes get their names, as predictions have; a number without a name is missing."""
+    """Return kept cells as an Arrow array.
+
+    Classes get their names, as predictions have; a number without a name is missing.
+    """
     if not column.classes:
         return cells.typed(values, column.dtype)
     names = dict(enumerate(column.classes))
@@ -201,11 +238,17 @@ def _as_written(values: Array, column: FileColumn) -> Any:
 
 
 def _label_among(names: Sequence[str], spec: DataSpec, where: str) -> str | None:
-    """Return the label's column: the model's, or if that has no name the one that training would take; None if there is none."""
+    """Return the label's column: the model's, or if that has no name the one that training would
+    take; None if there is none.
+    """
     if spec.target:
         [position] = column_positions([spec.target], names)
         return names[position] if position >= 0 else None
-    others = [name for name, position in zip(names, column_positions(names, spec.inputs), strict=True) if position < 0]
+    others = [
+        name
+        for name, position in zip(names, column_positions(names, spec.inputs), strict=True)
+        if position < 0
+    ]
     if max(column_positions(LABELS, others)) < 0:
         return None
     return choose_label(others, None, where).name

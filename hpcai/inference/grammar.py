@@ -1,4 +1,7 @@
-"""Constrained decoding: which tokens may come next, if the text is to be JSON of a schema. llguidance computes them."""
+"""Constrained decoding: which tokens may come next, if the text is to be JSON of a schema.
+
+llguidance computes them.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,11 @@ LAYOUT: Any = {"whitespace_flexible": False, "item_separator": ", ", "key_separa
 
 
 class JsonMatcher:
-    """Follows one text. allowed: whether each token may come next, (vocabulary,) bool. error: why none may; usually empty."""
+    """Follows one text.
+
+    allowed: whether each token may come next, (vocabulary,) bool. error: why none may; usually
+    empty.
+    """
 
     def __init__(self, matcher: Any):
         self._matcher = matcher
@@ -37,7 +44,8 @@ class JsonMatcher:
 class JsonGrammars:
     """Compiles JSON schemas for one model.
 
-    tokenizer: the content of its tokenizer.json. vocabulary: the number of its scores. end_tokens: one of them follows the JSON.
+    tokenizer: the content of its tokenizer.json. vocabulary: the number of its scores. end_tokens:
+    one of them follows the JSON.
     """
 
     def __init__(self, tokenizer: bytes = b"", vocabulary: int = 0, end_tokens: Sequence[int] = ()):
@@ -48,12 +56,18 @@ class JsonGrammars:
         self._compiled = lru_cache(8)(self._compile)
 
     def warm_up(self) -> None:
-        """Index the vocabulary now, if JSON is possible. That holds the GIL, for about a second with 100,000 tokens."""
+        """Index the vocabulary now, if JSON is possible.
+
+        That holds the GIL, for about a second with 100,000 tokens.
+        """
         with contextlib.suppress(UsageError):  # a request for JSON gets the reason
             self._compiled("{}")
 
     def matcher(self, schema: str) -> JsonMatcher:
-        """Return the matcher of a new text. Raises: UsageError for a schema or a model that is not supported."""
+        """Return the matcher of a new text.
+
+        Raises: UsageError for a schema or a model that is not supported.
+        """
         matcher = JsonMatcher(self._compiled(schema).deep_copy())
         if matcher.error:
             raise UsageError(matcher.error)
@@ -61,15 +75,23 @@ class JsonGrammars:
 
     def _compile(self, schema: str) -> Any:
         if not self._source or not self._end_tokens:
-            raise UsageError("answers in JSON need a model with a tokenizer.json and an end-of-text token")
+            raise UsageError(
+                "answers in JSON need a model with a tokenizer.json and an end-of-text token"
+            )
         try:
             from llguidance import LLMatcher, LLParserLimits, LLTokenizer
         except ImportError:
-            raise UsageError("answers in JSON need the package llguidance on the server: pip install llguidance") from None
+            raise UsageError(
+                "answers in JSON need the package llguidance on the server: pip install llguidance"
+            ) from None
         try:
             if self._tokenizer is None:
-                self._tokenizer = LLTokenizer(self._source.decode(), self._vocabulary, self._end_tokens)
+                self._tokenizer = LLTokenizer(
+                    self._source.decode(), self._vocabulary, self._end_tokens
+                )
             grammar = LLMatcher.grammar_from_json_schema(schema, overrides=LAYOUT)
         except ValueError as error:
             raise UsageError(f"the JSON schema cannot be followed: {str(error)[:300]}") from None
-        return LLMatcher(self._tokenizer, grammar, log_level=0, limits=LLParserLimits(verbose_errors=False))
+        return LLMatcher(
+            self._tokenizer, grammar, log_level=0, limits=LLParserLimits(verbose_errors=False)
+        )

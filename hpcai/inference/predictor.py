@@ -19,18 +19,26 @@ from hpcai.parallel import schedules
 from hpcai.parallel.pipeline import MicroBatch, Pipeline, Stages
 
 BATCH_SIZE = 1024
-"""The number of samples in a forward pass. An evaluation of text counts targets instead, so it takes fewer samples."""
+"""The number of samples in a forward pass.
+
+An evaluation of text counts targets instead, so it takes fewer samples.
+"""
 
 MAX_ELEMENTS = 1 << 22
-"""The limit for the elements of an evaluation's batch, and for its scores. Sparse samples are padded to the longest, and the
-scores of many classes take more memory than the sample.
+"""The limit for the elements of an evaluation's batch, and for its scores.
+
+Sparse samples are padded to the longest, and the scores of many classes take more memory than the
+sample.
 """
 
 
 class Tally(NamedTuple):
-    """The sums of an evaluation on one rank. Only ranks of the last pipeline stage see losses and predictions.
+    """The sums of an evaluation on one rank.
 
-    targets: their number. weight: of all targets; the mean loss is loss / weight. counts, moments: see MetricAccumulator.
+    Only ranks of the last pipeline stage see losses and predictions.
+
+    targets: their number. weight: of all targets; the mean loss is loss / weight. counts, moments:
+    see MetricAccumulator.
     """
 
     targets: int = 0
@@ -42,9 +50,12 @@ class Tally(NamedTuple):
 
 
 class Predictor(NamedTuple):
-    """This rank's part of a model with its weights. All methods are collective among the ranks of one replica.
+    """This rank's part of a model with its weights.
 
-    pipeline: runs this rank's stages, on the host or a GPU. params: of each layer. tp: the tensor-parallel ranks.
+    All methods are collective among the ranks of one replica.
+
+    pipeline: runs this rank's stages, on the host or a GPU. params: of each layer. tp: the
+    tensor-parallel ranks.
     """
 
     pipeline: Pipeline
@@ -53,27 +64,38 @@ class Predictor(NamedTuple):
 
     @classmethod
     def local(cls, model: Model, flat: Array) -> Predictor:
-        """Return the predictor of a whole model with these flat parameters. It computes in this process, without MPI."""
+        """Return the predictor of a whole model with these flat parameters.
+
+        It computes in this process, without MPI.
+        """
         comm = threads.alone()
         stages = Stages(model, (slice(0, len(model.layers)),), ((),), ((),))
-        return cls(Pipeline(stages, comm, flat.dtype, namespace(flat)), models.per_layer(model, flat), comm)
+        return cls(
+            Pipeline(stages, comm, flat.dtype, namespace(flat)), models.per_layer(model, flat), comm
+        )
 
     def forward(
         self,
         batches: Sequence[tuple[Array, Array | None]],
         on_scores: Callable[[Array, Array | None], None] = lambda y, target: None,
     ) -> tuple[float, int]:
-        """Run batches (x, target) through the model. Return the sum of losses and the number of correct predictions.
+        """Run batches (x, target) through the model.
+
+        Return the sum of losses and the number of correct predictions.
 
         Both are 0 except on the last stage, and batches without a target add nothing.
-        on_scores(y, target): called on the last stage for each batch. Each tensor-parallel rank has some columns of y.
+        on_scores(y, target): called on the last stage for each batch. Each tensor-parallel rank has
+        some columns of y.
         """
-        plan = schedules.forwards(self.pipeline.comm.size, len(batches), len(self.pipeline.stages.spans))
+        plan = schedules.forwards(
+            self.pipeline.comm.size, len(batches), len(self.pipeline.stages.spans)
+        )
         micros = [MicroBatch(x, target, 0) for x, target in batches]
         return self.pipeline.run(plan, micros, self.params, None, 0.0, None, seen=on_scores)
 
     def scores(self, x: Array) -> Iterator[Array]:
-        """Yield the last layer's output for BATCH_SIZE samples at a time, on the last stage; other stages yield nothing.
+        """Yield the last layer's output for BATCH_SIZE samples at a time, on the last stage; other
+        stages yield nothing.
 
         The scores of all samples at once may not fit into memory.
         """
@@ -85,7 +107,8 @@ class Predictor(NamedTuple):
                 yield np.array(gather_columns(self.tp, outputs.pop()))
 
     def scores_at(self, window: Array, position: int, vocabulary: int) -> Array:
-        """Return a language model's scores for the token after `position`, (vocabulary,) f64 on the host, on all ranks.
+        """Return a language model's scores for the token after `position`, (vocabulary,) f64 on the
+        host, on all ranks.
 
         window: (1, context) tokens on the host.
         """
@@ -93,7 +116,9 @@ class Predictor(NamedTuple):
         scores = np.zeros((1, vocabulary))
 
         def keep(y: Array, target: Array | None) -> None:
-            scores[:] = gather_columns(self.tp, np.asarray(to_host(y[position : position + 1]), np.float64), vocabulary)
+            scores[:] = gather_columns(
+                self.tp, np.asarray(to_host(y[position : position + 1]), np.float64), vocabulary
+            )
 
         self.forward([(to_library(window, self.pipeline.xp), None)], keep)
         pp.broadcast(scores, pp.size - 1)
@@ -105,11 +130,13 @@ class Predictor(NamedTuple):
         metrics: MetricAccumulator,
         on_scores: Callable[[Array], None] | None = None,
     ) -> Tally:
-        """Evaluate the model on batches (x, target), and return this rank's sums. No scores are kept.
+        """Evaluate the model on batches (x, target), and return this rank's sums.
 
-        batches: as many on each rank of the replica. They are read one at a time; a pipeline of several stages reads ahead, so
-        there they must not share a buffer. metrics: receives the predictions. on_scores(y): called on the last stage with all
-        columns of each batch's scores.
+        No scores are kept.
+
+        batches: as many on each rank of the replica. They are read one at a time; a pipeline of
+        several stages reads ahead, so there they must not share a buffer. metrics: receives the
+        predictions. on_scores(y): called on the last stage with all columns of each batch's scores.
         """
 
         def count(y: Array, target: Array | None) -> None:
@@ -117,7 +144,8 @@ class Predictor(NamedTuple):
             if on_scores is not None:
                 on_scores(gather_columns(self.tp, y))
 
-        # All batches at once would keep all inputs in memory. Twice as many as there are stages keep a pipeline busy.
+        # All batches at once would keep all inputs in memory. Twice as many as there are stages
+        # keep a pipeline busy.
         stages = self.pipeline.comm.size
         remaining = iter(batches)
         targets = 0
@@ -134,7 +162,9 @@ class Predictor(NamedTuple):
 
 
 def gather_columns(tp: Communicator, y: Array, columns: int | None = None) -> Array:
-    """Return all columns of the scores y, of which each tensor-parallel rank has its `Split.share`. Collective.
+    """Return all columns of the scores y, of which each tensor-parallel rank has its `Split.share`.
+
+    Collective.
 
     columns: of all ranks together; None costs a further collective.
     """
@@ -144,4 +174,6 @@ def gather_columns(tp: Communicator, y: Array, columns: int | None = None) -> Ar
     widths = np.diff(np.arange(tp.size + 1) * columns // tp.size)
     parts = np.empty((tp.size, len(y), widths.max()), y.dtype)
     parts[tp.rank, :, : y.shape[1]] = y
-    return np.concatenate([part[:, :width] for part, width in zip(tp.allgather(parts), widths, strict=True)], 1)
+    return np.concatenate(
+        [part[:, :width] for part, width in zip(tp.allgather(parts), widths, strict=True)], 1
+    )

@@ -1,4 +1,6 @@
-"""Dynamic batching for models of rows, such as classifiers: waiting requests are computed in one batch."""
+"""Dynamic batching for models of rows, such as classifiers: waiting requests are computed in one
+batch.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +18,10 @@ MAX_BATCH_ROWS = 1024
 class RowModel(NamedTuple):
     """A model of rows as the HTTP routes see it.
 
-    read(inputs): returns the rows in a request's arrays, or raises DataError. inputs, outputs: the metadata of the arrays of a
-    request and of a response. classes: their names, in the order of the probabilities. unseen(inputs): returns, by column, the
-    categories that the training data did not have.
+    read(inputs): returns the rows in a request's arrays, or raises DataError. inputs, outputs: the
+    metadata of the arrays of a request and of a response. classes: their names, in the order of the
+    probabilities. unseen(inputs): returns, by column, the categories that the training data did not
+    have.
     """
 
     name: str
@@ -36,14 +39,20 @@ def tensor_metadata(name: str, datatype: str, *shape: int) -> dict[str, Any]:
 
 
 class RowRequest(NamedTuple):
-    """A request for the outputs of some rows. outputs: the names of the requested outputs; empty means all."""
+    """A request for the outputs of some rows.
+
+    outputs: the names of the requested outputs; empty means all.
+    """
 
     rows: Array
     outputs: Collection[str] = ()
 
 
 class RowOutput(NamedTuple):
-    """The outputs of a request by name, a row for each input row. Outputs that were not requested hold only `_finiteness`."""
+    """The outputs of a request by name, a row for each input row.
+
+    Outputs that were not requested hold only `_finiteness`.
+    """
 
     id: int
     outputs: Mapping[str, Array]
@@ -51,12 +60,21 @@ class RowOutput(NamedTuple):
 
 
 def _finiteness(y: Array) -> Array:
-    """Return 0 for each row of finite numbers, else NaN: a label is wrong if its probabilities are not finite."""
-    return np.where(np.isfinite(y.reshape(len(y), -1)).all(1), 0.0, np.nan) if y.dtype.kind == "f" else y
+    """Return 0 for each row of finite numbers, else NaN: a label is wrong if its probabilities are
+    not finite.
+    """
+    return (
+        np.where(np.isfinite(y.reshape(len(y), -1)).all(1), 0.0, np.nan)
+        if y.dtype.kind == "f"
+        else y
+    )
 
 
 class RowEngine:
-    """Computes outputs of rows. compute(x): returns the outputs by name; collective over the ranks that share the model."""
+    """Computes outputs of rows.
+
+    compute(x): returns the outputs by name; collective over the ranks that share the model.
+    """
 
     used = free = 0
 
@@ -82,7 +100,9 @@ class RowEngine:
             by_id.pop(id, None)
 
     def step(self) -> list[RowOutput]:
-        """Compute one batch with the rows of as many requests as fit, and return the outputs of finished requests."""
+        """Compute one batch with the rows of as many requests as fit, and return the outputs of
+        finished requests.
+        """
         batch = dict[int, Array]()
         budget = MAX_BATCH_ROWS
         for id, x in self._waiting.items():
@@ -95,11 +115,18 @@ class RowEngine:
         for id, x in batch.items():
             requested = self._requested[id] or outputs
             sliced = {name: y[offset : offset + len(x)] for name, y in outputs.items()}
-            self._done[id].append({name: y if name in requested else _finiteness(y) for name, y in sliced.items()})
+            self._done[id].append(
+                {name: y if name in requested else _finiteness(y) for name, y in sliced.items()}
+            )
             offset += len(x)
             self._waiting[id] = self._waiting[id][len(x) :]
             if not len(self._waiting[id]):
                 parts = self._done[id]
-                finished.append(RowOutput(id, {name: np.concatenate([part[name] for part in parts]) for name in outputs}))
+                finished.append(
+                    RowOutput(
+                        id,
+                        {name: np.concatenate([part[name] for part in parts]) for name in outputs},
+                    )
+                )
                 self.cancel(id)
         return finished

@@ -25,13 +25,18 @@ from hpcai.inference.model import Restored
 from hpcai.inference.tokens import load_tokenizer
 
 PART_SIZE = 1 << 13
-"""The number of samples in a part; for text, the number of tokens. A table is cut by its own reader."""
+"""The number of samples in a part; for text, the number of tokens.
+
+A table is cut by its own reader.
+"""
 
 MEASURED_WINDOWS = 64
 """The windows of token files from which the bytes of a token are estimated."""
 
 Subset = Literal["all", "test", "train"]
-"""All rows, the rows that training on this data held out for testing, or the rows that it trained on."""
+"""All rows, the rows that training on this data held out for testing, or the rows that it trained
+on.
+"""
 
 
 class CsvStyle(NamedTuple):
@@ -45,10 +50,11 @@ class CsvStyle(NamedTuple):
 class PartedData(NamedTuple):
     """Data that is read part by part.
 
-    parts: yields the function that reads each part, in the same order on all ranks. identity: distinguishes this data from other
-    data, as JSON. numbered: whether parts carry their row numbers. bytes_per_token: the mean, for text. kept: the columns of a
-    table that go into the output, as Arrow arrays without rows. style: how a CSV file is written. would_read: whether a file
-    at this resolved path would be read as samples.
+    parts: yields the function that reads each part, in the same order on all ranks. identity:
+    distinguishes this data from other data, as JSON. numbered: whether parts carry their row
+    numbers. bytes_per_token: the mean, for text. kept: the columns of a table that go into the
+    output, as Arrow arrays without rows. style: how a CSV file is written. would_read: whether a
+    file at this resolved path would be read as samples.
     """
 
     parts: Callable[[], Iterator[ReadChunk]]
@@ -61,7 +67,9 @@ class PartedData(NamedTuple):
 
 
 class RowSelection(NamedTuple):
-    """The rows to read. labeled: whether to read labels, if there are any. folder: of data files. keep: the columns of a
+    """The rows to read.
+
+    labeled: whether to read labels, if there are any. folder: of data files. keep: the columns of a
     table that go into the output. decimal, encoding: as the options of training.
     """
 
@@ -73,8 +81,12 @@ class RowSelection(NamedTuple):
     encoding: str = ""
 
 
-def open_on_all(comm: Communicator, data: Any, restored: Restored, selection: RowSelection) -> PartedData:
-    """As `open_data`, but collective, so that the ranks scan files together and raise the same errors."""
+def open_on_all(
+    comm: Communicator, data: Any, restored: Restored, selection: RowSelection
+) -> PartedData:
+    """As `open_data`, but collective, so that the ranks scan files together and raise the same
+    errors.
+    """
     if isinstance(data, str):
         spec = comm.on_root(lambda: _full_name(data, restored, selection))
         if sources.is_loaded(spec):
@@ -83,7 +95,10 @@ def open_on_all(comm: Communicator, data: Any, restored: Restored, selection: Ro
 
 
 def _full_name(data: str, restored: Restored, selection: RowSelection) -> str:
-    """Return a name with its kind. Files are read for the model's kind of samples, and split as its training split them."""
+    """Return a name with its kind.
+
+    Files are read for the model's kind of samples, and split as its training split them.
+    """
     spec = sources.with_kind(data, "csv") or data
     kind, _, place = spec.partition(":")
     if kind == "data-files" and spec != data and restored.inputs.context:
@@ -91,14 +106,21 @@ def _full_name(data: str, restored: Restored, selection: RowSelection) -> str:
     if kind == "csv" and selection.subset == "test" and "files" in restored.encoding:
         return f"data-files:{place}"
     is_guessed_table = kind == "csv" and spec != data
-    if is_guessed_table and "files" in restored.encoding and sources.forms_for(restored.encoding) == ("arrays", "images"):
+    if (
+        is_guessed_table
+        and "files" in restored.encoding
+        and sources.forms_for(restored.encoding) == ("arrays", "images")
+    ):
         return f"data-files:{place}"
     return spec
 
 
-def _open_files(spec: str, restored: Restored, selection: RowSelection, comm: Communicator | None = None) -> PartedData:
+def _open_files(
+    spec: str, restored: Restored, selection: RowSelection, comm: Communicator | None = None
+) -> PartedData:
     """Open a source of the loader. Collective."""
-    from hpcai.data.loading import held_out  # here, since other data need none of the loader's modules
+    # here, since other data need none of the loader's modules
+    from hpcai.data.loading import held_out
     from hpcai.data.loading.ranks import CommunicatorRanks, LoaderRanks
     from hpcai.inference import file_rows
 
@@ -109,26 +131,57 @@ def _open_files(spec: str, restored: Restored, selection: RowSelection, comm: Co
     ranks = LoaderRanks() if comm is None else CommunicatorRanks(comm)
     place = sources.place_of(spec, selection.folder)
     if is_text:
-        ranks.on_root(lambda: text.require_one_vocabulary([Path(place, text.FILE), finding.find_file(restored.path, text.FILE)]))
+        ranks.on_root(
+            lambda: text.require_one_vocabulary(
+                [Path(place, text.FILE), finding.find_file(restored.path, text.FILE)]
+            )
+        )
     rows = file_rows.find_rows(place, restored, selection.subset, ranks)
 
     def by_position(x: Array) -> Array:
-        if restored.encoding.get("own_model") and x.dtype.kind in "iu" and x.dtype != np.uint8 and x.ndim > 1:
+        if (
+            restored.encoding.get("own_model")
+            and x.dtype.kind in "iu"
+            and x.dtype != np.uint8
+            and x.ndim > 1
+        ):
             return x.astype(np.int64)  # as in training, where they may be ids
         return _open_arrays("the samples", {"x": x}, restored, selection)[1](np.arange(len(x)))[0]
 
     size = max(1, PART_SIZE // (restored.inputs.context or 1))
-    files = ranks.on_all(lambda: file_rows.FileParts(rows, restored, selection.labelled, selection.keep, size, by_position))
-    identity = [spec, selection.subset, selection.labelled, held_out.identity_of(rows.samples), [*files.kept], size]
-    bytes_per_token = ranks.on_root(lambda: _bytes_per_token(next(files.parts())(), restored)) if is_text else 1.0
+    files = ranks.on_all(
+        lambda: file_rows.FileParts(
+            rows, restored, selection.labelled, selection.keep, size, by_position
+        )
+    )
+    identity = [
+        spec,
+        selection.subset,
+        selection.labelled,
+        held_out.identity_of(rows.samples),
+        [*files.kept],
+        size,
+    ]
+    bytes_per_token = (
+        ranks.on_root(lambda: _bytes_per_token(next(files.parts())(), restored)) if is_text else 1.0
+    )
     would_read = partial(_is_listed, place, rows.samples.format.suffixes)
-    return PartedData(files.parts, identity, rows.is_subset and not is_text, bytes_per_token, files.kept, would_read=would_read)
+    return PartedData(
+        files.parts,
+        identity,
+        rows.is_subset and not is_text,
+        bytes_per_token,
+        files.kept,
+        would_read=would_read,
+    )
 
 
 def _is_listed(place: str, suffixes: tuple[str, ...], path: Path) -> bool:
     """Return whether a folder or pattern takes a file at this path for samples."""
     root = Path(place).resolve()
-    return path.name.lower().endswith(suffixes) and (path.is_relative_to(root) or fnmatch(str(path), str(root)))
+    return path.name.lower().endswith(suffixes) and (
+        path.is_relative_to(root) or fnmatch(str(path), str(root))
+    )
 
 
 def _bytes_per_token(first: Chunk, restored: Restored) -> float:
@@ -141,10 +194,11 @@ def _bytes_per_token(first: Chunk, restored: Restored) -> float:
 def open_data(data: Any, restored: Restored, selection: RowSelection) -> PartedData:
     """Open some data for a model.
 
-    Args:   data: the name of a data set, as --data of training takes it; or arrays: x, or a pair (x, y). x may be a
-            DataFrame.
-    Raises: UsageError for an unknown name, or another kind of data than the model's; DataError for data that is absent, damaged,
-            or does not fit; the message names the column or array.
+    Args:
+        data: the name of a data set, as --data of training takes it; or arrays: x, or a pair (x,
+            y). x may be a DataFrame.
+    Raises: UsageError for an unknown name, or another kind of data than the model's; DataError for
+        data that is absent, damaged, or does not fit; the message names the column or array.
     """
     if not isinstance(data, str):
         x, y = data if isinstance(data, tuple) and len(data) == 2 else (data, None)
@@ -153,7 +207,9 @@ def open_data(data: Any, restored: Restored, selection: RowSelection) -> PartedD
         _require_no_table_options(selection)
         named = {"x": as_samples("data", x, restored.encoding)}
         named |= {} if y is None else {"y": as_array("data", "y", y)}
-        return PartedData(_split_into_parts(*_open_arrays("data", named, restored, selection), restored))
+        return PartedData(
+            _split_into_parts(*_open_arrays("data", named, restored, selection), restored)
+        )
     spec = _full_name(data, restored, selection)
     if sources.is_loaded(spec):
         return _open_files(spec, restored, selection)
@@ -162,9 +218,17 @@ def open_data(data: Any, restored: Restored, selection: RowSelection) -> PartedD
     kind = spec.partition(":")[0]
     source = sources.require(spec)
     if sources.is_chat(spec):
-        raise UsageError(f"{spec}: expected text:PATH, since only training reads conversations; hpcai.serve answers them")
+        raise UsageError(
+            f"{spec}: expected text:PATH, since only training reads conversations; hpcai.serve "
+            "answers them"
+        )
     _require_form(kind, source.form, restored)
-    identity = [spec, selection.subset, selection.labelled, [_file_identity(path) for path in paths]]
+    identity = [
+        spec,
+        selection.subset,
+        selection.labelled,
+        [_file_identity(path) for path in paths],
+    ]
     if source.form == "table":
         files, warnings = sources.table_files(spec, folder)
         for warning in warnings if restored.mesh.world.rank == 0 else ():
@@ -179,7 +243,9 @@ def open_data(data: Any, restored: Restored, selection: RowSelection) -> PartedD
     elif source.form == "sparse":
         count, take = _open_matrix(str(paths[0]), source.read_raw(paths[0]), restored, selection)
     else:
-        count, take = _open_archive(f"{kind}:{paths[0]}", source.read_raw(paths[0]), restored, selection)
+        count, take = _open_archive(
+            f"{kind}:{paths[0]}", source.read_raw(paths[0]), restored, selection
+        )
     return PartedData(_split_into_parts(count, take, restored), identity)
 
 
@@ -190,7 +256,10 @@ def _one_or_all(files: Mapping[str, Sequence[Path]]) -> Any:
 
 
 def data_files(data: str, folder: str | None) -> list[Path]:
-    """Return the files of a data set by its name; for the loader's sources only their place. Raises: UsageError, DataError."""
+    """Return the files of a data set by its name; for the loader's sources only their place.
+
+    Raises: UsageError, DataError.
+    """
     spec = sources.with_kind(data, "csv") or data
     if sources.is_loaded(spec):
         return [Path(sources.place_of(spec, folder))]
@@ -213,12 +282,18 @@ def _require_form(kind: str, form: sources.Form, restored: Restored) -> None:
     """Raise UsageError if the model cannot take the samples of a source of this kind and form."""
     trained_on = sources.forms_for(restored.encoding)
     if form not in trained_on:
-        kinds = [name for name in sources.kinds(sources.names_with_form(*trained_on)) if name != "chat"]
+        kinds = [
+            name for name in sources.kinds(sources.names_with_form(*trained_on)) if name != "chat"
+        ]
         names = "arrays or images" if "arrays" in trained_on else " or ".join(kinds)
-        raise UsageError(f"the model of {restored.path} was trained on {names}, and cannot take {kind}")
+        raise UsageError(
+            f"the model of {restored.path} was trained on {names}, and cannot take {kind}"
+        )
 
 
-def _split_into_parts(count: int, take: Take, restored: Restored) -> Callable[[], Iterator[ReadChunk]]:
+def _split_into_parts(
+    count: int, take: Take, restored: Restored
+) -> Callable[[], Iterator[ReadChunk]]:
     """Return the parts of `count` samples in memory."""
     size = max(1, PART_SIZE // (restored.inputs.context or 1))
 
@@ -229,9 +304,16 @@ def _split_into_parts(count: int, take: Take, restored: Restored) -> Callable[[]
 
 
 def _require_no_table_options(selection: RowSelection) -> None:
-    for flag, value in (("--keep-columns", selection.keep), ("--decimal", selection.decimal), ("--encoding", selection.encoding)):
+    for flag, value in (
+        ("--keep-columns", selection.keep),
+        ("--decimal", selection.decimal),
+        ("--encoding", selection.encoding),
+    ):
         if value:
-            raise UsageError(f"{flag} is for a model of a table, and a table or DataFrame to predict; leave it out")
+            raise UsageError(
+                f"{flag} is for a model of a table, and a table or DataFrame to predict; leave it "
+                "out"
+            )
 
 
 def _open_table(source: Any, restored: Restored, selection: RowSelection) -> PartedData:
@@ -241,19 +323,43 @@ def _open_table(source: Any, restored: Restored, selection: RowSelection) -> Par
     encoding = DataSpec.parse(restored.encoding).table_encoding() or restored.encoding
     subset, labelled, _, keep, decimal, text_encoding = selection
     if encoding["label"] is None or encoding["columns"] is None:
-        raise CheckpointError(f"{restored.path} does not describe the columns of its data, which were too many")
-    table = apply.Table(source, encoding, labelled, subset=subset, keep=keep, decimal=decimal, text_encoding=text_encoding)
+        raise CheckpointError(
+            f"{restored.path} does not describe the columns of its data, which were too many"
+        )
+    table = apply.Table(
+        source,
+        encoding,
+        labelled,
+        subset=subset,
+        keep=keep,
+        decimal=decimal,
+        text_encoding=text_encoding,
+    )
     dialect = table.table.dialect
     marks = {notation.decimal for notation in table.notations.values()}
     style = CsvStyle()
     if keep and dialect and dialect.delimiter != csv_text.SPACES and not dialect.is_arff:
-        style = CsvStyle(dialect.delimiter, "," if "," in marks and dialect.delimiter != "," else ".", dialect.encoding)
-    cut = [csv_text.BLOCK_BYTES, csv_text.BLOCK_DIVISOR, formats.BLOCK_ROWS]  # another version may cut the parts differently
-    return PartedData(table.parts, [table.kept, decimal, text_encoding, cut], subset != "all", kept=table.no_rows, style=style)
+        style = CsvStyle(
+            dialect.delimiter,
+            "," if "," in marks and dialect.delimiter != "," else ".",
+            dialect.encoding,
+        )
+    # another version may cut the parts differently
+    cut = [csv_text.BLOCK_BYTES, csv_text.BLOCK_DIVISOR, formats.BLOCK_ROWS]
+    return PartedData(
+        table.parts,
+        [table.kept, decimal, text_encoding, cut],
+        subset != "all",
+        kept=table.no_rows,
+        style=style,
+    )
 
 
 def _open_frame(frame: Any, y: Any, restored: Restored, selection: RowSelection) -> PartedData:
-    """Open a DataFrame for a model of a table. y: labels that are not among its columns, or the name of their column."""
+    """Open a DataFrame for a model of a table.
+
+    y: labels that are not among its columns, or the name of their column.
+    """
     if y is None or not selection.labelled or arrays.is_label_name(y, frame):
         return _open_table(frame, restored, selection)
     from hpcai.data.table import formats
@@ -270,12 +376,16 @@ def _selected_rows(rows: int, selection: RowSelection) -> Array:
 def _open_images(dataset: Dataset, restored: Restored, selection: RowSelection) -> tuple[int, Take]:
     """Return the rows of a data set whose labels are the classes' numbers: digits or MNIST."""
     sides = ("train", "test") if selection.subset == "all" else (selection.subset,)
-    named = {key: np.concatenate([getattr(dataset, f"{key}_{side}") for side in sides]) for key in "xy"}
+    named = {
+        key: np.concatenate([getattr(dataset, f"{key}_{side}") for side in sides]) for key in "xy"
+    }
     named["x"] = named["x"].reshape(-1, *dataset.shape)
     return _open_arrays(dataset.name, named, restored, selection)
 
 
-def _open_archive(name: str, named: dict[str, Array], restored: Restored, selection: RowSelection) -> tuple[int, Take]:
+def _open_archive(
+    name: str, named: dict[str, Array], restored: Restored, selection: RowSelection
+) -> tuple[int, Take]:
     if "x_train" in named:
         sides = ("train", "test") if selection.subset == "all" else (selection.subset,)
         named = {key: np.concatenate([named[f"{key}_{side}"] for side in sides]) for key in "xy"}
@@ -285,16 +395,29 @@ def _open_archive(name: str, named: dict[str, Array], restored: Restored, select
     return _open_arrays(name, named, restored, selection)
 
 
-def _open_arrays(name: str, named: dict[str, Array], restored: Restored, selection: RowSelection) -> tuple[int, Take]:
-    """Return samples x and maybe their labels y. Raises: DataError for arrays that do not fit the model."""
+def _open_arrays(
+    name: str, named: dict[str, Array], restored: Restored, selection: RowSelection
+) -> tuple[int, Take]:
+    """Return samples x and maybe their labels y.
+
+    Raises: DataError for arrays that do not fit the model.
+    """
     encoding = restored.encoding
     x = named["x"]
     shape = tuple(encoding["shape"])
     if x.ndim < 1 or (x.shape[1:] or (1,)) != shape or x.dtype.kind not in "buif":
-        raise DataError(f"{name}: x is {x.dtype} of shape {x.shape}; the model takes numbers, (n, {', '.join(map(str, shape))})")
-    if x.dtype == np.uint8 and encoding["scale"] == 1 and not {"largest", "columns", "input_columns"} & set(encoding):
         raise DataError(
-            f"{name}: x is uint8, but the model was trained on other numbers; if these are the same, give x as float32"
+            f"{name}: x is {x.dtype} of shape {x.shape}; the model takes numbers, (n, "
+            f"{', '.join(map(str, shape))})"
+        )
+    if (
+        x.dtype == np.uint8
+        and encoding["scale"] == 1
+        and not {"largest", "columns", "input_columns"} & set(encoding)
+    ):
+        raise DataError(
+            f"{name}: x is uint8, but the model was trained on other numbers; if these are the "
+            "same, give x as float32"
         )
     arrays.require_scale(f"{name}: x", x, encoding["scale"], encoding)
     target = None
@@ -321,12 +444,21 @@ def _encode_targets(name: str, y: Array, encoding: dict[str, Any]) -> Array:
         raise DataError(f"{name}: y: {error}") from None
 
 
-def _open_matrix(name: str, matrix: CsrMatrix, restored: Restored, selection: RowSelection) -> tuple[int, Take]:
+def _open_matrix(
+    name: str, matrix: CsrMatrix, restored: Restored, selection: RowSelection
+) -> tuple[int, Take]:
     matrix.require_features(name, restored.inputs.features)
     target = _encode_targets(name, matrix.labels, restored.encoding) if selection.labelled else None
-    selected = np.arange(len(matrix.labels)) if selection.subset == "all" else _selected_rows(len(matrix.labels), selection)
+    selected = (
+        np.arange(len(matrix.labels))
+        if selection.subset == "all"
+        else _selected_rows(len(matrix.labels), selection)
+    )
     rows = SparseRows(matrix, selected)
-    return len(selected), lambda index: (rows.take(index)[0], None if target is None else target[selected[index]])
+    return len(selected), lambda index: (
+        rows.take(index)[0],
+        None if target is None else target[selected[index]],
+    )
 
 
 def _open_text(path: Path, restored: Restored, selection: RowSelection) -> PartedData:
@@ -338,11 +470,12 @@ def _open_text(path: Path, restored: Restored, selection: RowSelection) -> Parte
     tokens = text.encoded(path, content, tokenizer)
     if (largest := int(tokens.max(initial=0))) >= restored.inputs.classes:
         raise DataError(
-            f"{path} has the token {largest:,}, but the model of {restored.path} has {restored.inputs.classes:,} tokens; "
-            f"put the model's own {text.FILE} beside it"
+            f"{path} has the token {largest:,}, but the model of {restored.path} has "
+            f"{restored.inputs.classes:,} tokens; put the model's own {text.FILE} beside it"
         )
     count = max(0, len(tokens) - 1) // context
     bytes_per_token = len(content) / max(1, len(tokens))
     return PartedData(
-        _split_into_parts(count, lambda index: windows(tokens, index, context), restored), bytes_per_token=bytes_per_token
+        _split_into_parts(count, lambda index: windows(tokens, index, context), restored),
+        bytes_per_token=bytes_per_token,
     )

@@ -1,8 +1,9 @@
 """Sampling of the next token from the scores of all tokens.
 
-A token is drawn by a race: each gets a random time, exponentially distributed with its probability as rate, and the first wins.
-The times depend only on the request's seed and the position, so no other request changes a text. On another mesh the scores
-differ by rounding; the text then changes only if the two best tokens are nearly tied, as with greedy decoding.
+A token is drawn by a race: each gets a random time, exponentially distributed with its probability
+as rate, and the first wins. The times depend only on the request's seed and the position, so no
+other request changes a text. On another mesh the scores differ by rounding; the text then changes
+only if the two best tokens are nearly tied, as with greedy decoding.
 """
 
 from __future__ import annotations
@@ -28,9 +29,10 @@ MAX_TOP_LOGPROBS = 20
 class SamplingParams(NamedTuple):
     """How to draw a token.
 
-    temperature: the scores are divided by it; 0 takes the token with the highest score. top_k: draw only from the k tokens with
-    the highest scores; 0 means all. top_p: draw only from the likeliest tokens whose probabilities add up to p. The likeliest
-    token always counts, and so do tokens that tie with the last one.
+    temperature: the scores are divided by it; 0 takes the token with the highest score. top_k: draw
+    only from the k tokens with the highest scores; 0 means all. top_p: draw only from the likeliest
+    tokens whose probabilities add up to p. The likeliest token always counts, and so do tokens that
+    tie with the last one.
     """
 
     temperature: float = 0.0
@@ -40,17 +42,23 @@ class SamplingParams(NamedTuple):
 
 
 def sample_tokens(
-    scores: Array, row_params: Sequence[SamplingParams], positions: Sequence[int], allowed: Mapping[int, Array] | None = None
+    scores: Array,
+    row_params: Sequence[SamplingParams],
+    positions: Sequence[int],
+    allowed: Mapping[int, Array] | None = None,
 ) -> tuple[Array, Array]:
     """Return a token for each row of scores, and its log probability at temperature 1.
 
-    positions: of the new tokens. allowed: for some rows, whether each token may be taken; it does not change the probability.
+    positions: of the new tokens. allowed: for some rows, whether each token may be taken; it does
+    not change the probability.
     """
     tokens = scores.argmax(1)
     for i, (params, position) in enumerate(zip(row_params, positions, strict=True)):
         if allowed and i in allowed:
             row = np.where(allowed[i], scores[i], -np.inf)
-            tokens[i] = draw_token(row, params, position) if params.temperature > 0 else row.argmax()
+            tokens[i] = (
+                draw_token(row, params, position) if params.temperature > 0 else row.argmax()
+            )
         elif params.temperature > 0:
             tokens[i] = draw_token(scores[i], params, position)
     top = ops.row_max_into(np.empty(len(scores), scores.dtype), scores)
@@ -60,7 +68,10 @@ def sample_tokens(
 
 
 def likeliest_tokens(scores: Array, count: int, token: int, logprob: float) -> Array:
-    """Return (2, count): the likeliest tokens of a row in order, and their log probabilities. logprob: that of `token`."""
+    """Return (2, count): the likeliest tokens of a row in order, and their log probabilities.
+
+    logprob: that of `token`.
+    """
     best = np.sort(np.argpartition(scores, -count)[-count:])
     best = best[np.argsort(-scores[best], kind="stable")]
     return np.stack([best, scores[best].astype(np.float64) - scores[token] + logprob])
@@ -80,11 +91,14 @@ def draw_token(scores: Array, params: SamplingParams, position: int) -> int:
     return int((p / np.maximum(times, np.finfo(np.float64).tiny)).argmax())
 
 
-def sample_text(predictor: Predictor, tokenizer: Tokens, vocabulary: int, context: int, count: int, seed: int) -> str:
+def sample_text(
+    predictor: Predictor, tokenizer: Tokens, vocabulary: int, context: int, count: int, seed: int
+) -> str:
     """Draw `count` tokens after a newline, the same on all ranks, for --sample-bytes. Collective.
 
-    Unlike the Engine this needs no packed copy of the weights and no KV cache. So it runs on a training replica as it is (on a
-    GPU, sharded by ZeRO, in interleaved stages), and the text may be longer than the context.
+    Unlike the Engine this needs no packed copy of the weights and no KV cache. So it runs on a
+    training replica as it is (on a GPU, sharded by ZeRO, in interleaved stages), and the text may
+    be longer than the context.
     Cost: one forward pass of a whole window for each token.
     """
     rng = np.random.default_rng(random.sequence(seed, count))

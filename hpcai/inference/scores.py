@@ -12,10 +12,13 @@ from hpcai.inference.model import Restored
 
 
 def scores(restored: Restored, x: Array) -> Array:
-    """Return the last layer's output, (n, outputs), on all ranks of a replica. Collective among them.
+    """Return the last layer's output, (n, outputs), on all ranks of a replica.
 
-    x: (n, ...) numbers in the form of the data set: of `shape`, before any scaling. For a table these are the columns of numbers
-    as they are, then 0 or 1 for each value of each column of categories.
+    Collective among them.
+
+    x: (n, ...) numbers in the form of the data set: of `shape`, before any scaling. For a table
+    these are the columns of numbers as they are, then 0 or 1 for each value of each column of
+    categories.
     """
     rows = _preprocess(restored, np.asarray(x))
     batches = list(restored.predictor.scores(rows))
@@ -38,12 +41,17 @@ def class_names(restored: Restored) -> list[str] | None:
 
 
 def predictions(restored: Restored, y: Array) -> Array:
-    """Return for each row of scores its label as in the data set, or its regression target in the data's unit: (n,)."""
+    """Return for each row of scores its label as in the data set, or its regression target in the
+    data's unit: (n,).
+    """
     return decoded(y, restored.encoding["classes"], restored.encoding.get("label"))
 
 
 def _preprocess(restored: Restored, x: Array) -> Array:
-    """Return samples as the model takes them. Raises: UsageError for another shape, or values that are not finite."""
+    """Return samples as the model takes them.
+
+    Raises: UsageError for another shape, or values that are not finite.
+    """
     encoding = restored.encoding
     shape = tuple(encoding["shape"])
     columns = encoding.get("columns")
@@ -51,11 +59,15 @@ def _preprocess(restored: Restored, x: Array) -> Array:
         return np.ascontiguousarray(x, np.int64)
     if x.dtype.kind not in "buif" or x.shape[1:] != shape:
         expected = ", ".join(map(str, ("n", *shape)))
-        raise UsageError(f"samples have shape {x.shape} and dtype {x.dtype}; expected numbers, ({expected})")
+        raise UsageError(
+            f"samples have shape {x.shape} and dtype {x.dtype}; expected numbers, ({expected})"
+        )
     if np.isinf(x).any() or ("impute" not in encoding and np.isnan(x).any()):
         raise UsageError("samples have nan or infinity; expected finite numbers, as in training")
     if columns:
         numbers = [column for column in columns if column["kind"] == "number"]
         x = np.array(x, np.float64)
         x[:, : len(numbers)] = scale_of(numbers).apply(x[:, : len(numbers)])
-    return (apply_scales(x, encoding) * encoding["scale"] + encoding["shift"]).astype(restored.dtype)
+    return (apply_scales(x, encoding) * encoding["scale"] + encoding["shift"]).astype(
+        restored.dtype
+    )

@@ -1,4 +1,6 @@
-"""The engine behind the released path `hpcai.serve.engine`, whose programs unpack an output into four names."""
+"""The engine behind the released path `hpcai.serve.engine`, whose programs unpack an output into
+four names.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""How ranks can share a language model that is only run: the sizes of tp that it allows, and the default mesh of generation."""
+"""How ranks can share a language model that is only run: the sizes of tp that it allows, and the
+default mesh of generation.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +17,16 @@ def require_tp(model: Transformer, tp: int) -> None:
     if model.family == "llama":
         expected = f"at most tp={allowed[-1]}, since each rank needs a key-value head of its own"
     else:
-        expected = f"tp={' or '.join(map(str, allowed))}, since the ranks divide the model's heads and hidden units evenly"
+        expected = (
+            f"tp={' or '.join(map(str, allowed))}, since the ranks divide the model's heads and "
+            "hidden units evenly"
+        )
     raise UsageError(f"--mesh: expected {expected}, got tp={tp}; give the other ranks to pp or dp")
 
 
 def default_mesh(described: StoredModel, ranks: int) -> str:
-    """Return the mesh for generating one text: the largest tp that the model allows, and pp for the remaining ranks.
+    """Return the mesh for generating one text: the largest tp that the model allows, and pp for the
+    remaining ranks.
 
     If the model has too few layers for that, some ranks repeat the work of others, as dp.
     """

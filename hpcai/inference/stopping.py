@@ -6,7 +6,9 @@ from collections.abc import Sequence
 
 
 class StopChecker:
-    """Passes a text through, up to the first stop sequence. An ending that may become a stop sequence is held back.
+    """Passes a text through, up to the first stop sequence.
+
+    An ending that may become a stop sequence is held back.
 
     >>> checker = StopChecker(["END"])
     >>> checker.add("one E"), checker.add("two EN"), checker.add("D three"), checker.stopped
@@ -19,9 +21,14 @@ class StopChecker:
         self._held = ""
 
     def add(self, piece: str) -> str:
-        """Return the text that certainly precedes any stop sequence. Of several stop sequences the first complete one counts."""
+        """Return the text that certainly precedes any stop sequence.
+
+        Of several stop sequences the first complete one counts.
+        """
         text = self._held + piece
-        matches = [(start + len(stop), start) for stop in self.sequences if (start := text.find(stop)) >= 0]
+        matches = [
+            (start + len(stop), start) for stop in self.sequences if (start := text.find(stop)) >= 0
+        ]
         if matches:
             self.stopped = True
             self._held = ""
@@ -39,4 +46,11 @@ class StopChecker:
     @staticmethod
     def _overlap(text: str, sequence: str) -> int:
         """Return the length of the longest ending of the text that begins this sequence."""
-        return next((n for n in range(min(len(sequence) - 1, len(text)), 0, -1) if text.endswith(sequence[:n])), 0)
+        return next(
+            (
+                n
+                for n in range(min(len(sequence) - 1, len(text)), 0, -1)
+                if text.endswith(sequence[:n])
+            ),
+            0,
+        )

@@ -13,32 +13,55 @@ from hpcai.errors import CheckpointError
 def load_tokenizer(checkpoint: str, vocabulary: int) -> Tokens:
     """Return the tokenizer of a model with `vocabulary` tokens.
 
-    This is the nearest tokenizer.json from the checkpoint's folder up to the run's folder; without such a file, bytes.
-    Raises: CheckpointError if the file is needed and missing, or invalid; UsageError if the package tokenizers is missing.
+    This is the nearest tokenizer.json from the checkpoint's folder up to the run's folder; without
+    such a file, bytes.
+    Raises: CheckpointError if the file is needed and missing, or invalid; UsageError if the package
+        tokenizers is missing.
     """
     path = finding.find_file(checkpoint, FILE)
-    return _byte_tokenizer(checkpoint, vocabulary) if path is None else of_file(path, vocabulary=vocabulary)
+    return (
+        _byte_tokenizer(checkpoint, vocabulary)
+        if path is None
+        else of_file(path, vocabulary=vocabulary)
+    )
 
 
 def load_bundled_tokenizer(source: CheckpointReader, vocabulary: int) -> Tokens:
-    """Return the tokenizer.json in the checkpoint's own folder, else bytes. Raises: as `load_tokenizer`; OSError."""
+    """Return the tokenizer.json in the checkpoint's own folder, else bytes.
+
+    Raises: as `load_tokenizer`; OSError.
+    """
     if FILE not in (files := source.store.files(source.name)):
         return _byte_tokenizer(source.path, vocabulary)
     config = source.store.read(source.name, CONFIG_FILE) if CONFIG_FILE in files else b""
-    return of_content(source.store.read(source.name, FILE), f"{source.path}/{FILE}", vocabulary=vocabulary, config=config)
+    return of_content(
+        source.store.read(source.name, FILE),
+        f"{source.path}/{FILE}",
+        vocabulary=vocabulary,
+        config=config,
+    )
 
 
 def load_bundled_template(source: CheckpointReader) -> chat.ChatTemplate | None:
-    """Return the chat template in the checkpoint's own folder, if it has one. Raises: as `chat.of_files`; OSError."""
+    """Return the chat template in the checkpoint's own folder, if it has one.
+
+    Raises: as `chat.of_files`; OSError.
+    """
     names = set(chat.FILES).intersection(source.store.files(source.name))
-    return chat.of_files({name: source.store.read(source.name, name) for name in names}, lambda name: f"{source.path}/{name}")
+    return chat.of_files(
+        {name: source.store.read(source.name, name) for name in names},
+        lambda name: f"{source.path}/{name}",
+    )
 
 
 def _byte_tokenizer(checkpoint: str, vocabulary: int) -> Tokens:
     if vocabulary != BYTES.size and hub.folder_of(checkpoint):
-        raise CheckpointError(f"{checkpoint} has no {FILE}; transformers write one: tokenizer.save_pretrained(folder)")
+        raise CheckpointError(
+            f"{checkpoint} has no {FILE}; transformers write one: tokenizer.save_pretrained(folder)"
+        )
     if vocabulary != BYTES.size:
         raise CheckpointError(
-            f"{checkpoint} has a model of {vocabulary:,} tokens, and no {FILE} beside it; copy the run's {FILE} there"
+            f"{checkpoint} has a model of {vocabulary:,} tokens, and no {FILE} beside it; copy "
+            f"the run's {FILE} there"
         )
     return BYTES

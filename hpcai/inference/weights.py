@@ -1,4 +1,6 @@
-"""The matrices of a language model, packed for generation: in f32, or rounded to bf16, int8 or int4 while they are packed."""
+"""The matrices of a language model, packed for generation: in f32, or rounded to bf16, int8 or int4
+while they are packed.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +24,18 @@ BITS = {"bf16": 16, "int8": 8, "int4": 4}
 HEAD_BITS = 8
 """The fewest bits of the last matrix, whose errors go straight into the scores."""
 
-HELP = "round the model's matrices to bf16, int8 or int4 while loading: faster and smaller; int4 writes worse text (f32)"
+HELP = (
+    "round the model's matrices to bf16, int8 or int4 while loading: faster and smaller; int4 "
+    "writes worse text (f32)"
+)
 
 
 class PackedLinear(NamedTuple):
-    """A linear layer. weight: packed with `bits`, or the function of a quantized or pruned checkpoint (nn.layers.Multiply)."""
+    """A linear layer.
+
+    weight: packed with `bits`, or the function of a quantized or pruned checkpoint
+    (nn.layers.Multiply).
+    """
 
     weight: Any
     bits: int
@@ -51,7 +60,8 @@ def bits_of(quantize: str) -> int:
 def pack(linears: Sequence[PackedLinear]) -> list[PackedLinear]:
     """Return the layers with their matrices (inputs, outputs) packed; functions stay.
 
-    The matrices follow each other in one buffer, so that the prefetches at the end of a product fetch the next product's weights.
+    The matrices follow each other in one buffer, so that the prefetches at the end of a product
+    fetch the next product's weights.
     """
     shapes = [_packed_shape(linear) for linear in linears]
     flat = memory.empty((sum(map(prod, shapes)),), np.uint8)
@@ -62,9 +72,21 @@ def pack(linears: Sequence[PackedLinear]) -> list[PackedLinear]:
         if callable(linear.weight):
             packed.append(linear)
         elif linear.bits == 32:
-            packed.append(linear._replace(weight=ops.pack_into(part.view(np.float32), np.asarray(linear.weight, np.float32))))
+            packed.append(
+                linear._replace(
+                    weight=ops.pack_into(
+                        part.view(np.float32), np.asarray(linear.weight, np.float32)
+                    )
+                )
+            )
         else:
-            packed.append(linear._replace(weight=ops.pack_lowbit_into(part, np.asarray(linear.weight, np.float32), linear.bits)))
+            packed.append(
+                linear._replace(
+                    weight=ops.pack_lowbit_into(
+                        part, np.asarray(linear.weight, np.float32), linear.bits
+                    )
+                )
+            )
     return packed
 
 

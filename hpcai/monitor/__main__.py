@@ -1,6 +1,7 @@
 """`hpcai monitor FOLDER`: write configuration files for Prometheus, Alertmanager and Grafana.
 
-alerts.yml has alerts and recorded series, prometheus.yml and alertmanager.yml are examples, and dashboard.json is for Grafana.
+alerts.yml has alerts and recorded series, prometheus.yml and alertmanager.yml are examples, and
+dashboard.json is for Grafana.
 """
 
 from __future__ import annotations
@@ -18,10 +19,14 @@ OPS = Path(__file__).with_name("ops")
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command with these arguments (default: those of the command line); return the exit code."""
+    """Run the command with these arguments (default: those of the command line); return the exit
+    code.
+    """
     parser = Parser("hpcai.monitor", __doc__)
     parser.add_argument(
-        "folder", type=lambda text: Path(local_path(text)), help="the folder to write, which is made if it does not exist"
+        "folder",
+        type=lambda text: Path(local_path(text)),
+        help="the folder to write, which is made if it does not exist",
     )
     try:
         for path in copy_files(parser.parse_args(arguments).folder):
@@ -33,7 +38,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def copy_files(folder: Path) -> list[Path]:
-    """Copy the files into the folder and return their paths. Raises: UsageError if a file exists: it may have been edited."""
+    """Copy the files into the folder and return their paths.
+
+    Raises: UsageError if a file exists: it may have been edited.
+    """
     copies = [folder / path.name for path in sorted(OPS.iterdir())]
     if existing := next((path for path in copies if path.exists()), None):
         raise UsageError(f"{existing} exists, and may have your changes; give another folder")

@@ -1,5 +1,5 @@
-"""An append-only file of lines that tolerates being moved or emptied, as by logrotate, and a disk that is full or unavailable for
-a while.
+"""An append-only file of lines that tolerates being moved or emptied, as by logrotate, and a disk
+that is full or unavailable for a while.
 """
 
 from __future__ import annotations
@@ -12,12 +12,15 @@ from typing import BinaryIO
 from hpcai.core import log
 
 MAX_BUFFERED_BYTES = 1 << 26
-"""The largest number of bytes that are buffered for an unavailable disk; later lines are dropped."""
+"""The largest number of bytes that are buffered for an unavailable disk; later lines are dropped.
+"""
 
 
 class AppendFile:
-    """Buffers lines and writes them in `flush`. If the file cannot be written, one warning is printed, and the lines stay
-    buffered for the next attempt.
+    """Buffers lines and writes them in `flush`.
+
+    If the file cannot be written, one warning is printed, and the lines stay buffered for the next
+    attempt.
     """
 
     def __init__(self, path: Path):
@@ -47,7 +50,10 @@ class AppendFile:
                 del self._waiting[: self._file.write(self._waiting)]
         except OSError as error:
             if not self._warned:
-                warning = f"{self.path} cannot be written: {error.strerror or error}; the run continues, and its lines wait"
+                warning = (
+                    f"{self.path} cannot be written: {error.strerror or error}; the run continues, "
+                    "and its lines wait"
+                )
                 log.warn(warning)
             self._warned = True
             self.release()  # after an outage, a file server rejects old file handles

@@ -1,8 +1,9 @@
 """Energy measured by the hardware counters of processors, memory and GPUs.
 
-Linux has a counter for each package and for memory (RAPL, /sys/class/powercap), which wraps around at its range. Energy that is
-not known for certain is reported as not measured, never as an estimate or as 0. Source: the kernel's
-Documentation/power/powercap/powercap.rst.
+Linux has a counter for each package and for memory (RAPL, /sys/class/powercap), which wraps around
+at its range. Energy that is not known for certain is reported as not measured, never as an estimate
+or as 0.
+Source: the kernel's Documentation/power/powercap/powercap.rst.
 """
 
 from __future__ import annotations
@@ -17,17 +18,25 @@ from typing import Any, NamedTuple
 POWERCAP = Path("/sys/class/powercap")
 
 READ_S = 20.0
-"""The longest interval between two readings of the counters. The shortest ranges last a minute at full power."""
+"""The longest interval between two readings of the counters.
+
+The shortest ranges last a minute at full power.
+"""
 
 MAX_WATTS = 1000.0
-"""The largest power of a package. If a counter may have wrapped around twice between two readings, energy is not measured."""
+"""The largest power of a package.
+
+If a counter may have wrapped around twice between two readings, energy is not measured.
+"""
 
 PACKAGE = re.compile(r"package-\d+(-die-\d+)?")
 
 
 class Counter(NamedTuple):
-    """A counter of energy. source: "processors", "memory" or "gpus". name: unique on its machine. read: returns microjoules, or
-    raises OSError. range_uj: where the counter wraps around; None if it never does.
+    """A counter of energy.
+
+    source: "processors", "memory" or "gpus". name: unique on its machine. read: returns
+    microjoules, or raises OSError. range_uj: where the counter wraps around; None if it never does.
     """
 
     source: str
@@ -37,7 +46,10 @@ class Counter(NamedTuple):
 
 
 class Reading(NamedTuple):
-    """A meter's totals. joules: by source and name of the counter. why_not: why energy is not measured; empty if it is."""
+    """A meter's totals.
+
+    joules: by source and name of the counter. why_not: why energy is not measured; empty if it is.
+    """
 
     joules: Mapping[tuple[str, str], float]
     why_not: str = ""
@@ -48,25 +60,40 @@ class Unmeasured(Exception):
 
 
 def rapl(folder: Path = POWERCAP) -> list[Counter]:
-    """Return the counters of all packages and of memory. Other zones are parts of these, or contain them.
+    """Return the counters of all packages and of memory.
+
+    Other zones are parts of these, or contain them.
 
     Raises: Unmeasured if there are no counters, or if they cannot be read.
     """
-    by_interface: dict[str, list[Counter]] = {}  # a machine may have two interfaces to the same counters
+    # a machine may have two interfaces to the same counters
+    by_interface: dict[str, list[Counter]] = {}
     for zone in sorted(folder.glob("*:*")) if folder.is_dir() else []:
         try:
             name = (zone / "name").read_text().strip()
             if PACKAGE.fullmatch(name) or name == "dram":
-                by_interface.setdefault(zone.name.partition(":")[0], []).append(_counter(zone, name))
+                by_interface.setdefault(zone.name.partition(":")[0], []).append(
+                    _counter(zone, name)
+                )
         except PermissionError:
-            raise Unmeasured(f"only root may read {zone}/energy_uj; an administrator can allow it: chmod a+r") from None
+            raise Unmeasured(
+                f"only root may read {zone}/energy_uj; an administrator can allow it: chmod a+r"
+            ) from None
         except (OSError, ValueError) as error:
             raise Unmeasured(f"{zone} cannot be read: {error}") from None
     counters = next(
-        (group for _, group in sorted(by_interface.items()) if any(counter.source == "processors" for counter in group)), None
+        (
+            group
+            for _, group in sorted(by_interface.items())
+            if any(counter.source == "processors" for counter in group)
+        ),
+        None,
     )
     if counters is None:
-        raise Unmeasured(f"this machine shows no counters of energy in {folder}, as is usual for virtual machines")
+        raise Unmeasured(
+            f"this machine shows no counters of energy in {folder}, as is usual for virtual "
+            "machines"
+        )
     return counters
 
 
@@ -82,9 +109,14 @@ def _counter(zone: Path, name: str) -> Counter:
 
 
 class Meter:
-    """Adds up energy from its creation on. A thread reads the counters, so that no wrap-around is missed."""
+    """Adds up energy from its creation on.
 
-    def __init__(self, *kinds: Callable[[], Iterable[Counter]], clock: Callable[[], float] = time.monotonic):
+    A thread reads the counters, so that no wrap-around is missed.
+    """
+
+    def __init__(
+        self, *kinds: Callable[[], Iterable[Counter]], clock: Callable[[], float] = time.monotonic
+    ):
         """kinds: functions that return counters, or raise Unmeasured."""
         self.clock = clock
         self.why_not = ""
@@ -101,7 +133,10 @@ class Meter:
         threading.Thread(target=self._poll, daemon=True, name="hpcai energy").start()
 
     def read(self) -> Reading:
-        """Return the energy since the meter was created. After a counter has failed, nothing more is measured."""
+        """Return the energy since the meter was created.
+
+        After a counter has failed, nothing more is measured.
+        """
         with self._lock:
             if not self.why_not:
                 try:
@@ -128,8 +163,14 @@ class Meter:
         for i, counter in enumerate(self._counters):
             current = counter.read()
             before = self._last[i]
-            if counter.range_uj is not None and (now - self._read_at) * MAX_WATTS * 1e6 > counter.range_uj:
-                raise Unmeasured(f"for {now - self._read_at:.0f} s no counter was read, so one may have wrapped around twice")
+            if (
+                counter.range_uj is not None
+                and (now - self._read_at) * MAX_WATTS * 1e6 > counter.range_uj
+            ):
+                raise Unmeasured(
+                    f"for {now - self._read_at:.0f} s no counter was read, so one may have "
+                    "wrapped around twice"
+                )
             if current < before and counter.range_uj is None:
                 raise Unmeasured(f"the counter of {counter.name} was set back")
             self._used_uj[i] += current - before + (counter.range_uj or 0) * (current < before)
@@ -138,12 +179,19 @@ class Meter:
 
 
 def merge_by_machine(a: Mapping[str, Reading], b: Mapping[str, Reading]) -> dict[str, Reading]:
-    """Return the readings of two sets of ranks as one for each machine. If any is no measurement, only such a one is left.
+    """Return the readings of two sets of ranks as one for each machine.
+
+    If any is no measurement, only such a one is left.
 
     >>> merge_by_machine({"a": Reading({("gpus", "0"): 5.0})}, {"a": Reading({("gpus", "0"): 6.0, ("gpus", "1"): 2.0})})
     {'a': Reading(joules={('gpus', '0'): 6.0, ('gpus', '1'): 2.0}, why_not='')}
     """
-    if reasons := [(reading.why_not, machine) for side in (a, b) for machine, reading in side.items() if reading.why_not]:
+    if reasons := [
+        (reading.why_not, machine)
+        for side in (a, b)
+        for machine, reading in side.items()
+        if reading.why_not
+    ]:
         why_not, machine = min(reasons)
         return {machine: Reading({}, why_not)}
     merged = {**a, **b}
@@ -156,10 +204,11 @@ def merge_by_machine(a: Mapping[str, Reading], b: Mapping[str, Reading]) -> dict
 
 
 def sum_over_machines(readings: Sequence[tuple[str, Reading]]) -> dict[str, Any]:
-    """Return the energy of all machines: "joules" by source, or the reason under "not_measured" if any machine has no
-    measurement.
+    """Return the energy of all machines: "joules" by source, or the reason under "not_measured" if
+    any machine has no measurement.
 
-    readings: each rank's machine name and reading. Ranks of a machine read the same counters, which count once.
+    readings: each rank's machine name and reading. Ranks of a machine read the same counters, which
+    count once.
 
     >>> one, other = Reading({("processors", "package-0"): 5.0}), Reading({}, "there are no counters")
     >>> sum_over_machines([("a", one), ("a", one), ("b", one)])
@@ -172,19 +221,32 @@ def sum_over_machines(readings: Sequence[tuple[str, Reading]]) -> dict[str, Any]
     counters: dict[tuple[str, str, str], float] = {}
     for machine, reading in readings:
         for (source, name), joules in reading.joules.items():
-            counters[source, machine, name] = max(joules, counters.get((source, machine, name), 0.0))
+            counters[source, machine, name] = max(
+                joules, counters.get((source, machine, name), 0.0)
+            )
     sources = dict.fromkeys(source for source, _, _ in counters)
-    return {"joules": {kind: sum(joules for (source, *_), joules in counters.items() if source == kind) for kind in sources}}
+    return {
+        "joules": {
+            kind: sum(joules for (source, *_), joules in counters.items() if source == kind)
+            for kind in sources
+        }
+    }
 
 
-def with_rates(totals: dict[str, Any], steps: int, samples: float, grams_per_kwh: float | None = None) -> dict[str, Any]:
-    """Return the result of `sum_over_machines` with joules per step and per sample, and with grams of carbon dioxide if the
-    carbon
+def with_rates(
+    totals: dict[str, Any], steps: int, samples: float, grams_per_kwh: float | None = None
+) -> dict[str, Any]:
+    """Return the result of `sum_over_machines` with joules per step and per sample, and with grams
+    of carbon dioxide if the carbon
     intensity of the electricity is given.
     """
     if "joules" not in totals:
         return totals
     joules = sum(totals["joules"].values())
-    rates = {"joules_per_step": joules / steps, "joules_per_sample": joules / samples} if steps and samples else {}
+    rates = (
+        {"joules_per_step": joules / steps, "joules_per_sample": joules / samples}
+        if steps and samples
+        else {}
+    )
     carbon = {} if grams_per_kwh is None else {"grams_co2": joules / 3.6e6 * grams_per_kwh}
     return totals | {"whole_joules": joules} | rates | carbon

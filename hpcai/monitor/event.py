@@ -13,14 +13,17 @@ Kind = Literal["step", "epoch", "ranks", "checkpoint", "recovery", "corruption",
 class Event(NamedTuple):
     """An event of all ranks, reported on rank 0.
 
-    Args:   kind: "step" (loss, lr, grad_norm, samples_per_s, step_ms, comm_ms, epoch), "epoch" (loss, test_loss, test_accuracy,
-                epoch; in regression test_mae, test_rmse, test_r2), "ranks" (every few seconds: waiting_share, late_rank, waited_s
-                by rank since the last such event, energy, residual, free_bytes), "checkpoint" (complete; its step is `saved`),
-                "recovery" (lost, of, ranks, seconds), "corruption" (found by --guard, and the run goes on: ranks, hosts, action,
-                message), "end" (the summary) or "failure" (error, its class; message). In a loop of your own, a "step" has
-                step_ms and the names that were logged in it, and there are no "epoch", "ranks" and "corruption".
-            step: the number of steps done.
-            values: JSON values by name.
+    Args:
+        kind: "step" (loss, lr, grad_norm, samples_per_s, step_ms, comm_ms, epoch), "epoch" (loss,
+            test_loss, test_accuracy, epoch; in regression test_mae, test_rmse, test_r2), "ranks"
+            (every few seconds: waiting_share, late_rank, waited_s by rank since the last such
+            event, energy, residual, free_bytes), "checkpoint" (complete; its step is `saved`),
+            "recovery" (lost, of, ranks, seconds), "corruption" (found by --guard, and the run goes
+            on: ranks, hosts, action, message), "end" (the summary) or "failure" (error, its class;
+            message). In a loop of your own, a "step" has step_ms and the names that were logged in
+            it, and there are no "epoch", "ranks" and "corruption".
+        step: the number of steps done.
+        values: JSON values by name.
     """
 
     kind: Kind
@@ -29,13 +32,18 @@ class Event(NamedTuple):
 
 
 def is_training(options: Mapping[str, Any]) -> bool:
-    """Return whether a run with these options is one of hpcai.train, whose steps have fixed fields. Others log any names."""
+    """Return whether a run with these options is one of hpcai.train, whose steps have fixed fields.
+
+    Others log any names.
+    """
     return "mesh" in options and "zero" in options
 
 
 class Wait(NamedTuple):
-    """Rank 0's current wait. seconds: its duration so far; 0 if rank 0 is not waiting. missing: the ranks that have not arrived,
-    if known.
+    """Rank 0's current wait.
+
+    seconds: its duration so far; 0 if rank 0 is not waiting. missing: the ranks that have not
+    arrived, if known.
     """
 
     seconds: float
@@ -43,17 +51,25 @@ class Wait(NamedTuple):
 
 
 class Sink(Protocol):
-    """Receives the events of a run, on rank 0. If rank 0 fails, the sink of the next rank 0 is opened."""
+    """Receives the events of a run, on rank 0.
+
+    If rank 0 fails, the sink of the next rank 0 is opened.
+    """
 
     def open(self, about: dict[str, Any], /) -> None:
         """Prepare for events. Called when the run begins, or when this rank becomes rank 0.
 
-        Args:   about: "options", the options of the run by name; "step", the number of steps done before; "ranks", their number;
-                "machine" and "mpi", the machine and MPI library of rank 0.
+        Args:
+            about: "options", the options of the run by name; "step", the number of steps done
+                before; "ranks", their number; "machine" and "mpi", the machine and MPI library of
+                rank 0.
         """
 
     def event(self, event: Event, /) -> None:
-        """Receive one event. Training waits until this method returns, so a slow sink slows the run."""
+        """Receive one event.
+
+        Training waits until this method returns, so a slow sink slows the run.
+        """
 
     def close(self) -> None:
         """Release resources. Called when the run ends on this rank, even after an error."""
@@ -65,17 +81,26 @@ Callback = Callable[[dict[str, Any]], object]
 def require_sinks(sinks: Any) -> None:
     """Raise UsageError unless `sinks` is a list of sinks."""
     if not isinstance(sinks, (list, tuple)):
-        raise UsageError(f"sinks is {type(sinks).__name__}; expected a list of objects with open, event and close")
+        raise UsageError(
+            f"sinks is {type(sinks).__name__}; expected a list of objects with open, event and "
+            "close"
+        )
     for sink in sinks:
-        if not all(callable(getattr(sink, name, None)) for name in ("open", "event", "close")) or isinstance(sink, type):
-            raise UsageError(f"a sink is {type(sink).__name__}; expected an object with open(about), event(event) and close()")
+        if not all(
+            callable(getattr(sink, name, None)) for name in ("open", "event", "close")
+        ) or isinstance(sink, type):
+            raise UsageError(
+                f"a sink is {type(sink).__name__}; expected an object with open(about), "
+                "event(event) and close()"
+            )
 
 
 def functions(after_step: Callback | None = None, after_epoch: Callback | None = None) -> Sink:
     """Return a sink that calls functions with the values of events.
 
-    Args:   after_step, after_epoch: functions of the values of "step" and "epoch" events, a dict with the number of steps done
-                under "step".
+    Args:
+        after_step, after_epoch: functions of the values of "step" and "epoch" events, a dict with
+            the number of steps done under "step".
     Returns: the sink.
     """
     for name, function in (("after_step", after_step), ("after_epoch", after_epoch)):

@@ -29,7 +29,9 @@ SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120,
 
 
 class Exposition:
-    """The metrics of a table, as objects of prometheus_client by name. always: labels that all metrics have, with their values.
+    """The metrics of a table, as objects of prometheus_client by name.
+
+    always: labels that all metrics have, with their values.
 
     A metric with labels is absent until it has a value.
     """
@@ -37,21 +39,28 @@ class Exposition:
     def __init__(self, table: Mapping[str, Metric], always: Mapping[str, str] | None = None):
         self.always = tuple((always or {}).values())
         self.registry = CollectorRegistry()
-        self._metrics = {name: self._register(name, metric, tuple(always or ())) for name, metric in table.items()}
+        self._metrics = {
+            name: self._register(name, metric, tuple(always or ()))
+            for name, metric in table.items()
+        }
         self._bound: dict[tuple[str, ...], Any] = {}
 
     def _register(self, name: str, metric: Metric, always: tuple[str, ...]) -> Any:
         labels = (*always, *metric.labels)
         if metric.kind == "histogram":
             return Histogram(name, metric.about, labels, buckets=SECONDS, registry=self.registry)
-        return {"counter": Counter, "gauge": Gauge}[metric.kind](name, metric.about, labels, registry=self.registry)
+        return {"counter": Counter, "gauge": Gauge}[metric.kind](
+            name, metric.about, labels, registry=self.registry
+        )
 
     def of(self, name: str, *labels: str) -> Any:
         """Return the metric with these values of its own labels."""
         key = (name, *labels)
         if (metric := self._bound.get(key)) is None:
             values = (*self.always, *labels)
-            metric = self._bound[key] = self._metrics[name].labels(*values) if values else self._metrics[name]
+            metric = self._bound[key] = (
+                self._metrics[name].labels(*values) if values else self._metrics[name]
+            )
         return metric
 
     def forget(self, name: str) -> None:
@@ -70,7 +79,9 @@ class Exposition:
         write_to_textfile(str(path), self.registry)
 
     def listen(self, host: str, port: int) -> tuple[int, Any]:
-        """Serve the metrics on a thread. port: 0 for any free port. Returns the port, and a function that stops the server.
+        """Serve the metrics on a thread.
+
+        port: 0 for any free port. Returns the port, and a function that stops the server.
 
         Raises: UsageError if the port cannot be used.
         """
@@ -90,7 +101,9 @@ class Exposition:
 def require_free(host: str, port: int) -> None:
     """Raise UsageError if the port cannot be used."""
     try:
-        family, kind, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
+        family, kind, _, _, address = socket.getaddrinfo(
+            host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        )[0]
         with socket.socket(family, kind) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.bind(address)
@@ -100,5 +113,11 @@ def require_free(host: str, port: int) -> None:
 
 def port_error(host: str, port: int, error: OSError) -> UsageError:
     """Return the error for a port that cannot be used."""
-    why = "another program listens there" if error.errno == errno.EADDRINUSE else error.strerror or str(error)
-    return UsageError(f"--metrics-port {host}:{port} cannot be used: {why}; choose another port, or 0 for any")
+    why = (
+        "another program listens there"
+        if error.errno == errno.EADDRINUSE
+        else error.strerror or str(error)
+    )
+    return UsageError(
+        f"--metrics-port {host}:{port} cannot be used: {why}; choose another port, or 0 for any"
+    )

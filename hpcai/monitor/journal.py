@@ -1,4 +1,5 @@
-"""The journal of a run: events.jsonl has a JSON line for each event except steps, which go to the metrics file.
+"""The journal of a run: events.jsonl has a JSON line for each event except steps, which go to the
+metrics file.
 
 A resumed run appends to the file, so the journal also shows the events that a later start repeated.
 """
@@ -15,7 +16,10 @@ from hpcai.monitor import Event
 from hpcai.monitor.append import AppendFile
 
 FORMAT = 1
-"""The format version of a run's metrics.jsonl, events.jsonl and summary.json. Files without a version have this format."""
+"""The format version of a run's metrics.jsonl, events.jsonl and summary.json.
+
+Files without a version have this format.
+"""
 
 
 class Journal:
@@ -40,7 +44,9 @@ class Journal:
         self._lines.close()
 
     def _write(self, kind: str, step: int, values: dict[str, Any]) -> None:
-        self._lines.add(strict_json.dumps({"kind": kind, "at": time(), **values, "step": step}).encode() + b"\n")
+        self._lines.add(
+            strict_json.dumps({"kind": kind, "at": time(), **values, "step": step}).encode() + b"\n"
+        )
         self._lines.flush()
         self._lines.release()
 

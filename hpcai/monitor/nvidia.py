@@ -6,7 +6,10 @@ from hpcai.monitor.energy import Counter, Unmeasured
 
 
 def gpu(pci_bus_id: str) -> list[Counter]:
-    """Return the counter of the GPU with this PCI address. Raises: Unmeasured if it has none that can be read."""
+    """Return the counter of the GPU with this PCI address.
+
+    Raises: Unmeasured if it has none that can be read.
+    """
     try:
         import pynvml
     except ImportError:

@@ -1,4 +1,6 @@
-"""The sink that exports a run's metrics to Prometheus: in a file for node_exporter's textfile collector, and on a port."""
+"""The sink that exports a run's metrics to Prometheus: in a file for node_exporter's textfile
+collector, and on a port.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,10 @@ WRITE_S = 5.0
 """How often metrics are written."""
 
 MAX_QUEUED_STEPS = 10_000
-"""The largest number of queued steps. The queue grows this long only while the writer thread hangs on a disk."""
+"""The largest number of queued steps.
+
+The queue grows this long only while the writer thread hangs on a disk.
+"""
 
 MAX_MISSING_RANKS = 16
 """The largest number of missing ranks that are named."""
@@ -50,14 +55,26 @@ class _StepSums:
 
 
 class Prometheus:
-    """A sink that keeps the metrics of a run. A thread writes them, so that no step waits for a disk.
+    """A sink that keeps the metrics of a run.
 
-    A run that succeeds, or stops in order to continue later, removes its file. After an error the file stays and names the error.
-    A killed run leaves its file too; the alert rules recognize it by its timestamp.
+    A thread writes them, so that no step waits for a disk.
+
+    A run that succeeds, or stops in order to continue later, removes its file. After an error the
+    file stays and names the error. A killed run leaves its file too; the alert rules recognize it
+    by its timestamp.
     """
 
-    def __init__(self, run: str, textfile: Path | None, address: tuple[str, int] | None, wait: Callable[[], Wait]):
-        """run: the value of the label `run`. address: the host and port to listen on. wait: returns rank 0's current wait."""
+    def __init__(
+        self,
+        run: str,
+        textfile: Path | None,
+        address: tuple[str, int] | None,
+        wait: Callable[[], Wait],
+    ):
+        """run: the value of the label `run`.
+
+        address: the host and port to listen on. wait: returns rank 0's current wait.
+        """
         self.textfile = textfile
         self.address = address
         self.wait = wait
@@ -151,7 +168,10 @@ class Prometheus:
             self._warned = False
         except OSError as error:
             if not self._warned:
-                log.warn(f"{self.textfile} cannot be written: {error.strerror or error}; the run continues")
+                log.warn(
+                    f"{self.textfile} cannot be written: {error.strerror or error}; the run "
+                    "continues"
+                )
             self._warned = True
 
     def _count(self) -> None:
@@ -164,7 +184,8 @@ class Prometheus:
                 seconds = values["step_ms"] / 1e3
                 sums.steps += 1
                 sums.step_s += seconds
-                if 0 <= (speed := values.get("samples_per_s", -1)) < math.inf:  # a loop may log anything
+                if 0 <= (speed := values.get("samples_per_s", -1)) < math.inf:
+                    # a loop may log anything
                     sums.samples += speed * seconds
                     sums.sampled_s += seconds
                 if 0 <= (comm_ms := values.get("comm_ms", -1)) < math.inf:
@@ -182,7 +203,9 @@ class Prometheus:
         self._advance(self._step, "steps_total")
         self._advance(sums.step_s, "step_seconds_total")
         if sums.sampled_s > before.sampled_s:
-            self._metric("samples_per_second").set((sums.samples - before.samples) / (sums.sampled_s - before.sampled_s))
+            self._metric("samples_per_second").set(
+                (sums.samples - before.samples) / (sums.sampled_s - before.sampled_s)
+            )
             self._advance(sums.samples, "samples_total")
         if "comm_ms" in last:
             self._advance(sums.comm_s, "communication_seconds_total")
@@ -192,7 +215,9 @@ class Prometheus:
         if self._is_training:
             return
         if sums.step_s > before.step_s:
-            self._metric("steps_per_second").set((sums.steps - before.steps) / (sums.step_s - before.step_s))
+            self._metric("steps_per_second").set(
+                (sums.steps - before.steps) / (sums.step_s - before.step_s)
+            )
         for name, value in last.items():
             if name not in ("step", "step_ms") and value is not None:
                 self._metric("logged", name).set(value)
@@ -212,7 +237,8 @@ class Prometheus:
         for source, total in joules.items():
             self._advance(total, "joules_total", source)
         if not joules:
-            self._exposition.forget("hpcai_train_joules_total")  # counters that have vanished leave no old number
+            # counters that have vanished leave no old number
+            self._exposition.forget("hpcai_train_joules_total")
 
     def _evaluate(self, step: int, values: dict[str, Any]) -> None:
         for name in ("test_loss", "test_accuracy"):

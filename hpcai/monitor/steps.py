@@ -18,8 +18,9 @@ from hpcai.monitor.append import AppendFile
 FLUSH_S = 1.0
 
 KEPT_STEPS = 8192
-"""How many of the last steps every rank keeps in memory, more than a run makes between two flushes. If rank 0 dies, the next
-rank 0 writes the lines that are missing in the file.
+"""How many of the last steps every rank keeps in memory, more than a run makes between two flushes.
+
+If rank 0 dies, the next rank 0 writes the lines that are missing in the file.
 """
 
 TAIL_BYTES = 1 << 16
@@ -27,7 +28,9 @@ TAIL_BYTES = 1 << 16
 
 
 class MetricsFile(AppendFile):
-    """The metrics file of a run. When a run resumes, the lines of steps after `after_step` are cut off. `backlog` holds the
+    """The metrics file of a run.
+
+    When a run resumes, the lines of steps after `after_step` are cut off. `backlog` holds the
     records of the last steps up to that step; the records that the file lacks are then written.
     """
 
@@ -40,21 +43,34 @@ class MetricsFile(AppendFile):
         self._records: list[dict[str, Any]] = []
 
     def open(self) -> None:
-        """Open the file. The first call truncates it and adds the backlog. Raises: OSError if the file cannot be opened."""
+        """Open the file. The first call truncates it and adds the backlog.
+
+        Raises: OSError if the file cannot be opened.
+        """
         if self._begun:
             super().open()
             return
-        valid_bytes, last = _find_resume_point(self.path, self.after_step) if self.after_step and self.path.is_file() else (0, 0)
+        valid_bytes, last = (
+            _find_resume_point(self.path, self.after_step)
+            if self.after_step and self.path.is_file()
+            else (0, 0)
+        )
         super().open()
         if valid_bytes:
             os.truncate(self.path, valid_bytes)
         else:
             self.path.open("wb").close()
-        self._waiting[:0] = b"".join(_line(record) for record in self._backlog if record["step"] > last)
+        self._waiting[:0] = b"".join(
+            _line(record) for record in self._backlog if record["step"] > last
+        )
         self._begun = True
 
     def write(self, record: dict[str, Any]) -> None:
-        """Add one line. The caller leaves the dict unchanged. Lines are flushed about once a second, when a line is added."""
+        """Add one line.
+
+        The caller leaves the dict unchanged. Lines are flushed about once a second, when a line is
+        added.
+        """
         self._records.append(record)
         if len(self._records) >= KEPT_STEPS // 2 or perf_counter() - self.flushed > FLUSH_S:
             self.flush()
@@ -69,7 +85,10 @@ class MetricsFile(AppendFile):
 
 
 def _lines(records: list[dict[str, Any]]) -> bytes:
-    """Return a line for each record. Records of plain numbers fill a template, which is faster than the encoder."""
+    """Return a line for each record.
+
+    Records of plain numbers fill a template, which is faster than the encoder.
+    """
     values = tuple(itertools.chain.from_iterable(map(dict.values, records)))
     if set(map(type, values)) <= {int, float} and math.isfinite(sum(values)):
         return ("".join(map(_template, map(tuple, records))) % values).encode()
@@ -87,7 +106,9 @@ def _line(record: dict[str, Any]) -> bytes:
 
 
 def _find_resume_point(path: Path, after_step: int) -> tuple[int, int]:
-    """Return where the last complete line of a step up to `after_step` ends, in bytes, and its step; (0, 0) if there is none.
+    """Return where the last complete line of a step up to `after_step` ends, in bytes, and its
+    step; (0, 0) if there is none.
+
     The search begins at the end, since a long run has a long file.
     """
     with path.open("rb") as file:
@@ -97,7 +118,8 @@ def _find_resume_point(path: Path, after_step: int) -> tuple[int, int]:
             begin = file.seek(max(0, size - tail))
             end = size
             tail_lines = file.read(size - begin).splitlines(keepends=True)
-            for line in reversed(tail_lines[1 if begin else 0 :]):  # the first line may be incomplete
+            # the first line may be incomplete
+            for line in reversed(tail_lines[1 if begin else 0 :]):
                 step = _step(line) if line.endswith(b"\n") else None
                 if step is not None and step <= after_step:
                     return end, step

@@ -1,5 +1,7 @@
-"""The sink that writes event files for TensorBoard. It uses tensorboardX's event classes but not its writer, which blocks a run
-forever once the disk is full.
+"""The sink that writes event files for TensorBoard.
+
+It uses tensorboardX's event classes but not its writer, which blocks a run forever once the disk is
+full.
 """
 
 from __future__ import annotations
@@ -22,21 +24,38 @@ from hpcai.core import log
 from hpcai.monitor.event import Event, is_training
 
 STEP_S = 0.1
-"""The interval at which the newest value of each name is written; a curve would not show more. The metrics file has all steps."""
+"""The interval at which the newest value of each name is written; a curve would not show more.
+
+The metrics file has all steps.
+"""
 
 NAMES = {
     "step": {"loss": "train/loss", "lr": "train/learning_rate", "grad_norm": "train/gradient_norm"}
-    | {"samples_per_s": "speed/samples_per_s", "step_ms": "speed/step_ms", "comm_ms": "speed/communication_ms"},
-    "epoch": {"test_loss": "test/loss", "test_accuracy": "test/accuracy", "test_mae": "test/mae", "test_rmse": "test/rmse"}
+    | {
+        "samples_per_s": "speed/samples_per_s",
+        "step_ms": "speed/step_ms",
+        "comm_ms": "speed/communication_ms",
+    },
+    "epoch": {
+        "test_loss": "test/loss",
+        "test_accuracy": "test/accuracy",
+        "test_mae": "test/mae",
+        "test_rmse": "test/rmse",
+    }
     | {"validation_loss": "validation/loss", "validation_accuracy": "validation/accuracy"},
     "ranks": {"waiting_share": "speed/waiting_share", "residual": "train/residual"},
 }
-"""Event kind -> key of a value -> the tag of its scalar, for hpcai.train. In other runs a logged name is its own tag."""
+"""Event kind -> key of a value -> the tag of its scalar, for hpcai.train.
+
+In other runs a logged name is its own tag.
+"""
 
 
 class TensorBoard:
-    """The sink that writes an event file. A resumed run hides the later steps of earlier files. If the file cannot be written,
-    one warning is printed, and the run continues.
+    """The sink that writes an event file.
+
+    A resumed run hides the later steps of earlier files. If the file cannot be written, one warning
+    is printed, and the run continues.
     """
 
     def __init__(self, folder: Path):
@@ -62,10 +81,15 @@ class TensorBoard:
         self._size = self._file.tell()
         self._write(Record(file_version="brain.Event:2"))
         if about["step"]:
-            self._write(Record(step=about["step"] + 1, session_log=SessionLog(status=SessionLog.START)))
+            self._write(
+                Record(step=about["step"] + 1, session_log=SessionLog(status=SessionLog.START))
+            )
 
     def event(self, event: Event) -> None:
-        """Write the event's numbers. Of a step only note them, until STEP_S have passed or another event comes."""
+        """Write the event's numbers.
+
+        Of a step only note them, until STEP_S have passed or another event comes.
+        """
         if event.kind == "step":
             for key in event.values:
                 self._unwritten[key] = event
@@ -77,7 +101,11 @@ class TensorBoard:
             self._write_scalars(event.kind, event.step, event.values)
         elif event.kind == "end" and self._written:
             final = event.values.get("metrics", {})
-            after_steps = {name: value for name, value in final.items() if repr(value) != self._written.get(name)}
+            after_steps = {
+                name: value
+                for name, value in final.items()
+                if repr(value) != self._written.get(name)
+            }
             self._write_scalars(event.kind, event.step, after_steps)
 
     def close(self) -> None:
@@ -99,22 +127,38 @@ class TensorBoard:
             self._write_scalars("step", step, by_step[step])
 
     def _write_scalars(self, kind: str, step: int, values: dict[str, Any]) -> None:
-        tags = NAMES.get(kind, {}) if self._is_training else {name: name for name in values if name != "step"}
+        tags = (
+            NAMES.get(kind, {})
+            if self._is_training
+            else {name: name for name in values if name != "step"}
+        )
         named = ((tag, values.get(key)) for key, tag in tags.items())
-        if scalars := [Summary.Value(tag=tag, simple_value=float(number)) for tag, number in named if number is not None]:
+        if scalars := [
+            Summary.Value(tag=tag, simple_value=float(number))
+            for tag, number in named
+            if number is not None
+        ]:
             self._write(Record(step=step, summary=Summary(value=scalars)))
 
     def _write(self, record: Record) -> None:
-        """Append a record: its length, the length's checksum, its content, and the content's checksum."""
+        """Append a record: its length, the length's checksum, its content, and the content's
+        checksum.
+        """
         if self._file is None:
             return
         record.wall_time = time()
         content = record.SerializeToString()
         length = struct.pack("<Q", len(content))
-        raw = length + struct.pack("<I", masked_crc32c(length)) + content + struct.pack("<I", masked_crc32c(content))
+        raw = (
+            length
+            + struct.pack("<I", masked_crc32c(length))
+            + content
+            + struct.pack("<I", masked_crc32c(content))
+        )
         try:
             if self._file.write(raw) != len(raw):
-                self._file.truncate(self._size)  # TensorBoard reads nothing after a part of a record
+                # TensorBoard reads nothing after a part of a record
+                self._file.truncate(self._size)
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             self._size += len(raw)
         except OSError as error:

@@ -1,11 +1,24 @@
-"""Layers, losses and models, with forward and backward passes on one rank's batch. This package does not communicate.
+"""Layers, losses and models, with forward and backward passes on one rank's batch.
+
+This package does not communicate.
 
 A new built-in model is a function in models.py, or a file of its own, and a row in table.py.
 """
 
 from hpcai.nn.external import external
 from hpcai.nn.images import avg_pool, global_avg_pool, group_norm
-from hpcai.nn.layers import Layer, Parameter, channels_last, conv2d, flatten, gelu, linear, max_pool, relu, reshape
+from hpcai.nn.layers import (
+    Layer,
+    Parameter,
+    channels_last,
+    conv2d,
+    flatten,
+    gelu,
+    linear,
+    max_pool,
+    relu,
+    reshape,
+)
 from hpcai.nn.losses import Loss, mean_squared_error, softmax_cross_entropy, token_cross_entropy
 from hpcai.nn.models import Model, cnn, mlp, sequential, softmax
 from hpcai.nn.residual_net import residual_block, resnet

@@ -1,4 +1,6 @@
-"""Models whose gradients another library computes, such as JAX or PyTorch; hpcai combines, updates, saves and resumes."""
+"""Models whose gradients another library computes, such as JAX or PyTorch; hpcai combines, updates,
+saves and resumes.
+"""
 
 from __future__ import annotations
 
@@ -34,20 +36,26 @@ def external(
     """Return a model of one layer; a function of the caller computes its loss and gradients.
 
     Args:
-        parameters: name -> initial value, a floating-point array of any shape. Names and shapes must be the same on all ranks;
-            training begins with the values of rank 0.
-        loss_and_gradients: (parameters, x, target) -> (loss, gradients by name). `parameters` are numpy views in the dtype of
-            the run, which the function must not change. x and target: this rank's samples, as the data set gives them.
-        loss: (parameters, x, target) -> only the loss, for evaluation. Without `loss`, evaluation computes gradients too.
-        predict: (parameters, x) -> (b, outputs), for accuracy and predictions. Without `predict` there are none.
-        reduction: "mean" or "sum": how the loss combines the targets of a call. "batch": neither, as with a contrastive loss or
-            statistics of the batch; then the result depends on the number of ranks and micro-batches.
-        weight: target -> the number by which the mean of a call was divided, if that is not the number of its targets:
-            lambda target: (target != 0).sum() for a mean over targets other than 0, or the sum of the targets' class weights.
-            hpcai then divides by the weight of the global batch. Targets of the weight 0 count nothing.
+        parameters: name -> initial value, a floating-point array of any shape. Names and shapes
+            must be the same on all ranks; training begins with the values of rank 0.
+        loss_and_gradients: (parameters, x, target) -> (loss, gradients by name). `parameters` are
+            numpy views in the dtype of the run, which the function must not change. x and target:
+            this rank's samples, as the data set gives them.
+        loss: (parameters, x, target) -> only the loss, for evaluation. Without `loss`, evaluation
+            computes gradients too.
+        predict: (parameters, x) -> (b, outputs), for accuracy and predictions. Without `predict`
+            there are none.
+        reduction: "mean" or "sum": how the loss combines the targets of a call. "batch": neither,
+            as with a contrastive loss or statistics of the batch; then the result depends on the
+            number of ranks and micro-batches.
+        weight: target -> the number by which the mean of a call was divided, if that is not the
+            number of its targets: lambda target: (target != 0).sum() for a mean over targets other
+            than 0, or the sum of the targets' class weights. hpcai then divides by the weight of
+            the global batch. Targets of the weight 0 count nothing.
     Returns: a Model. Its only layer cannot be split among pipeline or tensor-parallel ranks.
-    Raises: UsageError for invalid parameters; in training, for gradients that are missing or have a wrong shape or dtype, and
-        if ranks or micro-batches divide a batch whose loss is not the mean or sum that `reduction` and `weight` describe.
+    Raises: UsageError for invalid parameters; in training, for gradients that are missing or have a
+        wrong shape or dtype, and if ranks or micro-batches divide a batch whose loss is not the
+        mean or sum that `reduction` and `weight` describe.
     Cost: a copy of the gradients a step.
 
     >>> def half_square(p, x, target):
@@ -57,21 +65,33 @@ def external(
     'external.w'
     """
     if reduction not in ("mean", "sum", "batch"):
-        raise UsageError(f"reduction is {reduction!r}; expected 'mean', 'sum' or 'batch', as the loss combines its samples")
+        raise UsageError(
+            f"reduction is {reduction!r}; expected 'mean', 'sum' or 'batch', as the loss combines "
+            "its samples"
+        )
     if weight is not None and (reduction == "batch" or not callable(weight)):
-        raise UsageError("weight is for reduction='mean' or 'sum', and a function: target -> the total weight of these targets")
+        raise UsageError(
+            "weight is for reduction='mean' or 'sum', and a function: target -> the total weight "
+            "of these targets"
+        )
     if not isinstance(parameters, Mapping):
-        raise UsageError(f"parameters are a {type(parameters).__name__}; expected a mapping from names to arrays, such as a dict")
+        raise UsageError(
+            f"parameters are a {type(parameters).__name__}; expected a mapping from names to "
+            "arrays, such as a dict"
+        )
     values = {key: np.asarray(value) for key, value in parameters.items()}
     for key, value in values.items():
         if value.dtype.kind != "f" or not value.size:
             raise UsageError(
-                f"parameter {key!r} has dtype {value.dtype} and shape {value.shape}; expected one or more floating-point numbers"
+                f"parameter {key!r} has dtype {value.dtype} and shape {value.shape}; expected one "
+                "or more floating-point numbers"
             )
     if not values:
         raise UsageError("there are no parameters; pass at least one named array")
     functions = Functions(loss_and_gradients, loss, predict, reduction, weight or targets_in)
-    specs = {key: Parameter(value.shape, 0.0, "given", values=value) for key, value in values.items()}
+    specs = {
+        key: Parameter(value.shape, 0.0, "given", values=value) for key, value in values.items()
+    }
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         training = cache.get("moment") is not None
@@ -84,54 +104,80 @@ def external(
             grad[...] = computed[key]
 
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
-        raise UsageError(f"model {name} computes no gradient of its input, so no layer can come before it")
+        raise UsageError(
+            f"model {name} computes no gradient of its input, so no layer can come before it"
+        )
 
     trial = None if reduction == "batch" else functools.partial(require_sum, functions)
     layer = Layer(name, specs, forward, backward, gradients)
-    return sequential(name, layer, loss=Loss(name, _evaluate, counts=predict is not None, weigh=weight, trial=trial))
+    return sequential(
+        name,
+        layer,
+        loss=Loss(name, _evaluate, counts=predict is not None, weigh=weight, trial=trial),
+    )
 
 
 def of_object(flag: str, value: Any) -> Model:
-    """Return a user's object as a Model, or wrap it with `external`. flag: the object's name in errors.
+    """Return a user's object as a Model, or wrap it with `external`.
+
+    flag: the object's name in errors.
 
     Raises: UsageError for other objects.
     """
     if isinstance(value, Model):
         return value
     if hasattr(value, "parameters") and callable(getattr(value, "loss_and_gradients", None)):
-        keywords = {key: getattr(value, key) for key in ("loss", "predict", "reduction") if hasattr(value, key)}
-        if callable(getattr(value, "weight", None)):  # else it is something else, such as a parameter
+        keywords = {
+            key: getattr(value, key)
+            for key in ("loss", "predict", "reduction")
+            if hasattr(value, key)
+        }
+        if callable(getattr(value, "weight", None)):
+            # else it is something else, such as a parameter
             keywords["weight"] = value.weight
         return external(value.parameters, value.loss_and_gradients, **keywords)
     raise UsageError(
-        f"{flag} gave {type(value).__name__}; expected an hpcai.nn.Model, a torch.nn.Module, or an object with parameters (names "
-        "to arrays) and loss_and_gradients(parameters, x, target)"
+        f"{flag} gave {type(value).__name__}; expected an hpcai.nn.Model, a torch.nn.Module, or "
+        "an object with parameters (names to arrays) and loss_and_gradients(parameters, x, target)"
     )
 
 
 def called_with(flag: str, value: Any, argument: Any, kind: str) -> Any:
-    """Return a user's object; if it is a function, call it, with `argument` if it takes one. kind: names the argument in errors.
+    """Return a user's object; if it is a function, call it, with `argument` if it takes one.
+
+    kind: names the argument in errors.
 
     Raises: UsageError for a function that requires more arguments.
     """
-    is_model = is_module(value) or (hasattr(value, "loss_and_gradients") and not inspect.isclass(value))  # may be callable too
+    # may be callable too
+    is_model = is_module(value) or (
+        hasattr(value, "loss_and_gradients") and not inspect.isclass(value)
+    )
     if isinstance(value, tuple) or not callable(value) or is_model:
         return value
     try:
         required = [
-            parameter for parameter in inspect.signature(value).parameters.values() if parameter.default is parameter.empty
+            parameter
+            for parameter in inspect.signature(value).parameters.values()
+            if parameter.default is parameter.empty
         ]
     except (TypeError, ValueError):
         required = []
     required = [
         parameter
         for parameter in required
-        if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY)
+        if parameter.kind
+        in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY)
     ]
     allowed = 0 if argument is None else 1
-    if len(required) > allowed or any(parameter.kind is parameter.KEYWORD_ONLY for parameter in required):
+    if len(required) > allowed or any(
+        parameter.kind is parameter.KEYWORD_ONLY for parameter in required
+    ):
         offered = "nothing" if not allowed else f"nothing or the {kind}"
-        raise UsageError(f"{flag} takes {', '.join(parameter.name for parameter in required)}, but is called with {offered}")
+        raise UsageError(
+            f"{flag} takes {', '.join(parameter.name for parameter in required)}, but is called "
+            f"with {offered}"
+        )
     return value(argument) if required else value()
 
 
@@ -144,39 +190,55 @@ PARTS = 4
 """`difference` divides the samples into this many parts."""
 
 TOLERANCE = 5e-3
-"""How far a sum over parts may be off, relative to the parts, since programs may compute with bfloat16."""
+"""How far a sum over parts may be off, relative to the parts, since programs may compute with
+bfloat16.
+"""
 
 
 def require_sum(functions: Functions, params: Params, x: Array, target: Array) -> None:
-    """Raise UsageError unless the loss of these samples and its gradient equal the sums over parts of the samples.
+    """Raise UsageError unless the loss of these samples and its gradient equal the sums over parts
+    of the samples.
 
-    Otherwise training would depend on how ranks and micro-batches divide a batch. Cost: the loss and gradients of all samples
-    twice.
+    Otherwise training would depend on how ranks and micro-batches divide a batch.
+    Cost: the loss and gradients of all samples twice.
     """
 
     def summed(part: slice) -> list[Array]:
         weight = functions.multiplier(target[part])
         if not weight:
             return [np.zeros(()), *(np.zeros_like(value) for value in params.values())]
-        loss, gradients = _call_loss_and_gradients(_Call(functions, params, x[part], True), target[part])
-        return [np.asarray(weight * loss), *(_scaled(key, gradients, value, weight) for key, value in params.items())]
+        loss, gradients = _call_loss_and_gradients(
+            _Call(functions, params, x[part], True), target[part]
+        )
+        return [
+            np.asarray(weight * loss),
+            *(_scaled(key, gradients, value, weight) for key, value in params.items()),
+        ]
 
     try:
         mismatch = difference(summed, len(x))
-    except Exception:  # the function may reject a batch of this size; training will hit and report any other error
+    except Exception:
+        # the function may reject a batch of this size; training will hit and report any other error
         return
     if mismatch is not None:
-        kind = f"a {functions.reduction} over samples" if functions.weight is targets_in else "a mean by the given weight"
+        kind = (
+            f"a {functions.reduction} over samples"
+            if functions.weight is targets_in
+            else "a mean by the given weight"
+        )
         raise UsageError(
-            f"expected a loss that is {kind}, got one whose sum over {counted(len(x), 'sample')} is {mismatch[0]:.6g}, but "
-            f"{mismatch[1]:.6g} in {PARTS} parts, so training would depend on the number of ranks and micro-batches. If only "
-            "some targets count, or classes have weights, give weight=, a function of the targets; for a sum give "
-            "reduction='sum'; for a loss of the batch as a whole, such as a contrastive loss, reduction='batch'"
+            f"expected a loss that is {kind}, got one whose sum over {counted(len(x), 'sample')} "
+            f"is {mismatch[0]:.6g}, but {mismatch[1]:.6g} in {PARTS} parts, so training would "
+            "depend on the number of ranks and micro-batches. If only some targets count, or "
+            "classes have weights, give weight=, a function of the targets; for a sum give "
+            "reduction='sum'; for a loss of the batch as a whole, such as a contrastive loss, "
+            "reduction='batch'"
         )
 
 
 def difference(summed: Callable[[slice], list[Array]], count: int) -> tuple[float, float] | None:
-    """Return the loss of `count` samples and the sum of their parts' losses; None if losses and gradients agree.
+    """Return the loss of `count` samples and the sum of their parts' losses; None if losses and
+    gradients agree.
 
     summed: returns the summed loss of a slice of samples, followed by its gradients.
     """
@@ -185,7 +247,8 @@ def difference(summed: Callable[[slice], list[Array]], count: int) -> tuple[floa
     with np.errstate(all="ignore"):
         whole = summed(everything)
         parts = [summed(slice(a, b)) for a, b in itertools.pairwise(bounds) if a < b]
-        if _is_sum(whole, parts) or not _is_sum(whole, [summed(everything)]):  # the latter if the loss is random
+        if _is_sum(whole, parts) or not _is_sum(whole, [summed(everything)]):
+            # the latter if the loss is random
             return None
     return float(whole[0]), float(sum(part[0] for part in parts))
 
@@ -195,14 +258,20 @@ def _is_sum(whole: list[Array], parts: list[list[Array]]) -> bool:
     if not all(np.isfinite(value).all() for value in whole):
         return True
     sums = [sum(values) for values in zip(*parts, strict=True)]
-    sizes = [sum(float(np.abs(value).max()) for value in values) for values in zip(*parts, strict=True)]
+    sizes = [
+        sum(float(np.abs(value).max()) for value in values) for values in zip(*parts, strict=True)
+    ]
     errors = [float(np.abs(value - total).max()) for value, total in zip(whole, sums, strict=True)]
     return errors[0] <= TOLERANCE * sizes[0] and max(errors[1:]) <= TOLERANCE * max(sizes[1:])
 
 
 def is_external(model: Model) -> bool:
     """Return whether another library computes the model's gradients."""
-    return any(parameter.initial == "given" for layer in model.layers for parameter in layer.parameters.values())
+    return any(
+        parameter.initial == "given"
+        for layer in model.layers
+        for parameter in layer.parameters.values()
+    )
 
 
 class Functions(NamedTuple):
@@ -215,7 +284,9 @@ class Functions(NamedTuple):
     weight: Callable[[Array], Any]
 
     def multiplier(self, target: Array) -> float:
-        """Return the factor from the loss of a call to the sum over these targets; 0 if no target counts."""
+        """Return the factor from the loss of a call to the sum over these targets; 0 if no target
+        counts.
+        """
         weight = float(self.weight(target)) if len(target) else 0.0
         return weight if self.reduction != "sum" else float(weight != 0)
 
@@ -239,10 +310,15 @@ class _Output(np.ndarray):
     @classmethod
     def of(cls, call: _Call, dtype: np.dtype) -> _Output:
         predict = None if call.training or not len(call.x) else call.functions.predict
-        predictions = np.zeros((len(call.x), 1)) if predict is None else np.asarray(predict(call.params, call.x))
+        predictions = (
+            np.zeros((len(call.x), 1))
+            if predict is None
+            else np.asarray(predict(call.params, call.x))
+        )
         if predictions.ndim != 2 or len(predictions) != len(call.x):
             raise UsageError(
-                f"predict gave shape {predictions.shape} for {counted(len(call.x), 'sample')}; expected ({len(call.x)}, outputs)"
+                f"predict gave shape {predictions.shape} for {counted(len(call.x), 'sample')}; "
+                f"expected ({len(call.x)}, outputs)"
             )
         output = np.ascontiguousarray(predictions, dtype).view(cls)
         output.call = call
@@ -250,33 +326,53 @@ class _Output(np.ndarray):
 
 
 def _evaluate(dy: Array, y: Array, target: Array, scale: float) -> tuple[float, int]:
-    """Return the sum of the loss over targets and the number of correct predictions, as any loss does."""
+    """Return the sum of the loss over targets and the number of correct predictions, as any loss
+    does.
+    """
     call = y.call  # type: ignore[attr-defined]  # an array that knows the call that made it
     weight = call.functions.multiplier(target)
     if not call.training:
-        return weight * _loss(call, target) if weight else 0.0, _correct(call, np.asarray(y), target)
+        return weight * _loss(call, target) if weight else 0.0, _correct(
+            call, np.asarray(y), target
+        )
     if not weight:
         call.gradients = {key: np.zeros_like(value) for key, value in call.params.items()}
         return 0.0, 0
     loss, gradients = _call_loss_and_gradients(call, target)
-    call.gradients = {key: _scaled(key, gradients, value, weight * scale) for key, value in call.params.items()}
+    call.gradients = {
+        key: _scaled(key, gradients, value, weight * scale) for key, value in call.params.items()
+    }
     return weight * loss, 0
 
 
 def _call_loss_and_gradients(call: _Call, target: Array) -> tuple[float, NamedGradients]:
-    """Call loss_and_gradients. Raises: UsageError unless the result is a loss and the gradients of all parameters."""
+    """Call loss_and_gradients.
+
+    Raises: UsageError unless the result is a loss and the gradients of all parameters.
+    """
     answer = call.functions.loss_and_gradients(call.params, call.x, target)
-    if not isinstance(answer, (tuple, list)) or len(answer) != 2 or not isinstance(answer[1], Mapping):
-        raise UsageError(f"loss_and_gradients gave {_shape_of(answer)}; expected (loss, gradients), with gradients by name")
+    if (
+        not isinstance(answer, (tuple, list))
+        or len(answer) != 2
+        or not isinstance(answer[1], Mapping)
+    ):
+        raise UsageError(
+            f"loss_and_gradients gave {_shape_of(answer)}; expected (loss, gradients), with "
+            "gradients by name"
+        )
     for key in call.params:
         if key not in answer[1]:
             raise UsageError(
-                f"loss_and_gradients gave no gradient of {key!r}; it gave {', '.join(map(repr, answer[1])) or 'none'}"
+                f"loss_and_gradients gave no gradient of {key!r}; it gave "
+                f"{', '.join(map(repr, answer[1])) or 'none'}"
             )
     if len(answer[1]) > len(call.params):
         extra = next(key for key in answer[1] if key not in call.params)
         known = ", ".join(map(repr, call.params))
-        raise UsageError(f"loss_and_gradients gave a gradient of {extra!r}, which is not a parameter; parameters are {known}")
+        raise UsageError(
+            f"loss_and_gradients gave a gradient of {extra!r}, which is not a parameter; "
+            f"parameters are {known}"
+        )
     return _number(answer[0], "loss_and_gradients"), answer[1]
 
 
@@ -292,7 +388,9 @@ def _number(loss: Any, name: str) -> float:
         return float(loss)
     except (TypeError, ValueError, RuntimeError):  # torch raises RuntimeError
         shape = f" of shape {tuple(loss.shape)}" if hasattr(loss, "shape") else ""
-        raise UsageError(f"the loss of {name} is {type(loss).__name__}{shape}; expected one number") from None
+        raise UsageError(
+            f"the loss of {name} is {type(loss).__name__}{shape}; expected one number"
+        ) from None
 
 
 def _loss(call: _Call, target: Array) -> float:
@@ -304,12 +402,19 @@ def _loss(call: _Call, target: Array) -> float:
 def _scaled(key: str, gradients: NamedGradients, parameter: Array, scale: float) -> Array:
     gradient = np.asarray(gradients[key])
     if gradient.shape != parameter.shape:
-        raise UsageError(f"the gradient of {key!r} has shape {gradient.shape}; expected the parameter's shape, {parameter.shape}")
+        raise UsageError(
+            f"the gradient of {key!r} has shape {gradient.shape}; expected the parameter's shape, "
+            f"{parameter.shape}"
+        )
     if gradient.dtype.kind not in "fiu" and gradient.dtype != bfloat16:
-        raise UsageError(f"the gradient of {key!r} has dtype {gradient.dtype}; expected real numbers")
+        raise UsageError(
+            f"the gradient of {key!r} has dtype {gradient.dtype}; expected real numbers"
+        )
     return np.multiply(gradient, scale, dtype=parameter.dtype, casting="same_kind")
 
 
 def _correct(call: _Call, y: Array, target: Array) -> int:
-    has_classes = call.functions.predict is not None and target.dtype.kind == "i" and target.ndim == 1
+    has_classes = (
+        call.functions.predict is not None and target.dtype.kind == "i" and target.ndim == 1
+    )
     return int((y.argmax(1) == target).sum()) if has_classes else 0

@@ -1,7 +1,9 @@
-"""Runs a convolution in one pass with the max pooling and the ReLU that follow it, forward and backward.
+"""Runs a convolution in one pass with the max pooling and the ReLU that follow it, forward and
+backward.
 
-The model keeps its layers, and their caches get the same arrays with the same bits as in separate passes. So a pipeline may cut a
-model anywhere, and a separate backward pass may follow a fused forward pass.
+The model keeps its layers, and their caches get the same arrays with the same bits as in separate
+passes. So a pipeline may cut a model anywhere, and a separate backward pass may follow a fused
+forward pass.
 """
 
 from __future__ import annotations
@@ -17,13 +19,20 @@ from hpcai.nn.layers import FUSABLE, Cache, Layer, Params, buffer, contiguous, d
 from hpcai.ops import images
 
 
-def fused(layers: tuple[Layer, ...], caches: Sequence[Cache], indices: range, like: Array) -> tuple[Layer, ...]:
+def fused(
+    layers: tuple[Layer, ...], caches: Sequence[Cache], indices: range, like: Array
+) -> tuple[Layer, ...]:
     """Return the layers for one pass over `indices` with arrays like `like`.
 
     A fused convolution does the work of the layers after it, which become the identity.
     """
     convolutions = [i for i in indices if layers[i].kind == "conv2d"]
-    if not convolutions or indices.step != 1 or namespace(like) is not np or not images.convolves_by_kernel(like):
+    if (
+        not convolutions
+        or indices.step != 1
+        or namespace(like) is not np
+        or not images.convolves_by_kernel(like)
+    ):
         return layers
     result = list(layers)
     for i in convolutions:
@@ -33,20 +42,33 @@ def fused(layers: tuple[Layer, ...], caches: Sequence[Cache], indices: range, li
             if j in indices and layers[j].kind == kind and _is_fusable(layers[j]):
                 after[kind] = j
         if after and _is_fusable(layers[i]):
-            result[i : i + 1 + len(after)] = _as_one(layers[i], {kind: (layers[j], caches[j]) for kind, j in after.items()})
+            result[i : i + 1 + len(after)] = _as_one(
+                layers[i], {kind: (layers[j], caches[j]) for kind, j in after.items()}
+            )
     return tuple(result)
 
 
 def _is_fusable(layer: Layer) -> bool:
-    functions = (layer.forward, layer.backward, layer.gradients) if layer.parameters else (layer.forward, layer.backward)
+    functions = (
+        (layer.forward, layer.backward, layer.gradients)
+        if layer.parameters
+        else (layer.forward, layer.backward)
+    )
     size = layer.settings.get("size", 2)
-    is_unchanged = all(isinstance(function, FunctionType) and function in FUSABLE for function in functions)
+    is_unchanged = all(
+        isinstance(function, FunctionType) and function in FUSABLE for function in functions
+    )
     return is_unchanged and isinstance(size, int) and 2 <= size <= 16
 
 
 def _as_one(convolution: Layer, after: dict[str, tuple[Layer, Cache]]) -> list[Layer]:
-    """Return the replacements of a convolution and the layers after it. after: these layers and their caches, by kind."""
-    kernel, pad, stride, groups = (convolution.settings.get(key, 1) for key in ("kernel", "pad", "stride", "groups"))
+    """Return the replacements of a convolution and the layers after it.
+
+    after: these layers and their caches, by kind.
+    """
+    kernel, pad, stride, groups = (
+        convolution.settings.get(key, 1) for key in ("kernel", "pad", "stride", "groups")
+    )
     size = after["max_pool"][0].settings["size"] if "max_pool" in after else 1
     sizes = kernel, pad, stride, groups, size
     kept: Cache = {}  # for backward, which empties the caches of the later layers first
@@ -65,7 +87,9 @@ def _as_one(convolution: Layer, after: dict[str, tuple[Layer, Cache]]) -> list[L
             after["max_pool"][1].update(input=(len(x), h, w, outputs), winner=winner)
         if "relu" in after:
             after["relu"][1]["y"] = y
-        return ops.conv2d_into(y, x, contiguous(params["weight"]), params["bias"], *sizes, winner, "relu" in after)
+        return ops.conv2d_into(
+            y, x, contiguous(params["weight"]), params["bias"], *sizes, winner, "relu" in after
+        )
 
     def keep(params: Params, cache: Cache, dy: Array) -> Array:
         kept.update(cache)
@@ -74,13 +98,23 @@ def _as_one(convolution: Layer, after: dict[str, tuple[Layer, Cache]]) -> list[L
     @dims(4)
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
         into = grads["weight"], grads["bias"]
-        ops.conv2d_gradients_into(*into, contiguous(dy), cache["x"], *sizes, kept.get("winner"), kept.get("y"))
+        ops.conv2d_gradients_into(
+            *into, contiguous(dy), cache["x"], *sizes, kept.get("winner"), kept.get("y")
+        )
 
     @dims(4)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         dx = buffer(cache["x"].shape, dy)
         weight = contiguous(params["weight"])
-        return ops.conv2d_backward_into(dx, contiguous(dy), weight, *sizes, kept.get("winner"), kept.get("y"))
+        return ops.conv2d_backward_into(
+            dx, contiguous(dy), weight, *sizes, kept.get("winner"), kept.get("y")
+        )
 
-    identities = (layer._replace(forward=lambda params, cache, x: x, backward=keep) for layer, _ in after.values())
-    return [convolution._replace(forward=forward, backward=backward, gradients=gradients), *identities]
+    identities = (
+        layer._replace(forward=lambda params, cache, x: x, backward=keep)
+        for layer, _ in after.values()
+    )
+    return [
+        convolution._replace(forward=forward, backward=backward, gradients=gradients),
+        *identities,
+    ]

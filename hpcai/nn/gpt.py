@@ -14,10 +14,13 @@ from hpcai.nn.transformer import Architecture, Transformer
 
 
 class Shape(NamedTuple):
-    """The sizes of a GPT. Source: Radford et al., "Language Models are Unsupervised Multitask Learners", 2019.
+    """The sizes of a GPT.
 
-    head_width: of each head's queries, keys and values (None: width / heads); hidden_width: units of the hidden layer in each
-    block (None: 4 * width); positions: rows of the position embedding, if there are more than `context`.
+    Source: Radford et al., "Language Models are Unsupervised Multitask Learners", 2019.
+
+    head_width: of each head's queries, keys and values (None: width / heads); hidden_width: units
+    of the hidden layer in each block (None: 4 * width); positions: rows of the position embedding,
+    if there are more than `context`.
     """
 
     layers: int = 4
@@ -39,14 +42,16 @@ def describe(shape: Shape | Transformer) -> Transformer:
     if isinstance(shape, Transformer):
         return shape
     transformer = Transformer.from_settings("gpt", shape._asdict(), shape.tokens)
-    return dataclasses.replace(transformer, architecture=Architecture(positions=shape.positions or 0))
+    return dataclasses.replace(
+        transformer, architecture=Architecture(positions=shape.positions or 0)
+    )
 
 
 def gpt(shape: Shape | Transformer, seed: int = 0, split: Split = WHOLE) -> Model:
     """Return a GPT: embeddings, `layers` blocks, a last norm, and a score for each token.
 
-    A block is attention, then a hidden layer with GELU. Each of the two has a norm before it and is added to its
-    input. seed: of dropout's masks. split: the part of every block that this rank has.
+    A block is attention, then a hidden layer with GELU. Each of the two has a norm before it and is
+    added to its input. seed: of dropout's masks. split: the part of every block that this rank has.
     Raises: UsageError for an invalid shape, or one that `split` does not divide.
     """
     shape = describe(shape)
@@ -55,10 +60,14 @@ def gpt(shape: Shape | Transformer, seed: int = 0, split: Split = WHOLE) -> Mode
     positions = shape.architecture.positions or None
 
     def dropout(name: str) -> Layer:
-        return sequence.dropout(name, shape.dropout, seed, next(mask), shape.context, shape.width, split)
+        return sequence.dropout(
+            name, shape.dropout, seed, next(mask), shape.context, shape.width, split
+        )
 
     parts = [
-        sequence.embedding("embedding", shape.tokens, shape.width, shape.context, split=split, positions=positions),
+        sequence.embedding(
+            "embedding", shape.tokens, shape.width, shape.context, split=split, positions=positions
+        ),
         *split.scatter("embedding/scatter"),
         dropout("embedding/dropout"),
     ]
@@ -70,7 +79,9 @@ def gpt(shape: Shape | Transformer, seed: int = 0, split: Split = WHOLE) -> Mode
     parts += [
         sequence.norm("head/norm", shape.width, shape.norm, split),
         *split.gather("head/gather"),
-        sequence.unembedding("head", shape.tokens, shape.width, "embedding" if shape.tied else None, split=split),
+        sequence.unembedding(
+            "head", shape.tokens, shape.width, "embedding" if shape.tied else None, split=split
+        ),
     ]
     return sequential("gpt", *parts, loss=losses.token_cross_entropy(split, shape.tokens))
 
@@ -80,8 +91,20 @@ def _attention_branch(shape: Transformer, name: str, dropout, split: Split) -> t
     width = shape.width
     d = shape.head_width
     local_heads = heads.stop - heads.start
-    weight = Parameter((3 * local_heads * d, width), 0.02, "normal", (3, shape.heads, d, width), (slice(None), heads))
-    bias = Parameter((3 * local_heads * d,), 0.0, "constant", (3, shape.heads, d), (slice(None), heads, slice(None)))
+    weight = Parameter(
+        (3 * local_heads * d, width),
+        0.02,
+        "normal",
+        (3, shape.heads, d, width),
+        (slice(None), heads),
+    )
+    bias = Parameter(
+        (3 * local_heads * d,),
+        0.0,
+        "constant",
+        (3, shape.heads, d),
+        (slice(None), heads, slice(None)),
+    )
     out = output_projection(shape.layers, width, split.share(shape.heads * d), shape.heads * d)
     return sequence.residual(
         name,
@@ -106,24 +129,37 @@ def _mlp_branch(shape: Transformer, name: str, dropout, split: Split) -> tuple[L
         name,
         sequence.norm(f"{name}/norm", shape.width, shape.norm, split),
         *split.gather(f"{name}/gather"),
-        layers.product_gelu(f"{name}/up", weight, bias, transposed=True, by_tanh=shape.gelu == "tanh"),
-        layers.product(f"{name}/down", *output_projection(shape.layers, shape.width, shard, hidden), adds_bias=split.place == 0),
+        layers.product_gelu(
+            f"{name}/up", weight, bias, transposed=True, by_tanh=shape.gelu == "tanh"
+        ),
+        layers.product(
+            f"{name}/down",
+            *output_projection(shape.layers, shape.width, shard, hidden),
+            adds_bias=split.place == 0,
+        ),
         *split.scatter(f"{name}/scatter"),
         dropout(f"{name}/dropout"),
         in_place=True,
     )
 
 
-def output_projection(blocks: int, width: int, shard: slice, inputs: int) -> tuple[Parameter, Parameter]:
+def output_projection(
+    blocks: int, width: int, shard: slice, inputs: int
+) -> tuple[Parameter, Parameter]:
     """Return weight (this rank's rows) and bias of the product that ends a residual branch.
 
-    The standard deviation falls with the number of branches, so that the sum of branches does not grow with depth.
+    The standard deviation falls with the number of branches, so that the sum of branches does not
+    grow with depth.
     """
     deviation = 0.02 / sqrt(2 * blocks)
-    weight = Parameter((shard.stop - shard.start, width), deviation, "normal", (inputs, width), (shard,))
+    weight = Parameter(
+        (shard.stop - shard.start, width), deviation, "normal", (inputs, width), (shard,)
+    )
     return weight, Parameter((width,), 0.0, "constant")
 
 
 def check(shape: Shape, parts: int) -> None:
-    """Raise UsageError for an invalid shape, or a shape that cannot be split among `parts` tensor-parallel ranks."""
+    """Raise UsageError for an invalid shape, or a shape that cannot be split among `parts`
+    tensor-parallel ranks.
+    """
     describe(shape).check(parts)

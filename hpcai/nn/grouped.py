@@ -1,8 +1,10 @@
-"""The layers of a llama that a gpt lacks: grouped-query attention with rotary positions, gates, scaled and capped values.
+"""The layers of a llama that a gpt lacks: grouped-query attention with rotary positions, gates,
+scaled and capped values.
 
-Before attention a row is (kv_heads, group + 2, d): for each key-value head its `group` queries, its key and its value. So ranks
-split attention between any two key-value heads. A GPU's kernels work on that layout. On a CPU each query head gets copies of its
-key and value, for the kernel that a gpt uses.
+Before attention a row is (kv_heads, group + 2, d): for each key-value head its `group` queries, its
+key and its value. So ranks split attention between any two key-value heads. A GPU's kernels work on
+that layout. On a CPU each query head gets copies of its key and value, for the kernel that a gpt
+uses.
 """
 
 from __future__ import annotations
@@ -21,7 +23,9 @@ from hpcai.nn.rotary import Rotary
 from hpcai.nn.split import Split
 
 QUERIES_AT_ONCE = 256
-"""On a CPU, attention with a window or a cap keeps the scores of this many queries of a sequence in memory."""
+"""On a CPU, attention with a window or a cap keeps the scores of this many queries of a sequence in
+memory.
+"""
 
 NORMED = {"query": slice(None, -2), "key": slice(-2, -1)}
 """The parameters of `head_norm`, each with its heads in a group."""
@@ -30,8 +34,9 @@ NORMED = {"query": slice(None, -2), "key": slice(-2, -1)}
 class Heads(NamedTuple):
     """One rank's attention in one block.
 
-    group: query heads for each key-value head. width: of a head. scale: the factor of scores, besides 1 / sqrt(width). window: a
-    query sees this many keys, its own included; 0: all. cap: scores become cap * tanh(score / cap); 0: they stay.
+    group: query heads for each key-value head. width: of a head. scale: the factor of scores,
+    besides 1 / sqrt(width). window: a query sees this many keys, its own included; 0: all. cap:
+    scores become cap * tanh(score / cap); 0: they stay.
     """
 
     kv_heads: int
@@ -48,7 +53,10 @@ class Heads(NamedTuple):
 
 
 def attention(name: str, heads: Heads, context: int) -> Layer:
-    """Causal self-attention with rotary positions. x: (rows, kv_heads * (group + 2) * d); y: (rows, kv_heads * group * d)."""
+    """Causal self-attention with rotary positions.
+
+    x: (rows, kv_heads * (group + 2) * d); y: (rows, kv_heads * group * d).
+    """
     count = heads.kv_heads * heads.group
     by_kernel = not heads.cap and not 0 < heads.window < context
 
@@ -71,7 +79,9 @@ def attention(name: str, heads: Heads, context: int) -> Layer:
         norms = cache["norms"]
         spans = cache.get("spans")
         dx = buffer((len(dy), (count + 2 * heads.kv_heads) * heads.width), dy)
-        dqkv = ops.gqa_backward_into(heads.grouped(dx), dy, cache["y"], norms, qkv, spans, heads.window, heads.cap)
+        dqkv = ops.gqa_backward_into(
+            heads.grouped(dx), dy, cache["y"], norms, qkv, spans, heads.window, heads.cap
+        )
         ops.rotate_into(dqkv, dqkv, *angles(norms.dtype, namespace(dy)), spans, heads.scale, True)
         return dx
 
@@ -100,7 +110,9 @@ def attention(name: str, heads: Heads, context: int) -> Layer:
         ops.rotary_backward_into(heads.grouped(dx), dqkv, *angles(dy.dtype, np), heads.scale)
         return dx
 
-    return supports_16_bits(Layer(name, {}, forward, backward, kind="grouped_attention", settings={"heads": heads}))
+    return supports_16_bits(
+        Layer(name, {}, forward, backward, kind="grouped_attention", settings={"heads": heads})
+    )
 
 
 def _by_head(x: Array, heads: Heads, context: int) -> Array:
@@ -111,7 +123,9 @@ def _by_head(x: Array, heads: Heads, context: int) -> Array:
 
 
 def _probabilities(q: Array, k: Array, heads: Heads) -> Iterator[tuple[slice, slice, Array, Any]]:
-    """Yield for a sequence some queries, the keys that they see, their probabilities, and the slope of scores by q k^T."""
+    """Yield for a sequence some queries, the keys that they see, their probabilities, and the slope
+    of scores by q k^T.
+    """
     context = q.shape[1]
     window = heads.window or q.shape[1]
     for first in range(0, context, QUERIES_AT_ONCE):
@@ -130,7 +144,9 @@ def _probabilities(q: Array, k: Array, heads: Heads) -> Iterator[tuple[slice, sl
 
 
 def _attend(y: Array, qkv: Array, heads: Heads, context: int) -> Array:
-    for (out,), (q, k, v) in zip(_by_head(y, heads, context), _by_head(qkv, heads, context), strict=True):
+    for (out,), (q, k, v) in zip(
+        _by_head(y, heads, context), _by_head(qkv, heads, context), strict=True
+    ):
         for queries, keys, p, _ in _probabilities(q, k, heads):
             out[:, queries] = p @ v[:, keys]
     return y
@@ -138,7 +154,9 @@ def _attend(y: Array, qkv: Array, heads: Heads, context: int) -> Array:
 
 def _attend_backward(dqkv: Array, dy: Array, qkv: Array, heads: Heads, context: int) -> None:
     dqkv[...] = 0
-    for (dq, dk, dv), (dout,), (q, k, v) in zip(*(_by_head(x, heads, context) for x in (dqkv, dy, qkv)), strict=True):
+    for (dq, dk, dv), (dout,), (q, k, v) in zip(
+        *(_by_head(x, heads, context) for x in (dqkv, dy, qkv)), strict=True
+    ):
         for queries, keys, p, slope in _probabilities(q, k, heads):
             dp = dout[:, queries] @ v[:, keys].transpose(0, 2, 1)
             dscores = p * (dp - (p * dp).sum(2, keepdims=True)) * slope
@@ -148,7 +166,10 @@ def _attend_backward(dqkv: Array, dy: Array, qkv: Array, heads: Heads, context: 
 
 
 def head_norm(name: str, heads: Heads, epsilon: float, offset: float, split: Split) -> Layer:
-    """RMSNorm of each query and each key; values pass. Factors are offset + weight. Source: Henry et al., arXiv:2010.04245."""
+    """RMSNorm of each query and each key; values pass. Factors are offset + weight.
+
+    Source: Henry et al., arXiv:2010.04245.
+    """
 
     def rows_of(x: Array, key: str) -> Array:
         return np.ascontiguousarray(heads.grouped(x)[:, :, NORMED[key]]).reshape(-1, heads.width)
@@ -163,19 +184,35 @@ def head_norm(name: str, heads: Heads, epsilon: float, offset: float, split: Spl
             y = buffer(x.shape, x)
             inverse = buffer(heads.grouped(x).shape[:3], x, accumulation_dtype(x.dtype))
             cache["x"], cache["inverse"] = heads.grouped(x), inverse
-            ops.head_norm_into(heads.grouped(y), inverse, cache["x"], params["query"], params["key"], offset, epsilon)
+            ops.head_norm_into(
+                heads.grouped(y),
+                inverse,
+                cache["x"],
+                params["query"],
+                params["key"],
+                offset,
+                epsilon,
+            )
             return y
         y = x.copy()
         for key in NORMED:
             rows = rows_of(x, key)
             _, *moments = cache[key] = rows, buffer((len(rows),), x), buffer((len(rows),), x)
-            put(y, key, ops.layer_norm_into(buffer(rows.shape, x), *moments, rows, params[key] + offset, None, epsilon))
+            put(
+                y,
+                key,
+                ops.layer_norm_into(
+                    buffer(rows.shape, x), *moments, rows, params[key] + offset, None, epsilon
+                ),
+            )
         return y
 
     @dims(2)
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
         if namespace(dy) is not np:
-            ops.head_norm_gradients_into(grads["query"], grads["key"], heads.grouped(dy), cache["x"], cache["inverse"])
+            ops.head_norm_gradients_into(
+                grads["query"], grads["key"], heads.grouped(dy), cache["x"], cache["inverse"]
+            )
         else:
             for key in NORMED:
                 ops.layer_norm_gradients_into(grads[key], None, rows_of(dy, key), *cache[key])
@@ -187,20 +224,33 @@ def head_norm(name: str, heads: Heads, epsilon: float, offset: float, split: Spl
         if namespace(dy) is not np:
             dx = buffer(dy.shape, dy)
             weights = (params["query"], params["key"])
-            ops.head_norm_backward_into(heads.grouped(dx), heads.grouped(dy), cache["x"], cache["inverse"], *weights, offset)
+            ops.head_norm_backward_into(
+                heads.grouped(dx), heads.grouped(dy), cache["x"], cache["inverse"], *weights, offset
+            )
             return dx
         dx = dy.copy()
         for key in NORMED:
             rows = rows_of(dy, key)
-            put(dx, key, ops.layer_norm_backward_into(buffer(rows.shape, dy), rows, *cache[key], params[key] + offset, False))
+            put(
+                dx,
+                key,
+                ops.layer_norm_backward_into(
+                    buffer(rows.shape, dy), rows, *cache[key], params[key] + offset, False
+                ),
+            )
         return dx
 
     parameters = dict.fromkeys(NORMED, Parameter((heads.width,), 1 - offset, "constant"))
-    return supports_16_bits(Layer(name, parameters, forward, backward, gradients, settings={"heads": heads}))
+    return supports_16_bits(
+        Layer(name, parameters, forward, backward, gradients, settings={"heads": heads})
+    )
 
 
 def gate(name: str, gelu: bool) -> Layer:
-    """y = SiLU(gate) * up, or with GELU's approximation by tanh. x: (rows, 2 * units), gate then up; y: (rows, units)."""
+    """y = SiLU(gate) * up, or with GELU's approximation by tanh.
+
+    x: (rows, 2 * units), gate then up; y: (rows, units).
+    """
 
     @dims(2)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
@@ -211,7 +261,9 @@ def gate(name: str, gelu: bool) -> Layer:
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         return ops.gate_backward_into(buffer(cache["x"].shape, dy), dy, cache["x"], gelu)
 
-    return supports_16_bits(Layer(name, {}, forward, backward, kind="gate", settings={"gelu": gelu}))
+    return supports_16_bits(
+        Layer(name, {}, forward, backward, kind="gate", settings={"gelu": gelu})
+    )
 
 
 def scaled(name: str, factor: float) -> Layer:

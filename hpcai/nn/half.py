@@ -1,7 +1,8 @@
 """Mixed precision on a GPU: activations, their gradients and the parameters are f16 or bf16 arrays.
 
-Layers and losses whose kernels take such arrays say so (layers.supports_16_bits). All others, users' own among them, get f32
-copies, and their results are rounded. rounding.py is the CPU's counterpart, in which all arrays are f32.
+Layers and losses whose kernels take such arrays say so (layers.supports_16_bits). All others,
+users' own among them, get f32 copies, and their results are rounded. rounding.py is the CPU's
+counterpart, in which all arrays are f32.
 """
 
 from __future__ import annotations
@@ -13,7 +14,16 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.core.xp import DTYPES, Array
-from hpcai.nn.layers import Cache, Layer, Params, buffer, has_16_bit_support, narrowed, takes_16_bits, widened
+from hpcai.nn.layers import (
+    Cache,
+    Layer,
+    Params,
+    buffer,
+    has_16_bit_support,
+    narrowed,
+    takes_16_bits,
+    widened,
+)
 from hpcai.nn.losses import Loss
 from hpcai.nn.models import Model
 from hpcai.nn.sequence import Pass
@@ -23,10 +33,16 @@ F32 = DTYPES["f32"]
 
 
 def in_16_bits(model: Model, dtype: np.dtype) -> Model:
-    """Return the model for parameters and activations of `dtype` on a GPU. Samples and the parameters' gradients stay f32."""
+    """Return the model for parameters and activations of `dtype` on a GPU.
+
+    Samples and the parameters' gradients stay f32.
+    """
     # Layers that share a cache read each other's arrays, so they get the same dtype.
     f32_caches = {_cache_name(layer) for layer in model.layers if not has_16_bit_support(layer)}
-    layers = [_in_f32(layer, dtype) if _cache_name(layer) in f32_caches else layer for layer in model.layers]
+    layers = [
+        _in_f32(layer, dtype) if _cache_name(layer) in f32_caches else layer
+        for layer in model.layers
+    ]
     if layers and layers[0] is model.layers[0]:
         layers[0] = _rounding_samples(layers[0], dtype)
     return model._replace(layers=tuple(layers), loss=_loss_in_16_bits(model.loss))
@@ -47,7 +63,9 @@ def _in_f32(layer: Layer, dtype: np.dtype) -> Layer:
     """Return the layer between casts."""
 
     def between_casts(compute: Pass) -> Pass:
-        return lambda params, cache, x: narrowed(compute(_all_widened(params), cache, widened(x)), dtype)
+        return lambda params, cache, x: narrowed(
+            compute(_all_widened(params), cache, widened(x)), dtype
+        )
 
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
         assert layer.gradients is not None

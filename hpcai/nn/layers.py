@@ -1,7 +1,8 @@
 """Layers: values that describe their parameters and compute forward and backward.
 
-A layer keeps no arrays. Parameters and gradients are views into arenas. Forward leaves arrays for backward in a `cache`, a dict
-that the caller owns and clears. Images are (batch, height, width, channels).
+A layer keeps no arrays. Parameters and gradients are views into arenas. Forward leaves arrays for
+backward in a `cache`, a dict that the caller owns and clears. Images are (batch, height, width,
+channels).
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ Multiply = Callable[[Array, Array | None], Array]
 Compute = TypeVar("Compute", bound=Callable[..., Any])
 
 FUSABLE: WeakSet[Callable[..., Any]] = WeakSet()
-"""The functions of the layers that fusion.py may replace. A layer whose function was wrapped or replaced runs as it is."""
+"""The functions of the layers that fusion.py may replace.
+
+A layer whose function was wrapped or replaced runs as it is.
+"""
 
 _TAKE_16_BITS: WeakSet[Callable[..., Any]] = WeakSet()
 """The functions of layers and losses that take f16 and bf16 arrays on a GPU; see half.py."""
@@ -38,8 +42,9 @@ _TAKE_16_BITS: WeakSet[Callable[..., Any]] = WeakSet()
 class Parameter(NamedTuple):
     """The shape and initial values of a parameter.
 
-    initial: "uniform" within +-scale, "normal" with standard deviation `scale`, "constant": all are `scale`, or "given":
-    `values`. If ranks split a parameter, this is `part` of an array of shape `whole`, reshaped to `shape`.
+    initial: "uniform" within +-scale, "normal" with standard deviation `scale`, "constant": all are
+    `scale`, or "given": `values`. If ranks split a parameter, this is `part` of an array of shape
+    `whole`, reshaped to `shape`.
     """
 
     shape: tuple[int, ...]
@@ -53,17 +58,19 @@ class Parameter(NamedTuple):
 class Layer(NamedTuple):
     """One layer of a model: its parameters, forward and backward.
 
-    forward(params, cache, x) -> y. gradients(params, grads, cache, dy) writes the gradients of the parameters into `grads`; it
-    is None for a layer without parameters. backward(params, cache, dy) -> dx computes the gradient of the input. `gradients`
-    may be called before backward, so that gradients are sent meanwhile, or after it; neither changes dy. `shares_cache_with` and
-    `shares_parameters_with` name another layer, whose cache or parameters this layer uses. matrix: the parameter W of x W, if
-    there is one; in inference its value may be a function (Multiply). transposed: the parameter is W^T.
+    forward(params, cache, x) -> y. gradients(params, grads, cache, dy) writes the gradients of the
+    parameters into `grads`; it is None for a layer without parameters. backward(params, cache, dy)
+    -> dx computes the gradient of the input. `gradients` may be called before backward, so that
+    gradients are sent meanwhile, or after it; neither changes dy. `shares_cache_with` and
+    `shares_parameters_with` name another layer, whose cache or parameters this layer uses. matrix:
+    the parameter W of x W, if there is one; in inference its value may be a function (Multiply).
+    transposed: the parameter is W^T.
 
-    kind and settings describe the operation to exporters, as "conv2d" with its kernel and pad. Only layers of a kind that the
-    exporter knows can be written to ONNX.
+    kind and settings describe the operation to exporters, as "conv2d" with its kernel and pad. Only
+    layers of a kind that the exporter knows can be written to ONNX.
 
-    build: only for a lazy layer, which lacks sizes. It gets the shape of the layer's input for a batch of one sample, and returns
-    the layers that `sequential` puts in its place.
+    build: only for a lazy layer, which lacks sizes. It gets the shape of the layer's input for a
+    batch of one sample, and returns the layers that `sequential` puts in its place.
     """
 
     name: str
@@ -104,7 +111,10 @@ Layer.__new__ = _new_layer  # type: ignore[method-assign, assignment]
 
 
 def mark_16_bits(function: Compute) -> Compute:
-    """Declare that a function of a layer or a loss takes 16-bit arrays on a GPU. A wrapper of it needs a mark of its own."""
+    """Declare that a function of a layer or a loss takes 16-bit arrays on a GPU.
+
+    A wrapper of it needs a mark of its own.
+    """
     _TAKE_16_BITS.add(getattr(function, "__func__", function))
     return function
 
@@ -116,7 +126,11 @@ def takes_16_bits(function: Callable[..., Any]) -> bool:
 
 
 def supports_16_bits(layer: Layer) -> Layer:
-    """Declare that on a GPU the layer's x, y, dy, dx and parameters may be 16-bit arrays, beside f32 `grads`. Returns it."""
+    """Declare that on a GPU the layer's x, y, dy, dx and parameters may be 16-bit arrays, beside
+    f32 `grads`.
+
+    Returns it.
+    """
     for function in _functions(layer):
         mark_16_bits(function)
     return layer
@@ -128,7 +142,11 @@ def has_16_bit_support(layer: Layer) -> bool:
 
 
 def _functions(layer: Layer) -> list[Callable[..., Any]]:
-    return [function for function in (layer.forward, layer.backward, layer.gradients) if function is not None]
+    return [
+        function
+        for function in (layer.forward, layer.backward, layer.gradients)
+        if function is not None
+    ]
 
 
 def lazy(name: str, build: Callable[[tuple[int, ...]], Sequence[Layer]]) -> Layer:
@@ -136,35 +154,49 @@ def lazy(name: str, build: Callable[[tuple[int, ...]], Sequence[Layer]]) -> Laye
     require_sizes(name)
 
     def refuse(*arguments: Any) -> NoReturn:
-        raise UsageError(f"layer {name!r} has no sizes yet; put it into nn.sequential(..., inputs=data.shape)")
+        raise UsageError(
+            f"layer {name!r} has no sizes yet; put it into nn.sequential(..., inputs=data.shape)"
+        )
 
     return Layer(name, {}, refuse, refuse, build=build)
 
 
 def require_sizes(name: str, least: int = 1, **sizes: Any) -> None:
-    """Raise UsageError unless `name` is a layer's name and all sizes are integers from `least` to below 2**31."""
+    """Raise UsageError unless `name` is a layer's name and all sizes are integers from `least` to
+    below 2**31.
+    """
     if not isinstance(name, str):
         raise UsageError(f"expected a layer's name as its first argument, got {described(name)}")
     for key, size in sizes.items():
         if not isinstance(size, (int, np.integer)) or not least <= size < 2**31:
-            advice = "; to infer the inputs, give only outputs=N" if key == "outputs" and size is None else ""
+            advice = (
+                "; to infer the inputs, give only outputs=N"
+                if key == "outputs" and size is None
+                else ""
+            )
             raise UsageError(
-                f"layer {name!r}: expected {key} to be an integer from {least} to below 2**31, got {described(size)}{advice}"
+                f"layer {name!r}: expected {key} to be an integer from {least} to below 2**31, "
+                f"got {described(size)}{advice}"
             )
 
 
 def image_channels(name: str, shape: tuple[int, ...]) -> int:
-    """Return the channels of a layer's input. Raises: UsageError if `shape` is not that of a batch of images."""
+    """Return the channels of a layer's input.
+
+    Raises: UsageError if `shape` is not that of a batch of images.
+    """
     if len(shape) != 4:
         raise UsageError(
-            f"layer {name!r}: expected images of (height, width, channels), got samples of shape {shape[1:]}; "
-            "put nn.reshape before the layer"
+            f"layer {name!r}: expected images of (height, width, channels), got samples of shape "
+            f"{shape[1:]}; put nn.reshape before the layer"
         )
     return shape[3]
 
 
 def linear(name: str, inputs: int | None = None, outputs: int | None = None) -> Layer:
-    """y = x W + b. x: (b, inputs), W: (inputs, outputs); initial W and b uniform in +-1/sqrt(inputs).
+    """y = x W + b.
+
+    x: (b, inputs), W: (inputs, outputs); initial W and b uniform in +-1/sqrt(inputs).
 
     inputs: None infers them.
     """
@@ -175,18 +207,27 @@ def linear(name: str, inputs: int | None = None, outputs: int | None = None) -> 
     return product(name, Parameter((inputs, outputs), bound), Parameter((outputs,), bound))
 
 
-def product(name: str, weight: Parameter, bias: Parameter | None, adds_bias: bool = True, transposed: bool = False) -> Layer:
+def product(
+    name: str,
+    weight: Parameter,
+    bias: Parameter | None,
+    adds_bias: bool = True,
+    transposed: bool = False,
+) -> Layer:
     """y = x W + b. x: (b, inputs), W: (inputs, outputs). bias: None for y = x W.
 
-    adds_bias: if ranks split the inputs and sum their products, only one rank adds b. transposed: the parameter is W^T; then
-    its gradient is computed faster if there are more outputs than inputs. See also product_gelu.
+    adds_bias: if ranks split the inputs and sum their products, only one rank adds b. transposed:
+    the parameter is W^T; then its gradient is computed faster if there are more outputs than
+    inputs. See also product_gelu.
     """
     outputs = weight.shape[0 if transposed else 1]
 
     @dims(2)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         cache["x"] = x
-        return multiplied(x, params["weight"], outputs, transposed, params["bias"] if bias and adds_bias else None)
+        return multiplied(
+            x, params["weight"], outputs, transposed, params["bias"] if bias and adds_bias else None
+        )
 
     @dims(2)
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
@@ -196,18 +237,33 @@ def product(name: str, weight: Parameter, bias: Parameter | None, adds_bias: boo
 
     @dims(2)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
-        return ops.matmul_into(buffer(cache["x"].shape, dy), dy, _transposed_if(params["weight"], not transposed))
+        return ops.matmul_into(
+            buffer(cache["x"].shape, dy), dy, _transposed_if(params["weight"], not transposed)
+        )
 
     parameters = {"weight": weight, "bias": bias} if bias else {"weight": weight}
-    layer = Layer(name, parameters, forward, backward, gradients, matrix="weight", transposed=transposed, kind="linear")
+    layer = Layer(
+        name,
+        parameters,
+        forward,
+        backward,
+        gradients,
+        matrix="weight",
+        transposed=transposed,
+        kind="linear",
+    )
     return supports_16_bits(layer)
 
 
-def multiplied(x: Array, weight: Any, outputs: int, transposed: bool = False, bias: Array | None = None) -> Array:
+def multiplied(
+    x: Array, weight: Any, outputs: int, transposed: bool = False, bias: Array | None = None
+) -> Array:
     """Return x W + b, (len(x), outputs). weight: W, W^T if `transposed`, or a function (Multiply)."""
     if callable(weight):
         return weight(x, bias)
-    return ops.matmul_into(buffer((len(x), outputs), x), x, _transposed_if(weight, transposed), bias)
+    return ops.matmul_into(
+        buffer((len(x), outputs), x), x, _transposed_if(weight, transposed), bias
+    )
 
 
 def _transposed_if(weight: Array, transposed: bool) -> Array:
@@ -221,9 +277,13 @@ def _weight_gradient_into(out: Array, x: Array, dy: Array, transposed: bool) -> 
         ops.matmul_into(out, x.T, dy)
 
 
-def product_gelu(name: str, weight: Parameter, bias: Parameter, transposed: bool = False, by_tanh: bool = False) -> Layer:
-    """y = gelu(x W + b), as `product` then `gelu`. One pass over y computes bias, GELU and GELU's derivative, which the cache
-    keeps for backward. by_tanh: approximate GELU by tanh.
+def product_gelu(
+    name: str, weight: Parameter, bias: Parameter, transposed: bool = False, by_tanh: bool = False
+) -> Layer:
+    """y = gelu(x W + b), as `product` then `gelu`.
+
+    One pass over y computes bias, GELU and GELU's derivative, which the cache keeps for backward.
+    by_tanh: approximate GELU by tanh.
     """
     outputs = bias.shape[0]
 
@@ -234,7 +294,10 @@ def product_gelu(name: str, weight: Parameter, bias: Parameter, transposed: bool
         return ops.bias_gelu_into(y, cache["slope"], params["bias"], by_tanh)
 
     def before_gelu(cache: Cache, dy: Array) -> Array:
-        """Return the gradient of x W + b. The first call computes it, in place of the slope, and the bias's gradient."""
+        """Return the gradient of x W + b.
+
+        The first call computes it, in place of the slope, and the bias's gradient.
+        """
         if "slope" in cache:
             cache["dbias"] = buffer((outputs,), dy, accumulation_dtype(dy.dtype))
             cache["dz"] = ops.multiply_and_sum_into(cache.pop("slope"), dy, cache["dbias"])
@@ -248,10 +311,16 @@ def product_gelu(name: str, weight: Parameter, bias: Parameter, transposed: bool
     @dims(2)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         dz = before_gelu(cache, dy)
-        return ops.matmul_into(buffer(cache["x"].shape, dy), dz, _transposed_if(params["weight"], not transposed))
+        return ops.matmul_into(
+            buffer(cache["x"].shape, dy), dz, _transposed_if(params["weight"], not transposed)
+        )
 
     parameters = {"weight": weight, "bias": bias}
-    return supports_16_bits(Layer(name, parameters, forward, backward, gradients, matrix="weight", transposed=transposed))
+    return supports_16_bits(
+        Layer(
+            name, parameters, forward, backward, gradients, matrix="weight", transposed=transposed
+        )
+    )
 
 
 def relu(name: str = "relu") -> Layer:
@@ -295,7 +364,9 @@ def reshape(name: str, shape: tuple[int, ...]) -> Layer:
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         return dy.reshape(cache["shape"])
 
-    return supports_16_bits(Layer(name, {}, forward, backward, kind="reshape", settings={"shape": shape}))
+    return supports_16_bits(
+        Layer(name, {}, forward, backward, kind="reshape", settings={"shape": shape})
+    )
 
 
 def channels_last(name: str, shape: tuple[int, int, int]) -> Layer:
@@ -308,12 +379,18 @@ def channels_last(name: str, shape: tuple[int, int, int]) -> Layer:
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         return namespace(dy).ascontiguousarray(dy.transpose(0, 3, 1, 2)).reshape(cache["shape"])
 
-    return supports_16_bits(Layer(name, {}, forward, backward, kind="channels_last", settings={"shape": shape}))
+    return supports_16_bits(
+        Layer(name, {}, forward, backward, kind="channels_last", settings={"shape": shape})
+    )
 
 
 def flatten(shape: tuple[int, ...] | None = None) -> Layer:
     """(b, *shape) becomes (b, k), k the product of `shape`; a view. shape: None infers it."""
-    return lazy("flatten", lambda batch: (flatten(batch[1:]),)) if shape is None else reshape("flatten", (prod(shape),))
+    return (
+        lazy("flatten", lambda batch: (flatten(batch[1:]),))
+        if shape is None
+        else reshape("flatten", (prod(shape),))
+    )
 
 
 def conv2d(
@@ -325,11 +402,13 @@ def conv2d(
     stride: int = 1,
     groups: int = 1,
 ) -> Layer:
-    """Cross-correlation: x (b, h, w, inputs) to (b, h', w', outputs), h' = (h + 2 pad - kernel) // stride + 1.
+    """Cross-correlation: x (b, h, w, inputs) to (b, h', w', outputs), h' = (h + 2 pad - kernel) //
+    stride + 1.
 
-    inputs: None infers them; then samples of (h, w) count as images of one channel. pad: zeros on each side; None: kernel // 2,
-    which keeps h' = h for an odd kernel and stride 1. groups: inputs and outputs are divided into this many groups, and a group
-    of outputs reads only its own inputs. W: (kernel * kernel * inputs / groups, outputs), initialized as in `linear`.
+    inputs: None infers them; then samples of (h, w) count as images of one channel. pad: zeros on
+    each side; None: kernel // 2, which keeps h' = h for an odd kernel and stride 1. groups: inputs
+    and outputs are divided into this many groups, and a group of outputs reads only its own inputs.
+    W: (kernel * kernel * inputs / groups, outputs), initialized as in `linear`.
     """
     require_sizes(name, outputs=outputs, kernel=kernel, stride=stride, groups=groups)
     pad = kernel // 2 if pad is None else pad
@@ -337,7 +416,9 @@ def conv2d(
 
     def build(shape: tuple[int, ...]) -> tuple[Layer, ...]:
         if len(shape) == 3:
-            return reshape("image", (*shape[1:], 1)), conv2d(name, 1, outputs, kernel, pad, stride, groups)
+            return reshape("image", (*shape[1:], 1)), conv2d(
+                name, 1, outputs, kernel, pad, stride, groups
+            )
         return (conv2d(name, image_channels(name, shape), outputs, kernel, pad, stride, groups),)
 
     if inputs is None or outputs is None:
@@ -345,7 +426,8 @@ def conv2d(
     require_sizes(name, inputs=inputs)
     if inputs % groups or outputs % groups:
         raise UsageError(
-            f"layer {name!r}: expected a number of groups that divides {inputs} inputs and {outputs} outputs, got {groups}"
+            f"layer {name!r}: expected a number of groups that divides {inputs} inputs and "
+            f"{outputs} outputs, got {groups}"
         )
     fan_in = kernel * kernel * inputs // groups
     sizes = (kernel, pad, stride, groups)
@@ -357,19 +439,32 @@ def conv2d(
         b = len(x)
         (h, w) = ((side + 2 * pad - kernel) // stride + 1 for side in x.shape[1:3])
         if min(h, w) < 1:
-            raise ValueError(f"conv2d: expected padded images at least as large as the kernel of {kernel}, got {x.shape[1:3]}")
+            raise ValueError(
+                f"conv2d: expected padded images at least as large as the kernel of {kernel}, got "
+                f"{x.shape[1:3]}"
+            )
         if callable(params["weight"]):
             return by_function(params, x, b * h * w).reshape(b, h, w, outputs)
         y = buffer((b, h, w, outputs), x)
-        return ops.conv2d_into(y, x, contiguous(params["weight"]), params["bias"], *sizes, 1, None, False)
+        return ops.conv2d_into(
+            y, x, contiguous(params["weight"]), params["bias"], *sizes, 1, None, False
+        )
 
     def by_function(params: Params, x: Array, pixels: int) -> Array:
-        """Multiply by a weight that is a function. It gives all outputs for each group, which keeps its own."""
+        """Multiply by a weight that is a function.
+
+        It gives all outputs for each group, which keeps its own.
+        """
         cols = buffer((pixels, fan_in), x)
         y = buffer((pixels, groups, outputs // groups), x)
         for g in range(groups):
             own = contiguous(x.reshape(*x.shape[:3], groups, x.shape[3] // groups)[:, :, :, g])
-            products = multiplied(ops.im2col_into(cols, own, kernel, pad, stride), params["weight"], outputs, bias=params["bias"])
+            products = multiplied(
+                ops.im2col_into(cols, own, kernel, pad, stride),
+                params["weight"],
+                outputs,
+                bias=params["bias"],
+            )
             if groups == 1:
                 return products
             y[:, g] = products.reshape(y.shape)[:, g]
@@ -377,18 +472,35 @@ def conv2d(
 
     @dims(4)
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
-        ops.conv2d_gradients_into(grads["weight"], grads["bias"], contiguous(dy), cache["x"], *sizes, 1, None, None)
+        ops.conv2d_gradients_into(
+            grads["weight"], grads["bias"], contiguous(dy), cache["x"], *sizes, 1, None, None
+        )
 
     @dims(4)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         dy = contiguous(dy)
         weight = contiguous(params["weight"])
-        return ops.conv2d_backward_into(buffer(cache["x"].shape, dy), dy, weight, *sizes, 1, None, None)
+        return ops.conv2d_backward_into(
+            buffer(cache["x"].shape, dy), dy, weight, *sizes, 1, None, None
+        )
 
     shapes = {"weight": Parameter((fan_in, outputs), bound), "bias": Parameter((outputs,), bound)}
-    settings = {"kernel": kernel, "pad": pad, "stride": stride} | ({"groups": groups} if groups > 1 else {})
+    settings = {"kernel": kernel, "pad": pad, "stride": stride} | (
+        {"groups": groups} if groups > 1 else {}
+    )
     FUSABLE.update((forward, backward, gradients))
-    return supports_16_bits(Layer(name, shapes, forward, backward, gradients, matrix="weight", kind="conv2d", settings=settings))
+    return supports_16_bits(
+        Layer(
+            name,
+            shapes,
+            forward,
+            backward,
+            gradients,
+            matrix="weight",
+            kind="conv2d",
+            settings=settings,
+        )
+    )
 
 
 def contiguous(x: Array) -> Array:
@@ -397,7 +509,10 @@ def contiguous(x: Array) -> Array:
 
 
 def max_pool(name: str = "max_pool", size: int = 2) -> Layer:
-    """Maximum over size x size tiles: (b, h, w, c) to (b, h // size, w // size, c). Leftover rows and columns are dropped."""
+    """Maximum over size x size tiles: (b, h, w, c) to (b, h // size, w // size, c).
+
+    Leftover rows and columns are dropped.
+    """
 
     @dims(4)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
@@ -413,18 +528,28 @@ def max_pool(name: str = "max_pool", size: int = 2) -> Layer:
         return ops.max_pool_backward_into(buffer(cache["input"], dy), dy, winner, size)
 
     FUSABLE.update((forward, backward))
-    return supports_16_bits(Layer(name, {}, forward, backward, kind="max_pool", settings={"size": size}))
+    return supports_16_bits(
+        Layer(name, {}, forward, backward, kind="max_pool", settings={"size": size})
+    )
 
 
 def dims(count: int) -> Callable[[Compute], Compute]:
-    """Return a decorator that checks the number of dims of a layer's array (0: at least one). Operations check the rest."""
+    """Return a decorator that checks the number of dims of a layer's array (0: at least one).
+
+    Operations check the rest.
+    """
 
     def decorate(compute: Compute) -> Compute:
         @wraps(compute)
         def checked(*args: Any) -> Any:
             x = args[-1]
-            if (type(x) not in ARRAY_TYPES and namespace(x) is np) or (x.ndim != count if count else x.ndim == 0):
-                raise TypeError(f"a layer expected an array of {count or 'one or more'} dims, got {described(x)}")
+            if (type(x) not in ARRAY_TYPES and namespace(x) is np) or (
+                x.ndim != count if count else x.ndim == 0
+            ):
+                raise TypeError(
+                    f"a layer expected an array of {count or 'one or more'} dims, got "
+                    f"{described(x)}"
+                )
             return compute(*args)
 
         return checked  # type: ignore[return-value]

@@ -1,7 +1,9 @@
-"""Low-rank adaptation (LoRA): a model's parameters are frozen, and some matrices W get a trained term, W + scale * left right.
+"""Low-rank adaptation (LoRA): a model's parameters are frozen, and some matrices W get a trained
+term, W + scale * left right.
 
-The adapted model has the factors as its only parameters, so frozen parameters have no gradients and no optimizer state, and ranks
-never send them. The factors follow the stored matrix: `left` has its rows and `right` its columns, whether it is W or W^T.
+The adapted model has the factors as its only parameters, so frozen parameters have no gradients and
+no optimizer state, and ranks never send them. The factors follow the stored matrix: `left` has its
+rows and `right` its columns, whether it is W or W^T.
 Source: Hu et al., arXiv:2106.09685.
 """
 
@@ -26,9 +28,11 @@ LEFT, RIGHT = "lora_left", "lora_right"
 
 
 class Adapters(NamedTuple):
-    """rank: of the trained term; its scale is alpha / rank. targets: patterns for the names of layers, whole or after the last
-    "/"; without any, all linear layers except a language model's head. tokens: those whose rows of the embedding and the head are
-    trained too.
+    """rank: of the trained term; its scale is alpha / rank.
+
+    targets: patterns for the names of layers, whole or after the last "/"; without any, all linear
+    layers except a language model's head. tokens: those whose rows of the embedding and the head
+    are trained too.
     """
 
     rank: int
@@ -43,11 +47,15 @@ class Adapters(NamedTuple):
 
     def adapts(self, layer: Layer) -> bool:
         """Return whether this layer gets an adapter."""
-        return _is_linear(layer) and any(_matches(layer, pattern) for pattern in self.targets or ("*",))
+        return _is_linear(layer) and any(
+            _matches(layer, pattern) for pattern in self.targets or ("*",)
+        )
 
 
 def _is_linear(layer: Layer) -> bool:
-    return layer.matrix == "weight" and layer.kind != "conv2d" and layer.shares_parameters_with is None
+    return (
+        layer.matrix == "weight" and layer.kind != "conv2d" and layer.shares_parameters_with is None
+    )
 
 
 def _matches(layer: Layer, pattern: str) -> bool:
@@ -55,38 +63,61 @@ def _matches(layer: Layer, pattern: str) -> bool:
 
 
 def check(model: Model, adapters: Adapters) -> None:
-    """Raise UsageError for a target that the whole model lacks, and for a rank above that of every adapted matrix."""
+    """Raise UsageError for a target that the whole model lacks, and for a rank above that of every
+    adapted matrix.
+    """
     linear = [layer for layer in model.layers if _is_linear(layer)]
     if not linear:
-        raise UsageError(f"--lora-rank is for linear layers, and model {model.name} has none; leave it out")
+        raise UsageError(
+            f"--lora-rank is for linear layers, and model {model.name} has none; leave it out"
+        )
     names = list(dict.fromkeys(layer.name.rpartition("/")[2] for layer in linear))
     for pattern in adapters.targets:
         if not any(_matches(layer, pattern) for layer in linear):
             raise UsageError(
-                f"--lora-targets: expected some of {name_list(names)}, or a pattern such as {linear[0].name[:-1]}*, got {pattern}"
+                f"--lora-targets: expected some of {name_list(names)}, or a pattern such as "
+                f"{linear[0].name[:-1]}*, got {pattern}"
             )
-    shapes = [layer.parameters["weight"].whole or layer.parameters["weight"].shape for layer in linear if adapters.adapts(layer)]
+    shapes = [
+        layer.parameters["weight"].whole or layer.parameters["weight"].shape
+        for layer in linear
+        if adapters.adapts(layer)
+    ]
     most = max(min(prod(shape[:-1]), shape[-1]) for shape in shapes)
     if adapters.rank > most:
-        raise UsageError(f"--lora-rank: expected at most {most}, the largest rank of the matrices, got {adapters.rank}")
+        raise UsageError(
+            f"--lora-rank: expected at most {most}, the largest rank of the matrices, got "
+            f"{adapters.rank}"
+        )
 
 
-def adapted(model: Model, adapters: Adapters, frozen: Sequence[Params] | None = None, split: Split = WHOLE) -> Model:
+def adapted(
+    model: Model, adapters: Adapters, frozen: Sequence[Params] | None = None, split: Split = WHOLE
+) -> Model:
     """Return the model whose only parameters are those of its adapters.
 
-    frozen: the values of each layer's parameters; without them the result only describes the adapters.
+    frozen: the values of each layer's parameters; without them the result only describes the
+    adapters.
     """
     values = frozen or [{} for _ in model.layers]
-    layers = [_adapted(layer, params, adapters, split) for layer, params in zip(model.layers, values, strict=True)]
+    layers = [
+        _adapted(layer, params, adapters, split)
+        for layer, params in zip(model.layers, values, strict=True)
+    ]
     return models.sequential(model.name, *layers, loss=model.loss)
 
 
 def numbered_like(part: Model, whole: Model) -> Model:
-    """Return a part of an adapted model with the numbers that its parameters have in the whole model."""
+    """Return a part of an adapted model with the numbers that its parameters have in the whole
+    model.
+    """
     numbers = dict(zip(models.parameters(whole), whole.numbers, strict=True))
     for layer in whole.layers:
-        if owner := layer.shares_parameters_with:  # the last stage of a pipeline has its own copy of tied rows
-            numbers |= {f"{layer.name}.{key}": numbers[f"{owner}.{key}"] for key in layer.parameters}
+        if owner := layer.shares_parameters_with:
+            # the last stage of a pipeline has its own copy of tied rows
+            numbers |= {
+                f"{layer.name}.{key}": numbers[f"{owner}.{key}"] for key in layer.parameters
+            }
     return part._replace(numbers=tuple(numbers[name] for name in models.parameters(part)))
 
 
@@ -116,7 +147,9 @@ def _factors(layer: Layer, rank: int) -> dict[str, Parameter]:
     weight = layer.parameters["weight"]
     *rows, columns = weight.whole or weight.shape
     assert len(weight.part) <= len(rows), "ranks split matrices between rows"
-    left = Parameter((weight.shape[0], rank), 0.0, "constant", weight.whole and (*rows, rank), weight.part)
+    left = Parameter(
+        (weight.shape[0], rank), 0.0, "constant", weight.whole and (*rows, rank), weight.part
+    )
     right = Parameter((rank, columns), 0.0, "constant")
     if layer.transposed:
         return {LEFT: left, RIGHT: right._replace(scale=1 / sqrt(columns), initial="uniform")}
@@ -124,14 +157,20 @@ def _factors(layer: Layer, rank: int) -> dict[str, Parameter]:
 
 
 def _with_adapter(layer: Layer, frozen: Params, adapters: Adapters, split: Split) -> Layer:
-    """Return a linear layer with the term scale * x A B in its product; A: (inputs, rank), B: (rank, outputs).
+    """Return a linear layer with the term scale * x A B in its product; A: (inputs, rank), B:
+    (rank, outputs).
 
-    If the layer applies a function to its product, its backward must leave the product's gradient in the cache, as "dz".
+    If the layer applies a function to its product, its backward must leave the product's gradient
+    in the cache, as "dz".
     """
     is_split = layer.parameters["weight"].whole is not None
 
     def a_and_b(factors: Params) -> tuple[Array, Array]:
-        return (factors[RIGHT].T, factors[LEFT].T) if layer.transposed else (factors[LEFT], factors[RIGHT])
+        return (
+            (factors[RIGHT].T, factors[LEFT].T)
+            if layer.transposed
+            else (factors[LEFT], factors[RIGHT])
+        )
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         a, b = a_and_b(params)
@@ -146,7 +185,10 @@ def _with_adapter(layer: Layer, frozen: Params, adapters: Adapters, split: Split
         return layer.forward(with_term, cache, x)
 
     def through_frozen(params: Params, cache: Cache, dy: Array) -> tuple[Array, Array]:
-        """Return the gradients of the product and of x A. The first call computes them, and the frozen term's gradient of x."""
+        """Return the gradients of the product and of x A.
+
+        The first call computes them, and the frozen term's gradient of x.
+        """
         if "lora dh" not in cache:
             cache["lora dx"] = layer.backward(frozen, cache, dy)
             cache["lora dh"] = _product(cache.get("dz", dy), a_and_b(params)[1].T, adapters.scale)
@@ -165,7 +207,14 @@ def _with_adapter(layer: Layer, frozen: Params, adapters: Adapters, split: Split
         return ops.fold_into(cache.pop("lora dx"), _product(dh, a_and_b(params)[0].T), "sum")
 
     factors = _factors(layer, adapters.rank)
-    return layer._replace(parameters=factors, forward=forward, backward=backward, gradients=gradients, matrix="", kind="")
+    return layer._replace(
+        parameters=factors,
+        forward=forward,
+        backward=backward,
+        gradients=gradients,
+        matrix="",
+        kind="",
+    )
 
 
 def _product(x: Array, matrix: Array, scale: float = 1.0) -> Array:

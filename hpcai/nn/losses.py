@@ -1,4 +1,6 @@
-"""Losses: each computes the sum over the batch and its gradient in one pass over predictions and targets."""
+"""Losses: each computes the sum over the batch and its gradient in one pass over predictions and
+targets.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +19,17 @@ from hpcai.ops.signature import call_converting, converting, require_indices, ta
 
 
 class Loss(NamedTuple):
-    """evaluate(dy, y, target, scale) writes dy = scale * gradient of the sum and returns (sum of losses, correct rows).
+    """evaluate(dy, y, target, scale) writes dy = scale * gradient of the sum and returns (sum of
+    losses, correct rows).
 
-    On a GPU both results are 0-d device arrays, and the call does not synchronize. counts: whether `evaluate` counts correct
-    rows; otherwise there is no accuracy. weights: (classes,) f64; the sum multiplies a row's loss by the weight of its target,
-    and the mean divides that sum by the sum of these weights. taught: like `evaluate`, for training with sample weights or with
-    a teacher, which needs the samples too (see teacher.py). weigh(target): the divisor of the mean for these targets, if it is
-    not their number; for example the number of targets that count. trial(params, x, target) raises UsageError if the loss is not
-    a sum over samples (see external.py). is_packed: whether samples are packed windows (see packed.py).
+    On a GPU both results are 0-d device arrays, and the call does not synchronize. counts: whether
+    `evaluate` counts correct rows; otherwise there is no accuracy. weights: (classes,) f64; the sum
+    multiplies a row's loss by the weight of its target, and the mean divides that sum by the sum of
+    these weights. taught: like `evaluate`, for training with sample weights or with a teacher,
+    which needs the samples too (see teacher.py). weigh(target): the divisor of the mean for these
+    targets, if it is not their number; for example the number of targets that count. trial(params,
+    x, target) raises UsageError if the loss is not a sum over samples (see external.py). is_packed:
+    whether samples are packed windows (see packed.py).
     teacher: the flat parameters of the teacher, if there is one.
     """
 
@@ -43,9 +48,18 @@ class Loss(NamedTuple):
         """Whether the mean is by weight (see `weights_of`), not by the number of targets."""
         return self.weights is not None or self.weigh is not None
 
-    def in_training(self, dy: Array, y: Array, x: Array, target: Array, scale: float) -> tuple[float, int]:
-        """Evaluate the training loss for predictions y of samples x. Unlike `evaluate`, this includes a teacher's term."""
-        return self.evaluate(dy, y, target, scale) if self.taught is None else self.taught(dy, y, x, target, scale)
+    def in_training(
+        self, dy: Array, y: Array, x: Array, target: Array, scale: float
+    ) -> tuple[float, int]:
+        """Evaluate the training loss for predictions y of samples x.
+
+        Unlike `evaluate`, this includes a teacher's term.
+        """
+        return (
+            self.evaluate(dy, y, target, scale)
+            if self.taught is None
+            else self.taught(dy, y, x, target, scale)
+        )
 
 
 @mark_16_bits
@@ -55,11 +69,14 @@ def unweighted(dy: Array, y: Array, target: Array, scale: float) -> tuple[float,
 
 
 def softmax_cross_entropy(weights: Sequence[float] | Array | None = None) -> Loss:
-    """-log softmax(y)[target] for each row; y (b, classes), target (b,) integers. A row whose largest y is the target is correct.
+    """-log softmax(y)[target] for each row; y (b, classes), target (b,) integers.
 
-    weights: one for each class, at least 0; None: all are equal. In training the mean over a global batch is
-    sum(weights[target] * loss) / sum(weights[target]), as in torch.nn.CrossEntropyLoss(weight), for any split into ranks and
-    micro-batches; but a batch whose targets all have the weight 0 has the loss 0 and the gradient 0.
+    A row whose largest y is the target is correct.
+
+    weights: one for each class, at least 0; None: all are equal. In training the mean over a global
+    batch is sum(weights[target] * loss) / sum(weights[target]), as in
+    torch.nn.CrossEntropyLoss(weight), for any split into ranks and micro-batches; but a batch whose
+    targets all have the weight 0 has the loss 0 and the gradient 0.
     Raises: UsageError for invalid weights.
 
     >>> softmax_cross_entropy(weights=[1, 4]).weights
@@ -86,23 +103,30 @@ def softmax_cross_entropy(weights: Sequence[float] | Array | None = None) -> Los
         xp = namespace(y)
         if xp not in copies:
             copies[xp] = to_library(class_weights, xp)
-        return call_converting(ops.weighted_softmax_cross_entropy_into, dy, y, target, copies[xp], scale)
+        return call_converting(
+            ops.weighted_softmax_cross_entropy_into, dy, y, target, copies[xp], scale
+        )
 
     return Loss("softmax_cross_entropy", evaluate, weights=class_weights)
 
 
 def with_sample_weights(loss: Loss) -> Loss:
-    """Return softmax_cross_entropy or mean_squared_error with a weight for each training sample: see `beside_weights`.
+    """Return softmax_cross_entropy or mean_squared_error with a weight for each training sample:
+    see `beside_weights`.
 
-    The weights have the mean 1 over the training samples, so a batch's sum is still divided by its number of samples.
+    The weights have the mean 1 over the training samples, so a batch's sum is still divided by its
+    number of samples.
     """
 
     def evaluate(dy: Array, y: Array, x: Array, both: Array, scale: float) -> tuple[float, int]:
         xp = namespace(y)
         is_regression = loss.name == "mean_squared_error"
-        if both.ndim < 2 or (is_regression and both.shape == y.shape):  # targets without weights, as in a rehearsal
+        if both.ndim < 2 or (is_regression and both.shape == y.shape):
+            # targets without weights, as in a rehearsal
             return loss.evaluate(dy, y, both, scale)
-        target = xp.ascontiguousarray(both[:, :-1]) if is_regression else both[:, 0].astype(np.int64)
+        target = (
+            xp.ascontiguousarray(both[:, :-1]) if is_regression else both[:, 0].astype(np.int64)
+        )
         weights = both[:, -1]
         _, correct = loss.evaluate(dy, y, target, scale)
         dy *= weights[:, None].astype(dy.dtype)
@@ -136,13 +160,17 @@ def targets_in(target: Array) -> int:
 
 def mean_squared_error() -> Loss:
     """Mean over columns of (y - target)**2 for each row; y, target (b, k)."""
-    return Loss("mean_squared_error", partial(call_converting, ops.mean_squared_error_into), counts=False)
+    return Loss(
+        "mean_squared_error", partial(call_converting, ops.mean_squared_error_into), counts=False
+    )
 
 
 def token_cross_entropy(split: Split = WHOLE, tokens: int = 256) -> Loss:
-    """softmax_cross_entropy if each rank has the columns of some classes: y (rows, tokens / split.parts), target (b, context).
+    """softmax_cross_entropy if each rank has the columns of some classes: y (rows, tokens /
+    split.parts), target (b, context).
 
-    Ranks combine the rows' maxima and sums, 3 numbers a row, and all ranks get the whole sum of losses.
+    Ranks combine the rows' maxima and sums, 3 numbers a row, and all ranks get the whole sum of
+    losses.
     Source: Shoeybi et al., arXiv:1909.08053.
     """
     first = split.share(tokens).start

@@ -1,8 +1,9 @@
-"""A pool for activations and their gradients, which reuses a freed block while it is still in the CPU's caches.
+"""A pool for activations and their gradients, which reuses a freed block while it is still in the
+CPU's caches.
 
-A block is free as soon as nothing refers to its array. The next array of that size gets the most recently freed block. So a
-backward pass writes to memory that its previous layers just used, not to memory last touched a step ago, and a step allocates
-nothing.
+A block is free as soon as nothing refers to its array. The next array of that size gets the most
+recently freed block. So a backward pass writes to memory that its previous layers just used, not to
+memory last touched a step ago, and a step allocates nothing.
 """
 
 from __future__ import annotations
@@ -21,13 +22,18 @@ SMALL = 1 << 14
 """Bytes; numpy's own allocation is faster below this size."""
 
 HUGE_SIZES = range(1 << 18, 1 << 22)
-"""Bytes of the blocks that are cut from slabs of huge pages. numpy asks for huge pages for larger blocks itself."""
+"""Bytes of the blocks that are cut from slabs of huge pages.
+
+numpy asks for huge pages for larger blocks itself.
+"""
 
 SLAB, HUGE_PAGE = 1 << 25, 1 << 21
 """Bytes. A slab takes memory only as far as its blocks are used."""
 
 GAP = 17 * 64
-"""Bytes between blocks, so that equal offsets in blocks of equal sizes fall into different sets of the caches."""
+"""Bytes between blocks, so that equal offsets in blocks of equal sizes fall into different sets of
+the caches.
+"""
 
 
 class _PoolBlock(NamedTuple):
@@ -45,20 +51,29 @@ _STAND_INS = {bfloat16: np.dtype(np.uint16)}
 
 
 class _Lease:
-    """Holds a block while arrays on it exist, and returns the block to the pool when the last array is freed."""
+    """Holds a block while arrays on it exist, and returns the block to the pool when the last array
+    is freed.
+    """
 
     __slots__ = ("__array_interface__", "block")
 
     def __init__(self, block: _PoolBlock, shape: tuple[int, ...], dtype: np.dtype):
         self.block = block
-        self.__array_interface__ = {"shape": shape, "typestr": dtype.str, "data": (block.address, False), "version": 3}
+        self.__array_interface__ = {
+            "shape": shape,
+            "typestr": dtype.str,
+            "data": (block.address, False),
+            "version": 3,
+        }
 
     def __del__(self) -> None:
         self.block.free_list.append(self.block)
 
 
 def empty(shape: tuple[int, ...], dtype: Any, xp: Any = np) -> Array:
-    """Return an uninitialized array of the library `xp`. Other libraries than numpy have pools of their own.
+    """Return an uninitialized array of the library `xp`.
+
+    Other libraries than numpy have pools of their own.
 
     >>> first = empty((64, 128), np.float32)
     >>> address = first.ctypes.data
@@ -77,7 +92,9 @@ def empty(shape: tuple[int, ...], dtype: Any, xp: Any = np) -> Array:
     if nbytes <= size - size // 4:
         size -= size // 4
     free_list = _free.setdefault(size, [])
-    lease = _Lease(free_list.pop() if free_list else _new(size, free_list), shape, _STAND_INS.get(dtype, dtype))
+    lease = _Lease(
+        free_list.pop() if free_list else _new(size, free_list), shape, _STAND_INS.get(dtype, dtype)
+    )
     return np.asarray(lease).view(dtype) if dtype in _STAND_INS else np.asarray(lease)
 
 
@@ -89,7 +106,10 @@ class _Slabs:
         self.lock = threading.Lock()
 
     def take(self, size: int) -> Array:
-        """Return `size` bytes at a cache line. Raises: OSError if the system has no memory or no huge pages."""
+        """Return `size` bytes at a cache line.
+
+        Raises: OSError if the system has no memory or no huge pages.
+        """
         with self.lock:
             if len(self.rest) < size:
                 mapped = mmap.mmap(-1, SLAB, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)

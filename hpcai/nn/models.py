@@ -26,20 +26,26 @@ PRECISIONS = (np.dtype(np.float32), np.dtype(np.float64))
 """The dtypes in which layers compute."""
 
 MAX_COLOUR_CHANNELS = 4
-"""An image whose first dim is at most this long, and whose last dim is longer, probably has its channels first."""
+"""An image whose first dim is at most this long, and whose last dim is longer, probably has its
+channels first.
+"""
 
 
 class GradientViews(Protocol):
-    """The destination of a backward pass: for each layer its gradients by name, as in the result of `per_layer`."""
+    """The destination of a backward pass: for each layer its gradients by name, as in the result of
+    `per_layer`.
+    """
 
     def __getitem__(self, i: int, /) -> Params:
         """Return the arrays for layer i's gradients."""
 
 
 class Model(NamedTuple):
-    """Layers applied in order, a loss on top, and the position of each parameter in the flat buffer.
+    """Layers applied in order, a loss on top, and the position of each parameter in the flat
+    buffer.
 
-    numbers: for each parameter in the layout's order, its index in the whole model; this decides initial values.
+    numbers: for each parameter in the layout's order, its index in the whole model; this decides
+    initial values.
     """
 
     name: str
@@ -49,17 +55,25 @@ class Model(NamedTuple):
     numbers: tuple[int, ...]
 
 
-def sequential(name: str, *parts: Layer, loss: Loss, inputs: tuple[int, ...] | None = None) -> Model:
-    """Return a model of layers. Its parameters are called layer.parameter. Layers without parameters may share a name.
+def sequential(
+    name: str, *parts: Layer, loss: Loss, inputs: tuple[int, ...] | None = None
+) -> Model:
+    """Return a model of layers.
 
-    inputs: the shape of a sample, `data.shape`. Layers that were given no input size then get it from the layer before.
+    Its parameters are called layer.parameter. Layers without parameters may share a name.
 
-    Raises: UsageError for a part that is not a layer, for two layers of the same name if one has parameters, and if a layer does
-        not accept the inferred shape.
+    inputs: the shape of a sample, `data.shape`. Layers that were given no input size then get it
+    from the layer before.
+
+    Raises: UsageError for a part that is not a layer, for two layers of the same name if one has
+        parameters, and if a layer does not accept the inferred shape.
     """
     for layer in parts:
         if not isinstance(layer, Layer):
-            raise UsageError(f"a part of the model is {type(layer).__name__}; expected a layer, such as nn.linear(name, 2, 8)")
+            raise UsageError(
+                f"a part of the model is {type(layer).__name__}; expected a layer, such as "
+                "nn.linear(name, 2, 8)"
+            )
     if any(layer.build for layer in parts):
         parts = seeded(shapes.inferred(parts, inputs), 0)
     parts = _distinct(parts)
@@ -72,10 +86,14 @@ def _distinct(parts: Sequence[Layer]) -> tuple[Layer, ...]:
     by_name = dict[str, Layer]()
     for layer in parts:
         if layer.name in by_name and layer.kind == "fork":
-            raise UsageError(f"two residual blocks are called {layer.name.removesuffix('/fork')!r}; give them different names")
+            raise UsageError(
+                f"two residual blocks are called {layer.name.removesuffix('/fork')!r}; give them "
+                "different names"
+            )
         if layer.name in by_name and (layer.parameters or by_name[layer.name].parameters):
             raise UsageError(
-                f"two layers are called {layer.name!r}; give them different names: checkpoints store parameters by name"
+                f"two layers are called {layer.name!r}; give them different names: checkpoints "
+                "store parameters by name"
             )
         number = 2
         name = layer.name
@@ -89,14 +107,18 @@ def _distinct(parts: Sequence[Layer]) -> tuple[Layer, ...]:
 def _owned_parameters(parts: Sequence[Layer]) -> dict[str, Parameter]:
     """Return the parameters that the layers own, by their names in the layout."""
     return {
-        f"{layer.name}.{key}": p for layer in parts if layer.shares_parameters_with is None for key, p in layer.parameters.items()
+        f"{layer.name}.{key}": p
+        for layer in parts
+        if layer.shares_parameters_with is None
+        for key, p in layer.parameters.items()
     }
 
 
 def parts(model: Model, spans: Sequence[slice]) -> Model:
     """Return the layers in these spans as a separate model.
 
-    A layer that shares the parameters of a layer outside gets its own parameters, with the same initial values.
+    A layer that shares the parameters of a layer outside gets its own parameters, with the same
+    initial values.
     """
     numbered = dict(zip(_owned_parameters(model.layers), model.numbers, strict=True))
     names = {layer.name for span in spans for layer in model.layers[span]}
@@ -112,19 +134,38 @@ def parts(model: Model, spans: Sequence[slice]) -> Model:
 
 
 def borrowed(model: Model, whole: Model) -> str | None:
-    """Return the name of the parameter that `model`, a part of `whole`, shares with another part; None if there is none."""
+    """Return the name of the parameter that `model`, a part of `whole`, shares with another part;
+    None if there is none.
+    """
     sharing = {layer.name for layer in whole.layers if layer.shares_parameters_with}
-    borrowers = (layer for layer in model.layers if layer.name in sharing and not layer.shares_parameters_with)
+    borrowers = (
+        layer
+        for layer in model.layers
+        if layer.name in sharing and not layer.shares_parameters_with
+    )
     return next((f"{layer.name}.{key}" for layer in borrowers for key in layer.parameters), None)
 
 
 def softmax(inputs: tuple[int, ...], outputs: int, loss: Loss) -> Model:
     """Return multinomial logistic regression: one linear layer."""
-    return sequential("softmax", layers.flatten(inputs), layers.linear("linear1", prod(inputs), outputs), loss=loss)
+    return sequential(
+        "softmax",
+        layers.flatten(inputs),
+        layers.linear("linear1", prod(inputs), outputs),
+        loss=loss,
+    )
 
 
-def mlp(inputs: tuple[int, ...], outputs: int, loss: Loss, hidden: Sequence[int], activation: str = "relu") -> Model:
-    """Return linear layers of the `hidden` widths, each with an activation ("relu" or "gelu"), and a linear output layer."""
+def mlp(
+    inputs: tuple[int, ...],
+    outputs: int,
+    loss: Loss,
+    hidden: Sequence[int],
+    activation: str = "relu",
+) -> Model:
+    """Return linear layers of the `hidden` widths, each with an activation ("relu" or "gelu"), and
+    a linear output layer.
+    """
     widths = [prod(inputs), *hidden]
     parts = [layers.flatten(inputs)]
     for i, (a, b) in enumerate(itertools.pairwise(widths), start=1):
@@ -141,15 +182,22 @@ def cnn(
     width: int = 128,
     image_channels: Literal["last", "first"] | None = None,
 ) -> Model:
-    """Return a CNN: for each of `channels` a 3x3 convolution, 2x2 max pooling and ReLU; then a hidden layer of `width` units.
+    """Return a CNN: for each of `channels` a 3x3 convolution, 2x2 max pooling and ReLU; then a
+    hidden layer of `width` units.
 
-    inputs: (height, width) or (height, width, channels), or (channels, height, width) if image_channels="first". Raises:
-    UsageError below 2**len(channels) pixels of height or width; if image_channels is None, also if channels seem to come first.
+    inputs: (height, width) or (height, width, channels), or (channels, height, width) if
+    image_channels="first".
+    Raises: UsageError below 2**len(channels) pixels of height or width; if image_channels is None,
+        also if channels seem to come first.
     """
     first, (h, w, c) = as_images("cnn", inputs, image_channels, 2 ** len(channels))
     parts = [first]
     for i, k in enumerate(channels, start=1):
-        parts += [layers.conv2d(f"conv{i}", c, k), layers.max_pool(f"pool{i}"), layers.relu(f"relu{i}")]
+        parts += [
+            layers.conv2d(f"conv{i}", c, k),
+            layers.max_pool(f"pool{i}"),
+            layers.relu(f"relu{i}"),
+        ]
         h = h // 2
         w = w // 2
         c = k
@@ -167,22 +215,26 @@ def as_images(
 ) -> tuple[Layer, tuple[int, int, int]]:
     """Return the layer that reads samples as images, and their height, width and channels.
 
-    Raises: UsageError if a side has fewer than `least` pixels; if image_channels is None, also if channels seem to come first.
+    Raises: UsageError if a side has fewer than `least` pixels; if image_channels is None, also if
+        channels seem to come first.
     """
     shape = (*inputs, 1) if len(inputs) == 2 else inputs if len(inputs) == 3 else (0, 0, 0)
     channels_first = image_channels == "first" and len(inputs) == 3
     if image_channels is None and shape[0] <= MAX_COLOUR_CHANNELS < shape[2]:
         raise UsageError(
-            f"model {model}: rows of shape {inputs} look like (channels, height, width); use --image-channels first, "
-            f"or --image-channels last if images are {shape[0]} pixels high"
+            f"model {model}: rows of shape {inputs} look like (channels, height, width); use "
+            f"--image-channels first, or --image-channels last if images are {shape[0]} pixels "
+            "high"
         )
     h, w, c = (*shape[1:], shape[0]) if channels_first else shape
     if min(h, w) < least:
         raise UsageError(
-            f"model {model} needs images of at least {least} pixels a side, but rows of this data have shape {inputs}; "
-            "use --model mlp"
+            f"model {model} needs images of at least {least} pixels a side, but rows of this data "
+            f"have shape {inputs}; use --model mlp"
         )
-    return layers.channels_last("image", (c, h, w)) if channels_first else layers.reshape("image", (h, w, c)), (h, w, c)
+    return layers.channels_last("image", (c, h, w)) if channels_first else layers.reshape(
+        "image", (h, w, c)
+    ), (h, w, c)
 
 
 def with_seed(model: Model, seed: int) -> Model:
@@ -195,13 +247,16 @@ def _activation(kind: str, i: int) -> Layer:
 
 
 def initialise(model: Model, seed: int, dtype: Any = np.float32) -> Array:
-    """Return the initial parameters, (layout.size,): a function of the seed and each parameter's number, equal on all ranks.
+    """Return the initial parameters, (layout.size,): a function of the seed and each parameter's
+    number, equal on all ranks.
 
     A parameter is drawn whole, so that its values do not depend on how ranks split it.
     """
     flat = np.zeros(model.layout.size, dtype)
     views = arena.views(flat, model.layout)
-    for view, parameter, number in zip(views.values(), _owned_parameters(model.layers).values(), model.numbers, strict=True):
+    for view, parameter, number in zip(
+        views.values(), _owned_parameters(model.layers).values(), model.numbers, strict=True
+    ):
         view[...] = _draw(parameter, random.generator(seed, number))
     return flat
 
@@ -225,15 +280,19 @@ def parameters(model: Model) -> dict[str, Parameter]:
     return _owned_parameters(model.layers)
 
 
-def pieces(model: Model, whole: Model) -> list[tuple[str, tuple[int, ...], list[tuple[int, int]], int]]:
+def pieces(
+    model: Model, whole: Model
+) -> list[tuple[str, tuple[int, ...], list[tuple[int, int]], int]]:
     """Locate each array of `model`, a part of `whole`, in the whole model.
 
-    Returns: for each array the whole array's name and shape, the piece's (start, stop) in each dim, and its offset in the flat
-        buffer.
+    Returns: for each array the whole array's name and shape, the piece's (start, stop) in each dim,
+        and its offset in the flat buffer.
     """
     by_number = dict(zip(whole.numbers, parameters(whole), strict=True))
     boxes = []
-    for parameter, number, slot in zip(parameters(model).values(), model.numbers, model.layout.slots, strict=True):
+    for parameter, number, slot in zip(
+        parameters(model).values(), model.numbers, model.layout.slots, strict=True
+    ):
         shape = parameter.whole or parameter.shape
         cuts = (*parameter.part, *[ALL] * (len(shape) - len(parameter.part)))
         box = [cut.indices(n)[:2] for cut, n in zip(cuts, shape, strict=True)]
@@ -242,15 +301,23 @@ def pieces(model: Model, whole: Model) -> list[tuple[str, tuple[int, ...], list[
 
 
 def per_layer(model: Model, flat: Array) -> list[Params]:
-    """Return for each layer the views of its parameters (or gradients) in `flat`, by their names in the layer."""
+    """Return for each layer the views of its parameters (or gradients) in `flat`, by their names in
+    the layer.
+    """
     views = arena.views(flat, model.layout)
     return [
-        {key: views[f"{layer.shares_parameters_with or layer.name}.{key}"] for key in layer.parameters} for layer in model.layers
+        {
+            key: views[f"{layer.shares_parameters_with or layer.name}.{key}"]
+            for key in layer.parameters
+        }
+        for layer in model.layers
     ]
 
 
 def starts(model: Model) -> list[int]:
-    """Return the offset of each layer's parameters in the flat buffer; the buffer's end for a layer that owns none."""
+    """Return the offset of each layer's parameters in the flat buffer; the buffer's end for a layer
+    that owns none.
+    """
     offsets = {slot.name: slot.start for slot in model.layout.slots}
     firsts = (f"{layer.name}.{next(iter(layer.parameters), '')}" for layer in model.layers)
     return [offsets.get(name, model.layout.size) for name in firsts]
@@ -259,7 +326,9 @@ def starts(model: Model) -> list[int]:
 def caches(model: Model) -> list[Cache]:
     """Return an empty cache for each layer; layers that share a cache get the same one."""
     by_owner: dict[str, Cache] = {}
-    return [by_owner.setdefault(layer.shares_cache_with or layer.name, {}) for layer in model.layers]
+    return [
+        by_owner.setdefault(layer.shares_cache_with or layer.name, {}) for layer in model.layers
+    ]
 
 
 def forward(
@@ -272,11 +341,14 @@ def forward(
     target: Array | None = None,
     spans: Array | None = None,
 ) -> Array:
-    """Return predictions (b, outputs) for a batch x (b, ...), or the output of the layers in `span` for input x.
+    """Return predictions (b, outputs) for a batch x (b, ...), or the output of the layers in `span`
+    for input x.
 
-    The caches get the arrays that backward needs. moment: in training, the position of the batch; None in evaluation. Samples of
-    f64 or f32 are converted to the precision of the parameters. target: the batch's; packed windows need it.
-    spans: (b, context, 2), what `ops.spans_into` gives for targets on a GPU, if the caller has it; that saves a kernel.
+    The caches get the arrays that backward needs. moment: in training, the position of the batch;
+    None in evaluation. Samples of f64 or f32 are converted to the precision of the parameters.
+    target: the batch's; packed windows need it.
+    spans: (b, context, 2), what `ops.spans_into` gives for targets on a GPU, if the caller has it;
+    that saves a kernel.
     """
     x = _as_parameters(x, params)
     packing = _packing(target, spans) if model.loss.is_packed and target is not None else {}
@@ -302,7 +374,9 @@ def _as_parameters(x: Array, params: Sequence[Params]) -> Array:
     """Return samples in the parameters' precision, and make images contiguous."""
     if x.dtype not in PRECISIONS or namespace(x) is not np:
         return x
-    dtype = next((getattr(array, "dtype", None) for arrays in params for array in arrays.values()), None)
+    dtype = next(
+        (getattr(array, "dtype", None) for arrays in params for array in arrays.values()), None
+    )
     dtype = dtype if dtype in PRECISIONS else x.dtype
     return np.ascontiguousarray(x, dtype) if dtype != x.dtype or x.ndim > 2 else x
 
@@ -321,16 +395,23 @@ def backward(
     onward: bool = False,
     later: list[tuple[int, Array]] | None = None,
 ) -> Array:
-    """Write the gradients of all layers' parameters, or those in `span`, into `grads`, from the last layer to the first.
+    """Write the gradients of all layers' parameters, or those in `span`, into `grads`, from the
+    last layer to the first.
 
-    filled(i) is called when layer i's gradients are written. need_input_grad: also compute and return the input's gradient.
-    deferred: compute no gradients of parameters, but append each layer's index and dy to this list, for `gradients`. Without
-    `deferred`, caches are emptied on the way. onward, later: earlier names of need_input_grad and deferred.
+    filled(i) is called when layer i's gradients are written. need_input_grad: also compute and
+    return the input's gradient.
+    deferred: compute no gradients of parameters, but append each layer's index and dy to this list,
+    for `gradients`. Without `deferred`, caches are emptied on the way. onward, later: earlier names
+    of need_input_grad and deferred.
     """
     need_input_grad = need_input_grad or onward
     deferred = later if deferred is None else deferred
     indices = range(*span.indices(len(model.layers)))
-    first = indices.start if need_input_grad else next((i for i in indices if model.layers[i].parameters), indices.start)
+    first = (
+        indices.start
+        if need_input_grad
+        else next((i for i in indices if model.layers[i].parameters), indices.start)
+    )
     if deferred is None:
         model = model._replace(layers=fusion.fused(model.layers, caches, indices, dy))
     for i in reversed(indices[first - indices.start :]):
@@ -368,15 +449,20 @@ def gradients(
         filled(i)
 
 
-def first_non_finite(model: Model, params: Sequence[Params], caches: list[Cache], x: Array) -> str | None:
-    """Name the source of the first NaN or infinity in a forward pass over `x`: the input data, or a layer's parameters or output.
+def first_non_finite(
+    model: Model, params: Sequence[Params], caches: list[Cache], x: Array
+) -> str | None:
+    """Name the source of the first NaN or infinity in a forward pass over `x`: the input data, or a
+    layer's parameters or output.
     Returns: None if all values are finite.
     """
     with np.errstate(all="ignore"):
         if not np.isfinite(x).all():
             return "the input data"
         for layer, p, cache in zip(model.layers, params, caches, strict=True):
-            broken = [key for key, value in p.items() if not np.isfinite(layers.widened(value)).all()]
+            broken = [
+                key for key, value in p.items() if not np.isfinite(layers.widened(value)).all()
+            ]
             if broken:
                 return f"layer {layer.name} (its {' and '.join(broken)})"
             x = layer.forward(p, cache, x)

@@ -1,11 +1,13 @@
-"""A language model for packed windows (see core/packing.py), which computes each sequence as if it were alone.
+"""A language model for packed windows (see core/packing.py), which computes each sequence as if it
+were alone.
 
-Positions begin anew in each sequence, and attention stays within it. A forward pass without targets, as in generation, takes each
-window as one sequence.
+Positions begin anew in each sequence, and attention stays within it. A forward pass without
+targets, as in generation, takes each window as one sequence.
 
-On a CPU the caches hold a "packing": layers run for each sequence, and only the rows that the loss counts get logits. On a GPU
-the host must not wait for the targets, so no shape may depend on them. There the caches hold "spans", which the kernels of the
-plain layers read; all rows get logits, and the loss skips those without a target.
+On a CPU the caches hold a "packing": layers run for each sequence, and only the rows that the loss
+counts get logits. On a GPU the host must not wait for the targets, so no shape may depend on them.
+There the caches hold "spans", which the kernels of the plain layers read; all rows get logits, and
+the loss skips those without a target.
 """
 
 from __future__ import annotations
@@ -18,13 +20,27 @@ import numpy as np
 from hpcai import ops
 from hpcai.core.xp import Array, namespace
 from hpcai.nn import grouped, sequence
-from hpcai.nn.layers import Cache, Layer, Params, buffer, has_16_bit_support, mark_16_bits, supports_16_bits, takes_16_bits
+from hpcai.nn.layers import (
+    Cache,
+    Layer,
+    Params,
+    buffer,
+    has_16_bit_support,
+    mark_16_bits,
+    supports_16_bits,
+    takes_16_bits,
+)
 from hpcai.nn.losses import Loss
 from hpcai.nn.models import Model
 from hpcai.nn.split import WHOLE, Split
 
-ATTENTIONS: dict[str, Callable[..., Layer]] = {"attention": sequence.attention, "grouped_attention": grouped.attention}
-"""For each kind of layer that mixes rows: (name, heads, length) -> the layer for sequences of that length."""
+ATTENTIONS: dict[str, Callable[..., Layer]] = {
+    "attention": sequence.attention,
+    "grouped_attention": grouped.attention,
+}
+"""For each kind of layer that mixes rows: (name, heads, length) -> the layer for sequences of that
+length.
+"""
 
 
 def packed(model: Model, split: Split = WHOLE) -> Model:
@@ -37,7 +53,10 @@ def packed(model: Model, split: Split = WHOLE) -> Model:
             return _with_own_positions(layer, split)
         return _of_counted_rows(layer) if layer.matrix == "token" else layer
 
-    layers = (supports_16_bits(converted(layer)) if has_16_bit_support(layer) else converted(layer) for layer in model.layers)
+    layers = (
+        supports_16_bits(converted(layer)) if has_16_bit_support(layer) else converted(layer)
+        for layer in model.layers
+    )
     return model._replace(layers=tuple(layers), loss=_of_counted_targets(model.loss))
 
 
@@ -68,7 +87,10 @@ def _within_sequences(layer: Layer) -> Layer:
             return layer.forward(params, cache, x)
         make = ATTENTIONS[layer.kind]
         heads = layer.settings["heads"]
-        cache["each"] = [(rows, make(layer.name, heads, rows.stop - rows.start), {}) for rows in cache["packing"].sequences]
+        cache["each"] = [
+            (rows, make(layer.name, heads, rows.stop - rows.start), {})
+            for rows in cache["packing"].sequences
+        ]
         return joined([part.forward(params, own, x[rows]) for rows, part, own in cache["each"]])
 
     def backward(params: Params, cache: Cache, dy: Array) -> Array:

@@ -1,10 +1,13 @@
-"""Quantization-aware training: layers compute with the values that their int8 or int4 levels will represent.
+"""Quantization-aware training: layers compute with the values that their int8 or int4 levels will
+represent.
 
-The parameters stay unrounded, so that small updates add up. Gradients pass straight through the rounding, except that clipped
-inputs get no gradient. Source: Jacob et al., arXiv:1712.05877.
+The parameters stay unrounded, so that small updates add up. Gradients pass straight through the
+rounding, except that clipped inputs get no gradient.
+Source: Jacob et al., arXiv:1712.05877.
 
-Each pass rounds the weights again, by their present magnitudes. The input of a matrix needs a range that is known in advance: a
-running mean of the ranges on all ranks in earlier steps (strategies/wrappers/calibrated.py).
+Each pass rounds the weights again, by their present magnitudes. The input of a matrix needs a range
+that is known in advance: a running mean of the ranges on all ranks in earlier steps
+(strategies/wrappers/calibrated.py).
 """
 
 from __future__ import annotations
@@ -28,10 +31,12 @@ RANGE_MOMENTUM = np.float32(0.1)
 
 @dataclass
 class Ranges:
-    """The input ranges of a model's matrices, (matrices, 2): how far each input reaches below and above 0.
+    """The input ranges of a model's matrices, (matrices, 2): how far each input reaches below and
+    above 0.
 
-    names: of the matrices in checkpoints. known: the running ranges, to which inputs are rounded; equal on all ranks, and 0
-    before the first step, which does not round inputs. seen: the ranges on this rank in the current step.
+    names: of the matrices in checkpoints. known: the running ranges, to which inputs are rounded;
+    equal on all ranks, and 0 before the first step, which does not round inputs. seen: the ranges
+    on this rank in the current step.
     """
 
     names: tuple[str, ...]
@@ -39,36 +44,51 @@ class Ranges:
     seen: Array
 
     def watch(self, i: int, x: Array) -> None:
-        """Widen the observed range of matrix i's input. Repeated passes over the same samples change nothing."""
+        """Widen the observed range of matrix i's input.
+
+        Repeated passes over the same samples change nothing.
+        """
         if x.size:
             self.seen[i] = np.maximum(self.seen[i], (-float(x.min()), float(x.max())))
 
     def follow(self, seen: Array) -> None:
         """Move the running ranges towards the ranges that all ranks together observed in a step."""
-        self.known[...] = np.where(self.known.any(1, keepdims=True), self.known + RANGE_MOMENTUM * (seen - self.known), seen)
+        self.known[...] = np.where(
+            self.known.any(1, keepdims=True),
+            self.known + RANGE_MOMENTUM * (seen - self.known),
+            seen,
+        )
 
 
 def quantising(model: Model, name: str | None) -> tuple[Model, Ranges | None]:
-    """Return the model with simulated quantization, and its input ranges; None with int4, which rounds no inputs.
+    """Return the model with simulated quantization, and its input ranges; None with int4, which
+    rounds no inputs.
 
     name: the value of --quantize: "int8", "int4" or "int4:32"; None leaves the model unchanged.
 
-    Raises: UsageError if the model cannot be quantised, or ranks split inputs of a matrix that share a scale.
-    Cost:   two passes over weights and inputs in forward, and one over weights in backward.
+    Raises: UsageError if the model cannot be quantised, or ranks split inputs of a matrix that
+        share a scale.
+    Cost: two passes over weights and inputs in forward, and one over weights in backward.
     """
     if name is None:
         return model, None
     form, group = quantised.form_and_group(name)
     forms = quantised.forms(model, form, group)
     names = tuple(quantised.matrices(model))
-    ranges = Ranges(names, np.zeros((len(names), 2), np.float32), np.zeros((len(names), 2), np.float32))
+    ranges = Ranges(
+        names, np.zeros((len(names), 2), np.float32), np.zeros((len(names), 2), np.float32)
+    )
     watched = ranges if form == "int8" else None
-    return model._replace(layers=tuple(_quantising(layer, forms, watched) for layer in model.layers)), watched
+    return model._replace(
+        layers=tuple(_quantising(layer, forms, watched) for layer in model.layers)
+    ), watched
 
 
 def _quantising(layer: Layer, forms: dict[str, Form], ranges: Ranges | None) -> Layer:
     owner = layer.shares_parameters_with or layer.name
-    layer_forms = {key: forms[f"{owner}.{key}"] for key in layer.parameters if f"{owner}.{key}" in forms}
+    layer_forms = {
+        key: forms[f"{owner}.{key}"] for key in layer.parameters if f"{owner}.{key}" in forms
+    }
     if not layer_forms:
         return layer
     if layer.matrix:
@@ -76,7 +96,9 @@ def _quantising(layer: Layer, forms: dict[str, Form], ranges: Ranges | None) -> 
     i = ranges.names.index(f"{owner}.{layer.matrix}") if ranges is not None and layer.matrix else -1
 
     def rounded(params: Params) -> Params:
-        return params | {key: rounded_weight(params[key], form) for key, form in layer_forms.items()}
+        return params | {
+            key: rounded_weight(params[key], form) for key, form in layer_forms.items()
+        }
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         if ranges is not None and i >= 0:
@@ -101,30 +123,42 @@ def _require_whole_scales(layer: Layer, name: str, form: Form) -> None:
     if local_inputs != inputs and (not form.group or local_inputs % form.group):
         which = f"each {form.group}" if form.group else "all"
         raise UsageError(
-            f"--quantize: {which} inputs of {name} share a scale, but tensor-parallel ranks divide {inputs} inputs into "
-            f"parts of {local_inputs}; take dp and pp{'' if form.group else ', or --quantize int4'}"
+            f"--quantize: {which} inputs of {name} share a scale, but tensor-parallel ranks "
+            f"divide {inputs} inputs into parts of {local_inputs}; take dp and "
+            f"pp{'' if form.group else ', or --quantize int4'}"
         )
 
 
 def rounded_weight(weight: Array, form: Form) -> Array:
-    """Return a 2-D weight after rounding: the same values as from `quantised.rounded` without clipping."""
+    """Return a 2-D weight after rounding: the same values as from `quantised.rounded` without
+    clipping.
+    """
     xp = namespace(weight)
     largest = np.float32(quantised.LARGEST[form.dtype])
     rounded = buffer(weight.shape, weight, np.float32)
-    x, into = (array.T if form.axis else array for array in (weight.astype(np.float32, copy=False), rounded))
+    x, into = (
+        array.T if form.axis else array
+        for array in (weight.astype(np.float32, copy=False), rounded)
+    )
     group = form.group or len(x)
     even = len(x) - len(x) % group
     for span, group_size in ((slice(0, even), group), (slice(even, None), len(x) - even)):
         if group_size:
-            groups, out = (array[span].reshape(-1, group_size, x.shape[1]) for array in (x, into))  # views
-            scale = quantised.scale_of(xp.maximum(groups.max(1, keepdims=True), -groups.min(1, keepdims=True)), largest)
+            # views
+            groups, out = (array[span].reshape(-1, group_size, x.shape[1]) for array in (x, into))
+            scale = quantised.scale_of(
+                xp.maximum(groups.max(1, keepdims=True), -groups.min(1, keepdims=True)), largest
+            )
             xp.rint(xp.divide(groups, scale, out=out), out=out)
             xp.multiply(out, scale, out=out)
     return rounded.astype(weight.dtype, copy=False)
 
 
 def rounded_inputs(x: Array, below: Any, above: Any) -> tuple[Array, Array | None]:
-    """Return inputs rounded to uint8 levels, and a mask of the unclipped inputs. If both bounds are 0, no range is known yet."""
+    """Return inputs rounded to uint8 levels, and a mask of the unclipped inputs.
+
+    If both bounds are 0, no range is known yet.
+    """
     if not below and not above:
         return x, None
     scale, zero = quantised.scale_and_zero(-float(below), float(above))

@@ -1,4 +1,7 @@
-"""Residual networks for images. Source: He et al., "Identity mappings in deep residual networks", arXiv:1603.05027."""
+"""Residual networks for images.
+
+Source: He et al., "Identity mappings in deep residual networks", arXiv:1603.05027.
+"""
 
 from __future__ import annotations
 
@@ -13,17 +16,24 @@ from hpcai.nn.models import Model
 
 
 def residual_block(name: str, outputs: int, stride: int = 1, dropout: float = 0.0) -> Layer:
-    """y = x + branch(x). The branch has twice group norm, ReLU and a 3x3 convolution to `outputs` channels.
+    """y = x + branch(x).
 
-    The first convolution has the stride. If the shape changes, a 1x1 convolution gives x the new shape. dropout: the rate after
-    the branch. The input channels are inferred.
+    The branch has twice group norm, ReLU and a 3x3 convolution to `outputs` channels.
+
+    The first convolution has the stride. If the shape changes, a 1x1 convolution gives x the new
+    shape. dropout: the rate after the branch. The input channels are inferred.
     """
     layers.require_sizes(name, outputs=outputs, stride=stride)
     dropped = [sequence.dropout(f"{name}/dropout", dropout)] if dropout else []
-    return layers.lazy(name, lambda shape: _block(name, layers.image_channels(name, shape), outputs, stride, dropped))
+    return layers.lazy(
+        name,
+        lambda shape: _block(name, layers.image_channels(name, shape), outputs, stride, dropped),
+    )
 
 
-def _block(name: str, inputs: int, outputs: int, stride: int, after: Sequence[Layer]) -> tuple[Layer, ...]:
+def _block(
+    name: str, inputs: int, outputs: int, stride: int, after: Sequence[Layer]
+) -> tuple[Layer, ...]:
     keeps_shape = inputs == outputs and stride == 1
     return sequence.residual(
         name,
@@ -34,7 +44,9 @@ def _block(name: str, inputs: int, outputs: int, stride: int, after: Sequence[La
         layers.relu(f"{name}/relu2"),
         layers.conv2d(f"{name}/conv2", outputs, outputs),
         *after,
-        shortcut=() if keeps_shape else (layers.conv2d(f"{name}/shortcut", inputs, outputs, kernel=1, stride=stride),),
+        shortcut=()
+        if keeps_shape
+        else (layers.conv2d(f"{name}/shortcut", inputs, outputs, kernel=1, stride=stride),),
         in_place=True,
     )
 
@@ -48,10 +60,13 @@ def resnet(
     dropout: float = 0.0,
     image_channels: Literal["last", "first"] | None = None,
 ) -> Model:
-    """Return a residual net: a 3x3 convolution and 2x2 max pooling; for each of `channels` a stage of `blocks` residual blocks;
-    then group norm, ReLU, the mean over all pixels and a linear layer. Each stage after the first begins with stride 2.
+    """Return a residual net: a 3x3 convolution and 2x2 max pooling; for each of `channels` a stage
+    of `blocks` residual blocks; then group norm, ReLU, the mean over all pixels and a linear layer.
 
-    inputs, image_channels: as for `cnn`. dropout: the rate after each residual branch. Raises: UsageError.
+    Each stage after the first begins with stride 2.
+
+    inputs, image_channels: as for `cnn`. dropout: the rate after each residual branch.
+    Raises: UsageError.
     """
     if not len(channels):
         raise UsageError("model resnet: expected the channels of at least one stage, got none")
@@ -66,8 +81,17 @@ def resnet(
         stride = 2 if i and i % blocks == 0 else 1
         h = -(-h // stride)
         w = -(-w // stride)
-        dropped = [sequence.sample_dropout(f"{name}/dropout", dropout, h * w * k, number=i)] if dropout else []
+        dropped = (
+            [sequence.sample_dropout(f"{name}/dropout", dropout, h * w * k, number=i)]
+            if dropout
+            else []
+        )
         parts += _block(name, c, k, stride, dropped)
         c = k
-    parts += [images.group_norm("norm", c), layers.relu(), images.global_avg_pool("mean"), layers.linear("scores", c, outputs)]
+    parts += [
+        images.group_norm("norm", c),
+        layers.relu(),
+        images.global_avg_pool("mean"),
+        layers.linear("scores", c, outputs),
+    ]
     return models.sequential("resnet", *parts, loss=loss)

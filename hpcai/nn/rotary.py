@@ -1,6 +1,7 @@
 """The angles of rotary positions, and the scalings by which models extend their context.
 
-Settings have the names of transformers' `rope_parameters`. Frequencies and angles are f32, as they were in the models' training.
+Settings have the names of transformers' `rope_parameters`. Frequencies and angles are f32, as they
+were in the models' training.
 """
 
 from __future__ import annotations
@@ -19,7 +20,9 @@ RopeSettings = Mapping[str, Any]
 
 
 class Rotary(NamedTuple):
-    """The angle by which each pair of a head's elements turns per position, and the factor of cosines and sines."""
+    """The angle by which each pair of a head's elements turns per position, and the factor of
+    cosines and sines.
+    """
 
     frequencies: Array
     factor: float = 1.0
@@ -27,11 +30,16 @@ class Rotary(NamedTuple):
     def at(self, positions: Array, dtype: Any = F32) -> tuple[Array, Array]:
         """Return the cosines and sines of these positions, each (positions, pairs)."""
         angles = (positions.astype(F32)[:, None] * self.frequencies).astype(np.float64)
-        return (np.cos(angles) * self.factor).astype(dtype), (np.sin(angles) * self.factor).astype(dtype)
+        return (np.cos(angles) * self.factor).astype(dtype), (np.sin(angles) * self.factor).astype(
+            dtype
+        )
 
 
 def _llama3(plain: Array, settings: RopeSettings) -> Rotary:
-    """Divide low frequencies by the factor, keep high ones, blend in between. Source: Grattafiori et al., arXiv:2407.21783."""
+    """Divide low frequencies by the factor, keep high ones, blend in between.
+
+    Source: Grattafiori et al., arXiv:2407.21783.
+    """
     turns = settings["original_max_position_embeddings"] / (2 * pi / plain)
     low = settings["low_freq_factor"]
     high = settings["high_freq_factor"]
@@ -40,7 +48,10 @@ def _llama3(plain: Array, settings: RopeSettings) -> Rotary:
 
 
 def _yarn(plain: Array, settings: RopeSettings) -> Rotary:
-    """Blend like `_llama3`, but by a pair's number, and sharpen attention. Source: Peng et al., arXiv:2309.00071."""
+    """Blend like `_llama3`, but by a pair's number, and sharpen attention.
+
+    Source: Peng et al., arXiv:2309.00071.
+    """
     factor = settings["factor"]
     context = settings["original_max_position_embeddings"]
 
@@ -61,20 +72,29 @@ def _yarn(plain: Array, settings: RopeSettings) -> Rotary:
     above = settings.get("mscale")
     below = settings.get("mscale_all_dim")
     default = sharpened(above) / sharpened(below) if above and below else sharpened(1)
-    return Rotary(plain / factor * scaled + plain * (1 - scaled), settings.get("attention_factor") or default)
+    return Rotary(
+        plain / factor * scaled + plain * (1 - scaled), settings.get("attention_factor") or default
+    )
 
 
 def _longrope(plain: Array, settings: RopeSettings) -> Rotary:
-    """Apply the factors for sequences up to the original context. Source: Ding et al., arXiv:2402.13753."""
-    default = sqrt(1 + log(max(settings["factor"], 1)) / log(settings["original_max_position_embeddings"]))
+    """Apply the factors for sequences up to the original context.
+
+    Source: Ding et al., arXiv:2402.13753.
+    """
+    default = sqrt(
+        1 + log(max(settings["factor"], 1)) / log(settings["original_max_position_embeddings"])
+    )
     return Rotary(
-        plain / np.array(settings["short_factor"], F32).reshape(plain.shape), settings.get("attention_factor") or default
+        plain / np.array(settings["short_factor"], F32).reshape(plain.shape),
+        settings.get("attention_factor") or default,
     )
 
 
 SCALINGS: dict[str, Callable[[Array, RopeSettings], Rotary]] = {
     "default": lambda plain, settings: Rotary(plain),
-    "dynamic": lambda plain, settings: Rotary(plain),  # it changes frequencies only beyond the model's context
+    # it changes frequencies only beyond the model's context
+    "dynamic": lambda plain, settings: Rotary(plain),
     "linear": lambda plain, settings: Rotary(plain / settings["factor"]),
     "llama3": _llama3,
     "yarn": _yarn,
@@ -89,19 +109,34 @@ def rotary(settings: RopeSettings, head_width: int) -> Rotary:
     >>> rotary({"rope_theta": 16}, 4).frequencies
     array([1.  , 0.25], dtype=float32)
     """
-    settings = {"rope_type": "default", "rope_theta": 10000.0, "partial_rotary_factor": 1.0, **settings}
+    settings = {
+        "rope_type": "default",
+        "rope_theta": 10000.0,
+        "partial_rotary_factor": 1.0,
+        **settings,
+    }
     if settings["rope_type"] not in [*SCALINGS]:
-        raise UsageError(f"expected a rope_type of {', '.join(SCALINGS)}, got {settings['rope_type']!r}")
+        raise UsageError(
+            f"expected a rope_type of {', '.join(SCALINGS)}, got {settings['rope_type']!r}"
+        )
     try:
         turned = int(head_width * settings["partial_rotary_factor"])
         if turned % 2 or not 0 < turned <= head_width:
-            raise ValueError(f"they turn {turned} of the elements in a head of width {head_width}, which must form pairs")
+            raise ValueError(
+                f"they turn {turned} of the elements in a head of width {head_width}, which must "
+                "form pairs"
+            )
         with np.errstate(all="raise"):
-            powers = float(settings["rope_theta"]) ** (np.arange(0, turned, 2, dtype=F32) / turned).astype(np.float64)
+            powers = float(settings["rope_theta"]) ** (
+                np.arange(0, turned, 2, dtype=F32) / turned
+            ).astype(np.float64)
             frequencies, factor = SCALINGS[settings["rope_type"]](1 / powers.astype(F32), settings)
         if not (np.isfinite(frequencies).all() and 0 < factor < np.inf):
             raise ValueError("they give angles that are not finite")
     except (KeyError, TypeError, ValueError, ArithmeticError) as error:
         problem = f"{error} is missing" if isinstance(error, KeyError) else error
-        raise UsageError(f"the settings of rotary positions (rope_type {settings['rope_type']}) are invalid: {problem}") from None
+        raise UsageError(
+            f"the settings of rotary positions (rope_type {settings['rope_type']}) are invalid: "
+            f"{problem}"
+        ) from None
     return Rotary(frequencies.astype(F32), factor)

@@ -1,4 +1,6 @@
-"""Layers whose outputs and gradients are rounded to 16 bits, for mixed precision on a CPU; half.py is for GPUs."""
+"""Layers whose outputs and gradients are rounded to 16 bits, for mixed precision on a CPU; half.py
+is for GPUs.
+"""
 
 from __future__ import annotations
 
@@ -17,18 +19,23 @@ STORAGE = {"f16": np.dtype(DTYPES["f16"]), "bf16": np.dtype(DTYPES["bf16"])}
 
 
 def rounding(model: Model, dtype: np.dtype) -> Model:
-    """Return the model with the outputs and input gradients of all layers rounded to `dtype`, 16 bits."""
+    """Return the model with the outputs and input gradients of all layers rounded to `dtype`, 16
+    bits.
+    """
     return model._replace(layers=tuple(_rounding(layer, dtype) for layer in model.layers))
 
 
 def _rounding(layer: Layer, dtype: np.dtype) -> Layer:
-    return layer._replace(forward=_rounded(layer.forward, dtype), backward=_rounded(layer.backward, dtype))
+    return layer._replace(
+        forward=_rounded(layer.forward, dtype), backward=_rounded(layer.backward, dtype)
+    )
 
 
 def _rounded(compute: Callable[..., Array], dtype: np.dtype) -> Callable[..., Array]:
     def rounded(params: Any, cache: Any, x: Array) -> Array:
         y = compute(params, cache, x)
         short = ops.cast_into(buffer(y.shape, y, dtype), y)
-        return ops.cast_into(y, short)  # in place: a layer may return its input, which is already rounded
+        # in place: a layer may return its input, which is already rounded
+        return ops.cast_into(y, short)
 
     return rounded

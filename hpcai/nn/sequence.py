@@ -1,7 +1,10 @@
-"""Layers of sequence models. Activations are (rows, width): a row is a token, and sequences follow one another.
+"""Layers of sequence models.
 
-Row-wise layers work on any rows. Attention and position embeddings find the start of a sequence by the context. Layers that ranks
-can split take a Split (see split.py): columns by heads, hidden units or classes, rows by sequence.
+Activations are (rows, width): a row is a token, and sequences follow one another.
+
+Row-wise layers work on any rows. Attention and position embeddings find the start of a sequence by
+the context. Layers that ranks can split take a Split (see split.py): columns by heads, hidden units
+or classes, rows by sequence.
 """
 
 from __future__ import annotations
@@ -15,7 +18,18 @@ import numpy as np
 from hpcai import ops
 from hpcai.core.xp import Array, accumulation_dtype, namespace
 from hpcai.errors import UsageError
-from hpcai.nn.layers import Cache, Layer, Parameter, Params, buffer, contiguous, dims, lazy, multiplied, supports_16_bits
+from hpcai.nn.layers import (
+    Cache,
+    Layer,
+    Parameter,
+    Params,
+    buffer,
+    contiguous,
+    dims,
+    lazy,
+    multiplied,
+    supports_16_bits,
+)
 from hpcai.nn.split import WHOLE, Split
 from hpcai.ops import random
 from hpcai.ops.signature import converting, takes
@@ -27,7 +41,8 @@ Pass = Callable[[Params, Cache, Array], Array]
 class BatchPosition(NamedTuple):
     """The position of a forward pass in training. Dropout's masks depend on it and on the seed.
 
-    step: the training step, from 0. first: the index of the pass's first sample in the global batch.
+    step: the training step, from 0. first: the index of the pass's first sample in the global
+    batch.
     """
 
     step: int
@@ -39,16 +54,32 @@ Moment = BatchPosition
 
 
 def embedding(
-    name: str, tokens: int, width: int, context: int, deviation: float = 0.02, split: Split = WHOLE, positions: int | None = None
+    name: str,
+    tokens: int,
+    width: int,
+    context: int,
+    deviation: float = 0.02,
+    split: Split = WHOLE,
+    positions: int | None = None,
 ) -> Layer:
-    """y[i] = token[x[i]] + position[i modulo context]. x: (b, context) integers below `tokens`; y: (b * context, width).
+    """y[i] = token[x[i]] + position[i modulo context].
 
-    Ranks split the vocabulary: a rank looks up its own tokens, the first rank adds positions, and `split.scatter` sums.
-    positions: the rows of `position`, if there are more than `context`; 0: the layer adds no positions.
+    x: (b, context) integers below `tokens`; y: (b * context, width).
+
+    Ranks split the vocabulary: a rank looks up its own tokens, the first rank adds positions, and
+    `split.scatter` sums.
+    positions: the rows of `position`, if there are more than `context`; 0: the layer adds no
+    positions.
     """
     vocabulary = split.share(tokens)
     shapes = {
-        "token": Parameter((vocabulary.stop - vocabulary.start, width), deviation, "normal", (tokens, width), (vocabulary,)),
+        "token": Parameter(
+            (vocabulary.stop - vocabulary.start, width),
+            deviation,
+            "normal",
+            (tokens, width),
+            (vocabulary,),
+        ),
     }
     if positions != 0:
         shapes["position"] = Parameter((positions or context, width), deviation, "normal")
@@ -59,14 +90,18 @@ def embedding(
         cache["x"] = x.reshape(-1)
         y = buffer((x.size, width), params["token"])
         added = params["position"][:context] if positions != 0 and split.place == 0 else None
-        return ops.embed_into(y, cache["x"], params["token"], vocabulary.start, added, cache.get("spans"))
+        return ops.embed_into(
+            y, cache["x"], params["token"], vocabulary.start, added, cache.get("spans")
+        )
 
     @dims(2)
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
         if positions:
             grads["position"][context:] = 0
         used = None if positions == 0 else grads["position"][:context]
-        ops.embed_gradients_into(grads["token"], used, dy, cache["x"], vocabulary.start, cache.get("spans"))
+        ops.embed_gradients_into(
+            grads["token"], used, dy, cache["x"], vocabulary.start, cache.get("spans")
+        )
 
     @dims(2)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
@@ -76,14 +111,26 @@ def embedding(
 
 
 def unembedding(
-    name: str, tokens: int, width: int, tied_to: str | None = None, deviation: float = 0.02, split: Split = WHOLE
+    name: str,
+    tokens: int,
+    width: int,
+    tied_to: str | None = None,
+    deviation: float = 0.02,
+    split: Split = WHOLE,
 ) -> Layer:
     """y = x token^T: a score for each token. x: (rows, width); y: (rows, tokens / split.parts).
 
-    tied_to: the name of the embedding whose "token" is used as the matrix; None: the layer has its own.
+    tied_to: the name of the embedding whose "token" is used as the matrix; None: the layer has its
+    own.
     """
     vocabulary = split.share(tokens)
-    token = Parameter((vocabulary.stop - vocabulary.start, width), deviation, "normal", (tokens, width), (vocabulary,))
+    token = Parameter(
+        (vocabulary.stop - vocabulary.start, width),
+        deviation,
+        "normal",
+        (tokens, width),
+        (vocabulary,),
+    )
 
     @dims(2)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
@@ -98,11 +145,22 @@ def unembedding(
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         return ops.matmul_into(buffer(cache["x"].shape, dy), dy, params["token"])
 
-    return supports_16_bits(Layer(name, {"token": token}, forward, backward, gradients, None, tied_to, "token", True))
+    return supports_16_bits(
+        Layer(name, {"token": token}, forward, backward, gradients, None, tied_to, "token", True)
+    )
 
 
-def norm(name: str, width: int, kind: str = "layer", split: Split = WHOLE, epsilon: float = 1e-5, offset: float = 0.0) -> Layer:
-    """LayerNorm of each row, or RMSNorm if kind is "rms". Ranks that split the rows sum the parameters' gradients.
+def norm(
+    name: str,
+    width: int,
+    kind: str = "layer",
+    split: Split = WHOLE,
+    epsilon: float = 1e-5,
+    offset: float = 0.0,
+) -> Layer:
+    """LayerNorm of each row, or RMSNorm if kind is "rms".
+
+    Ranks that split the rows sum the parameters' gradients.
 
     epsilon: is added to the variance. offset: is added to the weight.
     """
@@ -117,11 +175,22 @@ def norm(name: str, width: int, kind: str = "layer", split: Split = WHOLE, epsil
         mean = buffer((len(x),), x, dtype)
         inverse = buffer((len(x),), x, dtype)
         cache["x"], cache["mean"], cache["inverse"] = x, mean, inverse
-        return ops.layer_norm_into(buffer(x.shape, x), mean, inverse, x, params["weight"], params.get("bias"), epsilon, offset)
+        return ops.layer_norm_into(
+            buffer(x.shape, x),
+            mean,
+            inverse,
+            x,
+            params["weight"],
+            params.get("bias"),
+            epsilon,
+            offset,
+        )
 
     @dims(2)
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
-        ops.layer_norm_gradients_into(grads["weight"], grads.get("bias"), dy, cache["x"], cache["mean"], cache["inverse"])
+        ops.layer_norm_gradients_into(
+            grads["weight"], grads.get("bias"), dy, cache["x"], cache["mean"], cache["inverse"]
+        )
         for key in shapes:
             split.sum_into(grads[key])
 
@@ -136,9 +205,12 @@ def norm(name: str, width: int, kind: str = "layer", split: Split = WHOLE, epsil
 
 
 def attention(name: str, heads: int, context: int) -> Layer:
-    """Causal self-attention. x: (rows, 3 * heads * d), queries, keys and values; y: (rows, heads * d).
+    """Causal self-attention.
 
-    Source: Vaswani et al., arXiv:1706.03762. Cost: backward computes the probabilities again, so they take no memory.
+    x: (rows, 3 * heads * d), queries, keys and values; y: (rows, heads * d).
+
+    Source: Vaswani et al., arXiv:1706.03762.
+    Cost: backward computes the probabilities again, so they take no memory.
     """
 
     @dims(2)
@@ -151,9 +223,13 @@ def attention(name: str, heads: int, context: int) -> Layer:
     @dims(2)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         x = cache["x"]
-        return ops.attention_backward_into(buffer(x.shape, dy), dy, cache["y"], cache["norms"], x, heads, cache.get("spans"))
+        return ops.attention_backward_into(
+            buffer(x.shape, dy), dy, cache["y"], cache["norms"], x, heads, cache.get("spans")
+        )
 
-    return supports_16_bits(Layer(name, {}, forward, backward, kind="attention", settings={"heads": heads}))
+    return supports_16_bits(
+        Layer(name, {}, forward, backward, kind="attention", settings={"heads": heads})
+    )
 
 
 def dropout(
@@ -165,11 +241,13 @@ def dropout(
     width: int | None = None,
     split: Split = WHOLE,
 ) -> Layer:
-    """In training, zero each element with probability `rate` and divide the others by 1 - rate; otherwise the identity.
+    """In training, zero each element with probability `rate` and divide the others by 1 - rate;
+    otherwise the identity.
 
-    Write dropout(0.1) or dropout("name", 0.1): `sequential` infers the size, and the run gives its seed. A layer of rows that
-    ranks split needs all arguments instead. Only the seed, the step, the layer's `number` and the element's position in the
-    global batch determine the mask, so it does not depend on how ranks split batch, sequence or layers.
+    Write dropout(0.1) or dropout("name", 0.1): `sequential` infers the size, and the run gives its
+    seed. A layer of rows that ranks split needs all arguments instead. Only the seed, the step, the
+    layer's `number` and the element's position in the global batch determine the mask, so it does
+    not depend on how ranks split batch, sequence or layers.
     Source: Srivastava et al., JMLR 15, 2014.
     """
     if rate is None and isinstance(name, (int, float, np.floating)):
@@ -181,25 +259,36 @@ def dropout(
     if seed is None and number is None and context is None and width is None:
         return lazy(name, lambda shape: (sample_dropout(name, rate, prod(shape)),))
     if number is None or context is None or width is None:
-        raise UsageError(f"layer {name!r}: expected all of seed, number, context and width, or none of them")
+        raise UsageError(
+            f"layer {name!r}: expected all of seed, number, context and width, or none of them"
+        )
     return _dropout(name, rate, cast(int, seed), number, context * width, split.place, 2)
 
 
 def sample_dropout(name: str, rate: float, size: int, seed: int = 0, number: int = 0) -> Layer:
-    """Return dropout for samples of `size` elements in any shape. `seeded` replaces its seed and number."""
+    """Return dropout for samples of `size` elements in any shape.
+
+    `seeded` replaces its seed and number.
+    """
     layer = _dropout(name, rate, seed, number, size, 0, 0)
     return layer._replace(kind="sample_dropout", settings={"rate": rate, "size": size})
 
 
 def seeded(layers: Sequence[Layer], seed: int) -> tuple[Layer, ...]:
-    """Return a whole model's layers, in which each `sample_dropout` draws its own masks from this seed."""
+    """Return a whole model's layers, in which each `sample_dropout` draws its own masks from this
+    seed.
+    """
     return tuple(
-        sample_dropout(layer.name, **layer.settings, seed=seed, number=i) if layer.kind == "sample_dropout" else layer
+        sample_dropout(layer.name, **layer.settings, seed=seed, number=i)
+        if layer.kind == "sample_dropout"
+        else layer
         for i, layer in enumerate(layers)
     )
 
 
-def _dropout(name: str, rate: float, seed: int, number: int, size: int, place: int, ndim: int) -> Layer:
+def _dropout(
+    name: str, rate: float, seed: int, number: int, size: int, place: int, ndim: int
+) -> Layer:
     random.check_seed(seed)
 
     @dims(ndim)
@@ -208,30 +297,39 @@ def _dropout(name: str, rate: float, seed: int, number: int, size: int, place: i
         if moment is None or rate == 0:
             return x
         key = random.sequence(seed, number, moment.step).generate_state(1, np.uint64)[0]
-        return ops.dropout_into(buffer(x.shape, x), x, key, moment.first * size + place * x.size, rate)
+        return ops.dropout_into(
+            buffer(x.shape, x), x, key, moment.first * size + place * x.size, rate
+        )
 
     return supports_16_bits(Layer(name, {}, drop, drop))
 
 
-def residual(name: str, *inner: Layer, shortcut: Sequence[Layer] = (), in_place: bool = False) -> tuple[Layer, ...]:
+def residual(
+    name: str, *inner: Layer, shortcut: Sequence[Layer] = (), in_place: bool = False
+) -> tuple[Layer, ...]:
     """y = shortcut(x) + inner(x), as a sequence of layers; without a shortcut y = x + inner(x).
 
-    shortcut: layers that give x the shape of inner(x), such as a 1x1 convolution. in_place: write the sums over their terms,
-    which saves memory. Then the last layer of `inner` must not keep its output, and the first layer of `shortcut`, or else of
-    `inner`, must return an input gradient in memory of its own.
+    shortcut: layers that give x the shape of inner(x), such as a 1x1 convolution. in_place: write
+    the sums over their terms, which saves memory. Then the last layer of `inner` must not keep its
+    output, and the first layer of `shortcut`, or else of `inner`, must return an input gradient in
+    memory of its own.
     """
     shortcut = (shortcut,) if isinstance(shortcut, Layer) else shortcut
 
     def add(x: Array, skipped: Array) -> Array:
         if x.shape != skipped.shape:
             raise ValueError(
-                f"residual {name!r}: expected a branch that gives {skipped.shape[1:]} like the shortcut, got {x.shape[1:]}; "
-                "give shortcut= a layer that changes the shape alike"
+                f"residual {name!r}: expected a branch that gives {skipped.shape[1:]} like the "
+                f"shortcut, got {x.shape[1:]}; give shortcut= a layer that changes the shape alike"
             )
         if namespace(x) is not np and x.dtype == skipped.dtype:
             x = contiguous(x)
             return ops.add_into(x if in_place else buffer(x.shape, x), x, contiguous(skipped))
-        return ops.fold_into(x, skipped, "sum") if in_place else namespace(x).add(x, skipped, out=buffer(x.shape, x))
+        return (
+            ops.fold_into(x, skipped, "sum")
+            if in_place
+            else namespace(x).add(x, skipped, out=buffer(x.shape, x))
+        )
 
     def keep(key: str) -> Pass:
         def kept(params: Params, cache: Cache, x: Array) -> Array:
@@ -251,10 +349,25 @@ def residual(name: str, *inner: Layer, shortcut: Sequence[Layer] = (), in_place:
     def plus(key: str) -> Pass:
         return lambda params, cache, x: add(x, cache[key])
 
-    # The cache holds the array that the current branch does not see. `switch` ends the shortcut and begins `inner`.
+    # The cache holds the array that the current branch does not see. `switch` ends the shortcut and
+    # begins `inner`.
     fork = Layer(f"{name}/fork", {}, keep("skipped"), plus("dskipped"), kind="fork")
-    switch = Layer(f"{name}/switch", {}, swap("skipped"), swap("dskipped"), shares_cache_with=fork.name, kind="switch")
-    join = Layer(f"{name}/join", {}, plus("skipped"), keep("dskipped"), shares_cache_with=fork.name, kind="join")
+    switch = Layer(
+        f"{name}/switch",
+        {},
+        swap("skipped"),
+        swap("dskipped"),
+        shares_cache_with=fork.name,
+        kind="switch",
+    )
+    join = Layer(
+        f"{name}/join",
+        {},
+        plus("skipped"),
+        keep("dskipped"),
+        shares_cache_with=fork.name,
+        kind="join",
+    )
     for layer in (fork, switch, join):
         supports_16_bits(layer)
     return (fork, *shortcut, switch, *inner, join) if shortcut else (fork, *inner, join)

@@ -1,4 +1,5 @@
-"""Shape inference: one sample of zeros passes through the layers, and each lazy layer is built for the shape that reaches it.
+"""Shape inference: one sample of zeros passes through the layers, and each lazy layer is built for
+the shape that reaches it.
 
 So layers need no rule for their output's shape, and a user's own layers work too.
 """
@@ -19,11 +20,13 @@ from hpcai.ops.signature import described
 
 def inferred(parts: Sequence[Layer], inputs: tuple[int, ...] | None) -> list[Layer]:
     """Return the layers with all sizes, for samples of shape `inputs`. Raises: UsageError."""
-    if not isinstance(inputs, (tuple, list)) or not all(isinstance(n, (int, np.integer)) and n > 0 for n in inputs):
+    if not isinstance(inputs, (tuple, list)) or not all(
+        isinstance(n, (int, np.integer)) and n > 0 for n in inputs
+    ):
         name = next(layer.name for layer in parts if layer.build)
         raise UsageError(
-            f"expected the shape of a sample, from which layer {name!r} gets its sizes, got {described(inputs)}; "
-            "write nn.sequential(..., inputs=data.shape)"
+            f"expected the shape of a sample, from which layer {name!r} gets its sizes, got "
+            f"{described(inputs)}; write nn.sequential(..., inputs=data.shape)"
         )
     x = np.zeros((1, *inputs), np.int64 if parts[0].kind == "embedding" else np.float32)
     waiting = [*reversed(parts)]
@@ -34,7 +37,9 @@ def inferred(parts: Sequence[Layer], inputs: tuple[int, ...] | None) -> list[Lay
         if layer.build:
             waiting += reversed(layer.build(x.shape))
         else:
-            x = _output(layer, caches.setdefault(layer.shares_cache_with or layer.name, {"moment": None}), x)
+            x = _output(
+                layer, caches.setdefault(layer.shares_cache_with or layer.name, {"moment": None}), x
+            )
             built.append(layer)
     return built
 
@@ -46,18 +51,30 @@ def _output(layer: Layer, cache: Cache, x: Array) -> Array:
         with np.errstate(all="ignore"):
             y = forward_with_zeros(layer, cache, x)
     except (TypeError, ValueError, LookupError, MemoryError) as error:
-        advice = "; put nn.flatten() or nn.global_avg_pool() before it" if layer.kind == "linear" and x.ndim > 2 else ""
+        advice = (
+            "; put nn.flatten() or nn.global_avg_pool() before it"
+            if layer.kind == "linear" and x.ndim > 2
+            else ""
+        )
         raise UsageError(f"{problem}: {' '.join(str(error).split())}{advice}") from error
     if not y.size:
-        raise UsageError(f"{problem}: its output would be empty, {y.shape[1:]}; pool less, or use larger images")
+        raise UsageError(
+            f"{problem}: its output would be empty, {y.shape[1:]}; pool less, or use larger images"
+        )
     return np.zeros(y.shape, y.dtype)
 
 
 def forward_with_zeros(layer: Layer, cache: Cache, x: Array) -> Array:
-    """Run the layer with zeros as parameters. A user's layer that refuses numpy's arrays may be written for cupy's."""
+    """Run the layer with zeros as parameters.
+
+    A user's layer that refuses numpy's arrays may be written for cupy's.
+    """
 
     def run(xp: Any) -> Array:
-        zeros = {key: xp.zeros(parameter.shape, np.float32) for key, parameter in layer.parameters.items()}
+        zeros = {
+            key: xp.zeros(parameter.shape, np.float32)
+            for key, parameter in layer.parameters.items()
+        }
         return layer.forward(zeros, cache, xp.asarray(x))
 
     try:

@@ -1,7 +1,7 @@
 """Models of sparse samples, whose x is (b, longest row) cells (see ops/reference/sparse.py).
 
-They return two scores, 0 and z, so that softmax cross-entropy gives the logistic loss of z. Their gradients are dense; the
-strategy `hogwild` makes its own sparse steps.
+They return two scores, 0 and z, so that softmax cross-entropy gives the logistic loss of z. Their
+gradients are dense; the strategy `hogwild` makes its own sparse steps.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ TABLES = ("weight", "factors")
 
 
 def logistic(features: int, outputs: int, loss: Loss) -> Model:
-    """Return logistic regression for two classes: z = w x + b. Raises: UsageError for another number of outputs."""
+    """Return logistic regression for two classes: z = w x + b.
+
+    Raises: UsageError for another number of outputs.
+    """
     _require_two("logistic", outputs)
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
@@ -30,14 +33,21 @@ def logistic(features: int, outputs: int, loss: Loss) -> Model:
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
         _linear_gradients(grads, cache, dy)
 
-    parameters = {"weight": Parameter((features,), 0.0, "constant"), "bias": Parameter((1,), 0.0, "constant")}
-    return sequential("logistic", Layer("linear1", parameters, forward, _no_input, gradients), loss=loss)
+    parameters = {
+        "weight": Parameter((features,), 0.0, "constant"),
+        "bias": Parameter((1,), 0.0, "constant"),
+    }
+    return sequential(
+        "logistic", Layer("linear1", parameters, forward, _no_input, gradients), loss=loss
+    )
 
 
 def fm(features: int, outputs: int, loss: Loss, factors: int = 8) -> Model:
-    """Return a factorization machine for two classes: z = w x + b + the sum over pairs of features of (v_i v_j) x_i x_j.
+    """Return a factorization machine for two classes: z = w x + b + the sum over pairs of features
+    of (v_i v_j) x_i x_j.
 
-    factors: the length of a feature's vector v. Raises: UsageError for another number of outputs.
+    factors: the length of a feature's vector v.
+    Raises: UsageError for another number of outputs.
     Source: Rendle, ICDM 2010.
     """
     _require_two("fm", outputs)
@@ -54,7 +64,9 @@ def fm(features: int, outputs: int, loss: Loss, factors: int = 8) -> Model:
         index, values = cache["x"]
         change = (dy[:, 1, None] * values)[..., None] * (cache["sums"][:, None] - cache["parts"])
         for k in range(factors):
-            grads["factors"][:, k] = np.bincount(index.reshape(-1), change[..., k].reshape(-1), features)
+            grads["factors"][:, k] = np.bincount(
+                index.reshape(-1), change[..., k].reshape(-1), features
+            )
 
     parameters = {
         "weight": Parameter((features,), 0.0, "constant"),
@@ -76,7 +88,9 @@ def _scores(z: Array) -> Array:
 
 def _linear_gradients(grads: Params, cache: Cache, dy: Array) -> None:
     index, values = cache["x"]
-    grads["weight"][...] = np.bincount(index.reshape(-1), (dy[:, 1, None] * values).reshape(-1), len(grads["weight"]))
+    grads["weight"][...] = np.bincount(
+        index.reshape(-1), (dy[:, 1, None] * values).reshape(-1), len(grads["weight"])
+    )
     grads["bias"][...] = dy[:, 1].sum()
 
 

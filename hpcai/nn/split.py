@@ -1,6 +1,7 @@
 """A layer's view of tensor parallelism: its part, and the operations that combine the parts.
 
-hpcai/nn does not use communicators: parallel/tensor.py makes a Split from one. WHOLE is the Split of a layer on a single rank.
+hpcai/nn does not use communicators: parallel/tensor.py makes a Split from one. WHOLE is the Split
+of a layer on a single rank.
 """
 
 from __future__ import annotations
@@ -14,9 +15,10 @@ from hpcai.core.xp import Array
 class Split(NamedTuple):
     """This rank has part `place` of `parts`.
 
-    Between tensor-parallel layers each rank has 1/parts of the rows. `gather(name)` returns the layers that collect all rows
-    before a product whose columns are split. `scatter(name)` returns the layers that sum the parts of a product and leave each
-    rank its rows. sum_into(x) and max_into(x) reduce a small array over the parts, in place, and return the array.
+    Between tensor-parallel layers each rank has 1/parts of the rows. `gather(name)` returns the
+    layers that collect all rows before a product whose columns are split. `scatter(name)` returns
+    the layers that sum the parts of a product and leave each rank its rows. sum_into(x) and
+    max_into(x) reduce a small array over the parts, in place, and return the array.
     """
 
     place: int

@@ -1,10 +1,12 @@
 """The table of the models that --model names.
 
-A row's `make(inputs, outputs, loss, split, seed, **values)` returns a Model for samples of shape `inputs`, which is (features,)
-for sparse samples. If tensor-parallel ranks can split the model, `make` returns the part that `split` describes.
+A row's `make(inputs, outputs, loss, split, seed, **values)` returns a Model for samples of shape
+`inputs`, which is (features,) for sparse samples. If tensor-parallel ranks can split the model,
+`make` returns the part that `split` describes.
 
-A new model needs its function and a row here; a new option also needs its field in train/options/options.py. Checkpoints, --help
-and structured pruning read the row. Export and quantization read the model's layers.
+A new model needs its function and a row here; a new option also needs its field in
+train/options/options.py. Checkpoints, --help and structured pruning read the row. Export and
+quantization read the model's layers.
 """
 
 from __future__ import annotations
@@ -26,7 +28,9 @@ def _softmax(inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int) 
     return models.softmax(inputs, outputs, loss)
 
 
-def _mlp(inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int, hidden: Any, activation: str) -> Model:
+def _mlp(
+    inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int, hidden: Any, activation: str
+) -> Model:
     return models.mlp(inputs, outputs, loss, hidden, activation)
 
 
@@ -43,7 +47,9 @@ def _cnn(
     return models.cnn(inputs, outputs, loss, channels, hidden_width or 128, image_channels)
 
 
-def _resnet(inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int, **values: Any) -> Model:
+def _resnet(
+    inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int, **values: Any
+) -> Model:
     return models.with_seed(residual_net.resnet(inputs, outputs, loss, **values), seed)
 
 
@@ -51,7 +57,9 @@ def _gpt(inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int, **va
     return gpt.gpt(Transformer.from_settings("gpt", values, outputs), seed, split)
 
 
-def _llama(inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int, **values: Any) -> Model:
+def _llama(
+    inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int, **values: Any
+) -> Model:
     return llama.llama(Transformer.from_settings("llama", values, outputs), seed, split)
 
 
@@ -67,7 +75,12 @@ _ON_CPU = {"device": because("cpu", "sparse layers have no GPU kernels")}
 
 MODELS = {
     "softmax": Choice("logistic or linear regression", _softmax),
-    "mlp": Choice("a sequence of hidden layers", _mlp, {"hidden": (512, 256), "activation": "relu"}, sizes=("hidden",)),
+    "mlp": Choice(
+        "a sequence of hidden layers",
+        _mlp,
+        {"hidden": (512, 256), "activation": "relu"},
+        sizes=("hidden",),
+    ),
     "cnn": Choice(
         "convolutions and pooling, for images",
         _cnn,
@@ -85,7 +98,11 @@ MODELS = {
     "gpt": Choice(
         "a byte-level language model, for text",
         _gpt,
-        {name: default for name, default in gpt.Shape._field_defaults.items() if name not in ("tokens", "positions")}
+        {
+            name: default
+            for name, default in gpt.Shape._field_defaults.items()
+            if name not in ("tokens", "positions")
+        }
         | {"architecture": None},
         source="Radford et al. 2019",
         sizes=("layers", "heads", "head_width", "hidden_width"),
@@ -93,10 +110,16 @@ MODELS = {
     "llama": Choice(
         "a language model of the Llama type, for text",
         _llama,
-        {name: default for name, default in llama.LlamaShape._field_defaults.items() if name != "tokens"},
+        {
+            name: default
+            for name, default in llama.LlamaShape._field_defaults.items()
+            if name != "tokens"
+        },
         source="Touvron et al., arXiv:2302.13971",
     ),
-    "logistic": Choice("logistic regression on sparse samples of two classes", _logistic, requires=_ON_CPU),
+    "logistic": Choice(
+        "logistic regression on sparse samples of two classes", _logistic, requires=_ON_CPU
+    ),
     "fm": Choice(
         "a factorization machine on sparse samples of two classes",
         _fm,
@@ -122,13 +145,18 @@ class ModelSpec(NamedTuple):
 
     @classmethod
     def from_options(cls, options: Any) -> ModelSpec:
-        """Return the model that `options.model` names. options: has the seed, and the model's options as attributes."""
+        """Return the model that `options.model` names.
+
+        options: has the seed, and the model's options as attributes.
+        """
         given = {name: getattr(options, name, None) for name in MODELS[options.model].options}
         return cls.from_settings(options.model, given, options.seed)
 
     @classmethod
     def from_settings(cls, name: str, given: Mapping[str, Any], seed: int = 0) -> ModelSpec:
-        """Return a model with the given options. The row has the defaults of those that are None, or missing in old manifests.
+        """Return a model with the given options.
+
+        The row has the defaults of those that are None, or missing in old manifests.
 
         >>> ModelSpec.from_settings("mlp", {"hidden": [8], "width": 3}).settings
         {'hidden': (8,), 'activation': 'relu'}
@@ -151,21 +179,29 @@ class ModelSpec(NamedTuple):
         return self.name in SPARSE
 
     def transformer(self, tokens: int = BYTE_TOKENS) -> Transformer:
-        """Return the description of a language model with a vocabulary of this size. Raises: UsageError."""
+        """Return the description of a language model with a vocabulary of this size.
+
+        Raises: UsageError.
+        """
         assert self.is_language, self.name
         return Transformer.from_settings(cast(Family, self.name), self.settings, tokens)
 
     def build(self, inputs: Inputs, classes: int, split: Split = WHOLE, targets: int = 1) -> Model:
-        """Return the model for samples of shape `inputs` and `classes` classes (0: regression of `targets` numbers).
+        """Return the model for samples of shape `inputs` and `classes` classes (0: regression of
+        `targets` numbers).
 
         Raises: UsageError.
         """
         loss = models.default_loss(classes)
-        model: Model = MODELS[self.name].make(inputs, classes or targets, loss, split, self.seed, **self.settings)
+        model: Model = MODELS[self.name].make(
+            inputs, classes or targets, loss, split, self.seed, **self.settings
+        )
         return model
 
 
-def build(options: Any, inputs: Inputs, classes: int, split: Split = WHOLE, targets: int = 1) -> Model:
+def build(
+    options: Any, inputs: Inputs, classes: int, split: Split = WHOLE, targets: int = 1
+) -> Model:
     """Return the model that `options.model` names; see ModelSpec. Raises: UsageError."""
     return ModelSpec.from_options(options).build(inputs, classes, split, targets)
 

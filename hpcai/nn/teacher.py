@@ -1,4 +1,5 @@
-"""Distillation: a model learns from the labels and from the probabilities of a larger model, its teacher.
+"""Distillation: a model learns from the labels and from the probabilities of a larger model, its
+teacher.
 
 Source: Hinton, Vinyals & Dean, arXiv:1503.02531.
 """
@@ -12,13 +13,16 @@ from hpcai.nn.losses import Loss
 
 
 def taught(loss: Loss, scores: Callable[[Array], Array], temperature: float, weight: float) -> Loss:
-    """Return the loss of a student: (1 - weight) * loss + weight * T^2 * KL(softmax(t / T), softmax(y / T)) for each row.
+    """Return the loss of a student: (1 - weight) * loss + weight * T^2 * KL(softmax(t / T),
+    softmax(y / T)) for each row.
 
-    Args:   loss: of y, (rows, classes), and labels; evaluation uses only this loss.
-            scores: returns the teacher's t, (rows, classes), for the samples x.
-            temperature: T, above 0. A higher T gives more weight to the classes that the teacher finds unlikely.
-            weight: of the teacher, from 0 to 1.
-    Cost:   the teacher's forward pass in each step, and four arrays as large as y.
+    Args:
+        loss: of y, (rows, classes), and labels; evaluation uses only this loss.
+        scores: returns the teacher's t, (rows, classes), for the samples x.
+        temperature: T, above 0. A higher T gives more weight to the classes that the teacher finds
+            unlikely.
+        weight: of the teacher, from 0 to 1.
+    Cost: the teacher's forward pass in each step, and four arrays as large as y.
     """
 
     def evaluate(dy: Array, y: Array, x: Array, target: Array, scale: float) -> tuple[float, int]:

@@ -1,6 +1,8 @@
-"""TF32 in a model's products on a GPU: tensor cores round f32 factors to 10 bits of mantissa, and sum in f32.
+"""TF32 in a model's products on a GPU: tensor cores round f32 factors to 10 bits of mantissa, and
+sum in f32.
 
-The choice holds only while a layer computes. So codecs, optimizers and the user's program keep their f32 products.
+The choice holds only while a layer computes. So codecs, optimizers and the user's program keep
+their f32 products.
 """
 
 from __future__ import annotations

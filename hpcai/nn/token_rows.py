@@ -1,6 +1,8 @@
-"""A frozen embedding and head in which the rows of a few tokens are trained, as with PEFT's `trainable_token_indices`.
+"""A frozen embedding and head in which the rows of a few tokens are trained, as with PEFT's
+`trainable_token_indices`.
 
-The parameter is what training adds to these rows, (tokens, width). It begins as 0, and each tensor-parallel rank has all of it.
+The parameter is what training adds to these rows, (tokens, width). It begins as 0, and each
+tensor-parallel rank has all of it.
 """
 
 from __future__ import annotations
@@ -24,7 +26,10 @@ def has_token_rows(layer: Layer) -> bool:
 
 
 def with_trained_rows(layer: Layer, frozen: Params, tokens: Sequence[int], split: Split) -> Layer:
-    """Return an embedding or a head whose only parameter is the change of these tokens' rows. A tied head stays tied."""
+    """Return an embedding or a head whose only parameter is the change of these tokens' rows.
+
+    A tied head stays tied.
+    """
     matrix = layer.parameters["token"]
     vocabulary, width = matrix.whole or matrix.shape
     convert = _embedding if layer.kind == "embedding" else _head
@@ -40,9 +45,12 @@ def _embedding(layer: Layer, frozen: Params, tokens: Array, vocabulary: int, spl
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         y = layer.forward(frozen, cache, x)
-        cache["trained"] = row_of[x.reshape(-1)]  # -1 is in no table, so it gives zeros and gets no gradient
+        # -1 is in no table, so it gives zeros and gets no gradient
+        cache["trained"] = row_of[x.reshape(-1)]
         if split.place == 0:  # the next layer sums the outputs of the ranks
-            ops.fold_into(y, ops.embed_into(buffer(y.shape, y), cache["trained"], params[ROWS]), "sum")
+            ops.fold_into(
+                y, ops.embed_into(buffer(y.shape, y), cache["trained"], params[ROWS]), "sum"
+            )
         return y
 
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
@@ -58,7 +66,9 @@ def _head(layer: Layer, frozen: Params, tokens: Array, vocabulary: int, split: S
     own, columns = (to_library(x, namespace(frozen.get("token"))) for x in (own, columns))
 
     def scored(cache: Cache) -> Array | slice:
-        """Return the positions that get logits: in packed windows on a CPU only those with a target."""
+        """Return the positions that get logits: in packed windows on a CPU only those with a
+        target.
+        """
         return cache["packing"].counted if "packing" in cache else slice(None)
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:

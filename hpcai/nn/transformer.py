@@ -1,7 +1,8 @@
-"""The description of a transformer: what the builders, the decoder, the importers and the exporters know about a gpt or a llama.
+"""The description of a transformer: what the builders, the decoder, the importers and the exporters
+know about a gpt or a llama.
 
-`Transformer.from_settings` reads the options of hpcai.train, which a manifest stores under the same names. The modules in
-checkpoint/pretrained/ convert from and to the config.json of transformers.
+`Transformer.from_settings` reads the options of hpcai.train, which a manifest stores under the same
+names. The modules in checkpoint/pretrained/ convert from and to the config.json of transformers.
 """
 
 from __future__ import annotations
@@ -17,7 +18,10 @@ from hpcai.errors import UsageError
 from hpcai.nn.rotary import RopeSettings, rotary
 
 Family = Literal["gpt", "llama"]
-"""gpt: learned positions, biases everywhere, a hidden layer with GELU. llama: rotary positions and a gated hidden layer."""
+"""gpt: learned positions, biases everywhere, a hidden layer with GELU.
+
+llama: rotary positions and a gated hidden layer.
+"""
 
 BYTE_TOKENS = 256
 """The vocabulary of a model without a tokenizer."""
@@ -25,23 +29,33 @@ BYTE_TOKENS = 256
 PRODUCTS = ("qkv", "out", "up", "down")
 """The matrices of a block."""
 
-_EXPECTED = {int: "an integer from 0", float: "a number from 0", bool: "true or false", list: "a list", dict: "an object"}
+_EXPECTED = {
+    int: "an integer from 0",
+    float: "a number from 0",
+    bool: "true or false",
+    list: "a list",
+    dict: "an object",
+}
 
 
 class Architecture(NamedTuple):
-    """The settings in which transformers differ besides their sizes. --architecture gives them as a JSON object.
+    """The settings in which transformers differ besides their sizes. --architecture gives them as a
+    JSON object.
 
-    positions: the longest sequence in generation (0: the context of training). A gpt has no other setting.
+    positions: the longest sequence in generation (0: the context of training). A gpt has no other
+    setting.
     epsilon: of the norms.
     rope: see rotary.py.
-    window: the keys that a query sees (0: all), in all blocks but `full_blocks`, which count from 1.
+    window: the keys that a query sees (0: all), in all blocks but `full_blocks`, which count from
+    1.
     window_rope: replaces `rope` in blocks with a window.
     biases: the products that have one, of qkv, out, up and down.
     head_norm: queries and keys are normalized.
     post_norms: each branch ends with a norm.
     norm_offset: is added to the norms' weights.
     gelu: the gate is GELU's approximation by tanh, not SiLU.
-    embedding_scale, score_scale: factors of embeddings, and of attention's logits besides 1 / sqrt(head width).
+    embedding_scale, score_scale: factors of embeddings, and of attention's logits besides 1 /
+    sqrt(head width).
     score_cap, logit_cap: soft limits of attention's logits and of the output (0: none).
     """
 
@@ -69,7 +83,10 @@ class Architecture(NamedTuple):
     @classmethod
     def from_settings(cls, settings: Mapping[str, Any]) -> Architecture:
         """Return these settings, which are checked JSON values."""
-        fields: dict[str, Any] = {name: tuple(value) if isinstance(value, list) else value for name, value in settings.items()}
+        fields: dict[str, Any] = {
+            name: tuple(value) if isinstance(value, list) else value
+            for name, value in settings.items()
+        }
         return cls(**fields)
 
     def to_json(self) -> str | None:
@@ -83,11 +100,15 @@ class Architecture(NamedTuple):
 
     def changed(self) -> list[str]:
         """Return the names of the settings that differ from their defaults."""
-        return [name for name, default in self._field_defaults.items() if getattr(self, name) != default]
+        return [
+            name for name, default in self._field_defaults.items() if getattr(self, name) != default
+        ]
 
 
 def merged_architecture(stored: str | None, given: str) -> str | None:
-    """Return an --architecture with the given settings in place of the stored ones. Raises: UsageError.
+    """Return an --architecture with the given settings in place of the stored ones.
+
+    Raises: UsageError.
 
     A run resumes only with the same text, so the stored text is kept unless a setting changes.
     """
@@ -103,18 +124,25 @@ def _parse(text: str | None) -> dict[str, Any]:
     except (ValueError, RecursionError):
         settings = None
     if not isinstance(settings, dict):
-        raise UsageError(f'--architecture: expected a JSON object such as {{"window": 64}}, got {(text or "")[:80]!r}')
+        raise UsageError(
+            '--architecture: expected a JSON object such as {"window": 64}, got '
+            f"{(text or '')[:80]!r}"
+        )
     for name, value in settings.items():
         _check_setting(name, value)
     for name in settings.get("biases", ()):
         if name not in PRODUCTS:
-            raise UsageError(f"--architecture: expected biases of qkv, out, up and down, got {name!r}")
+            raise UsageError(
+                f"--architecture: expected biases of qkv, out, up and down, got {name!r}"
+            )
     return settings
 
 
 def _check_setting(name: str, value: Any) -> None:
     if name not in Architecture._fields:
-        raise UsageError(f"--architecture: expected settings of {', '.join(Architecture._fields)}, got {name!r}")
+        raise UsageError(
+            f"--architecture: expected settings of {', '.join(Architecture._fields)}, got {name!r}"
+        )
     default = Architecture._field_defaults[name]
     kind = list if isinstance(default, tuple) else type(default)
     has_type = type(value) is kind or (kind is float and type(value) is int)
@@ -124,7 +152,9 @@ def _check_setting(name: str, value: Any) -> None:
 
 @dataclass(frozen=True, kw_only=True)
 class Transformer:
-    """A decoder-only transformer, with all sizes filled in. Raises: UsageError for sizes that do not fit together.
+    """A decoder-only transformer, with all sizes filled in.
+
+    Raises: UsageError for sizes that do not fit together.
 
     kv_heads: heads of keys and values; a gpt has one for each head.
     head_width: of each head's queries, keys and values.
@@ -151,29 +181,45 @@ class Transformer:
     architecture: Architecture = dataclasses.field(default_factory=Architecture)
 
     def __post_init__(self) -> None:
-        _require_positive(layers=self.layers, width=self.width, heads=self.heads, context=self.context)
+        _require_positive(
+            layers=self.layers, width=self.width, heads=self.heads, context=self.context
+        )
         if not 0 <= self.dropout < 1:
             raise UsageError(f"--dropout must be from 0 to below 1, got {self.dropout}")
         if self.heads % self.kv_heads:
-            raise UsageError(f"expected --kv-heads that divide --heads {self.heads}, got {self.kv_heads}")
+            raise UsageError(
+                f"expected --kv-heads that divide --heads {self.heads}, got {self.kv_heads}"
+            )
         if self.family == "gpt" and self.context > (positions := self.architecture.positions) > 0:
-            raise UsageError(f"expected a --context of at most {positions}, the model's positions, got {self.context}")
+            raise UsageError(
+                f"expected a --context of at most {positions}, the model's positions, got "
+                f"{self.context}"
+            )
 
     @classmethod
-    def from_settings(cls, family: Family, settings: Mapping[str, Any], tokens: int = BYTE_TOKENS) -> Transformer:
+    def from_settings(
+        cls, family: Family, settings: Mapping[str, Any], tokens: int = BYTE_TOKENS
+    ) -> Transformer:
         """Return the transformer with these options of hpcai.train. Raises: UsageError.
 
-        settings: has layers, width, heads and context. Others may be missing or None, and then follow from these.
+        settings: has layers, width, heads and context. Others may be missing or None, and then
+        follow from these.
         """
         width = settings["width"]
         heads = settings["heads"]
         _require_positive(width=width, heads=heads)
         if width % heads and settings.get("head_width") is None:
-            raise UsageError(f"--width {width} is not divisible by --heads {heads}; {_near_divisors(width, heads)}")
+            raise UsageError(
+                f"--width {width} is not divisible by --heads {heads}; "
+                f"{_near_divisors(width, heads)}"
+            )
         text = settings.get("architecture")
         architecture = Architecture.from_json(text)
         if family == "gpt" and set(architecture.changed()) - {"positions"}:
-            raise UsageError(f"--architecture: expected only positions for --model gpt, got {text}; take --model llama")
+            raise UsageError(
+                f"--architecture: expected only positions for --model gpt, got {text}; take "
+                "--model llama"
+            )
         return cls(
             family=family,
             layers=settings["layers"],
@@ -212,11 +258,17 @@ class Transformer:
         return dataclasses.replace(self, context=context, architecture=architecture)
 
     def tp_sizes(self) -> list[int]:
-        """Return the numbers of tensor-parallel ranks that can share the model, given a suitable context, in rising order."""
+        """Return the numbers of tensor-parallel ranks that can share the model, given a suitable
+        context, in rising order.
+        """
         if self.family == "llama":
             return [*range(1, self._max_llama_tp + 1)]
         largest = min(self.heads, self.tokens, self.max_positions)
-        return [tp for tp in range(1, largest + 1) if self.heads % tp == 0 and self.hidden_width % tp == 0]
+        return [
+            tp
+            for tp in range(1, largest + 1)
+            if self.heads % tp == 0 and self.hidden_width % tp == 0
+        ]
 
     def check(self, tp: int = 1) -> None:
         """Raise UsageError if the model cannot be built, split among `tp` tensor-parallel ranks."""
@@ -231,10 +283,18 @@ class Transformer:
 
     def _check_gpt(self, tp: int) -> None:
         if self.tokens < tp:
-            raise UsageError(f"expected at most tp={self.tokens}, the size of the vocabulary, got tp={tp}")
-        for flag, size in (("--heads", self.heads), ("--hidden-width", self.hidden_width), ("--context", self.context)):
+            raise UsageError(
+                f"expected at most tp={self.tokens}, the size of the vocabulary, got tp={tp}"
+            )
+        for flag, size in (
+            ("--heads", self.heads),
+            ("--hidden-width", self.hidden_width),
+            ("--context", self.context),
+        ):
             if size % tp:
-                raise UsageError(f"{flag} {size} is not divisible by tp={tp}; {_near_divisors(size, tp)}")
+                raise UsageError(
+                    f"{flag} {size} is not divisible by tp={tp}; {_near_divisors(size, tp)}"
+                )
 
     def _check_llama(self, tp: int) -> None:
         rotary(self.architecture.rope, self.head_width)
@@ -242,11 +302,14 @@ class Transformer:
             rotary(self.architecture.window_rope, self.head_width)
         if tp > self._max_llama_tp:
             raise UsageError(
-                f"expected at most tp={self._max_llama_tp}, since each rank needs a key-value head of its own, got tp={tp}; "
-                "give the other ranks to pp or dp in --mesh"
+                f"expected at most tp={self._max_llama_tp}, since each rank needs a key-value "
+                f"head of its own, got tp={tp}; give the other ranks to pp or dp in --mesh"
             )
         if self.context % tp:
-            raise UsageError(f"--context {self.context} is not divisible by tp={tp}; take {self.context + -self.context % tp}")
+            raise UsageError(
+                f"--context {self.context} is not divisible by tp={tp}; take "
+                f"{self.context + -self.context % tp}"
+            )
 
 
 def _require_positive(**sizes: int) -> None:

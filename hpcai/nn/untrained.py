@@ -1,4 +1,6 @@
-"""A model's untrained state: arrays that it computes with besides its parameters, such as a PyTorch module's buffers."""
+"""A model's untrained state: arrays that it computes with besides its parameters, such as a PyTorch
+module's buffers.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,8 @@ SETTING = "untrained"
 """The key of a `StateAccess` in a layer's settings."""
 
 SERIALIZED = ":serialized"
-"""Ends the name of a value that is no plain array, such as a sparse tensor. Its array holds bytes."""
+"""Ends the name of a value that is no plain array, such as a sparse tensor. Its array holds bytes.
+"""
 
 LOSS = "loss"
 """Begins the names of the state of a model's loss."""
@@ -28,8 +31,9 @@ class StateAccess(NamedTuple):
     """The functions by which hpcai reaches state that another library holds.
 
     names(): of all values, also of those that are not set yet.
-    read(names): returns those of these values that are set. The arrays may share memory with the model.
-    write(arrays): copies these values into the model; their shapes may differ from the present ones.
+    read(names): returns those of these values that are set. The arrays may share memory with the
+    model. write(arrays): copies these values into the model; their shapes may differ from the
+    present ones.
     versions(): returns a mark for each value, which changes when the library writes the value.
     transient(): the names of the values that the library leaves out of a model's own files.
     """
@@ -45,7 +49,10 @@ NO_STATE = StateAccess(list, lambda names: {}, lambda arrays: None, dict)
 
 
 class ParametersWithState(dict[str, Array]):
-    """Trained parameters by name. untrained: the model's other state by name, such as a PyTorch module's buffers."""
+    """Trained parameters by name.
+
+    untrained: the model's other state by name, such as a PyTorch module's buffers.
+    """
 
     def __init__(self, trained: Mapping[str, Array], untrained: Mapping[str, Array]):
         super().__init__(trained)
@@ -53,9 +60,14 @@ class ParametersWithState(dict[str, Array]):
 
 
 def for_file(parameters: Mapping[str, Array]) -> dict[str, Array]:
-    """Return the parameters, and the untrained state if they bring any along, by their names in a file."""
+    """Return the parameters, and the untrained state if they bring any along, by their names in a
+    file.
+    """
     state = parameters.untrained if isinstance(parameters, ParametersWithState) else {}
-    return {**parameters, **{f"{IN_FILES}{name}": _storable(array) for name, array in state.items()}}
+    return {
+        **parameters,
+        **{f"{IN_FILES}{name}": _storable(array) for name, array in state.items()},
+    }
 
 
 def _storable(array: Array) -> Array:
@@ -66,11 +78,15 @@ def _storable(array: Array) -> Array:
 
 
 def separate(arrays: Mapping[str, Array]) -> tuple[dict[str, Array], dict[str, Array]]:
-    """Return the trained parameters and the untrained state of `ParametersWithState`, or of the arrays of a file."""
+    """Return the trained parameters and the untrained state of `ParametersWithState`, or of the
+    arrays of a file.
+    """
     if isinstance(arrays, ParametersWithState):
         return dict(arrays), arrays.untrained
     trained = {name: array for name, array in arrays.items() if not name.startswith(IN_FILES)}
-    return trained, {name.removeprefix(IN_FILES): array for name, array in arrays.items() if name not in trained}
+    return trained, {
+        name.removeprefix(IN_FILES): array for name, array in arrays.items() if name not in trained
+    }
 
 
 def access_of(model: Model) -> StateAccess:
@@ -85,14 +101,18 @@ def fits(name: str, first: Array, second: Array) -> bool:
 
 
 def own_settings(access: StateAccess, stored: Mapping[str, Array]) -> list[str]:
-    """Return the names of the values that a model keeps although the weights that it takes have others.
+    """Return the names of the values that a model keeps although the weights that it takes have
+    others.
 
-    Its program has built them otherwise: a mask for a longer context has another shape, a table for another base is transient.
+    Its program has built them otherwise: a mask for a longer context has another shape, a table for
+    another base is transient.
     """
     transient = access.transient()
     kept = []
     for name, own in access.read(stored).items():
-        if not fits(name, own, stored[name]) or (name in transient and not np.array_equal(own, stored[name])):
+        if not fits(name, own, stored[name]) or (
+            name in transient and not np.array_equal(own, stored[name])
+        ):
             kept.append(name)
     return kept
 
@@ -114,11 +134,20 @@ def preserved(access: StateAccess) -> Iterator[None]:
 
 @contextlib.contextmanager
 def substituted(access: StateAccess, values: Mapping[str, Array]) -> Iterator[None]:
-    """Within this context the model has these values. No value shrinks: a cache may have grown, and its owner knows its size."""
+    """Within this context the model has these values.
+
+    No value shrinks: a cache may have grown, and its owner knows its size.
+    """
 
     def write(arrays: Mapping[str, Array]) -> None:
-        sizes = {name: array.size for name, array in access.read(arrays).items() if not name.endswith(SERIALIZED)}
-        access.write({name: array for name, array in arrays.items() if array.size >= sizes.get(name, 0)})
+        sizes = {
+            name: array.size
+            for name, array in access.read(arrays).items()
+            if not name.endswith(SERIALIZED)
+        }
+        access.write(
+            {name: array for name, array in arrays.items() if array.size >= sizes.get(name, 0)}
+        )
 
     before = copied(access, values)
     write(values)

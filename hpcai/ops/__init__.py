@@ -1,13 +1,16 @@
-"""Numerical operations. Each has a short reference in numpy (reference/) and a fast implementation for CPUs.
+"""Numerical operations.
 
-Operations of collectives and codecs are C++ (native.py, blocks.py, integers.py). The operations that dominate a transformer's
-time are C++ (attention.py, rows.py, packed.py, generation.py) or BLAS (products.py), and so are convolutions (images.py) and
-steps on sparse samples (sparse.py). The other operations of `nn` and `optim` are loops (fused.py, sequence.py, gated.py)
-that run in C++ for f32 and in Numba for f64 (jit.py), or numpy where that is as fast (products.py). On a GPU an operation runs
-its CUDA kernel if it has one (gpu/), else its reference.
+Each has a short reference in numpy (reference/) and a fast implementation for CPUs.
 
-To add an operation, write its reference, and in one of `_MODULES` a function `NAME_into` that declares its arguments with
-`signature.takes`. `ops.NAME_into` finds that function at its first use.
+Operations of collectives and codecs are C++ (native.py, blocks.py, integers.py). The operations
+that dominate a transformer's time are C++ (attention.py, rows.py, packed.py, generation.py) or BLAS
+(products.py), and so are convolutions (images.py) and steps on sparse samples (sparse.py). The
+other operations of `nn` and `optim` are loops (fused.py, sequence.py, gated.py) that run in C++ for
+f32 and in Numba for f64 (jit.py), or numpy where that is as fast (products.py). On a GPU an
+operation runs its CUDA kernel if it has one (gpu/), else its reference.
+
+To add an operation, write its reference, and in one of `_MODULES` a function `NAME_into` that
+declares its arguments with `signature.takes`. `ops.NAME_into` finds that function at its first use.
 """
 
 from __future__ import annotations
@@ -63,7 +66,9 @@ def __getattr__(name: str) -> Any:
     elif name in _OTHER_NAMES:
         attribute = getattr(importlib.import_module(f"{__name__}.{_OTHER_NAMES[name]}"), name)
     elif name.endswith("_into"):
-        attribute = next((function for candidate, function in _operations() if candidate == name), None)
+        attribute = next(
+            (function for candidate, function in _operations() if candidate == name), None
+        )
     if attribute is None:
         return released.old_attribute(__name__, name)
     globals()[name] = attribute

@@ -1,10 +1,12 @@
-"""Causal self-attention: a C++ kernel for f32; for f64 numpy, with the whole matrix of probabilities.
+"""Causal self-attention: a C++ kernel for f32; for f64 numpy, with the whole matrix of
+probabilities.
 
-x: (rows, 3 * width), the queries, keys and values of each row, heads side by side. y: (rows, width). norms: (sequences, heads,
-context), the log-sum-exp of each query's scores, from which backward recomputes the probabilities. spans: see `spans_into`.
+x: (rows, 3 * width), the queries, keys and values of each row, heads side by side. y: (rows,
+width). norms: (sequences, heads, context), the log-sum-exp of each query's scores, from which
+backward recomputes the probabilities. spans: see `spans_into`.
 
-Spans, and grouped-query attention with its window and cap, have kernels on GPUs only. On CPUs they run as references, and layers
-take faster ways (nn/packed.py, nn/grouped.py).
+Spans, and grouped-query attention with its window and cap, have kernels on GPUs only. On CPUs they
+run as references, and layers take faster ways (nn/packed.py, nn/grouped.py).
 """
 
 from __future__ import annotations
@@ -20,7 +22,9 @@ from hpcai.ops.signature import takes
 
 _FIT = {
     "rows == sequences * context": "as many rows as sequences times context",
-    "min(heads, context) >= 1 and width >= heads and width % heads == 0": "heads and context from 1, a width divisible by heads",
+    "min(heads, context) >= 1 and width >= heads and width % heads == 0": (
+        "heads and context from 1, a width divisible by heads"
+    ),
 }
 _GROUPS_FIT = {
     "rows == sequences * context": "as many rows as sequences times context",
@@ -30,10 +34,17 @@ _GROUPS_FIT = {
 }
 
 
-@takes(spans="i32 windows*context 2", target="i64 windows context", writes="spans", where={"context": "a context from 1"})
+@takes(
+    spans="i32 windows*context 2",
+    target="i64 windows context",
+    writes="spans",
+    where={"context": "a context from 1"},
+)
 def spans_into(spans: Array, target: Array) -> Array:
-    """spans = for each row of packed windows (core/packing.py), the positions in its window at which its sequence starts and
-    stops. Returns spans.
+    """spans = for each row of packed windows (core/packing.py), the positions in its window at
+    which its sequence starts and stops.
+
+    Returns spans.
     """
     return gated.spans_into(spans, target)
 
@@ -45,13 +56,28 @@ def count_targets_into(count: Array, target: Array) -> Array:
     return count
 
 
-@takes(y="S rows width", norms="T sequences heads context", x="S rows 3*width", spans="i32 rows 2", writes="y norms", where=_FIT)
-def attention_into(y: Array, norms: Array, x: Array, heads: int, spans: Array | None = None) -> Array:
-    """y = softmax(q k^T / sqrt(width / heads)) v for each head; a query sees only keys up to its own position. Returns y."""
+@takes(
+    y="S rows width",
+    norms="T sequences heads context",
+    x="S rows 3*width",
+    spans="i32 rows 2",
+    writes="y norms",
+    where=_FIT,
+)
+def attention_into(
+    y: Array, norms: Array, x: Array, heads: int, spans: Array | None = None
+) -> Array:
+    """y = softmax(q k^T / sqrt(width / heads)) v for each head; a query sees only keys up to its
+    own position.
+
+    Returns y.
+    """
     context = norms.shape[2]
     width = x.shape[1] // (3 * heads)
     if spans is None and _by_kernel(x):
-        native.kernels().attention(*map(native.address, (y, norms, x)), len(norms), context, heads, width, 1 / sqrt(width))
+        native.kernels().attention(
+            *map(native.address, (y, norms, x)), len(norms), context, heads, width, 1 / sqrt(width)
+        )
         return y
     return rows.attention_into(y, norms, x, heads, spans)
 
@@ -69,12 +95,17 @@ def attention_into(y: Array, norms: Array, x: Array, heads: int, spans: Array | 
 def attention_backward_into(
     dx: Array, dy: Array, y: Array, norms: Array, x: Array, heads: int, spans: Array | None = None
 ) -> Array:
-    """dx = the gradient of x, from dy = the gradient of y and the arrays of attention_into. Returns dx."""
+    """dx = the gradient of x, from dy = the gradient of y and the arrays of attention_into.
+
+    Returns dx.
+    """
     context = norms.shape[2]
     width = x.shape[1] // (3 * heads)
     if spans is None and _by_kernel(x):
         arrays = map(native.address, (dx, dy, y, norms, x))
-        native.kernels().attention_backward(*arrays, len(norms), context, heads, width, 1 / sqrt(width))
+        native.kernels().attention_backward(
+            *arrays, len(norms), context, heads, width, 1 / sqrt(width)
+        )
         return dx
     return rows.attention_backward_into(dx, dy, y, norms, x, heads, spans)
 
@@ -87,7 +118,9 @@ def attention_backward_into(
     writes="y norms",
     where=_GROUPS_FIT,
 )
-def gqa_into(y: Array, norms: Array, x: Array, spans: Array | None = None, window: int = 0, cap: float = 0.0) -> Array:
+def gqa_into(
+    y: Array, norms: Array, x: Array, spans: Array | None = None, window: int = 0, cap: float = 0.0
+) -> Array:
     """y = causal grouped-query attention. Returns y.
 
     x: for each key-value head its queries, its key and its value.
@@ -108,9 +141,19 @@ def gqa_into(y: Array, norms: Array, x: Array, spans: Array | None = None, windo
     where=_GROUPS_FIT,
 )
 def gqa_backward_into(
-    dx: Array, dy: Array, y: Array, norms: Array, x: Array, spans: Array | None = None, window: int = 0, cap: float = 0.0
+    dx: Array,
+    dy: Array,
+    y: Array,
+    norms: Array,
+    x: Array,
+    spans: Array | None = None,
+    window: int = 0,
+    cap: float = 0.0,
 ) -> Array:
-    """dx = the gradient of x, from dy = the gradient of y and the arguments of gqa_into. Returns dx."""
+    """dx = the gradient of x, from dy = the gradient of y and the arguments of gqa_into.
+
+    Returns dx.
+    """
     return gated.gqa_backward_into(dx, dy, y, norms, x, spans, window, cap)
 
 

@@ -20,7 +20,10 @@ THREADED_LIBRARIES = ("blas", "blis", "lapack", "mkl", "omp")
 """Parts of the file names of the libraries that threadpoolctl can limit."""
 
 threads: int | None = None
-"""The number of BLAS threads, known after a function below was called. With one thread, products.py may use its own kernel."""
+"""The number of BLAS threads, known after a function below was called.
+
+With one thread, products.py may use its own kernel.
+"""
 
 
 def limit_threads(count: int) -> None:
@@ -53,21 +56,40 @@ def default_threads(count: int) -> None:
 
 
 def describe() -> str:
-    """Return the library, version and chosen kernel of numpy's BLAS, such as "openblas 0.3.30 SkylakeX"."""
-    names = [f"{pool['internal_api']} {pool['version']} {pool.get('architecture', '')}".strip() for pool in _pools()]
+    """Return the library, version and chosen kernel of numpy's BLAS, such as "openblas 0.3.30
+    SkylakeX".
+    """
+    names = [
+        f"{pool['internal_api']} {pool['version']} {pool.get('architecture', '')}".strip()
+        for pool in _pools()
+    ]
     return "; ".join(names) or "unknown"
 
 
 def architecture() -> str:
-    """Return the chosen kernel, such as "SkylakeX", however many copies of a BLAS are loaded and in whichever order."""
-    return ", ".join(sorted({pool["architecture"] for pool in _pools() if pool.get("architecture")})) or "unknown"
+    """Return the chosen kernel, such as "SkylakeX", however many copies of a BLAS are loaded and in
+    whichever order.
+    """
+    return (
+        ", ".join(sorted({pool["architecture"] for pool in _pools() if pool.get("architecture")}))
+        or "unknown"
+    )
 
 
 def describe_unpinned() -> str:
-    """Return `describe()` as it would be without OPENBLAS_CORETYPE. Cost: 0.2 s, to start another Python."""
+    """Return `describe()` as it would be without OPENBLAS_CORETYPE.
+
+    Cost: 0.2 s, to start another Python.
+    """
     program = f"from {__name__} import describe; print(describe())"
     environment = {name: value for name, value in os.environ.items() if name != CORETYPE}
-    process = subprocess.run([*commands.python(), "-c", program], env=environment, capture_output=True, text=True, timeout=60)
+    process = subprocess.run(
+        [*commands.python(), "-c", program],
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
     return process.stdout.strip()
 
 
@@ -81,7 +103,8 @@ def _pools() -> list[dict[str, Any]]:
 def _libraries() -> Any:
     """Return threadpoolctl's controller of the loaded libraries that have threads.
 
-    threadpoolctl resolves the links in the path of every loaded library, 300 file calls. Here it gets only those that may matter.
+    threadpoolctl resolves the links in the path of every loaded library, 300 file calls. Here it
+    gets only those that may matter.
     """
     import threadpoolctl
 

@@ -1,8 +1,9 @@
 """The operations of codecs, in C++; without the kernels the references run.
 
-A *block* is 256 neighboring elements of a flat f32 array; the last block may be shorter. A block has one f32 scale, and each
-element has a level of a few bits: value = scale * level. `memory` is the residual of error feedback. The `*_rows_into` operations
-view x as rows of `width` elements, of which the last may be shorter; their row indices ascend.
+A *block* is 256 neighboring elements of a flat f32 array; the last block may be shorter. A block
+has one f32 scale, and each element has a level of a few bits: value = scale * level. `memory` is
+the residual of error feedback. The `*_rows_into` operations view x as rows of `width` elements, of
+which the last may be shorter; their row indices ascend.
 """
 
 from __future__ import annotations
@@ -19,7 +20,10 @@ from hpcai.ops.signature import U32, takes
 
 BLOCK = codecs.BLOCK
 FORMATS = {"int8": 8, "int4": 4, "fp8": 8, "sign": 1}
-"""Bits of a level. int8: -127..127; int4: -7..7; fp8: e4m3; sign: +1 or -1, with the block's mean magnitude as scale."""
+"""Bits of a level.
+
+int8: -127..127; int4: -7..7; fp8: e4m3; sign: +1 or -1, with the block's mean magnitude as scale.
+"""
 
 _thread_buffers = threading.local()
 _EMPTY = np.empty(0, np.uint32)
@@ -47,13 +51,22 @@ _FORM = {"form in FORMATS": f"form to be one of {', '.join(FORMATS)}"}
     where=_FORM,
 )
 def encode_blocks_into(
-    scales: Array, packed: Array, x: Array, form: str, memory: Array | None = None, key: U32 | None = None
+    scales: Array,
+    packed: Array,
+    x: Array,
+    form: str,
+    memory: Array | None = None,
+    key: U32 | None = None,
 ) -> int:
-    """Write the scales and levels of x, or of x + memory; the memory then becomes the difference to the decoded values.
+    """Write the scales and levels of x, or of x + memory; the memory then becomes the difference to
+    the decoded values.
 
-    Args:   key: None rounds to nearest even; a number below 2**32 rounds at random, by a generator of (key, index).
-    Returns: the number of blocks with values that are not finite. Such values decode to NaN (sign: the whole block does).
-    Cost:   int8 with memory: reads 8 bytes and writes 5 bytes an element, and writes a scale a block.
+    Args:
+        key: None rounds to nearest even; a number below 2**32 rounds at random, by a generator of
+            (key, index).
+    Returns: the number of blocks with values that are not finite. Such values decode to NaN (sign:
+        the whole block does).
+    Cost: int8 with memory: reads 8 bytes and writes 5 bytes an element, and writes a scale a block.
     """
     kernels: Any = native.kernels()
     if kernels is None:
@@ -62,18 +75,41 @@ def encode_blocks_into(
     number = list(FORMATS).index(form)
     stochastic = key is not None
     return kernels.encode_blocks(
-        number, native.address(x), residual, x.size, native.address(scales), native.address(packed), stochastic, key or 0
+        number,
+        native.address(x),
+        residual,
+        x.size,
+        native.address(scales),
+        native.address(packed),
+        stochastic,
+        key or 0,
     )
 
 
-@takes(out="f32 n", scales="f32 block_count(n)", packed="u8 packed_bytes(n,form)", writes="out", where=_FORM)
-def decode_blocks_into(out: Array, scales: Array, packed: Array, form: str, weight: float = 1.0) -> Array:
+@takes(
+    out="f32 n",
+    scales="f32 block_count(n)",
+    packed="u8 packed_bytes(n,form)",
+    writes="out",
+    where=_FORM,
+)
+def decode_blocks_into(
+    out: Array, scales: Array, packed: Array, form: str, weight: float = 1.0
+) -> Array:
     """out = weight * decoded values. Shapes as in `encode_blocks_into`. Returns out."""
     return _decode(out, scales, packed, form, weight, add=False)
 
 
-@takes(acc="f32 n", scales="f32 block_count(n)", packed="u8 packed_bytes(n,form)", writes="acc", where=_FORM)
-def add_blocks_into(acc: Array, scales: Array, packed: Array, form: str, weight: float = 1.0) -> Array:
+@takes(
+    acc="f32 n",
+    scales="f32 block_count(n)",
+    packed="u8 packed_bytes(n,form)",
+    writes="acc",
+    where=_FORM,
+)
+def add_blocks_into(
+    acc: Array, scales: Array, packed: Array, form: str, weight: float = 1.0
+) -> Array:
     """acc += weight * decoded values. Shapes as in `encode_blocks_into`. Returns acc."""
     return _decode(acc, scales, packed, form, weight, add=True)
 
@@ -83,7 +119,15 @@ def _decode(out: Array, scales: Array, packed: Array, form: str, weight: float, 
     if kernels is None:
         return codecs.decode_blocks_into(out, scales, packed, form, weight, add)
     number = list(FORMATS).index(form)
-    kernels.decode_blocks(number, add, native.address(out), out.size, native.address(scales), native.address(packed), weight)
+    kernels.decode_blocks(
+        number,
+        add,
+        native.address(out),
+        out.size,
+        native.address(scales),
+        native.address(packed),
+        weight,
+    )
     return out
 
 
@@ -91,24 +135,43 @@ def _decode(out: Array, scales: Array, packed: Array, form: str, weight: float, 
     x="f32 n",
     memory="f32 n",
     writes="memory",
-    where={"threshold > 0": "a threshold above 0", "0 <= room": "`room` of at least 0", "n < 2**32": "fewer than 2**32 elements"},
+    where={
+        "threshold > 0": "a threshold above 0",
+        "0 <= room": "`room` of at least 0",
+        "n < 2**32": "fewer than 2**32 elements",
+    },
 )
-def select_above(x: Array, threshold: float, room: int, memory: Array | None = None) -> tuple[Array, Array, int]:
-    """Return the indices (u32, ascending) and values (f32) of the elements with |x| >= threshold > 0, and their number.
+def select_above(
+    x: Array, threshold: float, room: int, memory: Array | None = None
+) -> tuple[Array, Array, int]:
+    """Return the indices (u32, ascending) and values (f32) of the elements with |x| >= threshold >
+    0, and their number.
 
     With a memory, (n,) f32, memory += x in the same pass, and elements of that sum are selected.
 
-    At most the first `room` elements are returned, in memory that this thread's next call overwrites. NaN counts as infinite.
+    At most the first `room` elements are returned, in memory that this thread's next call
+    overwrites. NaN counts as infinite.
     """
     kernels: Any = native.kernels()
     if kernels is None:
         return codecs.select_above(x, threshold, room, memory)
     index, value = getattr(_thread_buffers, "selected", (_EMPTY, _EMPTY))
     if index.size < room:
-        index, value = _thread_buffers.selected = np.empty(room, np.uint32), np.empty(room, np.float32)
+        index, value = _thread_buffers.selected = (
+            np.empty(room, np.uint32),
+            np.empty(room, np.float32),
+        )
     bits = int(np.float32(threshold).view(np.uint32))
     residual = native.address_or_null(memory)
-    count = kernels.select_above(native.address(x), residual, x.size, bits, room, native.address(index), native.address(value))
+    count = kernels.select_above(
+        native.address(x),
+        residual,
+        x.size,
+        bits,
+        room,
+        native.address(index),
+        native.address(value),
+    )
     return index[: min(count, room)], value[: min(count, room)], count
 
 
@@ -127,26 +190,47 @@ def scatter_zero_into(out: Array, index: Array) -> Array:
 def _scatter(out: Array, index: Array, value: Array | None, weight: float) -> Array:
     kernels: Any = native.kernels()
     if kernels is None:
-        return codecs.scatter_zero_into(out, index) if value is None else codecs.scatter_add_into(out, index, value, weight)
+        return (
+            codecs.scatter_zero_into(out, index)
+            if value is None
+            else codecs.scatter_add_into(out, index, value, weight)
+        )
     values = 0 if value is None else native.address(value)
     adding = value is not None
     kernels.scatter(adding, native.address(out), native.address(index), values, index.size, weight)
     return out
 
 
-@takes(rows="f32 k width", x="f32 n", index="u32 k <-(-n//width)", writes="rows", where={"width": "rows of at least one element"})
+@takes(
+    rows="f32 k width",
+    x="f32 n",
+    index="u32 k <-(-n//width)",
+    writes="rows",
+    where={"width": "rows of at least one element"},
+)
 def gather_rows_into(rows: Array, x: Array, index: Array) -> Array:
     """rows[i] = row index[i] of x, with zeros past the end of x. Returns rows."""
     return codecs.gather_rows_into(rows, x, index)
 
 
-@takes(x="f32 n", rows="f32 k width", index="u32 k <-(-n//width)", writes="x", where={"width": "rows of at least one element"})
+@takes(
+    x="f32 n",
+    rows="f32 k width",
+    index="u32 k <-(-n//width)",
+    writes="x",
+    where={"width": "rows of at least one element"},
+)
 def scatter_add_rows_into(x: Array, rows: Array, index: Array, weight: float = 1.0) -> Array:
     """Row index[i] of x += weight * rows[i]; each may occur once. Returns x."""
     return codecs.scatter_add_rows_into(x, rows, index, weight)
 
 
-@takes(x="f32 n", index="u32 k <-(-n//width)", writes="x", where={"width > 0": "rows of at least one element"})
+@takes(
+    x="f32 n",
+    index="u32 k <-(-n//width)",
+    writes="x",
+    where={"width > 0": "rows of at least one element"},
+)
 def scatter_zero_rows_into(x: Array, index: Array, width: int) -> Array:
     """Row index[i] of x = 0. Returns x."""
     return codecs.scatter_zero_rows_into(x, index, width)

@@ -1,6 +1,8 @@
-"""Arrays of other libraries, such as PyTorch and Numba, as views of numpy or cupy: by DLPack or `__cuda_array_interface__`.
+"""Arrays of other libraries, such as PyTorch and Numba, as views of numpy or cupy: by DLPack or
+`__cuda_array_interface__`.
 
-On a GPU the array's library has a stream of its own. Work on the view waits for that stream, and that stream for the work.
+On a GPU the array's library has a stream of its own. Work on the view waits for that stream, and
+that stream for the work.
 """
 
 from __future__ import annotations
@@ -37,7 +39,9 @@ EXPORT_ERRORS = (AttributeError, BufferError, KeyError, RuntimeError, TypeError,
 
 
 class Borrowed:
-    """A view of another library's array. Work that this thread queues on it follows that library's work so far.
+    """A view of another library's array.
+
+    Work that this thread queues on it follows that library's work so far.
 
     view: an array of numpy or cupy on the same memory. Call `give_back` after the work is queued.
     """
@@ -64,7 +68,9 @@ class Borrowed:
         assert interface is not None
         assert self._stream is not None
         # With a stream in the interface, cupy would make the host wait.
-        view = cupy.asarray(SimpleNamespace(__cuda_array_interface__=interface | {"stream": None}, owner=x))
+        view = cupy.asarray(
+            SimpleNamespace(__cuda_array_interface__=interface | {"stream": None}, owner=x)
+        )
         with _device_of(view):
             _order(cupy, self._stream, cupy.cuda.get_current_stream().ptr)
         return view
@@ -90,7 +96,9 @@ class Borrowed:
 
 
 def is_foreign(x: Any) -> bool:
-    """Return whether `x` is an array that offers one of the two protocols, and is neither numpy's nor cupy's."""
+    """Return whether `x` is an array that offers one of the two protocols, and is neither numpy's
+    nor cupy's.
+    """
     if isinstance(x, np.ndarray) or namespace(x) is not np:
         return False
     return hasattr(type(x), "__dlpack__") or is_on_gpu(x)
@@ -126,7 +134,10 @@ def obstacle(x: Any) -> str:
 
 
 def as_numpy(value: Any) -> Array:
-    """Return `np.asarray(value)`; of a GPU array of any library, a copy in host memory. Raises: as `np.asarray`."""
+    """Return `np.asarray(value)`; of a GPU array of any library, a copy in host memory.
+
+    Raises: as `np.asarray`.
+    """
     if type(value) is np.ndarray or not is_on_gpu(value):
         return np.asarray(value)
     view = Borrowed(value, writable=False).view if is_foreign(value) else value
@@ -144,7 +155,10 @@ def is_torch(x: Any) -> bool:
 
 
 def library_of(x: Any) -> str:
-    """Return the name by which `in_library` makes arrays like `x`. Unknown libraries count as numpy, on a GPU as cupy."""
+    """Return the name by which `in_library` makes arrays like `x`.
+
+    Unknown libraries count as numpy, on a GPU as cupy.
+    """
     if is_jax(x):
         return "jax"
     if is_torch(x):
@@ -156,7 +170,8 @@ def in_library(values: Array, library: str, like: Any = None) -> Any:
     """Return a numpy array, which nobody else uses, as an array of a library.
 
     library: as `library_of` names it.
-    like: an array of that library, whose device the result gets; by default it gets the current device.
+    like: an array of that library, whose device the result gets; by default it gets the current
+    device.
     """
     if library == "numpy":
         return values
@@ -165,7 +180,11 @@ def in_library(values: Array, library: str, like: Any = None) -> Any:
             return import_cupy().asarray(values)
     if library == "jax":
         jax = importlib.import_module("jax")
-        is_placed = like is not None and like.committed and (like.shape == values.shape or len(like.devices()) == 1)
+        is_placed = (
+            like is not None
+            and like.committed
+            and (like.shape == values.shape or len(like.devices()) == 1)
+        )
         return jax.device_put(values, like.sharding if is_placed else None)
     torch = importlib.import_module("torch")
     if values.dtype == bfloat16:
@@ -198,22 +217,31 @@ def _host_view(x: Any, writable: bool) -> Array:
 
 
 def _tensor_view(tensor: Any, writable: bool) -> Array:
-    """View a CPU tensor of PyTorch, also one of bf16, which numpy's DLPack lacks. A parameter is written only under no_grad."""
+    """View a CPU tensor of PyTorch, also one of bf16, which numpy's DLPack lacks.
+
+    A parameter is written only under no_grad.
+    """
     torch = sys.modules["torch"]
     if tensor.requires_grad:
         if writable and torch.is_grad_enabled():
-            raise TypeError("it requires a gradient; use tensor.detach(), or call under torch.no_grad()")
+            raise TypeError(
+                "it requires a gradient; use tensor.detach(), or call under torch.no_grad()"
+            )
         tensor = tensor.detach()
     if tensor.dtype == torch.bfloat16:
         return _tensor_view(tensor.view(torch.int16), writable).view(bfloat16)
     if tensor.is_neg():  # DLPack would drop the sign
         raise TypeError("its negation is pending; pass x.resolve_neg()")
     view = np.from_dlpack(tensor)
-    return view if view.flags.writeable else tensor.numpy()  # before DLPack 1.0 every view was read-only
+    # before DLPack 1.0 every view was read-only
+    return view if view.flags.writeable else tensor.numpy()
 
 
 def _is_read_only_by_dlpack(x: Any) -> bool:
-    """Read DLPack's flag, which cupy ignores. Before version 1.0 there was no flag, so such an array may be immutable."""
+    """Read DLPack's flag, which cupy ignores.
+
+    Before version 1.0 there was no flag, so such an array may be immutable.
+    """
     signature = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object, ctypes.c_char_p)
     capsule_pointer = signature(("PyCapsule_GetPointer", ctypes.pythonapi))
     try:

@@ -1,7 +1,10 @@
-"""Elementwise and row-wise operations as loops for Numba. Each makes one pass over memory. Most have a twin in C++ for f32.
+"""Elementwise and row-wise operations as loops for Numba.
 
-Scalars are passed in the array's own dtype, so that f32 arithmetic stays f32; sums are in f64. There is no fast-math: every
-machine and every number of ranks computes the same bits from the same input.
+Each makes one pass over memory. Most have a twin in C++ for f32.
+
+Scalars are passed in the array's own dtype, so that f32 arithmetic stays f32; sums are in f64.
+There is no fast-math: every machine and every number of ranks computes the same bits from the same
+input.
 """
 
 from __future__ import annotations
@@ -30,7 +33,13 @@ def _gather(out, rows, index, scale, shift):
 @takes(out="T b k", rows="u8|bool|f32|f64 n k", index="i64 b <n", writes="out")
 def gather_into(out: Array, rows: Array, index: Array, scale: float, shift: float) -> Array:
     """out[i] = rows[index[i]] * scale + shift. Returns out."""
-    _gather(out, rows.view(np.uint8) if rows.dtype == bool else rows, index, out.dtype.type(scale), out.dtype.type(shift))
+    _gather(
+        out,
+        rows.view(np.uint8) if rows.dtype == bool else rows,
+        index,
+        out.dtype.type(scale),
+        out.dtype.type(shift),
+    )
     return out
 
 
@@ -60,7 +69,10 @@ def _gelu(out, x):
 
 @takes(out="S *", x="S *", writes="out", same="out x")
 def gelu_into(out: Array, x: Array) -> Array:
-    """out = x Phi(x) (Hendrycks & Gimpel, arXiv:1606.08415), not its tanh approximation. out may be x. Returns out."""
+    """out = x Phi(x) (Hendrycks & Gimpel, arXiv:1606.08415), not its tanh approximation.
+
+    out may be x. Returns out.
+    """
     (gelu_f32 if x.dtype == np.float32 else _gelu)(out.reshape(-1), x.reshape(-1))
     return out
 
@@ -69,14 +81,19 @@ def gelu_into(out: Array, x: Array) -> Array:
 def _gelu_backward(dx, dy, x):
     for i in range(x.size):
         v = np.float64(x[i])
-        slope = 0.5 * (1.0 + math.erf(v * 0.7071067811865476)) + v * math.exp(-0.5 * v * v) * 0.3989422804014327
+        slope = (
+            0.5 * (1.0 + math.erf(v * 0.7071067811865476))
+            + v * math.exp(-0.5 * v * v) * 0.3989422804014327
+        )
         dx[i] = dy[i] * slope
 
 
 @takes(dx="S *", dy="S *", x="S *", writes="dx", same="dx dy")
 def gelu_backward_into(dx: Array, dy: Array, x: Array) -> Array:
     """dx = dy (Phi(x) + x phi(x)), where x is gelu's input. dx may be dy. Returns dx."""
-    (gelu_backward_f32 if x.dtype == np.float32 else _gelu_backward)(dx.reshape(-1), dy.reshape(-1), x.reshape(-1))
+    (gelu_backward_f32 if x.dtype == np.float32 else _gelu_backward)(
+        dx.reshape(-1), dy.reshape(-1), x.reshape(-1)
+    )
     return dx
 
 
@@ -98,7 +115,9 @@ def _softmax_cross_entropy(dlogits, logits, labels, scale):
         total += log_z - (logits[i, label] - top)
         correct += best == label
         for j in range(logits.shape[1]):
-            dlogits[i, j] = (math.exp(logits[i, j] - top - log_z) - (1.0 if j == label else 0.0)) * scale
+            dlogits[i, j] = (
+                math.exp(logits[i, j] - top - log_z) - (1.0 if j == label else 0.0)
+            ) * scale
     return total, correct
 
 
@@ -109,7 +128,9 @@ def _softmax_cross_entropy(dlogits, logits, labels, scale):
     writes="dlogits",
     where={"classes": "at least one class"},
 )
-def softmax_cross_entropy_into(dlogits: Array, logits: Array, labels: Array, scale: float) -> tuple[float, int]:
+def softmax_cross_entropy_into(
+    dlogits: Array, logits: Array, labels: Array, scale: float
+) -> tuple[float, int]:
     """Compute softmax, cross-entropy loss and dlogits = scale * gradient, row by row.
 
     Returns: (sum of the b losses in f64, number of rows whose largest logit is the label's).
@@ -141,7 +162,9 @@ def _weighted_softmax_cross_entropy(dlogits, logits, labels, weights, scale):
 def weighted_softmax_cross_entropy_into(
     dlogits: Array, logits: Array, labels: Array, weights: Array, scale: float
 ) -> tuple[float, int]:
-    """Compute softmax_cross_entropy_into, with each row's loss and gradient multiplied by the weight of its label."""
+    """Compute softmax_cross_entropy_into, with each row's loss and gradient multiplied by the
+    weight of its label.
+    """
     return _weighted_softmax_cross_entropy(dlogits, logits, labels, weights, float(scale))
 
 
@@ -198,7 +221,11 @@ def _col2im(dx, cols, kernel, pad, stride):
 
 @takes(dx="S n h w c", cols=f"T {_FIELDS}", writes="dx", where=images.FIT)
 def col2im_into(dx: Array, cols: Array, kernel: int, pad: int, stride: int = 1) -> Array:
-    """The transpose of im2col_into: dx = the sums over rows at the pixels from which im2col_into reads them. Returns dx."""
+    """The transpose of im2col_into: dx = the sums over rows at the pixels from which im2col_into
+    reads them.
+
+    Returns dx.
+    """
     _col2im(dx, cols, kernel, pad, stride)
     return dx
 
@@ -226,7 +253,10 @@ _TILE = {"1 <= size <= 16": "tiles of 1 to 16 pixels a side"}
 
 @takes(out=f"S {_TILES}", winner=f"u8 {_TILES}", x="S n h w c", writes="out winner", where=_TILE)
 def max_pool_into(out: Array, winner: Array, x: Array, size: int) -> Array:
-    """out = maximum over size x size tiles; winner = the maximum's index in the flattened tile. Returns out."""
+    """out = maximum over size x size tiles; winner = the maximum's index in the flattened tile.
+
+    Returns out.
+    """
     if native.is_native() and x.dtype == native.F32:
         native.kernels().max_pool(*map(native.address, (out, winner, x)), *x.shape, size)
     else:
@@ -256,12 +286,14 @@ def max_pool_backward_into(dx: Array, dy: Array, winner: Array, size: int) -> Ar
     return dx
 
 
-# Optimizers: parameters p, gradient g and state are flat; each operation reads and writes every element once.
+# Optimizers: parameters p, gradient g and state are flat; each operation reads and writes every
+# element once.
 
 
 @compiled
 def _sum_of_squares(x):
-    # Eight partial sums, so that additions do not wait for each other. The order of additions is fixed.
+    # Eight partial sums, so that additions do not wait for each other. The order of additions is
+    # fixed.
     partial = np.zeros(8)
     whole = x.size - x.size % 8
     for i in range(0, whole, 8):
@@ -274,7 +306,10 @@ def _sum_of_squares(x):
 
 @takes(x="T n")
 def sum_of_squares(x: Array) -> float:
-    """Return the sum of x**2 in f64. It is NaN or infinite exactly if an element of x is, or is beyond 1e154."""
+    """Return the sum of x**2 in f64.
+
+    It is NaN or infinite exactly if an element of x is, or is beyond 1e154.
+    """
     if native.is_native() and x.dtype == np.float32:
         return native.kernels().sum_of_squares(native.address(x), x.size)
     return float(_sum_of_squares(x))
@@ -300,7 +335,9 @@ def _momentum(p, g, m, lr, mu, scale, decay):
 
 
 @takes(p="T n", g="T n", m="T n", writes="p m")
-def momentum_into(p: Array, g: Array, m: Array, lr: float, mu: float, scale: float, decay: float) -> None:
+def momentum_into(
+    p: Array, g: Array, m: Array, lr: float, mu: float, scale: float, decay: float
+) -> None:
     """m = mu m + d; p -= lr m, where d = scale g + decay p."""
     _momentum(p, g, m, *_scalars(p, lr, mu, scale, decay))
 
@@ -314,7 +351,9 @@ def _nesterov(p, g, m, lr, mu, scale, decay):
 
 
 @takes(p="T n", g="T n", m="T n", writes="p m")
-def nesterov_into(p: Array, g: Array, m: Array, lr: float, mu: float, scale: float, decay: float) -> None:
+def nesterov_into(
+    p: Array, g: Array, m: Array, lr: float, mu: float, scale: float, decay: float
+) -> None:
     """m = mu m + d; p -= lr (d + mu m), where d = scale g + decay p."""
     _nesterov(p, g, m, *_scalars(p, lr, mu, scale, decay))
 
@@ -344,9 +383,19 @@ def adam_into(
     decay: float,
     decoupled: bool,
 ) -> None:
-    """Update p, m and v by Adam, or by AdamW if `decoupled`; fix1 and fix2 are 1 - beta**t at step t, from 1."""
+    """Update p, m and v by Adam, or by AdamW if `decoupled`; fix1 and fix2 are 1 - beta**t at step
+    t, from 1.
+    """
     coupled, separate = (0.0, decay) if decoupled else (decay, 0.0)
-    _adam(p, g, m, v, *_scalars(p, lr, beta1, beta2, 1 - beta1, 1 - beta2, eps, fix1, fix2, scale, coupled, separate))
+    _adam(
+        p,
+        g,
+        m,
+        v,
+        *_scalars(
+            p, lr, beta1, beta2, 1 - beta1, 1 - beta2, eps, fix1, fix2, scale, coupled, separate
+        ),
+    )
 
 
 @native_or_compiled
@@ -374,7 +423,14 @@ def lamb_direction_into(
     decay: float,
 ) -> tuple[float, float]:
     """u = LAMB's update direction for one array. Returns the sums of squares of p and of u."""
-    _lamb_direction(u, p, g, m, v, *_scalars(p, beta1, beta2, 1 - beta1, 1 - beta2, eps, fix1, fix2, scale, decay))
+    _lamb_direction(
+        u,
+        p,
+        g,
+        m,
+        v,
+        *_scalars(p, beta1, beta2, 1 - beta1, 1 - beta2, eps, fix1, fix2, scale, decay),
+    )
     return sum_of_squares(p), sum_of_squares(u)
 
 

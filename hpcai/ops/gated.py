@@ -1,6 +1,9 @@
-"""Operations of Llama-type models: gates, rotary positions, norms of heads, caps. On CPUs the loops below run in C++ for f32.
+"""Operations of Llama-type models: gates, rotary positions, norms of heads, caps.
 
-With grouped-query attention a row of x is (kv_heads, group + 2, d): for each key-value head its queries, its key and its value.
+On CPUs the loops below run in C++ for f32.
+
+With grouped-query attention a row of x is (kv_heads, group + 2, d): for each key-value head its
+queries, its key and its value.
 """
 
 from __future__ import annotations
@@ -12,8 +15,14 @@ from hpcai.ops.reference.gated import GELU, SILU
 from hpcai.ops.sequence import _exp
 from hpcai.ops.signature import takes
 
-_ANGLES = {"angles >= 1 and 2 * half <= d": "at least one row of angles, and at most an angle for two elements of a head"}
-_GROUPS = {"members >= 3 and size == 3 * kv_heads * (members - 2) * d": "a query, a key and a value for each query head"}
+_ANGLES = {
+    "angles >= 1 and 2 * half <= d": (
+        "at least one row of angles, and at most an angle for two elements of a head"
+    )
+}
+_GROUPS = {
+    "members >= 3 and size == 3 * kv_heads * (members - 2) * d": "a query, a key and a value for each query head"
+}
 _MEMBERS = {"members >= 3 and d >= 1": "queries, a key and a value for each key-value head"}
 _HEADS = "S rows kv_heads members d"
 
@@ -33,7 +42,10 @@ def _gate(y, x, a, b):
 
 @takes(y="S rows columns", x="S rows 2*columns", writes="y")
 def gate_into(y: Array, x: Array, gelu: bool = False) -> Array:
-    """y = SiLU(gate) * up, the two halves of x's columns; gelu: with GELU's approximation by tanh instead. Returns y.
+    """y = SiLU(gate) * up, the two halves of x's columns; gelu: with GELU's approximation by tanh
+    instead.
+
+    Returns y.
 
     Source: Shazeer, arXiv:2002.05202.
     """
@@ -55,7 +67,9 @@ def _gate_backward(dx, dy, x, a, b):
         for j in range(n):
             g = gate[j]
             sigmoid = one / (one + _exp(-g * (a + b * g * g)))
-            dgate[j] = row[j] * up[j] * sigmoid * (one + g * (one - sigmoid) * (a + three * b * g * g))
+            dgate[j] = (
+                row[j] * up[j] * sigmoid * (one + g * (one - sigmoid) * (a + three * b * g * g))
+            )
             dup[j] = row[j] * g * sigmoid
 
 
@@ -97,13 +111,21 @@ def _rotary(y, x, cos, sin, scale):
 
 
 @takes(
-    y="T rows size", x="T rows kv_heads members d", cos="T angles half", sin="T angles half", writes="y", where=_ANGLES | _GROUPS
+    y="T rows size",
+    x="T rows kv_heads members d",
+    cos="T angles half",
+    sin="T angles half",
+    writes="y",
+    where=_ANGLES | _GROUPS,
 )
 def rotary_into(y: Array, x: Array, cos: Array, sin: Array, scale: float = 1.0) -> Array:
-    """y = for each query head its rotated query times `scale`, its rotated key, and its value. Returns y.
+    """y = for each query head its rotated query times `scale`, its rotated key, and its value.
 
-    Elements i and i + half of a head in row r turn by angle [r modulo angles, i]. A row of y is (3, kv_heads, group, d), as
-    attention_into takes it. Source: Su et al., arXiv:2104.09864; Ainslie et al., arXiv:2305.13245.
+    Returns y.
+
+    Elements i and i + half of a head in row r turn by angle [r modulo angles, i]. A row of y is (3,
+    kv_heads, group, d), as attention_into takes it.
+    Source: Su et al., arXiv:2104.09864; Ainslie et al., arXiv:2305.13245.
     """
     _rotary(y, x, cos, sin, x.dtype.type(scale))
     return y
@@ -154,7 +176,8 @@ def rotary_backward_into(dx: Array, dy: Array, cos: Array, sin: Array, scale: fl
     return dx
 
 
-# On GPUs heads stay grouped from the first product to attention. On CPUs these operations run as references.
+# On GPUs heads stay grouped from the first product to attention. On CPUs these operations run as
+# references.
 
 
 @takes(
@@ -168,9 +191,17 @@ def rotary_backward_into(dx: Array, dy: Array, cos: Array, sin: Array, scale: fl
     where=_ANGLES | _MEMBERS,
 )
 def rotate_into(
-    y: Array, x: Array, cos: Array, sin: Array, spans: Array | None = None, scale: float = 1.0, back: bool = False
+    y: Array,
+    x: Array,
+    cos: Array,
+    sin: Array,
+    spans: Array | None = None,
+    scale: float = 1.0,
+    back: bool = False,
 ) -> Array:
-    """y = x with its queries and keys rotated as in rotary_into, and its queries times `scale`. y may be x. Returns y.
+    """y = x with its queries and keys rotated as in rotary_into, and its queries times `scale`.
+
+    y may be x. Returns y.
 
     spans: see attention.py; positions begin anew in each sequence.
     back: rotate the other way, which turns the gradient of y into that of x.
@@ -178,23 +209,57 @@ def rotate_into(
     return reference.rotate_into(y, x, cos, sin, spans, scale, back)
 
 
-@takes(y=_HEADS, inverse="T rows kv_heads members", x=_HEADS, query="S d", key="S d", writes="y inverse", where=_MEMBERS)
-def head_norm_into(y: Array, inverse: Array, x: Array, query: Array, key: Array, offset: float, epsilon: float) -> Array:
-    """y = x with the RMSNorm of each query and each key, whose factors are offset + query and offset + key. Returns y.
+@takes(
+    y=_HEADS,
+    inverse="T rows kv_heads members",
+    x=_HEADS,
+    query="S d",
+    key="S d",
+    writes="y inverse",
+    where=_MEMBERS,
+)
+def head_norm_into(
+    y: Array, inverse: Array, x: Array, query: Array, key: Array, offset: float, epsilon: float
+) -> Array:
+    """y = x with the RMSNorm of each query and each key, whose factors are offset + query and
+    offset + key.
+
+    Returns y.
 
     For backward, inverse = 1 / the root mean square of each head.
     """
     return reference.head_norm_into(y, inverse, x, query, key, offset, epsilon)
 
 
-@takes(dx=_HEADS, dy=_HEADS, x=_HEADS, inverse="T rows kv_heads members", query="S d", key="S d", writes="dx", where=_MEMBERS)
-def head_norm_backward_into(dx: Array, dy: Array, x: Array, inverse: Array, query: Array, key: Array, offset: float) -> Array:
+@takes(
+    dx=_HEADS,
+    dy=_HEADS,
+    x=_HEADS,
+    inverse="T rows kv_heads members",
+    query="S d",
+    key="S d",
+    writes="dx",
+    where=_MEMBERS,
+)
+def head_norm_backward_into(
+    dx: Array, dy: Array, x: Array, inverse: Array, query: Array, key: Array, offset: float
+) -> Array:
     """dx = the gradient of head_norm_into's input. Returns dx."""
     return reference.head_norm_backward_into(dx, dy, x, inverse, query, key, offset)
 
 
-@takes(dquery="T d", dkey="T d", dy=_HEADS, x=_HEADS, inverse="T rows kv_heads members", writes="dquery dkey", where=_MEMBERS)
-def head_norm_gradients_into(dquery: Array, dkey: Array, dy: Array, x: Array, inverse: Array) -> None:
+@takes(
+    dquery="T d",
+    dkey="T d",
+    dy=_HEADS,
+    x=_HEADS,
+    inverse="T rows kv_heads members",
+    writes="dquery dkey",
+    where=_MEMBERS,
+)
+def head_norm_gradients_into(
+    dquery: Array, dkey: Array, dy: Array, x: Array, inverse: Array
+) -> None:
     """Write the gradients of head_norm_into's query and key, summed over rows and heads."""
     reference.head_norm_gradients_into(dquery, dkey, dy, x, inverse)
 

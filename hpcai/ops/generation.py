@@ -1,8 +1,10 @@
-"""The operations of text generation: products with weights of 16, 8 or 4 bits, cached grouped-query attention, and bound calls.
+"""The operations of text generation: products with weights of 16, 8 or 4 bits, cached grouped-query
+attention, and bound calls.
 
-A token takes several hundred operations of a few microseconds each, so Python's work around them would take as long as they do.
-A function `bind_*` therefore returns a call with its arguments in place, which goes straight into the kernel at each step. Such a
-call checks nothing and holds only addresses: its caller keeps the arrays. A row gets the same bits in any batch.
+A token takes several hundred operations of a few microseconds each, so Python's work around them
+would take as long as they do. A function `bind_*` therefore returns a call with its arguments in
+place, which goes straight into the kernel at each step. Such a call checks nothing and holds only
+addresses: its caller keeps the arrays. A row gets the same bits in any batch.
 """
 
 from __future__ import annotations
@@ -26,30 +28,41 @@ _BITS = {"bits in (4, 8, 16)": "4, 8 or 16 bits"}
 
 
 def packed_lowbit(k: int, n: int, bits: int) -> tuple[int, int, int]:
-    """Return the shape of a packed matrix (k, n): the bytes for 32 columns and 64 inputs. Scales add half a bit to integers."""
+    """Return the shape of a packed matrix (k, n): the bytes for 32 columns and 64 inputs.
+
+    Scales add half a bit to integers.
+    """
     return -(-n // reference.COLUMNS), -(-k // reference.BLOCK), 256 * bits + 128 * (bits < 16)
 
 
 @takes(packed=_PACKED, weight="f32 k n", writes="packed", strided="weight", where=_BITS)
 def pack_lowbit_into(packed: Array, weight: Array, bits: int) -> Array:
-    """packed = weight in bf16 (16 bits), or in int8 or int4 with a scale for each 32 inputs of a column. Returns packed.
+    """packed = weight in bf16 (16 bits), or in int8 or int4 with a scale for each 32 inputs of a
+    column.
 
-    Of several scales for int4, the one with the smallest squared error wins. The bytes are the same on every processor.
+    Returns packed.
+
+    Of several scales for int4, the one with the smallest squared error wins. The bytes are the same
+    on every processor.
     """
     require_host("pack_lowbit_into", packed)
     if not native.is_native():
         return reference.pack_lowbit_into(packed, weight, bits)
     row, column = (stride // weight.itemsize for stride in weight.strides)
-    native.kernels().pack_lowbit(address(packed), address(weight), row, column, *weight.shape[::-1], bits)
+    native.kernels().pack_lowbit(
+        address(packed), address(weight), row, column, *weight.shape[::-1], bits
+    )
     return packed
 
 
 @takes(out="f32 m n", x="f32 m k", packed=_PACKED, bias="f32 n", writes="out", where=_BITS)
-def lowbit_product_into(out: Array, x: Array, packed: Array, bits: int, bias: Array | None = None) -> Array:
+def lowbit_product_into(
+    out: Array, x: Array, packed: Array, bits: int, bias: Array | None = None
+) -> Array:
     """out = x weight + bias, the weight as `pack_lowbit_into` packs it. Returns out.
 
-    For bf16 weights x is rounded to bf16; else to int8, with a scale for each 32 inputs of a row. Cost: for up to about 4 rows,
-    the time to read the packed weight.
+    For bf16 weights x is rounded to bf16; else to int8, with a scale for each 32 inputs of a row.
+    Cost: for up to about 4 rows, the time to read the packed weight.
     """
     require_host("lowbit_product_into", x)
     bind_product(out, x, packed, bits, bias)()
@@ -68,8 +81,12 @@ def lowbit_product_into(out: Array, x: Array, packed: Array, bits: int, bias: Ar
     norms="f32 2 each",
     writes="y keys values",
     where={
-        "members >= 3 and 2 * half <= each": "at least one query for a key, and at most an angle for two elements of a head",
-        "scale > 0 and window >= 0 and cap >= 0": "a scale above 0, and a window and a cap of at least 0",
+        "members >= 3 and 2 * half <= each": (
+            "at least one query for a key, and at most an angle for two elements of a head"
+        ),
+        "scale > 0 and window >= 0 and cap >= 0": (
+            "a scale above 0, and a window and a cap of at least 0"
+        ),
     },
 )
 def grouped_attention_into(
@@ -87,16 +104,24 @@ def grouped_attention_into(
     cap: float,
     epsilon: float,
 ) -> Array:
-    """As paged_attention_into, for queries that share a key and a value, with rotary positions. Returns y.
+    """As paged_attention_into, for queries that share a key and a value, with rotary positions.
 
-    x: for each key-value head its queries, its key and its value. angles: each row's cosines and sines. norms: the weights of an
-    RMSNorm of queries and of keys, with `epsilon`. scale: the factor of scores. window: the keys that a query sees; 0: all. cap:
-    scores become cap * tanh(score / cap); 0: they stay.
+    Returns y.
+
+    x: for each key-value head its queries, its key and its value. angles: each row's cosines and
+    sines. norms: the weights of an RMSNorm of queries and of keys, with `epsilon`. scale: the
+    factor of scores. window: the keys that a query sees; 0: all. cap: scores become cap *
+    tanh(score / cap); 0: they stay.
     """
     require_host("grouped_attention_into", x)
     if keys.dtype != values.dtype:
-        raise TypeError(f"grouped_attention_into: expected values of {keys.dtype} like the keys, got {values.dtype}")
-    bind_grouped_attention(y, keys, values, x, slots, positions, tables, angles, norms, scale, window, cap, epsilon)()
+        raise TypeError(
+            f"grouped_attention_into: expected values of {keys.dtype} like the keys, got "
+            f"{values.dtype}"
+        )
+    bind_grouped_attention(
+        y, keys, values, x, slots, positions, tables, angles, norms, scale, window, cap, epsilon
+    )()
     return y
 
 
@@ -104,10 +129,21 @@ def bind_grouped_attention(*arguments: Any) -> Call:
     """Return the call of grouped_attention_into with these arguments."""
     if not native.is_native():
         return partial(reference.grouped_attention_into, *arguments)
-    y, keys, values, x, slots, positions, tables, angles, norms, scale, window, cap, epsilon = arguments
+    y, keys, values, x, slots, positions, tables, angles, norms, scale, window, cap, epsilon = (
+        arguments
+    )
     arrays = map(address_or_null, (keys, values, x, slots, positions, tables, angles, norms))
     sizes = len(x), tables.shape[1], x.shape[1], x.shape[2] - 2, x.shape[3], angles.shape[2], window
-    return partial(native.kernels().grouped_attention, address(y), keys.itemsize == 2, *arrays, *sizes, scale, cap, epsilon)
+    return partial(
+        native.kernels().grouped_attention,
+        address(y),
+        keys.itemsize == 2,
+        *arrays,
+        *sizes,
+        scale,
+        cap,
+        epsilon,
+    )
 
 
 def bind_product(out: Array, x: Array, weight: Array, bits: int, bias: Array | None) -> Call:
@@ -122,22 +158,48 @@ def bind_product(out: Array, x: Array, weight: Array, bits: int, bias: Array | N
     return partial(native.kernels().lowbit_product, *arguments, bits)
 
 
-def bind_norm(y: Array, mean: Array, inverse: Array, x: Array, weight: Array, bias: Array | None, epsilon: float) -> Call:
+def bind_norm(
+    y: Array,
+    mean: Array,
+    inverse: Array,
+    x: Array,
+    weight: Array,
+    bias: Array | None,
+    epsilon: float,
+) -> Call:
     """Return the call of layer_norm_into on f32."""
     if not native.is_native():
         return partial(rows.layer_norm_into, y, mean, inverse, x, weight, bias, epsilon)
-    return partial(native.kernels().layer_norm, *map(address_or_null, (y, mean, inverse, x, weight, bias)), *x.shape, epsilon)
+    return partial(
+        native.kernels().layer_norm,
+        *map(address_or_null, (y, mean, inverse, x, weight, bias)),
+        *x.shape,
+        epsilon,
+    )
 
 
 def bind_gate(y: Array, x: Array, gelu: bool) -> Call:
     """Return the call of gate_into on f32."""
     if not native.is_native():
         return partial(gated.gate_into, y, x, gelu)
-    return partial(native.kernels().gate, address(y), address(x), *y.shape, *(gated.GELU if gelu else gated.SILU))
+    return partial(
+        native.kernels().gate,
+        address(y),
+        address(x),
+        *y.shape,
+        *(gated.GELU if gelu else gated.SILU),
+    )
 
 
 def bind_add(total: Array, x: Array) -> Call:
     """Return the call that adds x to total."""
     if not native.is_native():
         return partial(layers.fold_into, total, x, "sum")
-    return partial(native.kernels().fold, FOLD_CODES[x.dtype], native.OPERATIONS["sum"], address(total), address(x), x.size)
+    return partial(
+        native.kernels().fold,
+        FOLD_CODES[x.dtype],
+        native.OPERATIONS["sum"],
+        address(total),
+        address(x),
+        x.size,
+    )

@@ -1,8 +1,10 @@
-"""Quantization with a scale for each *group* of 16 elements, and a *width* in bits for each block of 256.
+"""Quantization with a scale for each *group* of 16 elements, and a *width* in bits for each block
+of 256.
 
-A block's *top* is its largest magnitude. A group's *share* is the group's largest magnitude in 255ths of the top, rounded up. In
-a block of width w the levels go from -L to L, L = 2**(w-1) - 1, and value = level * top / L * share / 255. A block of width 0 is
-zero. A block has w *planes* of 32 bytes, each with one bit of its 256 levels. The last block is padded with zeros.
+A block's *top* is its largest magnitude. A group's *share* is the group's largest magnitude in
+255ths of the top, rounded up. In a block of width w the levels go from -L to L, L = 2**(w-1) - 1,
+and value = level * top / L * share / 255. A block of width 0 is zero. A block has w *planes* of 32
+bytes, each with one bit of its 256 levels. The last block is padded with zeros.
 """
 
 from __future__ import annotations
@@ -32,18 +34,27 @@ def group_scales_into(tops: Array, shares: Array, x: Array, memory: Array | None
     if kernels is None:
         codecs.group_scales_into(tops, shares, x, memory)
     else:
-        kernels.group_scales(*map(native.address, (tops, shares, x)), native.address_or_null(memory), x.size)
+        kernels.group_scales(
+            *map(native.address, (tops, shares, x)), native.address_or_null(memory), x.size
+        )
 
 
 @takes(x="f32 n", writes="planes", **_LEVELS)
-def encode_groups_into(planes: Array, tops: Array, shares: Array, widths: Array, x: Array, keep: bool) -> None:
-    """Write the levels of x, rounded to nearest even, to the first planes. keep: x becomes its difference to the decoded values.
+def encode_groups_into(
+    planes: Array, tops: Array, shares: Array, widths: Array, x: Array, keep: bool
+) -> None:
+    """Write the levels of x, rounded to nearest even, to the first planes.
 
-    Raises: ValueError (widths that are not 0 or 2 to 8, or that need more planes; `keep` with a read-only x).
+    keep: x becomes its difference to the decoded values.
+
+    Raises: ValueError (widths that are not 0 or 2 to 8, or that need more planes; `keep` with a
+        read-only x).
     """
     _require_planes(planes, widths)
     if keep and not x.flags.writeable:
-        raise ValueError("encode_groups_into: expected a writable x with keep=True, got a read-only array")
+        raise ValueError(
+            "encode_groups_into: expected a writable x with keep=True, got a read-only array"
+        )
     kernels: Any = native.kernels()
     if kernels is None:
         codecs.encode_groups_into(planes, tops, shares, widths, x, keep)
@@ -52,13 +63,20 @@ def encode_groups_into(planes: Array, tops: Array, shares: Array, widths: Array,
 
 
 @takes(out="f32 n", writes="out", **_LEVELS)
-def decode_groups_into(out: Array, planes: Array, tops: Array, shares: Array, widths: Array, weight: float, add: bool) -> Array:
-    """out = weight * decoded values, or out += that if `add`. Returns out. Raises: ValueError (invalid widths)."""
+def decode_groups_into(
+    out: Array, planes: Array, tops: Array, shares: Array, widths: Array, weight: float, add: bool
+) -> Array:
+    """out = weight * decoded values, or out += that if `add`. Returns out.
+
+    Raises: ValueError (invalid widths).
+    """
     _require_planes(planes, widths)
     kernels: Any = native.kernels()
     if kernels is None:
         return codecs.decode_groups_into(out, planes, tops, shares, widths, weight, add)
-    kernels.decode_groups(*map(native.address, (out, planes, tops, shares, widths)), out.size, weight, add)
+    kernels.decode_groups(
+        *map(native.address, (out, planes, tops, shares, widths)), out.size, weight, add
+    )
     return out
 
 

@@ -1,7 +1,9 @@
-"""Operations on images, (n, h, w, channels). Average pooling is numpy; the others are C++ for f32, and references for f64.
+"""Operations on images, (n, h, w, channels).
 
-The kernels of a convolution read receptive fields in place, or use Winograd's F(2x2, 3x3). The references copy the fields
-into a matrix (im2col), and so do GPUs (gpu/image_launches.py).
+Average pooling is numpy; the others are C++ for f32, and references for f64.
+
+The kernels of a convolution read receptive fields in place, or use Winograd's F(2x2, 3x3). The
+references copy the fields into a matrix (im2col), and so do GPUs (gpu/image_launches.py).
 """
 
 from __future__ import annotations
@@ -14,7 +16,10 @@ from hpcai.ops.reference.rows import EPSILON
 from hpcai.ops.signature import takes
 
 MAX_BLAS_THREADS = 4
-"""The kernels have one thread. If BLAS has more threads than this, convolutions are im2col and a product."""
+"""The kernels have one thread.
+
+If BLAS has more threads than this, convolutions are im2col and a product.
+"""
 
 FIT = {
     "kernel >= 1": "a kernel of at least 1",
@@ -27,7 +32,9 @@ FIT = {
 _CONVOLUTION = FIT | {
     "min(c, k) >= 1": "at least one channel",
     "groups >= 1": "at least one group",
-    "c % groups == k % groups == 0": "a number of groups that divides the input and the output channels",
+    "c % groups == k % groups == 0": (
+        "a number of groups that divides the input and the output channels"
+    ),
     "1 <= pool <= 16": "tiles of 1 to 16 pixels a side",
 }
 _PIXELS = "n ((h+2*pad-kernel)//stride+1)//pool ((w+2*pad-kernel)//stride+1)//pool k"
@@ -36,7 +43,15 @@ _WINNER = f"u8 {_PIXELS}"
 _WEIGHT = "S kernel*kernel*c//groups k"
 
 
-@takes(y=_OUTPUT, x="S n h w c", weight=_WEIGHT, bias="S k", winner=_WINNER, writes="y winner", where=_CONVOLUTION)
+@takes(
+    y=_OUTPUT,
+    x="S n h w c",
+    weight=_WEIGHT,
+    bias="S k",
+    winner=_WINNER,
+    writes="y winner",
+    where=_CONVOLUTION,
+)
 def conv2d_into(
     y: Array,
     x: Array,
@@ -50,16 +65,25 @@ def conv2d_into(
     winner: Array | None = None,
     relu: bool = False,
 ) -> Array:
-    """y = the cross-correlation of x, padded with zeros, and weight at every stride-th pixel, plus bias. Returns y.
+    """y = the cross-correlation of x, padded with zeros, and weight at every stride-th pixel, plus
+    bias.
 
-    Each of the groups of outputs reads its own group of inputs. In the same pass follow max_pool_into, if `pool` is a size above
-    1, which writes `winner`; and then ReLU, if `relu`.
+    Returns y.
+
+    Each of the groups of outputs reads its own group of inputs. In the same pass follow
+    max_pool_into, if `pool` is a size above 1, which writes `winner`; and then ReLU, if `relu`.
     """
     images.require_winner(pool, winner)
     settings = kernel, pad, stride, groups, pool
     if not convolves_by_kernel(x):
         return images.conv2d_into(y, x, weight, bias, *settings, winner, relu)
-    native.kernels().conv2d(*map(address_or_null, (y, winner, x, weight, bias)), *x.shape, len(bias), *settings, bool(relu))
+    native.kernels().conv2d(
+        *map(address_or_null, (y, winner, x, weight, bias)),
+        *x.shape,
+        len(bias),
+        *settings,
+        bool(relu),
+    )
     return y
 
 
@@ -86,7 +110,10 @@ def conv2d_gradients_into(
     winner: Array | None = None,
     rectified: Array | None = None,
 ) -> None:
-    """Write the gradients of conv2d_into's weight and bias, summed over images. rectified: y, if ReLU was applied."""
+    """Write the gradients of conv2d_into's weight and bias, summed over images.
+
+    rectified: y, if ReLU was applied.
+    """
     images.require_winner(pool, winner)
     settings = kernel, pad, stride, groups, pool
     if not convolves_by_kernel(x):
@@ -96,7 +123,15 @@ def conv2d_gradients_into(
     native.kernels().conv2d_gradients(*addresses, *x.shape, len(dbias), *settings)
 
 
-@takes(dx="S n h w c", dy=_OUTPUT, weight=_WEIGHT, winner=_WINNER, rectified=_OUTPUT, writes="dx", where=_CONVOLUTION)
+@takes(
+    dx="S n h w c",
+    dy=_OUTPUT,
+    weight=_WEIGHT,
+    winner=_WINNER,
+    rectified=_OUTPUT,
+    writes="dx",
+    where=_CONVOLUTION,
+)
 def conv2d_backward_into(
     dx: Array,
     dy: Array,
@@ -127,33 +162,71 @@ _GROUPS = {
 }
 
 
-@takes(y=_IMAGES, mean="T n c", inverse="T n c", x=_IMAGES, weight="S c", bias="S c", writes="y mean inverse", where=_GROUPS)
-def group_norm_into(y: Array, mean: Array, inverse: Array, x: Array, weight: Array, bias: Array, groups: int) -> Array:
+@takes(
+    y=_IMAGES,
+    mean="T n c",
+    inverse="T n c",
+    x=_IMAGES,
+    weight="S c",
+    bias="S c",
+    writes="y mean inverse",
+    where=_GROUPS,
+)
+def group_norm_into(
+    y: Array, mean: Array, inverse: Array, x: Array, weight: Array, bias: Array, groups: int
+) -> Array:
     """y = GroupNorm (Wu & He, arXiv:1803.08494) of each image. Returns y.
 
     For backward, mean = the mean of each channel's group, and inverse = the factor of x - mean.
     """
     if not _by_kernel(x):
         return images.group_norm_into(y, mean, inverse, x, weight, bias, groups)
-    native.kernels().group_norm(*map(address, (y, mean, inverse, x, weight, bias)), *_sizes(x), groups, EPSILON)
+    native.kernels().group_norm(
+        *map(address, (y, mean, inverse, x, weight, bias)), *_sizes(x), groups, EPSILON
+    )
     return y
 
 
-@takes(dweight="T n c", dbias="T n c", dy=_IMAGES, x=_IMAGES, mean="T n c", inverse="T n c", writes="dweight dbias")
-def group_norm_gradients_into(dweight: Array, dbias: Array, dy: Array, x: Array, mean: Array, inverse: Array) -> None:
+@takes(
+    dweight="T n c",
+    dbias="T n c",
+    dy=_IMAGES,
+    x=_IMAGES,
+    mean="T n c",
+    inverse="T n c",
+    writes="dweight dbias",
+)
+def group_norm_gradients_into(
+    dweight: Array, dbias: Array, dy: Array, x: Array, mean: Array, inverse: Array
+) -> None:
     """Write each image's gradients of group_norm_into's weight and bias."""
     if not _by_kernel(x):
         images.group_norm_gradients_into(dweight, dbias, dy, x, mean, inverse)
         return
-    native.kernels().group_norm_gradients(*map(address, (dweight, dbias, dy, x, mean, inverse)), *_sizes(x))
+    native.kernels().group_norm_gradients(
+        *map(address, (dweight, dbias, dy, x, mean, inverse)), *_sizes(x)
+    )
 
 
-@takes(dx=_IMAGES, dy=_IMAGES, x=_IMAGES, mean="T n c", inverse="T n c", weight="S c", writes="dx", where=_GROUPS)
-def group_norm_backward_into(dx: Array, dy: Array, x: Array, mean: Array, inverse: Array, weight: Array, groups: int) -> Array:
+@takes(
+    dx=_IMAGES,
+    dy=_IMAGES,
+    x=_IMAGES,
+    mean="T n c",
+    inverse="T n c",
+    weight="S c",
+    writes="dx",
+    where=_GROUPS,
+)
+def group_norm_backward_into(
+    dx: Array, dy: Array, x: Array, mean: Array, inverse: Array, weight: Array, groups: int
+) -> Array:
     """dx = the gradient of group_norm_into's input. Returns dx."""
     if not _by_kernel(x):
         return images.group_norm_backward_into(dx, dy, x, mean, inverse, weight, groups)
-    native.kernels().group_norm_backward(*map(address, (dx, dy, x, mean, inverse, weight)), *_sizes(x), groups)
+    native.kernels().group_norm_backward(
+        *map(address, (dx, dy, x, mean, inverse, weight)), *_sizes(x), groups
+    )
     return dx
 
 
@@ -183,7 +256,9 @@ def _tiles(x: Array, rows: int, columns: int) -> Array:
     n = len(x)
     down = x.shape[1] // rows
     across = x.shape[2] // columns
-    return x[:, : down * rows, : across * columns].reshape(n, down, rows, across, columns, x.shape[3])
+    return x[:, : down * rows, : across * columns].reshape(
+        n, down, rows, across, columns, x.shape[3]
+    )
 
 
 def _sizes(x: Array) -> tuple[int, int, int]:

@@ -1,8 +1,10 @@
-"""Sums of integers, which are exact in any order: f32 values as lanes on shared scales, and as fixed-point numbers.
+"""Sums of integers, which are exact in any order: f32 values as lanes on shared scales, and as
+fixed-point numbers.
 
-*Lanes* are levels -limit..limit, stored as level + limit in u8 or u16. Each block of 256 elements has one scale, the same on all
-P ranks. If P * 2 * limit fits into a lane, one addition of i32 adds four u8 lanes (two u16 lanes), and no lane overflows into
-its neighbor. A *fixed-point* number is an integer of units in i64.
+*Lanes* are levels -limit..limit, stored as level + limit in u8 or u16. Each block of 256 elements
+has one scale, the same on all P ranks. If P * 2 * limit fits into a lane, one addition of i32 adds
+four u8 lanes (two u16 lanes), and no lane overflows into its neighbor. A *fixed-point* number is an
+integer of units in i64.
 """
 
 from __future__ import annotations
@@ -20,7 +22,11 @@ from hpcai.ops.signature import takes
 
 @takes(tops="f32 -(-n//BLOCK)", x="f32 n", memory="f32 n", writes="tops memory")
 def block_tops_into(tops: Array, x: Array, memory: Array) -> Array:
-    """memory += x; tops = the largest magnitude of memory in each block, NaN if a value is not finite. Returns tops."""
+    """memory += x; tops = the largest magnitude of memory in each block, NaN if a value is not
+    finite.
+
+    Returns tops.
+    """
     kernels: Any = native.kernels()
     if kernels is not None:
         kernels.block_tops(native.address(tops), native.address(x), native.address(memory), x.size)
@@ -36,11 +42,20 @@ def block_tops_into(tops: Array, x: Array, memory: Array) -> Array:
     where={"0 < 2 * limit < 256**L.itemsize": "a positive 2 * limit that fits into a lane"},
 )
 def encode_lanes_into(lanes: Array, scales: Array, memory: Array, limit: int) -> Array:
-    """lanes = limit + round(memory / scale), clipped to 0..2 limit; the memory keeps the difference. Returns lanes."""
+    """lanes = limit + round(memory / scale), clipped to 0..2 limit; the memory keeps the
+    difference.
+
+    Returns lanes.
+    """
     kernels: Any = native.kernels()
     if kernels is not None:
         kernels.encode_lanes(
-            lanes.itemsize, native.address(lanes), native.address(scales), native.address(memory), memory.size, limit
+            lanes.itemsize,
+            native.address(lanes),
+            native.address(scales),
+            native.address(memory),
+            memory.size,
+            limit,
         )
         return lanes
     return codecs.encode_lanes_into(lanes, scales, memory, limit)
@@ -51,16 +66,29 @@ def encode_lanes_into(lanes: Array, scales: Array, memory: Array, limit: int) ->
     lanes="L n",
     scales="f32 -(-n//BLOCK)",
     writes="out",
-    where={"min(limit, ranks) > 0 and 2 * limit * ranks < 256**L.itemsize": "a positive 2 * limit * ranks that fits into a lane"},
+    where={
+        "min(limit, ranks) > 0 and 2 * limit * ranks < 256**L.itemsize": (
+            "a positive 2 * limit * ranks that fits into a lane"
+        )
+    },
 )
 def decode_lanes_into(out: Array, lanes: Array, scales: Array, limit: int, ranks: int) -> Array:
-    """out = the mean over `ranks` ranks, decoded from lanes that are summed over these ranks. Returns out."""
+    """out = the mean over `ranks` ranks, decoded from lanes that are summed over these ranks.
+
+    Returns out.
+    """
     kernels: Any = native.kernels()
     if kernels is not None:
         offset = ranks * limit
         factor = float(np.float32(1) / np.float32(ranks))
         kernels.decode_lanes(
-            lanes.itemsize, native.address(out), native.address(lanes), native.address(scales), out.size, offset, factor
+            lanes.itemsize,
+            native.address(out),
+            native.address(lanes),
+            native.address(scales),
+            out.size,
+            offset,
+            factor,
         )
         return out
     return codecs.decode_lanes_into(out, lanes, scales, limit, ranks)
@@ -71,7 +99,11 @@ _UNIT = {"-1000 <= exponent <= 1000": "an exponent from -1000 to 1000"}
 
 @takes(sums="i64 n", x="f32 n", writes="sums", where=_UNIT)
 def add_fixed_into(sums: Array, x: Array, exponent: int) -> Array:
-    """sums += x in units of 2**exponent, rounded to nearest even. |x| must be below 2**(exponent+62). Returns sums."""
+    """sums += x in units of 2**exponent, rounded to nearest even. |x| must be below
+    2**(exponent+62).
+
+    Returns sums.
+    """
     kernels: Any = native.kernels()
     if kernels is None:
         return codecs.add_fixed_into(sums, x, exponent)

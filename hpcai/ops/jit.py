@@ -1,4 +1,7 @@
-"""Loops that Numba compiles at their first call. Only that call imports Numba, which costs a rank 1,300 file calls."""
+"""Loops that Numba compiles at their first call.
+
+Only that call imports Numba, which costs a rank 1,300 file calls.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,9 @@ class NumbaLoop:
 
 
 class NativeLoop(NumbaLoop):
-    """A loop that has a twin for f32 in kernels/cpu/fused.cpp, with the same name, arguments and bits."""
+    """A loop that has a twin for f32 in kernels/cpu/fused.cpp, with the same name, arguments and
+    bits.
+    """
 
     def __init__(self, function: Any, build: Callable[[], Any]):
         super().__init__(function, build)
@@ -51,7 +56,9 @@ class NativeLoop(NumbaLoop):
 
 
 def compiled(function: Any) -> Any:
-    """Return the function, compiled by Numba at its first call, without fast-math and without the GIL."""
+    """Return the function, compiled by Numba at its first call, without fast-math and without the
+    GIL.
+    """
     return NumbaLoop(function, lambda: _compiler().cached(_with_dispatchers(function)))
 
 
@@ -82,4 +89,6 @@ def _with_dispatchers(function: Any) -> Any:
     for name in function.__code__.co_names:
         if isinstance(names.get(name), NumbaLoop):
             names[name] = names[name].dispatcher()
-    return types.FunctionType(function.__code__, names, function.__name__, function.__defaults__, function.__closure__)
+    return types.FunctionType(
+        function.__code__, names, function.__name__, function.__defaults__, function.__closure__
+    )

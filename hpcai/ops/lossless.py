@@ -1,7 +1,9 @@
-"""The lossless codec of f32 and bf16: exponents get a code of variable length, signs and mantissas stay as they are.
+"""The lossless codec of f32 and bf16: exponents get a code of variable length, signs and mantissas
+stay as they are.
 
-Every bit comes back, also of NaNs, -0 and subnormal numbers. Zeros are left out, and so are lower halves that are 0 in a whole
-block, as in f32 that was widened from bf16. reference/lossless.py describes the payload.
+Every bit comes back, also of NaNs, -0 and subnormal numbers. Zeros are left out, and so are lower
+halves that are 0 in a whole block, as in f32 that was widened from bf16. reference/lossless.py
+describes the payload.
 """
 
 from __future__ import annotations
@@ -18,7 +20,9 @@ CODED_DTYPES = (DTYPES["f32"], DTYPES["bf16"])
 
 
 def longest_payload(n: int, itemsize: int) -> int:
-    """Return the bytes of the longest payload of n elements: their own bytes, and one more for each block of 256."""
+    """Return the bytes of the longest payload of n elements: their own bytes, and one more for each
+    block of 256.
+    """
     return n * itemsize + -(-n // lossless.BLOCK)
 
 
@@ -28,11 +32,15 @@ def longest_payload(n: int, itemsize: int) -> int:
     writes="payload",
     where={
         "A in CODED_DTYPES": "x of f32 or bf16",
-        "k >= longest_payload(n, A.itemsize)": "a payload of at least longest_payload(n, itemsize) bytes",
+        "k >= longest_payload(n, A.itemsize)": (
+            "a payload of at least longest_payload(n, itemsize) bytes"
+        ),
     },
 )
 def encode_lossless_into(payload: Array, x: Array) -> int:
-    """Write the payload of the host array x to the start of `payload`, and return its length in bytes."""
+    """Write the payload of the host array x to the start of `payload`, and return its length in
+    bytes.
+    """
     device.require_host("encode_lossless_into", x)
     kernels: Any = native.kernels()
     if kernels is None:
@@ -42,13 +50,21 @@ def encode_lossless_into(payload: Array, x: Array) -> int:
 
 @takes(out="f32|bf16 n", payload="u8 k", writes="out")
 def decode_lossless_into(out: Array, payload: Array) -> Array:
-    """Write the decoded payload to the host array out. Returns out. Raises: ValueError if it is no payload of n elements."""
+    """Write the decoded payload to the host array out. Returns out.
+
+    Raises: ValueError if it is no payload of n elements.
+    """
     device.require_host("decode_lossless_into", out)
     kernels: Any = native.kernels()
     if kernels is None:
         valid = lossless.decode_lossless_into(out, payload)
     else:
-        valid = kernels.decode_lossless(native.address(out), native.address(payload), payload.size, out.size, out.itemsize)
+        valid = kernels.decode_lossless(
+            native.address(out), native.address(payload), payload.size, out.size, out.itemsize
+        )
     if not valid:
-        raise ValueError(f"expected the lossless payload of {out.dtype}[{out.size}], got {payload.size} other bytes")
+        raise ValueError(
+            f"expected the lossless payload of {out.dtype}[{out.size}], got {payload.size} other "
+            "bytes"
+        )
     return out

@@ -1,4 +1,7 @@
-"""The compiled module, and its elementwise operations for collectives. Without the kernels the references run."""
+"""The compiled module, and its elementwise operations for collectives.
+
+Without the kernels the references run.
+"""
 
 from __future__ import annotations
 
@@ -40,24 +43,36 @@ def kernels() -> Any:
 
 
 def remedy() -> str:
-    """Return advice for the case that the kernels are missing. In a checkout, Python imports the checkout's package, not the
-    installed one.
+    """Return advice for the case that the kernels are missing.
+
+    In a checkout, Python imports the checkout's package, not the installed one.
     """
     package = Path(__file__).parents[1]
     if _load_error:
         return f"they cannot be loaded: {_load_error}"
     if (note := package / "build_error.txt").exists():  # written by setup.py
-        return f"their build failed with {note.read_text(encoding='utf-8')}; correct that and reinstall"
+        return (
+            f"their build failed with {note.read_text(encoding='utf-8')}; correct that and "
+            "reinstall"
+        )
     for folder in (Path(entry).absolute() / "hpcai" for entry in sys.path):
         if folder != package and any(folder.glob("_native*.so")):
-            advice = f"start Python in another folder than {package.parent}, or use the command hpcai"
+            advice = (
+                f"start Python in another folder than {package.parent}, or use the command hpcai"
+            )
             return f"the package in {folder} has them: {advice}"
     return "reinstall with a C++17 compiler"
 
 
 def in_default_float_mode(function: Callable[..., T], /, *arguments: Any, **named: Any) -> T:
-    """Call the function with subnormal numbers kept and rounding to nearest, whatever mode a library has set for this thread."""
-    return _native.in_default_float_mode(function, *arguments, **named) if is_native() else function(*arguments, **named)
+    """Call the function with subnormal numbers kept and rounding to nearest, whatever mode a
+    library has set for this thread.
+    """
+    return (
+        _native.in_default_float_mode(function, *arguments, **named)
+        if is_native()
+        else function(*arguments, **named)
+    )
 
 
 def lanes() -> str:
@@ -77,14 +92,16 @@ def digest() -> str:
     same="acc x",
     where={
         "op in OPERATIONS": "op to be sum, max, min or prod",
-        "A == (F32 if B.itemsize == 2 else B)": "acc of x's dtype, or of f32 if x has 16-bit floats",
+        "A == (F32 if B.itemsize == 2 else B)": (
+            "acc of x's dtype, or of f32 if x has 16-bit floats"
+        ),
     },
 )
 def fold_into(acc: Array, x: Array, op: str) -> Array:
     """acc = acc OP x, elementwise, in place; acc may be x.
 
-    op: "sum", "max", "min" or "prod"; NaN in either array gives NaN. Returns acc. Cost: reads both arrays and writes acc once:
-    12 bytes an element for f32.
+    op: "sum", "max", "min" or "prod"; NaN in either array gives NaN. Returns acc.
+    Cost: reads both arrays and writes acc once: 12 bytes an element for f32.
     """
     if _native is None:
         return layers.fold_into(acc, x, op)
@@ -96,7 +113,9 @@ def fold_into(acc: Array, x: Array, op: str) -> Array:
     out="A *",
     x="B *",
     writes="out",
-    where={"A.itemsize + B.itemsize == 6 and F32 in (A, B)": "one array of f32 and one of f16 or bf16"},
+    where={
+        "A.itemsize + B.itemsize == 6 and F32 in (A, B)": "one array of f32 and one of f16 or bf16"
+    },
 )
 def cast_into(out: Array, x: Array) -> Array:
     """out = x, cast between f32 and f16 or bf16, rounded to nearest even. Returns out."""
@@ -108,9 +127,11 @@ def cast_into(out: Array, x: Array) -> Array:
 
 @takes(out="f16|bf16 *", x="f32 *", memory="f32 *", writes="out memory")
 def cast_keeping_into(out: Array, x: Array, memory: Array) -> Array:
-    """out = x + memory in f16 or bf16, rounded to nearest even, and memory = x + memory - out, in one pass.
+    """out = x + memory in f16 or bf16, rounded to nearest even, and memory = x + memory - out, in
+    one pass.
 
-    Returns out. Cost: 14 bytes an element.
+    Returns out.
+    Cost: 14 bytes an element.
     """
     if _native is None:
         return layers.cast_keeping_into(out, x, memory)
@@ -127,26 +148,38 @@ def widen_scaled_into(out: Array, x: Array, weight: float, add: bool) -> Array:
     return out
 
 
-@takes(x="f32|f64|i32|i64 *", writes="x", where={"0 < divisor < 2**31": "a divisor from 1 to below 2**31"})
+@takes(
+    x="f32|f64|i32|i64 *",
+    writes="x",
+    where={"0 < divisor < 2**31": "a divisor from 1 to below 2**31"},
+)
 def divide_into(x: Array, divisor: int) -> Array:
-    """x = x / divisor in place, for means; integers truncate towards zero. Divide before rounding to 16 bits. Returns x."""
+    """x = x / divisor in place, for means; integers truncate towards zero.
+
+    Divide before rounding to 16 bits. Returns x.
+    """
     if _native is None:
         return layers.divide_into(x, divisor)
     _native.divide(FOLD_CODES[x.dtype], address(x), divisor, x.size)
     return x
 
 
-def fold_ranks_into(outs: list[int], xs: list[int], dtype: Any, op: str, start: int, stop: int) -> None:
-    """Fold elements start..stop of all arrays in xs, in order, and write the result to every array in outs; outs may be xs.
+def fold_ranks_into(
+    outs: list[int], xs: list[int], dtype: Any, op: str, start: int, stop: int
+) -> None:
+    """Fold elements start..stop of all arrays in xs, in order, and write the result to every array
+    in outs; outs may be xs.
 
-    outs, xs: addresses of contiguous arrays of a dtype of FOLD_CODES; the caller has checked them. Cost: reads xs once, writes
-    outs once.
+    outs, xs: addresses of contiguous arrays of a dtype of FOLD_CODES; the caller has checked them.
+    Cost: reads xs once, writes outs once.
     """
     _native.fold_ranks(FOLD_CODES[np.dtype(dtype)], OPERATIONS[op], outs, xs, 1, start, stop)
 
 
 def unify_nans(x: Array) -> None:
-    """Replace every NaN of a contiguous array of floats by the positive quiet NaN, which is the only NaN that folds give."""
+    """Replace every NaN of a contiguous array of floats by the positive quiet NaN, which is the
+    only NaN that folds give.
+    """
     x = x.view(x.real.dtype) if x.dtype.kind == "c" else x
     if _native is None:
         x[np.isnan(x)] = np.nan
@@ -155,8 +188,10 @@ def unify_nans(x: Array) -> None:
 
 
 def node(rank: int, size: int, slots: Array, timeout_s: float, crowded: bool) -> Any:
-    """Return the node collectives of one rank, on size * slot_bytes() zeroed bytes of shared memory. See
-    hpcai.comm.split_by_node().
+    """Return the node collectives of one rank, on size * slot_bytes() zeroed bytes of shared
+    memory.
+
+    See hpcai.comm.split_by_node().
     """
     return _native.Node(rank, size, address(slots), timeout_s, crowded)
 

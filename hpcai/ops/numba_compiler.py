@@ -1,7 +1,8 @@
-"""Numba, with a cache for many ranks: one process of a node compiles a function, and the others load its code.
+"""Numba, with a cache for many ranks: one process of a node compiles a function, and the others
+load its code.
 
-The cache is in $NUMBA_CACHE_DIR, else on the node's own disk, and never beside the source. If it cannot be written, each process
-compiles for itself.
+The cache is in $NUMBA_CACHE_DIR, else on the node's own disk, and never beside the source. If it
+cannot be written, each process compiles for itself.
 """
 
 from __future__ import annotations
@@ -19,13 +20,19 @@ from hpcai.core import node_disk
 
 
 class _InConfiguredFolder(caching.CompileResultCacheImpl):
-    """Uses only numba.config.CACHE_DIR. Numba's other choices are the package's folder and the user's home."""
+    """Uses only numba.config.CACHE_DIR.
+
+    Numba's other choices are the package's folder and the user's home.
+    """
 
     _locator_classes = caching.CompileResultCacheImpl._locator_classes[:1]
 
 
 class _NodeCache(caching.FunctionCache):
-    """The cache of one function. A process that misses it takes the node's turn, and keeps it until `turn` is closed."""
+    """The cache of one function.
+
+    A process that misses it takes the node's turn, and keeps it until `turn` is closed.
+    """
 
     _impl_class = _InConfiguredFolder
 
@@ -52,7 +59,8 @@ class _NodeCache(caching.FunctionCache):
 
     def save_overload(self, *arguments: Any) -> None:
         """Cache the compiled code, if possible."""
-        with contextlib.suppress(Exception):  # a full disk, or a damaged index that could not be replaced
+        # a full disk, or a damaged index that could not be replaced
+        with contextlib.suppress(Exception):
             super().save_overload(*arguments)
 
 

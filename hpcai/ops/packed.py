@@ -1,7 +1,9 @@
-"""Inference on CPUs: products with packed weights (f32, int4, int8, pruned), and attention over a paged key-value cache.
+"""Inference on CPUs: products with packed weights (f32, int4, int8, pruned), and attention over a
+paged key-value cache.
 
-With f32 weights and in attention, a row gets the same bits whatever other rows are in its batch. The int4 and int8 products also
-give the same bits on every processor and with numpy. C++ kernels run the operations; without the kernels the references do.
+With f32 weights and in attention, a row gets the same bits whatever other rows are in its batch.
+The int4 and int8 products also give the same bits on every processor and with numpy. C++ kernels
+run the operations; without the kernels the references do.
 """
 
 from __future__ import annotations
@@ -42,7 +44,11 @@ def padded(n: int) -> int:
 
 @takes(packed="f32 k*padded(n)", weight="f32 k n", writes="packed", strided="weight")
 def pack_into(packed: Array, weight: Array) -> Array:
-    """packed = weight in the order in which `packed_product_into` reads it, which differs between processors. Returns packed."""
+    """packed = weight in the order in which `packed_product_into` reads it, which differs between
+    processors.
+
+    Returns packed.
+    """
     require_host("pack_into", packed)
     if not native.is_native():
         return reference.pack_into(packed, weight)
@@ -54,11 +60,19 @@ def pack_into(packed: Array, weight: Array) -> Array:
 
 @takes(out="f32 m n", x="f32 m k", packed="f32 k*padded(n)", bias="f32 n", writes="out")
 def packed_product_into(out: Array, x: Array, packed: Array, bias: Array | None = None) -> Array:
-    """out = x weight + bias, the bias added to each row. Returns out. Cost: for few rows, the time to read the weight."""
+    """out = x weight + bias, the bias added to each row. Returns out.
+
+    Cost: for few rows, the time to read the weight.
+    """
     require_host("packed_product_into", x)
     if not native.is_native():
         return reference.packed_product_into(out, x, packed, bias)
-    addresses = native.address(out), native.address(x), native.address(packed), native.address_or_null(bias)
+    addresses = (
+        native.address(out),
+        native.address(x),
+        native.address(packed),
+        native.address_or_null(bias),
+    )
     native.kernels().packed_product(*addresses, *out.shape, x.shape[1])
     return out
 
@@ -73,11 +87,14 @@ def packed_product_into(out: Array, x: Array, packed: Array, bias: Array | None 
     tables="i32 sequences longest <pages",
     writes="y keys values",
 )
-def paged_attention_into(y: Array, keys: Array, values: Array, x: Array, slots: Array, positions: Array, tables: Array) -> Array:
+def paged_attention_into(
+    y: Array, keys: Array, values: Array, x: Array, slots: Array, positions: Array, tables: Array
+) -> Array:
     """Compute causal attention of single rows over all earlier keys of their sequences. Returns y.
 
-    x: queries, keys and values of each row, heads side by side. Row r is at positions[r] of sequence slots[r], whose page i is
-    tables[slot, i]. A row's key and value are written into the cache first, so the rows of one sequence must be in order.
+    x: queries, keys and values of each row, heads side by side. Row r is at positions[r] of
+    sequence slots[r], whose page i is tables[slot, i]. A row's key and value are written into the
+    cache first, so the rows of one sequence must be in order.
     """
     require_host("paged_attention_into", x)
     if not native.is_native():
@@ -92,7 +109,9 @@ def paged_attention_into(y: Array, keys: Array, values: Array, x: Array, slots: 
 
 
 def packed_int4(k: int, n: int, group: int) -> tuple[int, int, int]:
-    """Return the shape of a packed matrix (k, n): for 16 columns and `group` inputs, the bytes of scales and levels."""
+    """Return the shape of a packed matrix (k, n): for 16 columns and `group` inputs, the bytes of
+    scales and levels.
+    """
     return -(-n // 16), -(-k // group), 64 + 8 * group
 
 
@@ -113,12 +132,18 @@ def pack_int4_into(packed: Array, levels: Array, scales: Array, group: int) -> A
     return reference.pack_int4_into(packed, levels, scales, group)
 
 
-@takes(out="f32 m n", x="f32 m k", packed=_INT4_PACKED, bias="f32 n", writes="out", where=_INT4_GROUPS)
-def int4_product_into(out: Array, x: Array, packed: Array, group: int, bias: Array | None = None) -> Array:
+@takes(
+    out="f32 m n", x="f32 m k", packed=_INT4_PACKED, bias="f32 n", writes="out", where=_INT4_GROUPS
+)
+def int4_product_into(
+    out: Array, x: Array, packed: Array, group: int, bias: Array | None = None
+) -> Array:
     """out = x weight + bias, the weight as `pack_int4_into` packs it. Returns out.
 
-    x is rounded to int16, scaled by the largest input of each group; NaN or infinity make a row NaN. Cost: for few rows, the time
-    to read the weight: an eighth of its f32 bytes, and a scale for each group.
+    x is rounded to int16, scaled by the largest input of each group; NaN or infinity make a row
+    NaN.
+    Cost: for few rows, the time to read the weight: an eighth of its f32 bytes, and a scale for
+        each group.
     """
     require_host("int4_product_into", x)
     if not native.is_native():
@@ -128,34 +153,58 @@ def int4_product_into(out: Array, x: Array, packed: Array, group: int, bias: Arr
     return out
 
 
-# int8 weights and activations. Sums are exact integers; the kernels use VNNI where the processor has it.
+# int8 weights and activations. Sums are exact integers; the kernels use VNNI where the processor
+# has it.
 
 
 def packed_levels(k: int, n: int) -> int:
-    """Return the bytes of a packed matrix (k, n): whole panels of 16 columns, each with its sum, and steps of 4 rows."""
+    """Return the bytes of a packed matrix (k, n): whole panels of 16 columns, each with its sum,
+    and steps of 4 rows.
+    """
     return -(-n // 16) * 16 * (-(-k // 4) * 4 + 4)
 
 
 @takes(packed="u8 packed_levels(k,n)", weight="i8 k n", writes="packed", strided="weight")
 def pack_levels_into(packed: Array, weight: Array) -> Array:
-    """packed = weight in the order in which `level_product_into` reads it, which differs between processors. Returns packed."""
+    """packed = weight in the order in which `level_product_into` reads it, which differs between
+    processors.
+
+    Returns packed.
+    """
     require_host("pack_levels_into", packed)
     if not native.is_native():
         return reference.pack_levels_into(packed, weight)
     k, n = weight.shape
-    native.kernels().pack_levels(native.address(packed), native.address(weight), *weight.strides, n, k)
+    native.kernels().pack_levels(
+        native.address(packed), native.address(weight), *weight.strides, n, k
+    )
     return packed
 
 
-@takes(out="f32 m n", x="f32 m k", packed="u8 packed_levels(k,n)", scales="f32 n", bias="f32 n", writes="out", where=_INT8_LIMITS)
+@takes(
+    out="f32 m n",
+    x="f32 m k",
+    packed="u8 packed_levels(k,n)",
+    scales="f32 n",
+    bias="f32 n",
+    writes="out",
+    where=_INT8_LIMITS,
+)
 def level_product_into(
-    out: Array, x: Array, packed: Array, scales: Array, scale: float, zero: int, bias: Array | None = None
+    out: Array,
+    x: Array,
+    packed: Array,
+    scales: Array,
+    scale: float,
+    zero: int,
+    bias: Array | None = None,
 ) -> Array:
     """out = x weight + bias, where x and weight are rounded to 8 bits. Returns out.
 
-    x becomes levels from 0 to 255 that stand for (level - zero) * scale, as in ONNX's QuantizeLinear; values beyond are clipped.
-    packed: the weight's levels, -128 to 127; each column has its element of `scales`. Cost: for few rows, the time to read the
-    weight, a quarter of its f32 bytes.
+    x becomes levels from 0 to 255 that stand for (level - zero) * scale, as in ONNX's
+    QuantizeLinear; values beyond are clipped.
+    packed: the weight's levels, -128 to 127; each column has its element of `scales`.
+    Cost: for few rows, the time to read the weight, a quarter of its f32 bytes.
     """
     require_host("level_product_into", x)
     if not native.is_native():
@@ -177,15 +226,29 @@ def level_product_into(
     values="f32 steps 8",
     bias="f32 n",
     writes="out",
-    where={"k >= 8 and strips == -(-n // STRIP)": "at least 8 inputs, and an end for each 8 columns"},
+    where={
+        "k >= 8 and strips == -(-n // STRIP)": "at least 8 inputs, and an end for each 8 columns"
+    },
 )
 def pruned_product_into(
-    out: Array, x: Array, ends: Array, starts: Array, places: Array, values: Array, bias: Array | None = None
+    out: Array,
+    x: Array,
+    ends: Array,
+    starts: Array,
+    places: Array,
+    values: Array,
+    bias: Array | None = None,
 ) -> Array:
-    """out = x weight + bias, the weight as `pack_pruned` returns it. Returns out. Cost: linear in the nonzero weights."""
+    """out = x weight + bias, the weight as `pack_pruned` returns it. Returns out.
+
+    Cost: linear in the nonzero weights.
+    """
     require_host("pruned_product_into", x)
     if not native.is_native():
         return reference.pruned_product_into(out, x, ends, starts, places, values, bias)
-    addresses = *map(native.address, (out, x, ends, starts, places, values)), native.address_or_null(bias)
+    addresses = (
+        *map(native.address, (out, x, ends, starts, places, values)),
+        native.address_or_null(bias),
+    )
     native.kernels().pruned_product(*addresses, *out.shape, x.shape[1])
     return out

@@ -1,7 +1,8 @@
-"""Matrix products (numpy's BLAS, or hpcai's kernel for f32), orthonormalization, and the other operations of an mlp for
-regression.
+"""Matrix products (numpy's BLAS, or hpcai's kernel for f32), orthonormalization, and the other
+operations of an mlp for regression.
 
-This module uses no Numba, so a process that only predicts with such a model saves the second that importing Numba takes.
+This module uses no Numba, so a process that only predicts with such a model saves the second that
+importing Numba takes.
 """
 
 from __future__ import annotations
@@ -18,8 +19,10 @@ from hpcai.ops.reference import layers
 from hpcai.ops.signature import takes
 
 HAS_KERNEL = native.lanes().startswith("AVX")
-"""Whether f32 products use hpcai's single-threaded kernel if BLAS has one thread too. The kernel and BLAS round differently. So
-processor and shape decide, never a timing, which could differ between ranks and after resuming.
+"""Whether f32 products use hpcai's single-threaded kernel if BLAS has one thread too.
+
+The kernel and BLAS round differently. So processor and shape decide, never a timing, which could
+differ between ranks and after resuming.
 """
 
 ROWS, COLUMNS = 8, 32
@@ -29,14 +32,18 @@ MAX_RIGHT = math.inf if native.lanes() == "AVX-512" else 1 << 16
 """The elements of the largest right factor with which the kernel is faster."""
 
 USE_TF32 = ContextVar("use_tf32", default=False)
-"""Whether this thread's f32 products on a GPU round their factors to TF32, for tensor cores. CUPY_TF32=1 chooses that too."""
+"""Whether this thread's f32 products on a GPU round their factors to TF32, for tensor cores.
+
+CUPY_TF32=1 chooses that too.
+"""
 
 
 @takes(out="R m n", a="S m k", b="S k n", bias="R n", writes="out", strided="a b")
 def matmul_into(out: Array, a: Array, b: Array, bias: Array | None = None) -> Array:
     """out = a b + bias, the bias added to each row; a and b may be transposed views. Returns out.
 
-    On a GPU the factors may be f16 or bf16. Sums are then in f32, and out is f32 or of the factors' dtype.
+    On a GPU the factors may be f16 or bf16. Sums are then in f32, and out is f32 or of the factors'
+    dtype.
     Cost: 2 m n k operations.
     """
     is_faster = out.shape[0] >= ROWS and out.shape[1] >= COLUMNS and b.size <= MAX_RIGHT
@@ -49,10 +56,12 @@ def matmul_into(out: Array, a: Array, b: Array, bias: Array | None = None) -> Ar
 
 @takes(p="f32 n columns", writes="p", where={"columns": "at least one column"})
 def orthonormalise_into(p: Array, lengths: Sequence[int]) -> Array:
-    """Make the columns of each matrix orthonormal, or zero where it has lower rank, by Cholesky QR in f64, twice for accuracy.
+    """Make the columns of each matrix orthonormal, or zero where it has lower rank, by Cholesky QR
+    in f64, twice for accuracy.
 
-    p: the matrices, stacked vertically; lengths: their numbers of rows, whose sum is n. The columns of a non-finite matrix
-    become NaN. Returns p. Raises: ValueError if the lengths do not fit.
+    p: the matrices, stacked vertically; lengths: their numbers of rows, whose sum is n. The columns
+    of a non-finite matrix become NaN. Returns p.
+    Raises: ValueError if the lengths do not fit.
     """
     return layers.orthonormalise_into(p, lengths)
 

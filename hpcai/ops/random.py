@@ -1,4 +1,6 @@
-"""Streams of random numbers: a seed is an integer from 0 to 2**64 - 1, and different seeds have different streams."""
+"""Streams of random numbers: a seed is an integer from 0 to 2**64 - 1, and different seeds have
+different streams.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,10 @@ import numpy as np
 
 
 def check_seed(seed: int) -> int:
-    """Return the seed as an int. Raises: TypeError if it is not an integer, ValueError if it is out of range."""
+    """Return the seed as an int.
+
+    Raises: TypeError if it is not an integer, ValueError if it is out of range.
+    """
     try:
         number = operator.index(seed)
     except TypeError:
@@ -22,16 +27,20 @@ def check_seed(seed: int) -> int:
 def generator(seed: int, number: int) -> np.random.Generator:
     """Return the generator of stream `number` (below 2**64) of a seed.
 
-    The key is a uint64 array: numpy turns a list with numbers from 2**63 on into floats, so different seeds would get one key.
+    The key is a uint64 array: numpy turns a list with numbers from 2**63 on into floats, so
+    different seeds would get one key.
     """
-    return np.random.Generator(np.random.Philox(key=np.array([check_seed(seed), number], np.uint64)))
+    return np.random.Generator(
+        np.random.Philox(key=np.array([check_seed(seed), number], np.uint64))
+    )
 
 
 def sequence(seed: int, *numbers: int) -> np.random.SeedSequence:
     """Return a source of keys for a seed and up to two numbers below 2**32.
 
-    SeedSequence concatenates the 32-bit words of its arguments, so a seed of two words could look like a seed and a number. The
-    seed's upper word therefore goes last, where a missing word equals zero.
+    SeedSequence concatenates the 32-bit words of its arguments, so a seed of two words could look
+    like a seed and a number. The seed's upper word therefore goes last, where a missing word equals
+    zero.
     """
     low = check_seed(seed) % 2**32
     high = check_seed(seed) >> 32

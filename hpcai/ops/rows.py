@@ -66,19 +66,26 @@ def row_max_into(top: Array, x: Array) -> Array:
     writes="out sums picked",
     where={"first >= 0": "a first class of at least 0", "columns": "at least one column"},
 )
-def exponentials_into(out: Array, sums: Array, picked: Array, x: Array, top: Array, labels: Array, first: int = 0) -> None:
-    """out = e**(x - top); sums = row sums of out; picked = x[label] - top if the label is one of these columns, else 0.
+def exponentials_into(
+    out: Array, sums: Array, picked: Array, x: Array, top: Array, labels: Array, first: int = 0
+) -> None:
+    """out = e**(x - top); sums = row sums of out; picked = x[label] - top if the label is one of
+    these columns, else 0.
 
-    Column j stands for class first + j. A row with a negative label does not count. Its sum is infinite, so its gradient becomes
-    0, and cross_entropy_totals skips it.
+    Column j stands for class first + j. A row with a negative label does not count. Its sum is
+    infinite, so its gradient becomes 0, and cross_entropy_totals skips it.
     """
     exponentials = _exponentials_by_kernel if _by_kernel(x) else sequence.exponentials_into
     exponentials(out, sums, picked, x, top, labels, first)
     sums[labels < 0] = np.inf
 
 
-def _exponentials_by_kernel(out: Array, sums: Array, picked: Array, x: Array, top: Array, labels: Array, first: int) -> None:
-    native.kernels().row_exponentials(address(out), address(sums), address(x), address(top), *x.shape)
+def _exponentials_by_kernel(
+    out: Array, sums: Array, picked: Array, x: Array, top: Array, labels: Array, first: int
+) -> None:
+    native.kernels().row_exponentials(
+        address(out), address(sums), address(x), address(top), *x.shape
+    )
     column = labels - first
     in_range = (column >= 0) & (column < x.shape[1])
     logits = x[np.arange(len(x)), np.where(in_range, column, 0)].astype(np.float64)
@@ -87,7 +94,9 @@ def _exponentials_by_kernel(out: Array, sums: Array, picked: Array, x: Array, to
 
 @takes(sums="f64 rows", picked="f64 rows")
 def cross_entropy_totals(sums: Array, picked: Array) -> tuple[float, int]:
-    """Return the sum of the rows' losses, and the number of rows whose label has the largest logit; see exponentials_into."""
+    """Return the sum of the rows' losses, and the number of rows whose label has the largest logit;
+    see exponentials_into.
+    """
     total, correct = rows.cross_entropy_totals(sums, picked)
     return float(total), int(correct)
 
@@ -112,10 +121,11 @@ def layer_norm_into(
     epsilon: float = rows.EPSILON,
     offset: float = 0.0,
 ) -> Array:
-    """y = LayerNorm (Ba et al., arXiv:1607.06450) of each row; without `bias` RMSNorm (Zhang & Sennrich, arXiv:1910.07467).
+    """y = LayerNorm (Ba et al., arXiv:1607.06450) of each row; without `bias` RMSNorm (Zhang &
+    Sennrich, arXiv:1910.07467).
 
-    For backward, mean = each row's mean (RMSNorm: 0), and inverse = the factor of x - mean. offset: is added to the weight.
-    Returns y.
+    For backward, mean = each row's mean (RMSNorm: 0), and inverse = the factor of x - mean. offset:
+    is added to the weight. Returns y.
     """
     weight = weight + offset if offset else weight
     if _by_kernel(x):
@@ -136,12 +146,24 @@ def layer_norm_into(
     where={"width": "at least one column"},
 )
 def layer_norm_backward_into(
-    dx: Array, dy: Array, x: Array, mean: Array, inverse: Array, weight: Array, centred: bool = True, offset: float = 0.0
+    dx: Array,
+    dy: Array,
+    x: Array,
+    mean: Array,
+    inverse: Array,
+    weight: Array,
+    centred: bool = True,
+    offset: float = 0.0,
 ) -> Array:
-    """dx = the gradient of layer_norm_into's input; centered: whether layer_norm_into had a bias. Returns dx."""
+    """dx = the gradient of layer_norm_into's input; centered: whether layer_norm_into had a bias.
+
+    Returns dx.
+    """
     weight = weight + offset if offset else weight
     if _by_kernel(x):
-        native.kernels().layer_norm_backward(*map(address, (dx, dy, x, mean, inverse, weight)), centred, *dx.shape)
+        native.kernels().layer_norm_backward(
+            *map(address, (dx, dy, x, mean, inverse, weight)), centred, *dx.shape
+        )
         return dx
     return sequence.layer_norm_backward_into(dx, dy, x, mean, inverse, weight, centred)
 
@@ -155,11 +177,15 @@ def layer_norm_backward_into(
     inverse="T rows",
     writes="dweight dbias",
 )
-def layer_norm_gradients_into(dweight: Array, dbias: Array | None, dy: Array, x: Array, mean: Array, inverse: Array) -> None:
+def layer_norm_gradients_into(
+    dweight: Array, dbias: Array | None, dy: Array, x: Array, mean: Array, inverse: Array
+) -> None:
     """Write the gradients of weight and bias (None for RMSNorm), summed over rows."""
     if _by_kernel(x):
         addresses = [address(array) for array in (dy, x, mean, inverse)]
-        native.kernels().layer_norm_gradients(address(dweight), native.address_or_null(dbias), *addresses, *dy.shape)
+        native.kernels().layer_norm_gradients(
+            address(dweight), native.address_or_null(dbias), *addresses, *dy.shape
+        )
         return
     sequence.layer_norm_gradients_into(dweight, dbias, dy, x, mean, inverse)
 
@@ -168,8 +194,18 @@ def _by_kernel(x: Array) -> bool:
     return native.is_native() and x.dtype == np.float32
 
 
-@takes(dweight="T c", dbias="T c", dy="S n h w c", x="S n h w c", mean="T n c", inverse="T n c", writes="dweight dbias")
-def group_norm_summed_gradients_into(dweight: Array, dbias: Array, dy: Array, x: Array, mean: Array, inverse: Array) -> None:
+@takes(
+    dweight="T c",
+    dbias="T c",
+    dy="S n h w c",
+    x="S n h w c",
+    mean="T n c",
+    inverse="T n c",
+    writes="dweight dbias",
+)
+def group_norm_summed_gradients_into(
+    dweight: Array, dbias: Array, dy: Array, x: Array, mean: Array, inverse: Array
+) -> None:
     """Write the gradients of group_norm_into's weight and bias, summed over images."""
     dweights = np.empty_like(mean)
     dbiases = np.empty_like(mean)

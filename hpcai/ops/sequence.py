@@ -1,8 +1,9 @@
-"""Loops of sequence models (see jit.py): norms, embeddings, dropout, cross-entropy over a sharded vocabulary.
+"""Loops of sequence models (see jit.py): norms, embeddings, dropout, cross-entropy over a sharded
+vocabulary.
 
-A row is a token. As in fused.py there is no fast-math: sums are in f64, in a fixed order. An exponential in f32 is a
-polynomial (Cephes' expf, relative error 1e-7), because loops that call the C library for each element are not vectorized. An
-exponential in f64 calls the library.
+A row is a token. As in fused.py there is no fast-math: sums are in f64, in a fixed order. An
+exponential in f32 is a polynomial (Cephes' expf, relative error 1e-7), because loops that call the
+C library for each element are not vectorized. An exponential in f64 calls the library.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ F = np.float32
 
 @inlined
 def _exp_f32(x):
-    # e**x = 2**n e**r, |r| <= ln(2)/2. Two steps make r exact; bits make 2**n. NaN gives a huge number or NaN.
+    # e**x = 2**n e**r, |r| <= ln(2)/2. Two steps make r exact; bits make 2**n. NaN gives a huge
+    # number or NaN.
     x = min(max(x, F(-87.0)), F(88.0))
     n = np.floor(x * F(1.44269504) + F(0.5))
     r = x - n * F(0.693359375) + n * F(2.12194440e-4)
@@ -40,8 +42,8 @@ _exp = by_dtype(_exp_f32, math.exp)
 """e**x in the dtype of x. For compiled code only."""
 
 
-# GELU in f32 (fused.py has f64). Phi(x) is Abramowitz & Stegun's formula 26.2.17, absolute error 7.5e-8: one exponential serves
-# both Phi and its derivative phi.
+# GELU in f32 (fused.py has f64). Phi(x) is Abramowitz & Stegun's formula 26.2.17, absolute error
+# 7.5e-8: one exponential serves both Phi and its derivative phi.
 
 
 @inlined
@@ -49,7 +51,11 @@ def _normal_f32(x):
     """(Phi(x), phi(x)) of the standard normal distribution."""
     density = _exp_f32(F(-0.5) * x * x)
     t = F(1.0) / (F(1.0) + F(0.2316419) * abs(x))
-    p = t * (F(0.127414796) + t * (F(-0.142248368) + t * (F(0.7107068705) + t * (F(-0.7265760135) + t * F(0.5307027145)))))
+    p = t * (
+        F(0.127414796)
+        + t
+        * (F(-0.142248368) + t * (F(0.7107068705) + t * (F(-0.7265760135) + t * F(0.5307027145))))
+    )
     tail = p * density
     return (tail if x < F(0.0) else F(1.0) - tail), density * F(0.3989422804)
 
@@ -70,12 +76,15 @@ def gelu_backward_f32(dx, dy, x):
         dx[i] = dy[i] * (phi + x[i] * density)
 
 
-# Norms: y = (x - mean) / sqrt(variance + EPSILON) * weight + bias of each row; RMS norms have no mean and no bias.
+# Norms: y = (x - mean) / sqrt(variance + EPSILON) * weight + bias of each row; RMS norms have no
+# mean and no bias.
 
 
 @inlined
 def _sum_of_lanes(lanes):
-    return ((lanes[0] + lanes[4]) + (lanes[1] + lanes[5])) + ((lanes[2] + lanes[6]) + (lanes[3] + lanes[7]))
+    return ((lanes[0] + lanes[4]) + (lanes[1] + lanes[5])) + (
+        (lanes[2] + lanes[6]) + (lanes[3] + lanes[7])
+    )
 
 
 @compiled
@@ -112,7 +121,16 @@ def _layer_norm(y, means, inverse, x, weight, bias, centred, epsilon):
 
 def layer_norm_into(y, mean, inverse, x, weight, bias=None, epsilon=EPSILON):
     """See rows.py."""
-    _layer_norm(y, mean, inverse, x, weight, weight if bias is None else bias, bias is not None, float(epsilon))
+    _layer_norm(
+        y,
+        mean,
+        inverse,
+        x,
+        weight,
+        weight if bias is None else bias,
+        bias is not None,
+        float(epsilon),
+    )
     return y
 
 
@@ -162,7 +180,15 @@ def _layer_norm_gradients(dweight, dbias, dy, x, means, inverse, centred):
 
 def layer_norm_gradients_into(dweight, dbias, dy, x, mean, inverse):
     """See rows.py."""
-    _layer_norm_gradients(dweight, np.empty(0, dy.dtype) if dbias is None else dbias, dy, x, mean, inverse, dbias is not None)
+    _layer_norm_gradients(
+        dweight,
+        np.empty(0, dy.dtype) if dbias is None else dbias,
+        dy,
+        x,
+        mean,
+        inverse,
+        dbias is not None,
+    )
 
 
 # Embeddings.
@@ -194,15 +220,25 @@ def _embed(y, tokens, table, first, positions, begin):
     where={"first >= 0": "a first token of at least 0", "context": "at least one position"},
 )
 def embed_into(
-    y: Array, tokens: Array, table: Array, first: int = 0, positions: Array | None = None, spans: Array | None = None
+    y: Array,
+    tokens: Array,
+    table: Array,
+    first: int = 0,
+    positions: Array | None = None,
+    spans: Array | None = None,
 ) -> Array:
-    """y[i] = table[tokens[i] - first] (0 for a token that is not in the table) + positions[i modulo context]. Returns y.
+    """y[i] = table[tokens[i] - first] (0 for a token that is not in the table) + positions[i modulo
+    context].
+
+    Returns y.
 
     spans: see attention.py; positions begin anew in each sequence.
     """
     if spans is not None:
         return reference.embed_into(y, tokens, table, first, positions, spans)
-    _embed(y, tokens, table, first, np.empty((1, 0), y.dtype) if positions is None else positions, 0)
+    _embed(
+        y, tokens, table, first, np.empty((1, 0), y.dtype) if positions is None else positions, 0
+    )
     return y
 
 
@@ -231,16 +267,26 @@ def _embed_backward(dtable, dpositions, dy, tokens, first):
     where={"first >= 0": "a first token of at least 0", "context": "at least one position"},
 )
 def embed_gradients_into(
-    dtable: Array, dpositions: Array | None, dy: Array, tokens: Array, first: int = 0, spans: Array | None = None
+    dtable: Array,
+    dpositions: Array | None,
+    dy: Array,
+    tokens: Array,
+    first: int = 0,
+    spans: Array | None = None,
 ) -> None:
-    """Write the gradients of table and positions (or None): for each of their rows, the sum of the rows of dy that used it."""
+    """Write the gradients of table and positions (or None): for each of their rows, the sum of the
+    rows of dy that used it.
+    """
     if spans is not None:
         reference.embed_gradients_into(dtable, dpositions, dy, tokens, first, spans)
         return
-    _embed_backward(dtable, np.empty((1, 0), dy.dtype) if dpositions is None else dpositions, dy, tokens, first)
+    _embed_backward(
+        dtable, np.empty((1, 0), dy.dtype) if dpositions is None else dpositions, dy, tokens, first
+    )
 
 
-# Dropout: only a key and the element's number decide whether an element is zeroed, so the result does not depend on the rank.
+# Dropout: only a key and the element's number decide whether an element is zeroed, so the result
+# does not depend on the rank.
 
 
 @inlined
@@ -260,11 +306,16 @@ def _dropout(y, x, key, first, limit, scale):
         y[i] = x[i] * scale if drawn >= limit else zero
 
 
-@takes(y="S *", x="S *", writes="y", same="y x", where={"0 <= rate < 1": "a rate from 0 to below 1"})
+@takes(
+    y="S *", x="S *", writes="y", same="y x", where={"0 <= rate < 1": "a rate from 0 to below 1"}
+)
 def dropout_into(y: Array, x: Array, key: U64, first: U64, rate: float) -> Array:
-    """y = x / (1 - rate), or 0 with probability `rate`; only (key, first + i) decide for element i. Returns y.
+    """y = x / (1 - rate), or 0 with probability `rate`; only (key, first + i) decide for element i.
 
-    y may be x. Source: Srivastava et al., JMLR 15, 2014.
+    Returns y.
+
+    y may be x.
+    Source: Srivastava et al., JMLR 15, 2014.
     """
     limit = np.uint64(round(rate * 2**32))
     scale = x.dtype.type(1 / (1 - rate))
@@ -272,7 +323,8 @@ def dropout_into(y: Array, x: Array, key: U64, first: U64, rate: float) -> Array
     return y
 
 
-# Cross-entropy where each rank has some columns of the logits: between the calls, ranks combine `top`, `sums` and `picked`.
+# Cross-entropy where each rank has some columns of the logits: between the calls, ranks combine
+# `top`, `sums` and `picked`.
 
 
 @compiled
@@ -305,13 +357,17 @@ def _exponentials(out, sums, picked, logits, top, labels, first):
             total[0] += out[i, j]
         sums[i] = _sum_of_lanes(total)
         label = labels[i] - first
-        picked[i] = np.float64(logits[i, label]) - np.float64(top[i]) if 0 <= label < columns else 0.0
+        picked[i] = (
+            np.float64(logits[i, label]) - np.float64(top[i]) if 0 <= label < columns else 0.0
+        )
 
 
 def exponentials_into(out, sums, picked, logits, top, labels, first=0):
-    """out = e**(logits - top); sums = row sums of out; picked = label's logit - top if the label is one of these columns, else 0.
+    """out = e**(logits - top); sums = row sums of out; picked = label's logit - top if the label is
+    one of these columns, else 0.
 
-    out, logits: (rows, columns), column j for class first + j; sums, picked: (rows,) f64; labels: (rows,) i64.
+    out, logits: (rows, columns), column j for class first + j; sums, picked: (rows,) f64; labels:
+    (rows,) i64.
     """
     _exponentials(out, sums, picked, logits, top, labels, first)
 
@@ -334,7 +390,9 @@ def _cross_entropy_backward(out, sums, labels, first, scale):
     writes="out",
     where={"first >= 0": "a first class of at least 0"},
 )
-def cross_entropy_backward_into(out: Array, sums: Array, labels: Array, first: int, scale: float) -> Array:
+def cross_entropy_backward_into(
+    out: Array, sums: Array, labels: Array, first: int, scale: float
+) -> Array:
     """out = scale (softmax - onehot), in place of the exponentials in out. Returns out."""
     _cross_entropy_backward(out, sums, labels, first, out.dtype.type(scale))
     return out

@@ -1,8 +1,10 @@
-"""SGD steps on sparse samples, in C++, for parameters that several ranks update at once without locks (Hogwild!).
+"""SGD steps on sparse samples, in C++, for parameters that several ranks update at once without
+locks (Hogwild!).
 
-A step reads and writes only the parameters of its own features, so two ranks seldom collide. If they do, one update may be lost.
-A cache line that two cores write in turn costs more time than a sample. So the parameters of frequent features are in a table of
-which each rank has a copy; see reference/sparse.py. Without the kernels numpy makes the steps.
+A step reads and writes only the parameters of its own features, so two ranks seldom collide. If
+they do, one update may be lost. A cache line that two cores write in turn costs more time than a
+sample. So the parameters of frequent features are in a table of which each rank has a copy; see
+reference/sparse.py. Without the kernels numpy makes the steps.
 Source: Recht et al., arXiv:1106.5730; factorisation machines: Rendle, ICDM 2010.
 """
 
@@ -25,10 +27,12 @@ def _require_inside(name: str, last: int, meaning: str, size: int) -> None:
 
 
 def read_samples(text: bytes) -> tuple[Array, Array, Array] | None:
-    """Parse svmlight lines as data/svmlight.py does. Return the labels (f64), each sample's number of cells, and all cells.
+    """Parse svmlight lines as data/svmlight.py does.
 
-    Return None without the kernels, for a line that is not a sample, and for numbers that need a more careful parser, such as
-    1e-400.
+    Return the labels (f64), each sample's number of cells, and all cells.
+
+    Return None without the kernels, for a line that is not a sample, and for numbers that need a
+    more careful parser, such as 1e-400.
     """
     if not native.is_native():
         return None
@@ -36,11 +40,20 @@ def read_samples(text: bytes) -> tuple[Array, Array, Array] | None:
     labels = np.empty(text.count(b"\n") + 1)
     cells = np.empty(text.count(b":"), np.int64)
     lengths = np.empty(len(labels), np.int64)
-    count = native.kernels().read_samples(native.address(raw), raw.size, *map(native.address, (labels, lengths, cells)))
+    count = native.kernels().read_samples(
+        native.address(raw), raw.size, *map(native.address, (labels, lengths, cells))
+    )
     return None if count < 0 else (labels[:count], lengths[:count], cells[: lengths[:count].sum()])
 
 
-@takes(cells="i64 c", heads="i64 n", starts="i64 n+1", kept="i64 places", writes="cells heads", where=POWER_OF_TWO)
+@takes(
+    cells="i64 c",
+    heads="i64 n",
+    starts="i64 n+1",
+    kept="i64 places",
+    writes="cells heads",
+    where=POWER_OF_TWO,
+)
 def put_first_into(cells: Array, heads: Array, starts: Array, kept: Array) -> None:
     """See reference/sparse.py. Starts must rise, which is not checked."""
     require_host("put_first_into", cells)
@@ -48,7 +61,9 @@ def put_first_into(cells: Array, heads: Array, starts: Array, kept: Array) -> No
     if not native.is_native():
         sparse.put_first_into(cells, heads, starts, kept)
     else:
-        native.kernels().put_first(*map(native.address, (cells, heads, starts, kept)), heads.size, kept.size)
+        native.kernels().put_first(
+            *map(native.address, (cells, heads, starts, kept)), heads.size, kept.size
+        )
 
 
 @takes(
@@ -89,16 +104,21 @@ def sparse_steps_into(
     share: int,
     factors: Array | None = None,
 ) -> None:
-    """See reference/sparse.py. Not checked: features are below f; starts and ends rise; heads are at most the lengths of rows.
+    """See reference/sparse.py.
 
-    Raises: TypeError for arrays on a device; ValueError if the last sample or step would read past the cells or rows.
+    Not checked: features are below f; starts and ends rise; heads are at most the lengths of rows.
+
+    Raises: TypeError for arrays on a device; ValueError if the last sample or step would read past
+        the cells or rows.
     """
     require_host("sparse_steps_into", cells)
     _require_inside("starts", starts[-1], "the number of cells", cells.size)
     count = int(ends[-1]) if ends.size else 0
     _require_inside("ends", count, "the number of rows", rows.size)
     if factors is None and shared.shape[1] > 1:
-        raise ValueError(f"shared: expected 1 column if there are no factors, got {shared.shape[1]}")
+        raise ValueError(
+            f"shared: expected 1 column if there are no factors, got {shared.shape[1]}"
+        )
     if not native.is_native():
         arguments = (
             weight,
@@ -119,7 +139,12 @@ def sparse_steps_into(
         )
         sparse.sparse_steps_into(*arguments)
         return
-    tables = [0 if array is None else native.address(array) for array in (weight, factors, shared, curvature)]
+    tables = [
+        0 if array is None else native.address(array)
+        for array in (weight, factors, shared, curvature)
+    ]
     samples = [native.address(array) for array in (cells, starts, heads, labels)]
     work = [native.address(array) for array in (rows, ends, rates, losses, taken)]
-    native.kernels().sparse_steps(weight.itemsize, tables, shared.shape, samples, work, (count, share, ranks))
+    native.kernels().sparse_steps(
+        weight.itemsize, tables, shared.shape, samples, work, (count, share, ranks)
+    )

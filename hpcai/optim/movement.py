@@ -1,4 +1,6 @@
-"""Movement scores for pruning: how far gradients drive each parameter away from 0 (strategies/wrappers/prunable.py)."""
+"""Movement scores for pruning: how far gradients drive each parameter away from 0
+(strategies/wrappers/prunable.py).
+"""
 
 from __future__ import annotations
 
@@ -13,17 +15,30 @@ MOVEMENT = "movement"
 
 
 def with_movement(inner: Optimizer) -> Optimizer:
-    """Return an optimizer like `inner` whose state also has each parameter's score: the sum over steps of -gradient * parameter.
+    """Return an optimizer like `inner` whose state also has each parameter's score: the sum over
+    steps of -gradient * parameter.
 
-    The score is large for parameters that grow and negative for parameters that shrink, whatever their magnitude.
+    The score is large for parameters that grow and negative for parameters that shrink, whatever
+    their magnitude.
     Source: Sanh, Wolf & Rush, arXiv:2005.07683.
     """
 
-    def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale) -> None:
+    def update(
+        params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale
+    ) -> None:
         moved = namespace(params).multiply(params, grads)
         moved *= as_operand(scale, moved.dtype)
         with unless_skipped(scale, state[MOVEMENT]):
             state[MOVEMENT] -= moved
-        inner.update(params, grads, {name: array for name, array in state.items() if name != MOVEMENT}, step, lr, scale)
+        inner.update(
+            params,
+            grads,
+            {name: array for name, array in state.items() if name != MOVEMENT},
+            step,
+            lr,
+            scale,
+        )
 
-    return Optimizer(inner.name, lambda params: inner.init(params) | {MOVEMENT: np.zeros_like(params)}, update)
+    return Optimizer(
+        inner.name, lambda params: inner.init(params) | {MOVEMENT: np.zeros_like(params)}, update
+    )

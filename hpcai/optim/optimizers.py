@@ -1,11 +1,14 @@
-"""Optimizers: (init, update) on flat parameters. Each update is one fused pass over parameters, gradient and state.
+"""Optimizers: (init, update) on flat parameters.
 
-State is a dict of flat arrays with the layout of the parameters, so a shard of the state is a slice, like a shard of parameters.
-The caller counts steps, from 0 or from 1 (see Moments).
+Each update is one fused pass over parameters, gradient and state.
 
-To add a fused optimizer, write its reference (ops/reference/layers.py), its pass (ops/fused.py), and here its function and its
-row in OPTIMIZERS; export the function in __init__.py. A CUDA kernel (ops/gpu/update_launches.py) must accept a `DeviceScale`.
-Add the name to ELEMENTWISE if parameter servers may split its arrays.
+State is a dict of flat arrays with the layout of the parameters, so a shard of the state is a
+slice, like a shard of parameters. The caller counts steps, from 0 or from 1 (see Moments).
+
+To add a fused optimizer, write its reference (ops/reference/layers.py), its pass (ops/fused.py),
+and here its function and its row in OPTIMIZERS; export the function in __init__.py. A CUDA kernel
+(ops/gpu/update_launches.py) must accept a `DeviceScale`. Add the name to ELEMENTWISE if parameter
+servers may split its arrays.
 """
 
 from __future__ import annotations
@@ -21,7 +24,13 @@ from hpcai import ops
 from hpcai.core.arena import Layout, Slot
 from hpcai.core.choices import OFF, Choice, because, other_than
 from hpcai.core.xp import Array, namespace
-from hpcai.ops.signature import call_converting, require_below_one, require_not_negative, require_positive, takes
+from hpcai.ops.signature import (
+    call_converting,
+    require_below_one,
+    require_not_negative,
+    require_positive,
+    takes,
+)
 from hpcai.optim import orthogonal
 from hpcai.optim.scale import DeviceScale, Scale
 
@@ -29,22 +38,26 @@ State = dict[str, Array]
 
 
 class Moments(State):
-    """The moments that `init` returns, with the step of their first update, from which bias correction counts.
+    """The moments that `init` returns, with the step of their first update, from which bias
+    correction counts.
 
-    first_step: 0 or 1; None before the first update. `copy` and `pickle` keep it. A plain dict of the same arrays counts from 0,
-    and so does a new state that is filled with saved arrays; a loop that counts from 1 must then set first_step to 1.
+    first_step: 0 or 1; None before the first update. `copy` and `pickle` keep it. A plain dict of
+    the same arrays counts from 0, and so does a new state that is filled with saved arrays; a loop
+    that counts from 1 must then set first_step to 1.
     """
 
     first_step: int | None = None
 
 
 class Optimizer(NamedTuple):
-    """init(params) -> state. update(params, grads, state, step, lr, scale) writes params and state in place.
+    """init(params) -> state.
 
-    params, grads and all state arrays are flat, of one dtype (f32 or f64) and one length, and do not overlap. step: from 0, or
-    from 1 if the first update of this state has step 1.
-    scale: the same pass multiplies the gradient by it (clipping). Raises: TypeError or ValueError for other arguments, before
-    anything is written.
+    update(params, grads, state, step, lr, scale) writes params and state in place.
+
+    params, grads and all state arrays are flat, of one dtype (f32 or f64) and one length, and do
+    not overlap. step: from 0, or from 1 if the first update of this state has step 1.
+    scale: the same pass multiplies the gradient by it (clipping).
+    Raises: TypeError or ValueError for other arguments, before anything is written.
     """
 
     name: str
@@ -56,7 +69,9 @@ def sgd(weight_decay: float = 0.0) -> Optimizer:
     """p -= lr (g + weight_decay p). Cost: 12 bytes an element in f32."""
     require_not_negative(sgd, weight_decay=weight_decay)
 
-    def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale) -> None:
+    def update(
+        params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale
+    ) -> None:
         _arrays("sgd", state, (), step, lr, scale)
         _caller(ops.sgd_into, scale)(params, grads, lr, scale, weight_decay)
 
@@ -64,11 +79,16 @@ def sgd(weight_decay: float = 0.0) -> Optimizer:
 
 
 def momentum(mu: float = 0.9, weight_decay: float = 0.0) -> Optimizer:
-    """m = mu m + g + weight_decay p; p -= lr m (Polyak 1964, in PyTorch's form). Cost: 20 bytes an element in f32."""
+    """m = mu m + g + weight_decay p; p -= lr m (Polyak 1964, in PyTorch's form).
+
+    Cost: 20 bytes an element in f32.
+    """
     require_below_one(momentum, mu=mu)
     require_not_negative(momentum, weight_decay=weight_decay)
 
-    def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale) -> None:
+    def update(
+        params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale
+    ) -> None:
         (m,) = _arrays("momentum", state, ("momentum",), step, lr, scale)
         _caller(ops.momentum_into, scale)(params, grads, m, lr, mu, scale, weight_decay)
 
@@ -76,11 +96,15 @@ def momentum(mu: float = 0.9, weight_decay: float = 0.0) -> Optimizer:
 
 
 def nesterov(mu: float = 0.9, weight_decay: float = 0.0) -> Optimizer:
-    """m = mu m + g; p -= lr (g + mu m): Nesterov's momentum as in Sutskever et al., ICML 2013, in PyTorch's form."""
+    """m = mu m + g; p -= lr (g + mu m): Nesterov's momentum as in Sutskever et al., ICML 2013, in
+    PyTorch's form.
+    """
     require_below_one(nesterov, mu=mu)
     require_not_negative(nesterov, weight_decay=weight_decay)
 
-    def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale) -> None:
+    def update(
+        params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale
+    ) -> None:
         (m,) = _arrays("nesterov", state, ("momentum",), step, lr, scale)
         _caller(ops.nesterov_into, scale)(params, grads, m, lr, mu, scale, weight_decay)
 
@@ -88,32 +112,56 @@ def nesterov(mu: float = 0.9, weight_decay: float = 0.0) -> Optimizer:
 
 
 def adam(
-    beta1: float = 0.9, beta2: float = 0.999, eps: float = 1e-8, weight_decay: float = 0.0, *, decoupled: bool = False
+    beta1: float = 0.9,
+    beta2: float = 0.999,
+    eps: float = 1e-8,
+    weight_decay: float = 0.0,
+    *,
+    decoupled: bool = False,
 ) -> Optimizer:
-    """Adam (Kingma & Ba, arXiv:1412.6980). Weight decay is added to the gradient, or if `decoupled` to the step (AdamW)."""
+    """Adam (Kingma & Ba, arXiv:1412.6980).
+
+    Weight decay is added to the gradient, or if `decoupled` to the step (AdamW).
+    """
     name = "adamw" if decoupled else "adam"
     _check_adam_values(adam, beta1, beta2, eps, weight_decay)
 
-    def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale) -> None:
+    def update(
+        params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale
+    ) -> None:
         m, v = _arrays(name, state, ("mean", "square"), step, lr, scale)
         count = _update_count(state, step)
         fix1 = 1 - beta1**count
         fix2 = 1 - beta2**count
-        _caller(ops.adam_into, scale)(params, grads, m, v, lr, beta1, beta2, eps, fix1, fix2, scale, weight_decay, decoupled)
+        _caller(ops.adam_into, scale)(
+            params, grads, m, v, lr, beta1, beta2, eps, fix1, fix2, scale, weight_decay, decoupled
+        )
 
     return Optimizer(name, _moments, update)
 
 
-def adamw(beta1: float = 0.9, beta2: float = 0.999, eps: float = 1e-8, weight_decay: float = 0.01) -> Optimizer:
-    """Adam with decoupled weight decay (Loshchilov & Hutter, arXiv:1711.05101). Cost: 28 bytes an element in f32."""
+def adamw(
+    beta1: float = 0.9, beta2: float = 0.999, eps: float = 1e-8, weight_decay: float = 0.01
+) -> Optimizer:
+    """Adam with decoupled weight decay (Loshchilov & Hutter, arXiv:1711.05101).
+
+    Cost: 28 bytes an element in f32.
+    """
     return adam(beta1=beta1, beta2=beta2, eps=eps, weight_decay=weight_decay, decoupled=True)
 
 
-def lamb(layout: Layout, beta1: float = 0.9, beta2: float = 0.999, eps: float = 1e-6, weight_decay: float = 0.01) -> Optimizer:
-    """LAMB (You et al., arXiv:1904.00962): Adam's direction, scaled in each array to the norm of the array's parameters.
+def lamb(
+    layout: Layout,
+    beta1: float = 0.9,
+    beta2: float = 0.999,
+    eps: float = 1e-6,
+    weight_decay: float = 0.01,
+) -> Optimizer:
+    """LAMB (You et al., arXiv:1904.00962): Adam's direction, scaled in each array to the norm of
+    the array's parameters.
 
-    layout: the positions of the arrays. The trust ratio is |p| / |u|, or 1 if either norm is zero. It is not clamped (the
-    paper's phi is the identity).
+    layout: the positions of the arrays. The trust ratio is |p| / |u|, or 1 if either norm is zero.
+    It is not clamped (the paper's phi is the identity).
     """
     _check_adam_values(lamb, beta1, beta2, eps, weight_decay)
 
@@ -127,7 +175,15 @@ def lamb(layout: Layout, beta1: float = 0.9, beta2: float = 0.999, eps: float = 
         where={"n == size": "params with as many elements as the layout"},
     )
     def lamb_into(
-        params: Array, grads: Array, mean: Array, square: Array, direction: Array, size: int, count: int, lr: float, scale: float
+        params: Array,
+        grads: Array,
+        mean: Array,
+        square: Array,
+        direction: Array,
+        size: int,
+        count: int,
+        lr: float,
+        scale: float,
     ) -> None:
         fix1 = 1 - beta1**count
         fix2 = 1 - beta2**count
@@ -143,26 +199,38 @@ def lamb(layout: Layout, beta1: float = 0.9, beta2: float = 0.999, eps: float = 
             )
             ops.lamb_step_into.trusted(p, u, _lamb_rate(lr, p_squares, u_squares, scale))
 
-    def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale) -> None:
+    def update(
+        params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale
+    ) -> None:
         m, v, u = _arrays("lamb", state, ("mean", "square", "direction"), step, lr, scale)
-        _caller(lamb_into, scale)(params, grads, m, v, u, layout.size, _update_count(state, step), lr, scale)
+        _caller(lamb_into, scale)(
+            params, grads, m, v, u, layout.size, _update_count(state, step), lr, scale
+        )
 
     return Optimizer("lamb", lambda params: _moments(params, "mean", "square", "direction"), update)
 
 
-def muon(layout: Layout, matrices: Sequence[Slot], *, mu: float = 0.95, weight_decay: float = 0.01) -> Optimizer:
-    """Muon (Jordan et al. 2024): steps along orthogonalized Nesterov momentum for these matrices, and AdamW for all other arrays.
+def muon(
+    layout: Layout, matrices: Sequence[Slot], *, mu: float = 0.95, weight_decay: float = 0.01
+) -> Optimizer:
+    """Muon (Jordan et al. 2024): steps along orthogonalized Nesterov momentum for these matrices,
+    and AdamW for all other arrays.
 
-    matrices: slices of the layout with shapes (m, n), usually those between a model's first and last layer. Steps are as long as
-    those of AdamW (Liu et al., arXiv:2502.16982), so that both take one learning rate. `--optimizer muon` does the same on any
-    number of ranks. Cost: 10 k m n + 5 k^3 multiplications for each matrix, k the smaller of m and n.
+    matrices: slices of the layout with shapes (m, n), usually those between a model's first and
+    last layer. Steps are as long as those of AdamW (Liu et al., arXiv:2502.16982), so that both
+    take one learning rate. `--optimizer muon` does the same on any number of ranks.
+    Cost: 10 k m n + 5 k^3 multiplications for each matrix, k the smaller of m and n.
     """
     require_below_one(muon, mu=mu)
     require_not_negative(muon, weight_decay=weight_decay)
     matrices = sorted(matrices, key=lambda slot: slot.start)
     others = adamw(weight_decay=weight_decay)
     ends = [0, *(end for slot in matrices for end in (slot.start, slot.stop)), layout.size]
-    rest = [slice(start, stop) for start, stop in zip(ends[::2], ends[1::2], strict=True) if start < stop]
+    rest = [
+        slice(start, stop)
+        for start, stop in zip(ends[::2], ends[1::2], strict=True)
+        if start < stop
+    ]
 
     @takes(
         params="T n",
@@ -172,29 +240,67 @@ def muon(layout: Layout, matrices: Sequence[Slot], *, mu: float = 0.95, weight_d
         writes="params mean square",
         where={"n == size": "params with as many elements as the layout"},
     )
-    def muon_into(params: Array, grads: Array, mean: Array, square: Array, size: int, step: int, lr: float, scale: float) -> None:
+    def muon_into(
+        params: Array,
+        grads: Array,
+        mean: Array,
+        square: Array,
+        size: int,
+        step: int,
+        lr: float,
+        scale: float,
+    ) -> None:
         for part in rest:
-            others.update(params[part], grads[part], {"mean": mean[part], "square": square[part]}, step, lr, scale)
+            others.update(
+                params[part],
+                grads[part],
+                {"mean": mean[part], "square": square[part]},
+                step,
+                lr,
+                scale,
+            )
         for slot in matrices:
-            p, g, m = (array[slot.start : slot.stop].reshape(slot.shape) for array in (params, grads, mean))
+            p, g, m = (
+                array[slot.start : slot.stop].reshape(slot.shape) for array in (params, grads, mean)
+            )
             orthogonal.momentum_into(m, g, mu, scale)
             direction = orthogonal.orthogonalised(orthogonal.heading(m, g, mu, scale))
             orthogonal.step_into(p, direction, slot.shape, lr, weight_decay)
 
-    def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: float) -> None:
+    def update(
+        params: Array, grads: Array, state: State, step: int, lr: float, scale: float
+    ) -> None:
         mean, square = _arrays("muon", state, ("mean", "square"), step, lr, scale)
-        call_converting(muon_into, params, grads, mean, square, layout.size, _update_count(state, step) - 1, lr, scale)
+        call_converting(
+            muon_into,
+            params,
+            grads,
+            mean,
+            square,
+            layout.size,
+            _update_count(state, step) - 1,
+            lr,
+            scale,
+        )
 
     return Optimizer("muon", _moments, update)
 
 
 def _caller(operation: Any, scale: Scale) -> Callable[..., Any]:
-    """Return the function that calls an operation. A DeviceScale comes from the training loop, whose arrays need no check."""
-    return operation.trusted if isinstance(scale, DeviceScale) else partial(call_converting, operation)
+    """Return the function that calls an operation.
+
+    A DeviceScale comes from the training loop, whose arrays need no check.
+    """
+    return (
+        operation.trusted if isinstance(scale, DeviceScale) else partial(call_converting, operation)
+    )
 
 
 def _lamb_rate(lr: float, p_squares: Any, u_squares: Any, scale: Scale) -> Scale:
-    """Return lr |p| / |u| from the sums of squares, or lr if either is zero. On a GPU the host does not wait for them."""
+    """Return lr |p| / |u| from the sums of squares, or lr if either is zero.
+
+    On a GPU the host does not wait for them.
+    """
     xp = namespace(p_squares)
     if xp is np:
         return lr * (sqrt(p_squares / u_squares) if p_squares > 0 and u_squares > 0 else 1.0)
@@ -217,20 +323,32 @@ def _update_count(state: State, step: int) -> int:
     return step + 1 - first if step else 1
 
 
-def _check_adam_values(maker: Callable[..., Optimizer], beta1: float, beta2: float, eps: float, weight_decay: float) -> None:
+def _check_adam_values(
+    maker: Callable[..., Optimizer], beta1: float, beta2: float, eps: float, weight_decay: float
+) -> None:
     require_below_one(maker, beta1=beta1, beta2=beta2)
     require_positive(maker, eps=eps)
     require_not_negative(maker, weight_decay=weight_decay)
 
 
-def _arrays(name: str, state: State, keys: tuple[str, ...], step: int, lr: float, scale: Scale) -> list[Array]:
-    """Check step, lr, scale and the state's keys, and return the state's arrays, which the operation then checks."""
+def _arrays(
+    name: str, state: State, keys: tuple[str, ...], step: int, lr: float, scale: Scale
+) -> list[Array]:
+    """Check step, lr, scale and the state's keys, and return the state's arrays, which the
+    operation then checks.
+    """
     if not isinstance(step, (int, np.integer)) or step < 0:
         raise ValueError(f"{name}: expected a step counted from 0, got step {step!r}")
     if not (0 <= lr < inf and (isinstance(scale, DeviceScale) or isfinite(scale))):
-        raise ValueError(f"{name}: expected a learning rate of at least 0 and a scale, both finite, got {lr} and {scale}")
+        raise ValueError(
+            f"{name}: expected a learning rate of at least 0 and a scale, both finite, got {lr} "
+            f"and {scale}"
+        )
     if missing := [key for key in keys if key not in state]:
-        raise ValueError(f"{name}: expected the state that its init returned, with {', '.join(keys)}; {missing[0]} is missing")
+        raise ValueError(
+            f"{name}: expected the state that its init returned, with {', '.join(keys)}; "
+            f"{missing[0]} is missing"
+        )
     return [state[key] for key in keys]
 
 
@@ -241,12 +359,16 @@ def _make_sgd(layout: Layout, **values: float) -> Optimizer:
 
 
 def _make_muon(layout: Layout, **values: float) -> Optimizer:
-    """Return the optimizer of all arrays except hidden matrices, which strategies/wrappers/orthogonalised.py updates."""
+    """Return the optimizer of all arrays except hidden matrices, which
+    strategies/wrappers/orthogonalised.py updates.
+    """
     return adamw(weight_decay=values["weight_decay"])._replace(name="muon")
 
 
 ELEMENTWISE = ("sgd", "momentum", "nesterov", "adam", "adamw")
-"""The optimizers that update each element on its own, so that parameter servers can split arrays anywhere."""
+"""The optimizers that update each element on its own, so that parameter servers can split arrays
+anywhere.
+"""
 
 OPTIMIZERS = {
     "sgd": Choice("gradient descent", _make_sgd, {"lr": 0.1, "momentum": 0.0, "weight_decay": 0.0}),
@@ -278,19 +400,32 @@ OPTIMIZERS = {
         "AdamW with a learning rate for each array",
         lamb,
         {"lr": 5e-3, "weight_decay": 0.01},
-        requires={"zero": because(0, "it takes norms of whole arrays"), "tp": because(1, "it takes norms of whole arrays")},
+        requires={
+            "zero": because(0, "it takes norms of whole arrays"),
+            "tp": because(1, "it takes norms of whole arrays"),
+        },
         source="arXiv:1904.00962",
     ),
     "muon": Choice(
-        "orthogonalized momentum for the matrices between the first and the last layer, AdamW for the rest",
+        "orthogonalized momentum for the matrices between the first and the last layer, AdamW for "
+        "the rest",
         _make_muon,
         {"lr": 1e-3, "momentum": 0.95, "weight_decay": 0.01},
         requires={
-            "elastic": because("never", "one rank updates each matrix, and its failure would lose the step"),
-            "redundancy": because(OFF, "that option repeats the update of a shard, but muon updates whole matrices"),
-            "prune_importance": because(other_than("movement"), "muon does not update each weight by its own gradient"),
+            "elastic": because(
+                "never", "one rank updates each matrix, and its failure would lose the step"
+            ),
+            "redundancy": because(
+                OFF, "that option repeats the update of a shard, but muon updates whole matrices"
+            ),
+            "prune_importance": because(
+                other_than("movement"), "muon does not update each weight by its own gradient"
+            ),
         },
         source="Jordan et al. 2024",
     ),
 }
-"""The choices of --optimizer. `make(layout, **values)` returns an Optimizer; `options` has their defaults, and lr's."""
+"""The choices of --optimizer.
+
+`make(layout, **values)` returns an Optimizer; `options` has their defaults, and lr's.
+"""

@@ -1,11 +1,13 @@
-"""The arithmetic of Muon (see optimizers.muon), in separate stages, since a matrix may be sharded over ranks.
+"""The arithmetic of Muon (see optimizers.muon), in separate stages, since a matrix may be sharded
+over ranks.
 
     momentum    m = mu m + (1 - mu) g
     heading     h = mu m + (1 - mu) g                                     Nesterov's momentum
     step        p = (1 - lr weight_decay) p - lr RMS sqrt(max(rows, columns)) orthogonalised(h)
 
-Only `orthogonalised` needs the whole matrix; the other stages are elementwise. Sources: Jordan et al., "Muon: An optimizer for
-hidden layers in neural networks", 2024; the size of steps from Liu et al., arXiv:2502.16982.
+Only `orthogonalised` needs the whole matrix; the other stages are elementwise.
+Sources: Jordan et al., "Muon: An optimizer for hidden layers in neural networks", 2024; the size of
+    steps from Liu et al., arXiv:2502.16982.
 """
 
 from __future__ import annotations
@@ -15,10 +17,14 @@ from math import sqrt
 from hpcai.core.xp import Array, namespace
 
 ITERATIONS, A, B, C = 5, 3.4445, -4.7750, 2.0315
-"""Newton-Schulz iterations X <- A X + (B G + C G^2) X with G = X X^T, which bring singular values near 1."""
+"""Newton-Schulz iterations X <- A X + (B G + C G^2) X with G = X X^T, which bring singular values
+near 1.
+"""
 
 RMS = 0.2
-"""The root mean square of a step's elements, in units of the learning rate: about that of AdamW's steps."""
+"""The root mean square of a step's elements, in units of the learning rate: about that of AdamW's
+steps.
+"""
 
 SMALLEST_NORM = 1e-7
 """A matrix of a smaller norm is divided by this instead, so that zeros stay zeros."""
@@ -48,7 +54,11 @@ def orthogonalised(x: Array) -> Array:
     return y if wide is x else y.T
 
 
-def step_into(p: Array, direction: Array, shape: tuple[int, ...], lr: float, weight_decay: float) -> None:
-    """Update the elements p of a matrix of this shape along the same elements of its orthogonalized heading."""
+def step_into(
+    p: Array, direction: Array, shape: tuple[int, ...], lr: float, weight_decay: float
+) -> None:
+    """Update the elements p of a matrix of this shape along the same elements of its orthogonalized
+    heading.
+    """
     p *= 1 - lr * weight_decay
     p -= (lr * RMS * sqrt(max(shape))) * direction

@@ -1,6 +1,8 @@
-"""The scale of the gradient in an update: a number, or a `DeviceScale`, with which a GPU also decides to skip the step.
+"""The scale of the gradient in an update: a number, or a `DeviceScale`, with which a GPU also
+decides to skip the step.
 
-The fused passes read a DeviceScale themselves. Updates that consist of array expressions use the functions here.
+The fused passes read a DeviceScale themselves. Updates that consist of array expressions use the
+functions here.
 """
 
 from __future__ import annotations

@@ -18,7 +18,8 @@ def constant(lr: float, warmup: int = 0) -> Schedule:
 
 
 def cosine(lr: float, steps: int, warmup: int = 0, final: float = 0.0) -> Schedule:
-    """Return half a cosine from `lr` to `final`, after a linear warm-up (Loshchilov & Hutter, arXiv:1608.03983).
+    """Return half a cosine from `lr` to `final`, after a linear warm-up (Loshchilov & Hutter,
+    arXiv:1608.03983).
 
     steps: the total, including the warm-up; later steps have `final`.
 
@@ -29,7 +30,10 @@ def cosine(lr: float, steps: int, warmup: int = 0, final: float = 0.0) -> Schedu
     require_counts(cosine, 1, steps=steps)
     require_counts(cosine, 0, warmup=warmup)
     span = max(1, steps - warmup)
-    return _with_warmup(lambda step: final + (lr - final) * 0.5 * (1 + cos(pi * min(1.0, (step - warmup) / span))), warmup)
+    return _with_warmup(
+        lambda step: final + (lr - final) * 0.5 * (1 + cos(pi * min(1.0, (step - warmup) / span))),
+        warmup,
+    )
 
 
 def step(lr: float, every: int, factor: float = 0.1, warmup: int = 0) -> Schedule:

@@ -1,4 +1,7 @@
-"""The hidden matrices of a model. Each matrix has one *owner* among the ranks that may have parts of it."""
+"""The hidden matrices of a model.
+
+Each matrix has one *owner* among the ranks that may have parts of it.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +16,8 @@ from hpcai.nn.models import Model
 class HiddenMatrix(NamedTuple):
     """A matrix of a model, and this rank's rows of it.
 
-    shape: (rows, columns) of the whole matrix; where: this rank's rows, as a slice of the flat layout; first: the number of
-    elements before them in the matrix.
+    shape: (rows, columns) of the whole matrix; where: this rank's rows, as a slice of the flat
+    layout; first: the number of elements before them in the matrix.
     """
 
     name: str
@@ -24,7 +27,9 @@ class HiddenMatrix(NamedTuple):
 
 
 class Elements(NamedTuple):
-    """Elements of a matrix, of which `matrix` is the index: from `start` to before `stop`, row after row."""
+    """Elements of a matrix, of which `matrix` is the index: from `start` to before `stop`, row
+    after row.
+    """
 
     matrix: int
     start: int
@@ -40,10 +45,11 @@ class Message(NamedTuple):
 
 
 def hidden(model: Model, whole: Model) -> list[HiddenMatrix]:
-    """Return the matrices of `model`, a part of `whole`, except those of the whole model's first and last layer with parameters.
+    """Return the matrices of `model`, a part of `whole`, except those of the whole model's first
+    and last layer with parameters.
 
-    An array of more than two dims is one matrix for each entry of its first dim, as attention has for queries, keys and values.
-    Its middle dims are the rows.
+    An array of more than two dims is one matrix for each entry of its first dim, as attention has
+    for queries, keys and values. Its middle dims are the rows.
     """
     owners = [layer.name for layer in whole.layers if layer.parameters]
     matrices = list[HiddenMatrix]()
@@ -57,12 +63,21 @@ def hidden(model: Model, whole: Model) -> list[HiddenMatrix]:
         first = (part[-1].start or 0) * prod(shape[len(part) :]) if part else 0
         size = (slot.stop - slot.start) // count
         for start in range(slot.start, slot.stop, size):
-            matrices.append(HiddenMatrix(slot.name, (prod(shape[:-1]) // count, shape[-1]), slice(start, start + size), first))
+            matrices.append(
+                HiddenMatrix(
+                    slot.name,
+                    (prod(shape[:-1]) // count, shape[-1]),
+                    slice(start, start + size),
+                    first,
+                )
+            )
     return matrices
 
 
 def owners(shapes: Sequence[tuple[int, int]], ranks: int) -> list[int]:
-    """Return the owner of each matrix. Matrices go in order of decreasing work, each to the rank with the least work so far.
+    """Return the owner of each matrix.
+
+    Matrices go in order of decreasing work, each to the rank with the least work so far.
 
     A matrix's work is that of its product with its transpose.
 
@@ -77,18 +92,30 @@ def owners(shapes: Sequence[tuple[int, int]], ranks: int) -> list[int]:
     return owned_by
 
 
-def offers(held: Iterable[Elements], rank: int, ranks: int, owned_by: Sequence[int]) -> dict[Elements, int]:
-    """Return for the elements that a rank has how many places after their owner the rank comes, in a circle of all ranks."""
+def offers(
+    held: Iterable[Elements], rank: int, ranks: int, owned_by: Sequence[int]
+) -> dict[Elements, int]:
+    """Return for the elements that a rank has how many places after their owner the rank comes, in
+    a circle of all ranks.
+    """
     return {elements: (rank - owned_by[elements.matrix]) % ranks for elements in held}
 
 
 def nearest_offers(a: Mapping[Elements, int], b: Mapping[Elements, int]) -> dict[Elements, int]:
-    """Merge the `offers` of two sets of ranks. Several ranks may have the same elements; the nearest after the owner sends."""
-    return {**a, **b} | {elements: min(a[elements], b[elements]) for elements in a.keys() & b.keys()}
+    """Merge the `offers` of two sets of ranks.
+
+    Several ranks may have the same elements; the nearest after the owner sends.
+    """
+    return {**a, **b} | {
+        elements: min(a[elements], b[elements]) for elements in a.keys() & b.keys()
+    }
 
 
-def gather_messages(nearest: Mapping[Elements, int], ranks: int, owned_by: Sequence[int]) -> list[Message]:
-    """Return the messages by which every owner gets its whole matrices, in an order that all ranks know.
+def gather_messages(
+    nearest: Mapping[Elements, int], ranks: int, owned_by: Sequence[int]
+) -> list[Message]:
+    """Return the messages by which every owner gets its whole matrices, in an order that all ranks
+    know.
 
     nearest: the merged `offers` of all ranks. owned_by: the owner of each matrix.
 

@@ -1,7 +1,7 @@
 """The mesh: ranks by data (dp), pipeline (pp) and tensor (tp) parallelism.
 
-Tensor-parallel ranks communicate most. They have adjacent numbers, so that a whole group is on one node. Pipeline stages are
-farthest apart: rank = (pp_rank * dp + dp_rank) * tp + tp_rank.
+Tensor-parallel ranks communicate most. They have adjacent numbers, so that a whole group is on one
+node. Pipeline stages are farthest apart: rank = (pp_rank * dp + dp_rank) * tp + tp_rank.
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ class Sizes(NamedTuple):
 
 
 class Mesh(NamedTuple):
-    """Communicators of all ranks (world), and for each axis of the ranks that differ from this rank on that axis only."""
+    """Communicators of all ranks (world), and for each axis of the ranks that differ from this rank
+    on that axis only.
+    """
 
     world: Communicator
     dp: Communicator
@@ -45,9 +47,12 @@ class Mesh(NamedTuple):
 
 
 def sizes(text: str, ranks: int) -> Sizes:
-    """Read a mesh such as dp=2,tp=2,pp=2. The first missing axis of dp, tp, pp takes the remaining ranks; others are 1.
+    """Read a mesh such as dp=2,tp=2,pp=2.
 
-    Raises: UsageError if axes and ranks do not fit; the message suggests a mesh or a number of ranks that fits.
+    The first missing axis of dp, tp, pp takes the remaining ranks; others are 1.
+
+    Raises: UsageError if axes and ranks do not fit; the message suggests a mesh or a number of
+        ranks that fits.
 
     >>> sizes("tp=2", 8)
     Sizes(dp=4, tp=2, pp=1)
@@ -56,13 +61,17 @@ def sizes(text: str, ranks: int) -> Sizes:
     for part in filter(None, text.replace(" ", "").split(",")):
         axis, _, count = part.partition("=")
         if axis not in AXES or not re.fullmatch("[1-9][0-9]{0,8}", count) or axis in counts:
-            raise UsageError(f"--mesh: expected dp=N,tp=N,pp=N with integers from 1 and each axis at most once, got {text!r}")
+            raise UsageError(
+                "--mesh: expected dp=N,tp=N,pp=N with integers from 1 and each axis at most once, "
+                f"got {text!r}"
+            )
         counts[axis] = int(count)
     known = prod(counts.values())
     missing = [axis for axis in AXES if axis not in counts]
     if ranks % known or (not missing and known != ranks):
         raise UsageError(
-            f"--mesh {text} needs {_multiples(known, bool(missing))}, but there {_are(ranks)}; {_suggestion(counts, ranks)}"
+            f"--mesh {text} needs {_multiples(known, bool(missing))}, but there {_are(ranks)}; "
+            f"{_suggestion(counts, ranks)}"
         )
     if missing:
         counts[missing[0]] = ranks // known
@@ -78,33 +87,53 @@ def _are(ranks: int) -> str:
 
 
 def _suggestion(counts: dict[str, int], ranks: int) -> str:
-    """Suggest a mesh near the given one for `ranks` ranks, or the number of ranks that fits the given mesh."""
+    """Suggest a mesh near the given one for `ranks` ranks, or the number of ranks that fits the
+    given mesh.
+    """
     for axis in ("dp", "pp", "tp"):
         rest = prod(count for name, count in counts.items() if name != axis)
         if axis in counts and ranks % rest == 0:
-            near = ",".join(f"{name}={ranks // rest if name == axis else count}" for name, count in counts.items())
+            near = ",".join(
+                f"{name}={ranks // rest if name == axis else count}"
+                for name, count in counts.items()
+            )
             return f"--mesh {near} would fit, or mpirun -n {prod(counts.values())}"
     return f"use mpirun -n {prod(counts.values())}"
 
 
 def mesh(comm: Communicator, axes: Sizes) -> Mesh:
-    """Split `comm` into the mesh. Collective. Raises: UsageError if the sizes do not match the ranks."""
+    """Split `comm` into the mesh. Collective.
+
+    Raises: UsageError if the sizes do not match the ranks.
+    """
     if prod(axes) != comm.size:
-        raise UsageError(f"a mesh of {axes} has {counted(prod(axes), 'rank')}, but there {_are(comm.size)}")
+        raise UsageError(
+            f"a mesh of {axes} has {counted(prod(axes), 'rank')}, but there {_are(comm.size)}"
+        )
     at, tp_rank = divmod(comm.rank, axes.tp)
     pp_rank, dp_rank = divmod(at, axes.dp)
     colors = {"dp": pp_rank * axes.tp + tp_rank, "tp": at, "pp": dp_rank * axes.tp + tp_rank}
     groups = []
     for axis in AXES:
         size = getattr(axes, axis)
-        group = comm if size == comm.size else comm.split(colors[axis]) if size > 1 else comm.group([comm.rank])
+        group = (
+            comm
+            if size == comm.size
+            else comm.split(colors[axis])
+            if size > 1
+            else comm.group([comm.rank])
+        )
         assert group is not None
         groups.append(group)
     return Mesh(comm, *groups)
 
 
 def replica_mesh(mesh: Mesh) -> Mesh:
-    """Return the mesh of the ranks that hold this rank's replica of the model: as `mesh`, with dp=1. Collective."""
+    """Return the mesh of the ranks that hold this rank's replica of the model: as `mesh`, with
+    dp=1.
+
+    Collective.
+    """
     single = mesh.dp.group([mesh.dp.rank])
     world = single if mesh.only_dp else mesh.world.split(mesh.dp.rank)
     assert world is not None

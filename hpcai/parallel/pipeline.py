@@ -1,8 +1,10 @@
 """Forward and backward of a batch through a pipeline: one executor for every schedule.
 
-Each rank runs its actions (see schedules.py) on its stages of the model. Sends between stages do not wait; receives are posted
-one message ahead, in the order of the sender's plan, and an action waits for the message that it needs.
-A single rank with one stage is a pipeline too: several micro-batches are then gradient accumulation.
+Each rank runs its actions (see schedules.py) on its stages of the model. Sends between stages do
+not wait; receives are posted one message ahead, in the order of the sender's plan, and an action
+waits for the message that it needs.
+A single rank with one stage is a pipeline too: several micro-batches are then gradient
+accumulation.
 """
 
 from __future__ import annotations
@@ -43,7 +45,9 @@ class GradientSink(Protocol):
 
 
 class MicroBatch(NamedTuple):
-    """A micro-batch. x: samples. target: None to predict without a loss. first: the number of its first sample in
+    """A micro-batch.
+
+    x: samples. target: None to predict without a loss. first: the number of its first sample in
     the global batch. spans: see `models.forward`.
     """
 
@@ -59,7 +63,9 @@ class Stages(NamedTuple):
     model: Model
     spans: tuple[slice, ...]
     entering: tuple[tuple[int, ...], ...]
-    """For each chunk, the shape of a sample that enters the stage, (rows, *rest); unused in the first stage, which reads data."""
+    """For each chunk, the shape of a sample that enters the stage, (rows, *rest); unused in the
+    first stage, which reads data.
+    """
     leaving: tuple[tuple[int, ...], ...]
     """For each chunk, the shape of a sample that leaves the stage."""
     recompute: tuple[slice, ...] | None = None
@@ -97,24 +103,42 @@ class Pipeline:
         filled: Callable[[int], None] = lambda layer: None,
         seen: Callable[[Array, Array | None], None] = lambda y, target: None,
     ) -> tuple[float, int]:
-        """Run the plan. Return the sum of losses and the number of correct predictions, 0 except on the last stage's rank.
+        """Run the plan.
 
-        plan: for len(micros) micro-batches. grads: the destination of gradients; None if the plan has forwards only. step: of
-        training; None: evaluation. filled(i): called when layer i has its gradients of all micro-batches. seen(y, target):
-        called in evaluation on the last stage's rank with the predictions for a micro-batch. On a device the sums may be arrays
-        of no dimension. Collective.
+        Return the sum of losses and the number of correct predictions, 0 except on the last stage's
+        rank.
+
+        plan: for len(micros) micro-batches. grads: the destination of gradients; None if the plan
+        has forwards only. step: of training; None: evaluation. filled(i): called when layer i has
+        its gradients of all micro-batches. seen(y, target): called in evaluation on the last
+        stage's rank with the predictions for a micro-batch. On a device the sums may be arrays of
+        no dimension. Collective.
         """
         return _Pass(self, plan, micros, params, grads, scale, step, filled, seen).run()
 
     def deferred(
         self, micros: Sequence[MicroBatch], params: Sequence[Params], scale: float, step: int
     ) -> list[tuple[list[Cache], list[tuple[int, Array]]]]:
-        """Run all forward passes, then all backward passes, without the parameters' gradients; one stage a rank. Collective.
+        """Run all forward passes, then all backward passes, without the parameters' gradients; one
+        stage a rank.
 
-        Returns: for each micro-batch the layers' caches, and the index and the output's gradient of each layer with parameters.
+        Collective.
+
+        Returns: for each micro-batch the layers' caches, and the index and the output's gradient of
+            each layer with parameters.
         """
         actions = tuple(Action(kind, micro) for kind in "FI" for micro in range(len(micros)))
-        run = _Pass(self, (actions,) * self.comm.size, micros, params, _NoGradients(), scale, step, None, lambda y, target: None)
+        run = _Pass(
+            self,
+            (actions,) * self.comm.size,
+            micros,
+            params,
+            _NoGradients(),
+            scale,
+            step,
+            None,
+            lambda y, target: None,
+        )
         run.run()
         self.timeline = []
         return [(slot.caches, slot.deferred) for slot in run.slots.values()]
@@ -167,7 +191,8 @@ class _Pass:
             self.grads.finish()
         for pending, _ in self.sent:
             pending.wait()
-        self.inbox.clear()  # breaks a reference cycle, so that all memory is free as soon as the pass is over
+        # breaks a reference cycle, so that all memory is free as soon as the pass is over
+        self.inbox.clear()
         self.pipeline.timeline = timeline
         return self.loss, self.correct
 
@@ -188,7 +213,9 @@ class _Pass:
             if self.step is None:
                 loss, correct = self.model.loss.evaluate(dy, y, micro.target, self.scale)
             else:
-                loss, correct = self.model.loss.in_training(dy, y, micro.x, micro.target, self.scale)
+                loss, correct = self.model.loss.in_training(
+                    dy, y, micro.x, micro.target, self.scale
+                )
             self.loss += loss
             self.correct += correct
         elif stage < self.count - 1:
@@ -202,7 +229,11 @@ class _Pass:
         stage = self.stage(action)
         span = self.stages.spans[action.chunk]
         slot = self.slots[action.micro, action.chunk]
-        dy = self.dy.pop(action.micro) if stage == self.count - 1 else self.inbox[GRADIENTS].take(stage, action.micro)
+        dy = (
+            self.dy.pop(action.micro)
+            if stage == self.count - 1
+            else self.inbox[GRADIENTS].take(stage, action.micro)
+        )
         begin = perf_counter()
         dx = self._back(slot, span, dy, self.micros[action.micro], stage > 0, action.kind == "I")
         if stage > 0:
@@ -215,12 +246,16 @@ class _Pass:
         """Run W. Return its start time."""
         begin = perf_counter()
         slot = self.slots[action.micro, action.chunk]
-        models.gradients(self.model, self.params, self.grads, slot.caches, slot.deferred, self.filled)
+        models.gradients(
+            self.model, self.params, self.grads, slot.caches, slot.deferred, self.filled
+        )
         self.release(action)
         return begin
 
     def filled(self, i: int) -> None:
-        """Note that layer i's gradients of one micro-batch are written; report the layer after the last micro-batch."""
+        """Note that layer i's gradients of one micro-batch are written; report the layer after the
+        last micro-batch.
+        """
         self.grads.filled(i)
         self.left[i] -= 1
         if self.left[i] == 0:
@@ -242,17 +277,31 @@ class _Pass:
             y = namespace(y).ascontiguousarray(y)
             self.sent.append((message.send_bare(self.comm, y, stage % self.comm.size, lane), y))
 
-    def _through(self, slot: _Slot, span: slice, x: Array, moment: BatchPosition | None, micro: MicroBatch) -> Array:
+    def _through(
+        self, slot: _Slot, span: slice, x: Array, moment: BatchPosition | None, micro: MicroBatch
+    ) -> Array:
         if self.stages.recompute is None or self.grads is None:
-            return models.forward(self.model, self.params, slot.caches, x, span, moment, micro.target, micro.spans)
+            return models.forward(
+                self.model, self.params, slot.caches, x, span, moment, micro.target, micro.spans
+            )
         for group in _inside(self.stages.recompute, span):
             slot.inputs.append(x)
-            x = models.forward(self.model, self.params, slot.caches, x, group, moment, micro.target, micro.spans)
+            x = models.forward(
+                self.model, self.params, slot.caches, x, group, moment, micro.target, micro.spans
+            )
             for cache in slot.caches[group]:
                 cache.clear()
         return x
 
-    def _back(self, slot: _Slot, span: slice, dy: Array, micro: MicroBatch, need_input_grad: bool, split: bool) -> Array:
+    def _back(
+        self,
+        slot: _Slot,
+        span: slice,
+        dy: Array,
+        micro: MicroBatch,
+        need_input_grad: bool,
+        split: bool,
+    ) -> Array:
         grads: Any = self.grads
         if self.stages.recompute is None:
             deferred = slot.deferred if split else None
@@ -270,8 +319,26 @@ class _Pass:
         moment = None if self.step is None else BatchPosition(self.step, micro.first)
         for group in reversed(_inside(self.stages.recompute, span)):
             further = need_input_grad or group.start > span.start
-            models.forward(self.model, self.params, slot.caches, slot.inputs.pop(), group, moment, micro.target, micro.spans)
-            dy = models.backward(self.model, self.params, grads, slot.caches, dy, self.filled, group, need_input_grad=further)
+            models.forward(
+                self.model,
+                self.params,
+                slot.caches,
+                slot.inputs.pop(),
+                group,
+                moment,
+                micro.target,
+                micro.spans,
+            )
+            dy = models.backward(
+                self.model,
+                self.params,
+                grads,
+                slot.caches,
+                dy,
+                self.filled,
+                group,
+                need_input_grad=further,
+            )
         return dy
 
 
@@ -310,12 +377,23 @@ class _Inbox:
         chunk = stage // self.size
         stages = self.run.stages
         rows, *rest = stages.entering[chunk] if self.lane == ACTIVATIONS else stages.leaving[chunk]
-        x = memory.empty((rows * len(self.run.micros[micro].x), *rest), self.run.pipeline.dtype, self.run.pipeline.xp)
-        self.posted[stage, micro] = x, message.receive_bare(self.run.comm, x, self.source, self.lane) if x.size else None
+        x = memory.empty(
+            (rows * len(self.run.micros[micro].x), *rest),
+            self.run.pipeline.dtype,
+            self.run.pipeline.xp,
+        )
+        self.posted[stage, micro] = (
+            x,
+            message.receive_bare(self.run.comm, x, self.source, self.lane) if x.size else None,
+        )
 
     def _expected(self) -> list[tuple[int, int]]:
         """Return (stage here, micro-batch) of all messages, in the order of the sender's plan."""
         ahead = 1 if self.lane == ACTIVATIONS else -1
         kinds = "F" if self.lane == ACTIVATIONS else "BI"
-        sent = [(a.chunk * self.size + self.source + ahead, a.micro) for a in self.run.plan[self.source] if a.kind in kinds]
+        sent = [
+            (a.chunk * self.size + self.source + ahead, a.micro)
+            for a in self.run.plan[self.source]
+            if a.kind in kinds
+        ]
         return [(stage, micro) for stage, micro in sent if 0 <= stage < self.run.count]

@@ -1,14 +1,17 @@
-"""Pipeline schedules as data: for each rank, the order of its actions on micro-batches. No communicators, no arrays.
+"""Pipeline schedules as data: for each rank, the order of its actions on micro-batches.
 
-A model is cut into ranks * chunks stages; stage s is chunk s // ranks of rank s % ranks. An action is one of
+No communicators, no arrays.
+
+A model is cut into ranks * chunks stages; stage s is chunk s // ranks of rank s % ranks. An action
+is one of
 
     F  forward of a micro-batch through a stage
     B  its backward, for the gradients of input and weights
     I  its backward for the input alone, so that the previous stage can continue
     W  the weights' gradients, which I did not compute
 
-F of stage s needs F of stage s - 1. B or I of stage s needs B or I of stage s + 1; in the last stage it needs F of that stage.
-All are of the same micro-batch.
+F of stage s needs F of stage s - 1. B or I of stage s needs B or I of stage s + 1; in the last
+stage it needs F of that stage. All are of the same micro-batch.
 """
 
 from __future__ import annotations
@@ -20,7 +23,10 @@ from hpcai.errors import UsageError
 
 
 class Action(NamedTuple):
-    """One action of one rank. kind: F, B, I or W; micro: the micro-batch; chunk: which of the rank's stages."""
+    """One action of one rank.
+
+    kind: F, B, I or W; micro: the micro-batch; chunk: which of the rank's stages.
+    """
 
     kind: str
     micro: int
@@ -34,30 +40,46 @@ NAMES = ("gpipe", "1f1b", "interleaved", "zb-h1")
 
 
 def plan(name: str, ranks: int, micros: int, chunks: int = 1) -> Plan:
-    """Return the schedule of that name. Raises: UsageError for an unknown name, or wrong numbers of micro-batches or chunks."""
+    """Return the schedule of that name.
+
+    Raises: UsageError for an unknown name, or wrong numbers of micro-batches or chunks.
+    """
     if name not in NAMES:
-        raise UsageError(f"--pipeline-schedule {name!r} is unknown; choose one of {', '.join(NAMES)}")
+        raise UsageError(
+            f"--pipeline-schedule {name!r} is unknown; choose one of {', '.join(NAMES)}"
+        )
     if name != "interleaved" and chunks != 1:
-        raise UsageError(f"--pipeline-chunks {chunks} is for --pipeline-schedule interleaved; {name} has one chunk a rank")
+        raise UsageError(
+            f"--pipeline-chunks {chunks} is for --pipeline-schedule interleaved; {name} has one "
+            "chunk a rank"
+        )
     if name == "interleaved" and ranks > 1 and micros % ranks:
         near = max(ranks, micros // ranks * ranks)
         raise UsageError(
-            f"--pipeline-schedule interleaved needs --micro-batches divisible by pp={ranks}, got {micros}; "
-            f"take {near} or {near + ranks}"
+            f"--pipeline-schedule interleaved needs --micro-batches divisible by pp={ranks}, got "
+            f"{micros}; take {near} or {near + ranks}"
         )
-    return {"gpipe": gpipe, "1f1b": one_f_one_b, "interleaved": interleaved, "zb-h1": zb_h1}[name](ranks, micros, chunks)
+    return {"gpipe": gpipe, "1f1b": one_f_one_b, "interleaved": interleaved, "zb-h1": zb_h1}[name](
+        ranks, micros, chunks
+    )
 
 
 def gpipe(ranks: int, micros: int, chunks: int = 1) -> Plan:
-    """Return GPipe's plan: all forwards, then all backwards. It keeps the activations of all micro-batches.
+    """Return GPipe's plan: all forwards, then all backwards.
+
+    It keeps the activations of all micro-batches.
 
     Source: Huang et al., arXiv:1811.06965.
     """
-    return tuple(tuple(Action(kind, m) for kind in "FB" for m in range(micros)) for _ in range(ranks))
+    return tuple(
+        tuple(Action(kind, m) for kind in "FB" for m in range(micros)) for _ in range(ranks)
+    )
 
 
 def one_f_one_b(ranks: int, micros: int, chunks: int = 1) -> Plan:
-    """Return 1F1B's plan: backward as early as possible. Rank r keeps the activations of at most ranks - r micro-batches.
+    """Return 1F1B's plan: backward as early as possible.
+
+    Rank r keeps the activations of at most ranks - r micro-batches.
 
     Source: Narayanan et al., arXiv:2006.09503 (PipeDream-Flush).
     """
@@ -65,20 +87,29 @@ def one_f_one_b(ranks: int, micros: int, chunks: int = 1) -> Plan:
 
 
 def interleaved(ranks: int, micros: int, chunks: int) -> Plan:
-    """Return 1F1B's plan with several chunks per rank, which take turns of `ranks` micro-batches. The bubble is 1/chunks of
-    1F1B's, and there are `chunks` times as many messages. Source: Narayanan et al., arXiv:2104.04473.
+    """Return 1F1B's plan with several chunks per rank, which take turns of `ranks` micro-batches.
+
+    The bubble is 1/chunks of 1F1B's, and there are `chunks` times as many messages.
+    Source: Narayanan et al., arXiv:2104.04473.
     """
     return tuple(_alternating(rank, ranks, micros, chunks) for rank in range(ranks))
 
 
 def _alternating(rank: int, ranks: int, micros: int, chunks: int) -> tuple[Action, ...]:
-    """Return as many forwards as can run before the first backward is ready, then a forward and a backward in turn."""
+    """Return as many forwards as can run before the first backward is ready, then a forward and a
+    backward in turn.
+    """
     total = micros * chunks
     if chunks == 1:
         turns = [(m, 0) for m in range(micros)]
         ahead = ranks - rank - 1
     else:
-        turns = [(group + m, chunk) for group in range(0, micros, ranks) for chunk in range(chunks) for m in range(ranks)]
+        turns = [
+            (group + m, chunk)
+            for group in range(0, micros, ranks)
+            for chunk in range(chunks)
+            for m in range(ranks)
+        ]
         ahead = 2 * (ranks - rank - 1) + (chunks - 1) * ranks
     ahead = min(total, ahead)
     forwards = [Action("F", micro, chunk) for micro, chunk in turns]
@@ -88,11 +119,13 @@ def _alternating(rank: int, ranks: int, micros: int, chunks: int) -> tuple[Actio
 
 
 def zb_h1(ranks: int, micros: int, chunks: int = 1) -> Plan:
-    """Return 1F1B's plan with the weights' gradients deferred to fill bubbles. No rank keeps more activations than 1F1B's first
-    rank.
+    """Return 1F1B's plan with the weights' gradients deferred to fill bubbles.
 
-    Rank r runs ranks - r forwards. Then it runs in turn an input's gradient, the weights' gradient of the micro-batch r before
-    that one, and a forward. Source: Qi et al., arXiv:2401.10241.
+    No rank keeps more activations than 1F1B's first rank.
+
+    Rank r runs ranks - r forwards. Then it runs in turn an input's gradient, the weights' gradient
+    of the micro-batch r before that one, and a forward.
+    Source: Qi et al., arXiv:2401.10241.
     """
     return tuple(_deferring(rank, ranks, micros) for rank in range(ranks))
 
@@ -109,7 +142,10 @@ def _deferring(rank: int, ranks: int, micros: int) -> tuple[Action, ...]:
 
 def forwards(ranks: int, micros: int, chunks: int = 1) -> Plan:
     """Return a plan of forwards only, for evaluation, with any number of micro-batches."""
-    return tuple(tuple(Action("F", m, chunk) for m in range(micros) for chunk in range(chunks)) for _ in range(ranks))
+    return tuple(
+        tuple(Action("F", m, chunk) for m in range(micros) for chunk in range(chunks))
+        for _ in range(ranks)
+    )
 
 
 class TimedAction(NamedTuple):
@@ -120,10 +156,15 @@ class TimedAction(NamedTuple):
     end: float
 
 
-def simulate(schedule: Plan, seconds: Mapping[str, float], message_s: float = 0.0) -> list[list[TimedAction]]:
-    """Simulate a plan. seconds: of F, I and W in one stage (B takes I + W); message_s: of a message between ranks.
+def simulate(
+    schedule: Plan, seconds: Mapping[str, float], message_s: float = 0.0
+) -> list[list[TimedAction]]:
+    """Simulate a plan.
 
-    Returns: for each rank its actions with their times. Raises: RuntimeError if the plan has a deadlock.
+    seconds: of F, I and W in one stage (B takes I + W); message_s: of a message between ranks.
+
+    Returns: for each rank its actions with their times.
+    Raises: RuntimeError if the plan has a deadlock.
     """
     ranks = len(schedule)
     cost = {"B": seconds["I"] + seconds["W"], **{kind: seconds[kind] for kind in "FIW"}}
@@ -142,12 +183,17 @@ def simulate(schedule: Plan, seconds: Mapping[str, float], message_s: float = 0.
                 clock[rank] = start + cost[action.kind]
                 timelines[rank].append(TimedAction(action, start, clock[rank]))
                 done[
-                    "F" if action.kind == "F" else "W" if action.kind == "W" else "I", _stage(action, rank, ranks), action.micro
+                    "F" if action.kind == "F" else "W" if action.kind == "W" else "I",
+                    _stage(action, rank, ranks),
+                    action.micro,
                 ] = clock[rank]
                 at[rank] += 1
                 moved = True
         if not moved:
-            raise RuntimeError(f"the plan has a deadlock at {[order[i] for order, i in zip(schedule, at, strict=True)]}")
+            raise RuntimeError(
+                "the plan has a deadlock at "
+                f"{[order[i] for order, i in zip(schedule, at, strict=True)]}"
+            )
     return timelines
 
 
@@ -156,7 +202,12 @@ def _stage(action: Action, rank: int, ranks: int) -> int:
 
 
 def _ready(
-    action: Action, rank: int, ranks: int, stages: int, done: dict[tuple[str, int, int], float], message_s: float
+    action: Action,
+    rank: int,
+    ranks: int,
+    stages: int,
+    done: dict[tuple[str, int, int], float],
+    message_s: float,
 ) -> float | None:
     """Return the time when the inputs of an action are ready; None if that time is not known yet."""
     stage = _stage(action, rank, ranks)
@@ -173,19 +224,30 @@ def _ready(
 
 
 def bubble(timelines: list[list[TimedAction]]) -> float:
-    """Return the fraction of all ranks' time, from the first start to the last end, in which ranks are idle."""
+    """Return the fraction of all ranks' time, from the first start to the last end, in which ranks
+    are idle.
+    """
     begin = min(works[0].start for works in timelines)
     end = max(works[-1].end for works in timelines)
     busy = sum(work.end - work.start for works in timelines for work in works)
     return 1 - busy / (len(timelines) * (end - begin))
 
 
-def bubble_in_theory(name: str, ranks: int, micros: int, seconds: Mapping[str, float], chunks: int = 1) -> float:
-    """Return the bubble that the papers predict. seconds: of F, I and W in one stage (a rank has `chunks` stages).
+def bubble_in_theory(
+    name: str, ranks: int, micros: int, seconds: Mapping[str, float], chunks: int = 1
+) -> float:
+    """Return the bubble that the papers predict.
 
-    A rank is idle for (ranks - 1)(F + I + W) in GPipe and 1F1B; for 1/chunks of that in interleaved; in ZB-H1, with at least as
-    many micro-batches as ranks, for (ranks - 1)(F + I - W), or 0 if W is longer.
+    seconds: of F, I and W in one stage (a rank has `chunks` stages).
+
+    A rank is idle for (ranks - 1)(F + I + W) in GPipe and 1F1B; for 1/chunks of that in
+    interleaved; in ZB-H1, with at least as many micro-batches as ranks, for (ranks - 1)(F + I - W),
+    or 0 if W is longer.
     """
     f, i, w = (chunks * seconds[kind] for kind in "FIW")
-    idle = (ranks - 1) * (max(0.0, f + i - w) if name == "zb-h1" else f + i + w) / (chunks if name == "interleaved" else 1)
+    idle = (
+        (ranks - 1)
+        * (max(0.0, f + i - w) if name == "zb-h1" else f + i + w)
+        / (chunks if name == "interleaved" else 1)
+    )
     return idle / (idle + micros * (f + i + w))

@@ -1,9 +1,10 @@
 """Tensor and sequence parallelism: how the ranks of one axis split layers.
 
-Ranks split the columns of a block's first product and the rows of its second, so a rank needs no data of other ranks in between.
-Outside of the products, in norms and sums too, ranks split the rows (tokens), so that no two ranks compute or keep the same row.
-One allgather before the block and one reduce-scatter after it carry the bytes of an all-reduce. Source: Shoeybi et al.,
-arXiv:1909.08053; Korthikanti et al., arXiv:2205.05198.
+Ranks split the columns of a block's first product and the rows of its second, so a rank needs no
+data of other ranks in between. Outside of the products, in norms and sums too, ranks split the rows
+(tokens), so that no two ranks compute or keep the same row. One allgather before the block and one
+reduce-scatter after it carry the bytes of an all-reduce.
+Source: Shoeybi et al., arXiv:1909.08053; Korthikanti et al., arXiv:2205.05198.
 """
 
 from __future__ import annotations
@@ -32,7 +33,9 @@ def split(comm: Communicator) -> Split:
 
 
 class _Rows:
-    """Two operations, each the gradient of the other: `all` gathers the ranks' rows, `own` sums all rows and splits them."""
+    """Two operations, each the gradient of the other: `all` gathers the ranks' rows, `own` sums all
+    rows and splits them.
+    """
 
     def __init__(self, comm: Communicator):
         self.comm = comm
@@ -45,7 +48,10 @@ class _Rows:
         return self.comm.allgather(y)
 
     def own(self, params: Params, cache: Cache, x: Array) -> Array:
-        """Sum x, (rows, width), over ranks. Return this rank's (rows / P, width) of the sum; x is not changed."""
+        """Sum x, (rows, width), over ranks.
+
+        Return this rank's (rows / P, width) of the sum; x is not changed.
+        """
         if self._shared.size < x.size or self._shared.dtype != x.dtype:
             self._shared = self.comm.symmetric_empty(x.size, x.dtype, namespace(x))
         summands = self._shared[: x.size]

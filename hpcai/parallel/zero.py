@@ -1,12 +1,16 @@
-"""The placement of parameters, gradients and optimizer state among data-parallel ranks: replicated, or in shards.
+"""The placement of parameters, gradients and optimizer state among data-parallel ranks: replicated,
+or in shards.
 
     stage 0  every rank has everything                                            bytes a rank, N elements, P ranks, f32, Adam
     stage 1  optimizer state in shards: reduce-scatter, update, all-gather        4N + 4N + 8N/P
     stage 2  gradients too: a unit is reduced as soon as backward has left it     4N + 4N/P + 8N/P + a unit
-    stage 3  parameters too: a unit is gathered when forward or backward needs it 4N/P + 4N/P + 8N/P + two units
+    stage 3  parameters too: a unit is gathered when forward or backward needs it 4N/P + 4N/P + 8N/P
+    + two units
 
-A *unit* is a slice of the flat layout that one collective carries; a rank's shard is its chunk of every unit. Source: Rajbhandari
-et al., arXiv:1910.02054. Cost: stages 1 and 2 send the bytes of an all-reduce; stage 3 sends 1.5 times as many.
+A *unit* is a slice of the flat layout that one collective carries; a rank's shard is its chunk of
+every unit.
+Source: Rajbhandari et al., arXiv:1910.02054.
+Cost: stages 1 and 2 send the bytes of an all-reduce; stage 3 sends 1.5 times as many.
 """
 
 from __future__ import annotations
@@ -40,7 +44,12 @@ def pieces(units: Sequence[slice], comm: Communicator, rank: int | None = None) 
     for unit in units:
         chunk = comm.chunk(unit.stop - unit.start, rank)
         size = chunk.stop - chunk.start
-        owned.append(Piece(slice(unit.start + chunk.start, unit.start + chunk.stop), slice(offset, offset + size)))
+        owned.append(
+            Piece(
+                slice(unit.start + chunk.start, unit.start + chunk.stop),
+                slice(offset, offset + size),
+            )
+        )
         offset += size
     return owned
 
@@ -50,7 +59,9 @@ def scatter(flat: Array, owned: Sequence[Piece]) -> Array:
     return np.concatenate([flat[:0], *(flat[piece.flat] for piece in owned)])
 
 
-def gather(shard: Array, units: Sequence[slice], owned: Sequence[Piece], comm: Communicator, size: int) -> Array:
+def gather(
+    shard: Array, units: Sequence[slice], owned: Sequence[Piece], comm: Communicator, size: int
+) -> Array:
     """Return the flat array (size,) from the shards of all ranks. Collective."""
     flat = namespace(shard).zeros(size, shard.dtype)
     for unit, piece in zip(units, owned, strict=True):
@@ -59,25 +70,35 @@ def gather(shard: Array, units: Sequence[slice], owned: Sequence[Piece], comm: C
     return flat
 
 
-def memory_in_theory(n: int, ranks: int, stage: int, itemsize: int, states: int, unit_bytes: int = 0) -> float:
-    """Return the bytes that a rank keeps of a model: n elements, `states` arrays of optimizer state, units of `unit_bytes`.
+def memory_in_theory(
+    n: int, ranks: int, stage: int, itemsize: int, states: int, unit_bytes: int = 0
+) -> float:
+    """Return the bytes that a rank keeps of a model: n elements, `states` arrays of optimizer
+    state, units of `unit_bytes`.
 
     >>> [memory_in_theory(1000, 4, stage, 4, 2) for stage in range(4)]
     [16000.0, 10000.0, 7000.0, 4000.0]
     """
     parts = [n / ranks if stage >= least else n for least in (3, 2)]
-    return float(itemsize) * (sum(parts) + states * (n / ranks if stage else n)) + max(0, stage - 1) * unit_bytes
+    return (
+        float(itemsize) * (sum(parts) + states * (n / ranks if stage else n))
+        + max(0, stage - 1) * unit_bytes
+    )
 
 
 class WholeGradients:
-    """Gradients of all layers in one flat array. A gradient that is written again before the next `begin` is added."""
+    """Gradients of all layers in one flat array.
+
+    A gradient that is written again before the next `begin` is added.
+    """
 
     def __init__(self, model: Model, flat: Array):
         self.model = model
         self.flat = flat
         self.views = per_layer(model, flat)
         self._names = [
-            {key: f"{layer.shares_parameters_with or layer.name}.{key}" for key in layer.parameters} for layer in model.layers
+            {key: f"{layer.shares_parameters_with or layer.name}.{key}" for key in layer.parameters}
+            for layer in model.layers
         ]
         self.written: set[str] = set()
         self._scratch = flat[:0]
@@ -117,10 +138,24 @@ class WholeGradients:
 
 
 class ShardedGradients:
-    """This rank's shard of the gradients, summed over ranks. Layers write into one unit, which is reduced before the next."""
+    """This rank's shard of the gradients, summed over ranks.
 
-    def __init__(self, model: Model, units: Sequence[slice], comm: Communicator, dtype: np.dtype, sent: np.dtype, xp: Any = np):
-        """dtype: of arithmetic. sent: the dtype in which units are sent. xp: the library of the arrays."""
+    Layers write into one unit, which is reduced before the next.
+    """
+
+    def __init__(
+        self,
+        model: Model,
+        units: Sequence[slice],
+        comm: Communicator,
+        dtype: np.dtype,
+        sent: np.dtype,
+        xp: Any = np,
+    ):
+        """dtype: of arithmetic.
+
+        sent: the dtype in which units are sent. xp: the library of the arrays.
+        """
         self.model = model
         self.units = units
         self.comm = comm
@@ -136,9 +171,15 @@ class ShardedGradients:
         self.flat[:] = 0
 
     def __getitem__(self, i: int) -> Params:
-        """Return the arrays into which layer i's gradients are written. Collective if it begins another unit."""
+        """Return the arrays into which layer i's gradients are written.
+
+        Collective if it begins another unit.
+        """
         unit = self.unit_of[i]
-        names = {f"{self.model.layers[i].shares_parameters_with or self.model.layers[i].name}.{key}" for key in self.views[i]}
+        names = {
+            f"{self.model.layers[i].shares_parameters_with or self.model.layers[i].name}.{key}"
+            for key in self.views[i]
+        }
         if unit != self._current or names & self._visited:
             self.finish()
             self._current = unit
@@ -164,16 +205,25 @@ class ShardedGradients:
 
 
 class GatheredParameters(Sequence[Params]):
-    """Parameters of which this rank keeps a shard. Access to a layer's parameters gathers the unit that contains them."""
+    """Parameters of which this rank keeps a shard.
 
-    def __init__(self, model: Model, units: Sequence[slice], comm: Communicator, flat: Array, sent: np.dtype):
-        """flat: initial values, in the dtype of arithmetic. sent: the dtype in which parameters are kept and sent."""
+    Access to a layer's parameters gathers the unit that contains them.
+    """
+
+    def __init__(
+        self, model: Model, units: Sequence[slice], comm: Communicator, flat: Array, sent: np.dtype
+    ):
+        """flat: initial values, in the dtype of arithmetic.
+
+        sent: the dtype in which parameters are kept and sent.
+        """
         self.units = units
         self.comm = comm
         self.owned = pieces(units, comm)
         self.shard = scatter(flat, self.owned).astype(sent, copy=False)
         xp = namespace(flat)
-        self.sent, self.working = _buffers(units, comm, flat.dtype if xp is np else sent, sent, xp)  # GPUs compute with `sent`
+        # GPUs compute with `sent`
+        self.sent, self.working = _buffers(units, comm, flat.dtype if xp is np else sent, sent, xp)
         self.views, self.unit_of = _in_units(model, units, self.working)
         self._current = -1
 
@@ -185,13 +235,18 @@ class GatheredParameters(Sequence[Params]):
         return len(self.views)
 
     def __getitem__(self, i):
-        """Return layer i's parameters, valid until access to another unit. Collective if it begins another unit."""
+        """Return layer i's parameters, valid until access to another unit.
+
+        Collective if it begins another unit.
+        """
         unit = self.unit_of[i]
         if unit not in (-1, self._current):
             where = self.units[unit]
             piece = self.owned[unit]
             whole = self.sent[: where.stop - where.start]
-            whole[piece.flat.start - where.start : piece.flat.stop - where.start] = self.shard[piece.shard]
+            whole[piece.flat.start - where.start : piece.flat.stop - where.start] = self.shard[
+                piece.shard
+            ]
             self.comm.allgather(whole)
             if self.sent is not self.working:
                 ops.cast_into(self.working[: whole.size], whole)
@@ -199,8 +254,12 @@ class GatheredParameters(Sequence[Params]):
         return self.views[i]
 
 
-def _buffers(units: Sequence[slice], comm: Communicator, dtype: np.dtype, sent: np.dtype, xp: Any) -> tuple[Array, Array]:
-    """Return memory for the longest unit, for sending and for arithmetic; the same array twice if the dtypes are equal."""
+def _buffers(
+    units: Sequence[slice], comm: Communicator, dtype: np.dtype, sent: np.dtype, xp: Any
+) -> tuple[Array, Array]:
+    """Return memory for the longest unit, for sending and for arithmetic; the same array twice if
+    the dtypes are equal.
+    """
     size = max((unit.stop - unit.start for unit in units), default=0)
     sending = comm.symmetric_empty(size, sent, xp)
     return sending, sending if sent == dtype else xp.empty(size, dtype)
@@ -217,16 +276,36 @@ def units(model: Model, itemsize: int, unit_bytes: int) -> list[slice]:
     return arena.buckets(model.layout, itemsize, unit_bytes, whole=owners.__getitem__)
 
 
-def _in_units(model: Model, units: Sequence[slice], working: Array) -> tuple[list[Params], list[int]]:
-    """Return for each layer the views of its arrays in a buffer for one unit, and the index of its unit (-1: no parameters)."""
+def _in_units(
+    model: Model, units: Sequence[slice], working: Array
+) -> tuple[list[Params], list[int]]:
+    """Return for each layer the views of its arrays in a buffer for one unit, and the index of its
+    unit (-1: no parameters).
+    """
     by_name = {slot.name: slot for slot in model.layout.slots}
     views: list[Params] = []
     unit_of = []
     for layer in model.layers:
-        slots = {key: by_name[f"{layer.shares_parameters_with or layer.name}.{key}"] for key in layer.parameters}
-        inside = next((u for u, unit in enumerate(units) for s in slots.values() if unit.start <= s.start < unit.stop), -1)
+        slots = {
+            key: by_name[f"{layer.shares_parameters_with or layer.name}.{key}"]
+            for key in layer.parameters
+        }
+        inside = next(
+            (
+                u
+                for u, unit in enumerate(units)
+                for s in slots.values()
+                if unit.start <= s.start < unit.stop
+            ),
+            -1,
+        )
         begin = units[inside].start
-        views.append({k: working[s.start - begin : s.stop - begin].reshape(s.shape) for k, s in slots.items()})
+        views.append(
+            {
+                k: working[s.start - begin : s.stop - begin].reshape(s.shape)
+                for k, s in slots.items()
+            }
+        )
         unit_of.append(inside)
     return views, unit_of
 
@@ -235,15 +314,22 @@ MESSAGE_BYTES = 1 << 30
 
 
 class Backup:
-    """A copy of the left neighbor's shard of optimizer state, so that the shard survives the loss of that rank.
+    """A copy of the left neighbor's shard of optimizer state, so that the shard survives the loss
+    of that rank.
 
-    In each step the neighbor sends its gradients, not its state. This rank makes the same update, with the same numbers in the
-    same order, so that both copies have the same bits. Cost per step: a message of a shard's gradients, and a shard's update.
+    In each step the neighbor sends its gradients, not its state. This rank makes the same update,
+    with the same numbers in the same order, so that both copies have the same bits. Cost per step:
+    a message of a shard's gradients, and a shard's update.
     Memory: a shard of the gradients and of each array of optimizer state.
     """
 
     def __init__(
-        self, owned_by: Callable[[int], list[Piece]], comm: Communicator, optimizer: Optimizer, dtype: np.dtype, xp: Any = np
+        self,
+        owned_by: Callable[[int], list[Piece]],
+        comm: Communicator,
+        optimizer: Optimizer,
+        dtype: np.dtype,
+        xp: Any = np,
     ):
         """owned_by: returns the pieces that a rank updates."""
         self.comm = comm
@@ -255,7 +341,10 @@ class Backup:
         self.state: State = optimizer.init(self.grads)
 
     def exchange(self, grads: Array, owned: Sequence[Piece], whole: bool) -> None:
-        """Send this rank's shard of the gradients to the right neighbor, and receive the left neighbor's. Collective.
+        """Send this rank's shard of the gradients to the right neighbor, and receive the left
+        neighbor's.
+
+        Collective.
 
         whole: whether `grads` is the flat array; otherwise `grads` is the shard.
         """
@@ -267,9 +356,16 @@ class Backup:
             self._pass_on(array, self.state[name])
 
     def update(
-        self, params: Array, optimizer: Optimizer, step: int, lr: float, factor: Scale, pieces: Sequence[Piece] | None = None
+        self,
+        params: Array,
+        optimizer: Optimizer,
+        step: int,
+        lr: float,
+        factor: Scale,
+        pieces: Sequence[Piece] | None = None,
     ) -> None:
-        """Make the left neighbor's update, of its state and its part of the flat parameters, which it will send anyway.
+        """Make the left neighbor's update, of its state and its part of the flat parameters, which
+        it will send anyway.
 
         pieces: those to update; by default all.
         """

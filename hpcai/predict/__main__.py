@@ -2,8 +2,8 @@
 
     mpirun -n 4 hpcai predict runs/flights --data new.csv --keep-columns id --output delays.csv
 
-If the data have labels, the command prints the same metrics as training. An interrupted command continues when you start it
-again, on any number of ranks; the file appears when it is complete.
+If the data have labels, the command prints the same metrics as training. An interrupted command
+continues when you start it again, on any number of ranks; the file appears when it is complete.
 """
 
 from __future__ import annotations
@@ -30,7 +30,9 @@ PROGRAM = "hpcai.predict"
 
 
 def main(arguments: Sequence[str] | None = None, comm: Any = None) -> int:
-    """Run the command with these arguments (default: the command line's) on `comm`, as for `fit`; return the exit code."""
+    """Run the command with these arguments (default: the command line's) on `comm`, as for `fit`;
+    return the exit code.
+    """
     return run_main(PROGRAM, arguments, _run, lambda _: _parser().print_help(), comm=comm)
 
 
@@ -55,10 +57,15 @@ def _run(comm: Communicator, arguments: Sequence[str]) -> None:
 
 
 def _check_options(options: argparse.Namespace) -> argparse.Namespace:
-    """Check the options before anything is computed, and return them. Raises: UsageError, DataError."""
+    """Check the options before anything is computed, and return them.
+
+    Raises: UsageError, DataError.
+    """
     if options.plot:
         confusion.require_matplotlib()
-    flag_of = dict.fromkeys((path.resolve() for path in data_files(options.data, options.data_dir)), "--data")
+    flag_of = dict.fromkeys(
+        (path.resolve() for path in data_files(options.data, options.data_dir)), "--data"
+    )
     for flag in ("--output", "--summary", "--plot"):
         if name := vars(options)[flag[2:]]:
             path = Path(name).resolve()
@@ -67,9 +74,13 @@ def _check_options(options: argparse.Namespace) -> argparse.Namespace:
             flag_of[path] = flag
             require_file(path)
     if options.keep_columns and not options.output:
-        raise UsageError("--keep-columns copies columns into the file of --output; give that file too")
+        raise UsageError(
+            "--keep-columns copies columns into the file of --output; give that file too"
+        )
     if options.no_labels and (options.summary or options.plot or not options.output):
-        raise UsageError("--no-labels leaves nothing to judge: give --output, and neither --summary nor --plot")
+        raise UsageError(
+            "--no-labels leaves nothing to judge: give --output, and neither --summary nor --plot"
+        )
     return options
 
 
@@ -77,9 +88,15 @@ def _report(options: argparse.Namespace, predicted: Predictions, seconds: float)
     """Print the metrics, and write the files of --summary and --plot."""
     for line in unseen_warnings(predicted.unseen):
         log.warn(line, PROGRAM)
-    print(f"  rows           {predicted.rows:,} in {seconds:.1f} s ({predicted.rows / seconds:,.0f} a second)")
+    print(
+        f"  rows           {predicted.rows:,} in {seconds:.1f} s ({predicted.rows / seconds:,.0f} "
+        "a second)"
+    )
     unused = "" if options.output else "; --output FILE.csv writes them"
-    print(confusion.format_summary(predicted.summary) or f"  no labels      the predictions are not judged{unused}")
+    print(
+        confusion.format_summary(predicted.summary)
+        or f"  no labels      the predictions are not judged{unused}"
+    )
     if options.output:
         print(f"  written        {options.output}")
     if options.summary:
@@ -93,29 +110,63 @@ def _report(options: argparse.Namespace, predicted: Predictions, seconds: float)
 def _parser() -> Parser:
     parser = Parser(PROGRAM, __doc__)
     parser.add_encrypt()
-    parser.add_argument("checkpoint", help="a run's folder, a folder of checkpoints, or one checkpoint (step-N); or a URL")
     parser.add_argument(
-        "--data", required=True, help="the data, as for hpcai.train: the path of a file or folder, a URL, mnist, ..."
+        "checkpoint",
+        help="a run's folder, a folder of checkpoints, or one checkpoint (step-N); or a URL",
+    )
+    parser.add_argument(
+        "--data",
+        required=True,
+        help="the data, as for hpcai.train: the path of a file or folder, a URL, mnist, ...",
     )
     parser.add_argument("--data-dir", help="the folder of data files")
     parser.add_argument(
         "--output",
         type=local_path,
-        help="FILE.csv, .tsv, .jsonl, .parquet, .feather, .xlsx or .npz for predictions; without it only metrics are printed",
+        help=(
+            "FILE.csv, .tsv, .jsonl, .parquet, .feather, .xlsx or .npz for predictions; without it "
+            "only metrics are printed"
+        ),
     )
     parser.add_argument(
-        "--keep-columns", default="", help="columns of a table to write before the predictions, as A,B,...; '*' keeps all"
+        "--keep-columns",
+        default="",
+        help="columns of a table to write before the predictions, as A,B,...; '*' keeps all",
     )
-    parser.add_argument("--decimal", choices=(".", ","), metavar="MARK", help="a table's decimal mark, . or , (guessed)")
-    parser.add_argument("--encoding", help="a table's character encoding (UTF-8, else that of training or Windows-1252)")
     parser.add_argument(
-        "--top", type=integer_argument(0, 1000), default=0, help="list the N likeliest classes with their probabilities (0)"
+        "--decimal",
+        choices=(".", ","),
+        metavar="MARK",
+        help="a table's decimal mark, . or , (guessed)",
     )
-    parser.add_argument("--rows", choices=("all", "test"), default="all", help="test: the rows held out for testing (all)")
-    parser.add_argument("--no-labels", action="store_true", help="do not read labels or compute metrics")
-    parser.add_argument("--mesh", default="", help="divide the model between ranks, as in tp=2 or pp=2")
+    parser.add_argument(
+        "--encoding",
+        help="a table's character encoding (UTF-8, else that of training or Windows-1252)",
+    )
+    parser.add_argument(
+        "--top",
+        type=integer_argument(0, 1000),
+        default=0,
+        help="list the N likeliest classes with their probabilities (0)",
+    )
+    parser.add_argument(
+        "--rows",
+        choices=("all", "test"),
+        default="all",
+        help="test: the rows held out for testing (all)",
+    )
+    parser.add_argument(
+        "--no-labels", action="store_true", help="do not read labels or compute metrics"
+    )
+    parser.add_argument(
+        "--mesh", default="", help="divide the model between ranks, as in tp=2 or pp=2"
+    )
     parser.add_argument("--summary", type=local_path, help="FILE.json for the metrics")
-    parser.add_argument("--plot", type=local_path, help="FILE.png for a picture of the confusion matrix (needs matplotlib)")
+    parser.add_argument(
+        "--plot",
+        type=local_path,
+        help="FILE.png for a picture of the confusion matrix (needs matplotlib)",
+    )
     return parser
 
 

@@ -19,10 +19,18 @@ _REGRESSION_LABELS = {"test_mae": "MAE", "test_rmse": "RMSE", "test_r2": "R2"}
 
 
 def format_summary(summary: dict[str, Any]) -> str:
-    """Return the metrics as text, with a table of classes and the confusion matrix; "" without metrics."""
-    lines = [f"  {label:<14} {summary[key]:.4f}" for key, label in _METRIC_LABELS.items() if key in summary]
+    """Return the metrics as text, with a table of classes and the confusion matrix; "" without
+    metrics.
+    """
+    lines = [
+        f"  {label:<14} {summary[key]:.4f}"
+        for key, label in _METRIC_LABELS.items()
+        if key in summary
+    ]
     lines += [
-        f"  {label:<14} {metrics.format_amount(summary[key])}" for key, label in _REGRESSION_LABELS.items() if key in summary
+        f"  {label:<14} {metrics.format_amount(summary[key])}"
+        for key, label in _REGRESSION_LABELS.items()
+        if key in summary
     ]
     if classes := metrics.format_class_table(summary, len(summary.get("classes", []))):
         lines += ["", classes]
@@ -34,7 +42,9 @@ def format_summary(summary: dict[str, Any]) -> str:
 
 
 def _format_matrix(matrix: list[list[int]], names: list[str]) -> list[str]:
-    """Return the lines of the confusion matrix: a row for each true class, and a column for each predicted class."""
+    """Return the lines of the confusion matrix: a row for each true class, and a column for each
+    predicted class.
+    """
     rows = [["predicted", *map(str, range(len(names)))]]
     for i, (name, counts) in enumerate(zip(names, matrix, strict=True)):
         label = name if name == str(i) else f"{i} {metrics.shorten_name(name)}"
@@ -50,10 +60,14 @@ def require_matplotlib() -> None:
 
 
 def plot(summary: dict[str, Any], path: Path) -> None:
-    """Write a PNG of the confusion matrix, with each row normalized. Raises: UsageError if the summary has no matrix."""
+    """Write a PNG of the confusion matrix, with each row normalized.
+
+    Raises: UsageError if the summary has no matrix.
+    """
     if "confusion" not in summary:
         raise UsageError(
-            f"--plot {path} draws the confusion matrix of up to {metrics.MAX_CONFUSION_CLASSES} classes, and there is none"
+            f"--plot {path} draws the confusion matrix of up to {metrics.MAX_CONFUSION_CLASSES} "
+            "classes, and there is none"
         )
     import matplotlib
 
@@ -61,18 +75,32 @@ def plot(summary: dict[str, Any], path: Path) -> None:
     from matplotlib import pyplot
 
     matrix = np.array(summary["confusion"])
-    names = [metrics.escape_mathtext(metrics.shorten_name(entry["name"])) for entry in summary["classes"]]
+    names = [
+        metrics.escape_mathtext(metrics.shorten_name(entry["name"])) for entry in summary["classes"]
+    ]
     fractions = matrix / np.maximum(matrix.sum(1, keepdims=True), 1)
     side = min(14.0, 3 + 0.45 * len(names))
     figure, axes = pyplot.subplots(figsize=(side, side), layout="constrained")
     axes.imshow(fractions, cmap="Blues", vmin=0, vmax=1)
-    axes.set(xlabel="predicted", ylabel="class", xticks=range(len(names)), yticks=range(len(names)), yticklabels=names)
+    axes.set(
+        xlabel="predicted",
+        ylabel="class",
+        xticks=range(len(names)),
+        yticks=range(len(names)),
+        yticklabels=names,
+    )
     axes.set_xticklabels(names, rotation=90 if max(map(len, names)) > 2 else 0)
     if len(names) <= MAX_PRINTED_CLASSES:
         for (i, j), count in np.ndenumerate(matrix):
             if count:
                 axes.text(
-                    j, i, f"{count:,}", ha="center", va="center", color="white" if fractions[i, j] > 0.5 else "black", fontsize=8
+                    j,
+                    i,
+                    f"{count:,}",
+                    ha="center",
+                    va="center",
+                    color="white" if fractions[i, j] > 0.5 else "black",
+                    fontsize=8,
                 )
     figure.savefig(path)
     pyplot.close(figure)

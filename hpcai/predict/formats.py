@@ -1,4 +1,5 @@
-"""The output formats of predictions, by file extension: CSV, JSON lines, npz, Parquet, Feather, Excel.
+"""The output formats of predictions, by file extension: CSV, JSON lines, npz, Parquet, Feather,
+Excel.
 
 A part's columns become streams of bytes, and the file is the concatenation of the parts' streams.
 """
@@ -23,8 +24,10 @@ from hpcai.inference.rows import CsvStyle
 
 
 class OutputColumn(NamedTuple):
-    """A value for each row. names: if the values are class numbers, the names of the classes as in the data. is_kept: whether
-    the values are cells of the data, as an Arrow array.
+    """A value for each row.
+
+    names: if the values are class numbers, the names of the classes as in the data. is_kept:
+    whether the values are cells of the data, as an Arrow array.
     """
 
     name: str
@@ -47,8 +50,8 @@ Stream = Callable[[BinaryIO], object]
 class OutputFormat(NamedTuple):
     """A file format.
 
-    streams(columns): returns a part's bytes. join(file, columns, rows, streams): writes the whole file; its `columns` only give
-    names and dtypes.
+    streams(columns): returns a part's bytes. join(file, columns, rows, streams): writes the whole
+    file; its `columns` only give names and dtypes.
     """
 
     streams: Callable[[Sequence[OutputColumn]], list[bytes]]
@@ -56,7 +59,10 @@ class OutputFormat(NamedTuple):
 
 
 def _lines(
-    columns: Sequence[OutputColumn], quoted: Callable[[Any], str], line: Callable[[list[str]], str], decimal: str = "."
+    columns: Sequence[OutputColumn],
+    quoted: Callable[[Any], str],
+    line: Callable[[list[str]], str],
+    decimal: str = ".",
 ) -> str:
     """Return a line for each row. line(forms): returns the form of a line from those of its cells.
 
@@ -70,50 +76,79 @@ def _lines(
             cells.append([*map(quoted, column.values.to_pylist())])
         elif column.names is not None:
             codes = column.values.tolist()
-            names = {i: quoted(column.names[i]) for i in set(codes)}  # a part has few of many classes
+            # a part has few of many classes
+            names = {i: quoted(column.names[i]) for i in set(codes)}
             cells.append([names[i] for i in codes])
         else:
             form = {"f4": "%.6g", "f8": "%.9g"}.get(column.values.dtype.str[1:], "%s")
             numbers = column.values.tolist()
-            cells.append(numbers if decimal == "." else [(form % number).replace(".", decimal) for number in numbers])
+            cells.append(
+                numbers
+                if decimal == "."
+                else [(form % number).replace(".", decimal) for number in numbers]
+            )
         forms.append(form if decimal == "." else "%s")
     return "".join(map(f"{line(forms)}\n".__mod__, zip(*cells, strict=True)))
 
 
 _FORMULA = re.compile(r"\s*[=+\-@].*(\w\(|['\w\]]![$\w]|'#)", re.DOTALL)
-"""Text that a spreadsheet would run, quoted or not: a formula that calls a function or reaches for another file or program."""
+"""Text that a spreadsheet would run, quoted or not: a formula that calls a function or reaches for
+another file or program.
+"""
 
 
 def _csv_cell(delimiter: str, value: Any) -> str:
-    """Return a name or a kept cell as a CSV cell. An apostrophe keeps a spreadsheet from running it, as OWASP advises against CSV
-    injection.
+    """Return a name or a kept cell as a CSV cell.
 
-    Only a text that matches _FORMULA gets the apostrophe: programs compare the cells with their own names, so "+", "-5 to 0" or
-    "@home" must stay unchanged. The other formats never change texts.
+    An apostrophe keeps a spreadsheet from running it, as OWASP advises against CSV injection.
+
+    Only a text that matches _FORMULA gets the apostrophe: programs compare the cells with their own
+    names, so "+", "-5 to 0" or "@home" must stay unchanged. The other formats never change texts.
     """
     text = "" if value is None or value != value else str(value)
-    text = text.removesuffix(" 00:00:00") if isinstance(value, datetime.datetime) else text  # a workbook has no plain dates
+    # a workbook has no plain dates
+    text = text.removesuffix(" 00:00:00") if isinstance(value, datetime.datetime) else text
     if text.lstrip()[:1] in ("=", "+", "-", "@") and _FORMULA.match(text):
         text = f"'{text}"
-    return '"' + text.replace('"', '""') + '"' if delimiter in text or '"' in text or "\n" in text or "\r" in text else text
+    return (
+        '"' + text.replace('"', '""') + '"'
+        if delimiter in text or '"' in text or "\n" in text or "\r" in text
+        else text
+    )
 
 
 def _encode(text: str, encoding: str) -> bytes:
-    """Return a text's bytes without a byte order mark. Raises: UsageError for a class that the encoding cannot spell."""
+    """Return a text's bytes without a byte order mark.
+
+    Raises: UsageError for a class that the encoding cannot spell.
+    """
     try:
         return text.encode(encoding or "utf-8").removeprefix("".encode(encoding or "utf-8"))
     except UnicodeEncodeError as error:
         raise UsageError(
-            f"--output takes the encoding of the data, {encoding}, which has no {text[error.start]!r}; "
-            "write FILE.xlsx or FILE.jsonl"
+            f"--output takes the encoding of the data, {encoding}, which has no "
+            f"{text[error.start]!r}; write FILE.xlsx or FILE.jsonl"
         ) from None
 
 
 def _csv(style: CsvStyle, columns: Sequence[OutputColumn]) -> list[bytes]:
-    return [_encode(_lines(columns, partial(_csv_cell, style.delimiter), style.delimiter.join, style.decimal), style.encoding)]
+    return [
+        _encode(
+            _lines(
+                columns, partial(_csv_cell, style.delimiter), style.delimiter.join, style.decimal
+            ),
+            style.encoding,
+        )
+    ]
 
 
-def _join_csv(style: CsvStyle, file: BinaryIO, columns: Sequence[OutputColumn], rows: int, streams: Sequence[Stream]) -> None:
+def _join_csv(
+    style: CsvStyle,
+    file: BinaryIO,
+    columns: Sequence[OutputColumn],
+    rows: int,
+    streams: Sequence[Stream],
+) -> None:
     header = style.delimiter.join(_csv_cell(style.delimiter, column.name) for column in columns)
     file.write("".encode(style.encoding or "utf-8") + _encode(f"{header}\n", style.encoding))
     streams[0](file)
@@ -128,28 +163,42 @@ def _json(columns: Sequence[OutputColumn]) -> list[bytes]:
     keys = [_json_value(column.name).replace("%", "%%") for column in columns]
 
     def line(forms: list[str]) -> str:
-        return "{" + ", ".join(f"{key}: {form}" for key, form in zip(keys, forms, strict=True)) + "}"
+        return (
+            "{" + ", ".join(f"{key}: {form}" for key, form in zip(keys, forms, strict=True)) + "}"
+        )
 
     return [_lines(columns, _json_value, line).encode()]
 
 
-def _join_json(file: BinaryIO, columns: Sequence[OutputColumn], rows: int, streams: Sequence[Stream]) -> None:
+def _join_json(
+    file: BinaryIO, columns: Sequence[OutputColumn], rows: int, streams: Sequence[Stream]
+) -> None:
     streams[0](file)
 
 
-def _join_arrays(file: BinaryIO, columns: Sequence[OutputColumn], rows: int, streams: Sequence[Stream]) -> None:
-    """Write an npz archive as np.savez does, array by array. All timestamps are zip's epoch, so equal arrays give equal bytes."""
+def _join_arrays(
+    file: BinaryIO, columns: Sequence[OutputColumn], rows: int, streams: Sequence[Stream]
+) -> None:
+    """Write an npz archive as np.savez does, array by array.
+
+    All timestamps are zip's epoch, so equal arrays give equal bytes.
+    """
     with zipfile.ZipFile(file, "w") as archive:
         for column, stream in zip(columns, streams, strict=True):
             header = {"descr": column.array.dtype.str, "fortran_order": False, "shape": (rows,)}
-            with archive.open(zipfile.ZipInfo(f"{column.name}.npy"), "w", force_zip64=True) as member:
+            with archive.open(
+                zipfile.ZipInfo(f"{column.name}.npy"), "w", force_zip64=True
+            ) as member:
                 np.lib.format.write_array_header_1_0(member, header)
                 stream(member)  # type: ignore[arg-type]
 
 
 def _npz(columns: Sequence[OutputColumn]) -> list[bytes]:
     if any(column.is_kept for column in columns):
-        raise UsageError("--keep-columns needs a table as --output, such as FILE.csv or FILE.parquet, got FILE.npz")
+        raise UsageError(
+            "--keep-columns needs a table as --output, such as FILE.csv or FILE.parquet, got "
+            "FILE.npz"
+        )
     return [np.ascontiguousarray(column.array).tobytes() for column in columns]
 
 
@@ -176,7 +225,9 @@ FORMATS: dict[str, Callable[[CsvStyle], OutputFormat]] = {
 def format_of(path: Path, style: CsvStyle | None = None) -> OutputFormat:
     """Return the format of a file by its extension. Raises: UsageError for an unknown extension."""
     if path.suffix not in FORMATS:
-        raise UsageError(f"--output: expected a file that ends in {', '.join(FORMATS)}, got {str(path)!r}")
+        raise UsageError(
+            f"--output: expected a file that ends in {', '.join(FORMATS)}, got {str(path)!r}"
+        )
     return FORMATS[path.suffix](style or CsvStyle())
 
 

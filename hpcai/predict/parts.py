@@ -1,7 +1,10 @@
-"""Stores the parts of an unfinished output file. Each part is written atomically, so a restarted run continues where it ended.
+"""Stores the parts of an unfinished output file.
 
-The parts are in a hidden folder beside the file. The folder's name contains a hash of the checkpoint, the data and the options.
-When all parts exist, they are joined and the file appears atomically.
+Each part is written atomically, so a restarted run continues where it ended.
+
+The parts are in a hidden folder beside the file. The folder's name contains a hash of the
+checkpoint, the data and the options. When all parts exist, they are joined and the file appears
+atomically.
 """
 
 from __future__ import annotations
@@ -24,11 +27,14 @@ from hpcai.predict.formats import OutputColumn, format_of, stream_from_files
 from hpcai.predict.tally import PredictedPart, pool_counts, tally_from_json, tally_to_json
 
 TEAM_REPLICAS = 16
-"""The most replicas that compete for a part. Each attempt is a request to the shared file system."""
+"""The most replicas that compete for a part. Each attempt is a request to the shared file system.
+"""
 
 
 class StoredPart(NamedTuple):
-    """A part in the folder. rows: their number. unseen, notes: see PredictedPart. pieces: (path, first byte, length) of each
+    """A part in the folder.
+
+    rows: their number. unseen, notes: see PredictedPart. pieces: (path, first byte, length) of each
     stream.
     """
 
@@ -42,7 +48,10 @@ class StoredPart(NamedTuple):
 
 @contextlib.contextmanager
 def _open_synced(path: Path) -> Iterator[BinaryIO]:
-    """Open a file for writing, and sync it at the end. On failure remove the file and raise an OSError with its name."""
+    """Open a file for writing, and sync it at the end.
+
+    On failure remove the file and raise an OSError with its name.
+    """
     try:
         with path.open("wb") as file:
             yield file
@@ -55,7 +64,9 @@ def _open_synced(path: Path) -> Iterator[BinaryIO]:
 
 
 def _file_identity(path: Path) -> tuple[int, int] | None:
-    """Return inode and modification time, which change when the file is replaced; None if the file does not exist."""
+    """Return inode and modification time, which change when the file is replaced; None if the file
+    does not exist.
+    """
     try:
         stat = path.stat()
     except FileNotFoundError:
@@ -66,16 +77,32 @@ def _file_identity(path: Path) -> tuple[int, int] | None:
 class FolderStore:
     """The PartStore of one output file."""
 
-    def __init__(self, output: Path, identity: Any, style: CsvStyle | None = None, replica: int = 0, replicas: int = 1):
-        """identity: everything that determines the file's contents, as JSON. replica: this rank's, of `replicas`.
+    def __init__(
+        self,
+        output: Path,
+        identity: Any,
+        style: CsvStyle | None = None,
+        replica: int = 0,
+        replicas: int = 1,
+    ):
+        """identity: everything that determines the file's contents, as JSON.
 
-        Raises: UsageError for an unknown extension, and if `output` is a folder, device or pipe, which the file would replace.
+        replica: this rank's, of `replicas`.
+
+        Raises: UsageError for an unknown extension, and if `output` is a folder, device or pipe,
+            which the file would replace.
         """
         if output.exists() and not output.is_file():
-            raise UsageError(f"--output {output} is {'a folder' if output.is_dir() else 'no regular file'}; give another name")
-        self.output, self.format = output.resolve(), format_of(output, style)  # write through a symbolic link
+            raise UsageError(
+                f"--output {output} is {'a folder' if output.is_dir() else 'no regular file'}; "
+                "give another name"
+            )
+        # write through a symbolic link
+        self.output, self.format = output.resolve(), format_of(output, style)
         self.old_identity = _file_identity(self.output)
-        self.folder = self.output.with_name(f".{output.name}.{checksum(json.dumps(identity).encode())[:16]}")
+        self.folder = self.output.with_name(
+            f".{output.name}.{checksum(json.dumps(identity).encode())[:16]}"
+        )
         self.claims = self.folder
         self._teams = ceil_div(replicas, TEAM_REPLICAS)
         self._team = replica % self._teams
@@ -83,19 +110,26 @@ class FolderStore:
     def begin(self) -> tuple[set[int], Path]:
         """Create the folder. Call this on one rank. Raises: OSError.
 
-        Returns: the numbers of the finished parts, and the folder for this run's claims, which all ranks assign to `claims`.
+        Returns: the numbers of the finished parts, and the folder for this run's claims, which all
+            ranks assign to `claims`.
         """
         self.folder.mkdir(parents=True, exist_ok=True)
         (self.folder / "failed").unlink(missing_ok=True)
         self.claims = Path(tempfile.mkdtemp(prefix="taken-", dir=self.folder))
-        return {int(path.name) for path in self.folder.iterdir() if path.name.isdigit()}, self.claims
+        return {
+            int(path.name) for path in self.folder.iterdir() if path.name.isdigit()
+        }, self.claims
 
     def may_claim(self, number: int) -> bool:
         """Return whether a part is one of this replica's team."""
         return number % self._teams == self._team
 
     def claim(self, number: int) -> bool:
-        """Claim a part unless another replica has claimed it; so a faster replica predicts more parts. Raises: OSError."""
+        """Claim a part unless another replica has claimed it; so a faster replica predicts more
+        parts.
+
+        Raises: OSError.
+        """
         try:
             (self.claims / str(number)).touch(exist_ok=False)
         except FileExistsError:
@@ -113,11 +147,19 @@ class FolderStore:
 
     @property
     def finished_elsewhere(self) -> bool:
-        """Whether another command has written the same file meanwhile: the file is new, and the folder is gone."""
-        return _file_identity(self.output) not in (None, self.old_identity) and not self.folder.exists()
+        """Whether another command has written the same file meanwhile: the file is new, and the
+        folder is gone.
+        """
+        return (
+            _file_identity(self.output) not in (None, self.old_identity)
+            and not self.folder.exists()
+        )
 
     def clean_up(self) -> None:
-        """Clean up after a failure, on one rank. Parts stay for a restart; a folder without parts is removed."""
+        """Clean up after a failure, on one rank.
+
+        Parts stay for a restart; a folder without parts is removed.
+        """
         shutil.rmtree(self.claims, ignore_errors=True)
         with contextlib.suppress(OSError):
             (self.folder / "failed").unlink(missing_ok=True)
@@ -126,7 +168,12 @@ class FolderStore:
     def write(self, part: PredictedPart) -> None:
         """Write a part. Raises: OSError."""
         streams = self.format.streams(part.columns)
-        header = {"rows": part.rows, "tally": tally_to_json(part.tally), "unseen": part.unseen, "lengths": [*map(len, streams)]}
+        header = {
+            "rows": part.rows,
+            "tally": tally_to_json(part.tally),
+            "unseen": part.unseen,
+            "lengths": [*map(len, streams)],
+        }
         header |= {"notes": part.notes}
         unfinished = self.folder / f"{part.number}.{os.uname().nodename}.{os.getpid()}"
         with _open_synced(unfinished) as file:
@@ -145,20 +192,32 @@ class FolderStore:
             offset += length
         if path.stat().st_size != offset:
             raise HpcaiError(
-                f"{path} has {path.stat().st_size:,} bytes instead of {offset:,}; delete {self.folder} and start again"
+                f"{path} has {path.stat().st_size:,} bytes instead of {offset:,}; delete "
+                f"{self.folder} and start again"
             )
         return StoredPart(
-            path, header["rows"], tally_from_json(header["tally"]), header["unseen"], pieces, header.get("notes", ())
+            path,
+            header["rows"],
+            tally_from_json(header["tally"]),
+            header["unseen"],
+            pieces,
+            header.get("notes", ()),
         )
 
     def join(self, count: int, columns: Sequence[OutputColumn]) -> list[StoredPart]:
-        """Join `count` parts into the output file, and return them. Call this on one rank. Raises: OSError."""
+        """Join `count` parts into the output file, and return them. Call this on one rank.
+
+        Raises: OSError.
+        """
         parts = list[StoredPart]()
         for number in range(count):
             part = self.read(number)
-            parts.append(part._replace(tally=pool_counts(part.tally, parts[0].tally)) if parts else part)
+            parts.append(
+                part._replace(tally=pool_counts(part.tally, parts[0].tally)) if parts else part
+            )
         streams = [
-            stream_from_files([part.pieces[i] for part in parts]) for i in range(len(parts[0].pieces) if parts else len(columns))
+            stream_from_files([part.pieces[i] for part in parts])
+            for i in range(len(parts[0].pieces) if parts else len(columns))
         ]
         joined = self.folder / "whole"
         with _open_synced(joined) as file:

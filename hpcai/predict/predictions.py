@@ -31,11 +31,12 @@ from hpcai.predict.work import PredictionJob
 class Predictions(NamedTuple):
     """A model's predictions for some data, the same on all ranks.
 
-    columns: arrays by name with a value for each row; empty if they were written to a file. `prediction` is a label or regression
-    target as in the data, and several targets give `prediction_NAME`; top=K adds `class_1`, `probability_1` and so on;
-    rows="test" of a table adds `row`, the row's number in the table, from 1. summary: metrics of the predictions, if there were
-    labels, under the names of a run's summary.json. unseen: by column, the categories that the training data did not have. rows:
-    their number.
+    columns: arrays by name with a value for each row; empty if they were written to a file.
+    `prediction` is a label or regression target as in the data, and several targets give
+    `prediction_NAME`; top=K adds `class_1`, `probability_1` and so on; rows="test" of a table adds
+    `row`, the row's number in the table, from 1. summary: metrics of the predictions, if there were
+    labels, under the names of a run's summary.json. unseen: by column, the categories that the
+    training data did not have. rows: their number.
     """
 
     columns: dict[str, Array]
@@ -64,32 +65,48 @@ def predictions(
 
     Args:
         checkpoint: a run's folder, a folder of checkpoints, or a checkpoint (step-N); or a URL.
-        data: a name as for `hpcai.fit`, such as a table's path or "mnist"; a DataFrame; or arrays: x, or a pair (x, y).
+        data: a name as for `hpcai.fit`, such as a table's path or "mnist"; a DataFrame; or arrays:
+            x, or a pair (x, y).
         comm: the ranks that share the work, as for `fit`.
-        output: FILE.csv, .tsv, .jsonl, .parquet, .feather, .xlsx or .npz. The file appears complete or not at all. An
-            interrupted run continues when it is started again, on any number of ranks, and the file has the same bytes.
+        output: FILE.csv, .tsv, .jsonl, .parquet, .feather, .xlsx or .npz. The file appears complete
+            or not at all. An interrupted run continues when it is started again, on any number of
+            ranks, and the file has the same bytes.
         top: how many classes to list with their probabilities.
         rows: "all", or "test" for the rows that training on this data held out for testing.
         labels: whether to read labels, if the data have them, and compute metrics.
         mesh: such as "tp=2" or "pp=2", to divide the model between ranks.
-        data_dir: the folder of data files. model: the model, if not one of hpcai's own, as `hpcai.fit` took it: an object, or
-            a function that may take the data set, here without its samples.
-        keep_columns: columns of a table that come before the predictions, as a list or as A,B,...; * is a wildcard. A CSV file
-            then has the delimiter, the decimal mark and the encoding of the data.
-        decimal, encoding: the decimal mark and the character encoding of a table, if they cannot be guessed.
+        data_dir: the folder of data files. model: the model, if not one of hpcai's own, as
+            `hpcai.fit` took it: an object, or a function that may take the data set, here without
+            its samples.
+        keep_columns: columns of a table that come before the predictions, as a list or as A,B,...;
+            * is a wildcard. A CSV file then has the delimiter, the decimal mark and the encoding of
+            the data.
+        decimal, encoding: the decimal mark and the character encoding of a table, if they cannot be
+            guessed.
     Returns: Predictions.
     Raises: CheckpointError, DataError, UsageError, NonFiniteError, OSError, on all ranks alike.
-    Cost:   a rank holds the model, or its part of it, and some thousand rows at a time.
+    Cost: a rank holds the model, or its part of it, and some thousand rows at a time.
     """
     comm = job.default(comm)
     if not isinstance(data, str):
         pair = data if isinstance(data, tuple) else (data,)
-        require_same(comm, pair, "give the same on all; comm=comm.split(comm.rank) lets each rank predict rows of its own")
+        require_same(
+            comm,
+            pair,
+            "give the same on all; comm=comm.split(comm.rank) lets each rank predict rows of its "
+            "own",
+        )
     user_model = None if model is None else partial(_user_model, model)
-    restored = with_sparse_kernels(restore(checkpoint, meshes.mesh(comm, meshes.sizes(mesh, comm.size)), user_model))
+    restored = with_sparse_kernels(
+        restore(checkpoint, meshes.mesh(comm, meshes.sizes(mesh, comm.size)), user_model)
+    )
     if decimal not in (None, ".", ","):
         raise UsageError(f"decimal: expected '.' or ',', got {decimal!r}")
-    keep = [*filter(None, keep_columns.split(","))] if isinstance(keep_columns, str) else [*map(str, keep_columns)]
+    keep = (
+        [*filter(None, keep_columns.split(","))]
+        if isinstance(keep_columns, str)
+        else [*map(str, keep_columns)]
+    )
     selection = RowSelection(rows, labels, data_dir, keep, decimal or "", encoding or "")
     work = PredictionJob(restored, open_on_all(comm, data, restored, selection), top)
     if output is None:
@@ -97,12 +114,18 @@ def predictions(
     identity = [restored.digest, work.data.identity, top, restored.mesh.sizes[1:]]
     replicas = restored.mesh.dp
     path = Path(os.path.expanduser(output))
-    store = comm.on_all(lambda: FolderStore(path, identity, work.data.style, replicas.rank, replicas.size))
+    store = comm.on_all(
+        lambda: FolderStore(path, identity, work.data.style, replicas.rank, replicas.size)
+    )
     store.format.streams(work.empty_columns)  # refuses columns that the format cannot hold
-    if isinstance(data, str) and store.output in [path.resolve() for path in data_files(data, data_dir)]:
+    if isinstance(data, str) and store.output in [
+        path.resolve() for path in data_files(data, data_dir)
+    ]:
         raise UsageError(f"--output {output} is the file of the data; give another name")
     if work.data.would_read and work.data.would_read(store.output):
-        raise UsageError(f"--output {output} would be among the files of the data; write it to another folder")
+        raise UsageError(
+            f"--output {output} would be among the files of the data; write it to another folder"
+        )
     done, store.claims = comm.on_root(store.begin)
     try:
         with blas.one_thread():  # so that the file has the same bytes on any number of ranks
@@ -120,7 +143,12 @@ def _user_model(model: Any, encoding: dict[str, Any]) -> Model:
     """Return the user's model for data of this encoding. Raises: UsageError."""
     inputs = ModelInputs.parse(encoding)
     empty = np.zeros((0, int(np.prod(inputs.shape))))
-    form: dict[str, Any] = {"scale": inputs.scale, "shift": inputs.shift, "context": inputs.context, "encoding": encoding}
+    form: dict[str, Any] = {
+        "scale": inputs.scale,
+        "shift": inputs.shift,
+        "context": inputs.context,
+        "encoding": encoding,
+    }
     data = Dataset("", empty, empty, empty, empty, inputs.shape, inputs.classes, **form)
     if inputs.targets > 1:
         data = data._replace(target_unit=(1.0,) * inputs.targets)
@@ -137,7 +165,8 @@ def _predict_in_memory(work: PredictionJob) -> Predictions:
     store = MemoryStore(work.restored.mesh.dp.rank, work.restored.mesh.dp.size)
     work.run(store, set())
     parts = sorted(
-        (part for rank_parts in work.comm.allgather_object(store.parts) for part in rank_parts), key=lambda part: part.number
+        (part for rank_parts in work.comm.allgather_object(store.parts) for part in rank_parts),
+        key=lambda part: part.number,
     )
     columns = {
         column.name: np.concatenate([column.array, *(part.columns[i].array for part in parts)])
@@ -148,7 +177,11 @@ def _predict_in_memory(work: PredictionJob) -> Predictions:
 
 def _merge_parts(parts: Sequence[Any], work: PredictionJob) -> Predictions:
     """Return the metrics, unseen categories and number of rows of all parts, without columns."""
-    for note in dict.fromkeys(note for part in parts for note in part.notes) if work.comm.rank == 0 else ():
+    for note in (
+        dict.fromkeys(note for part in parts for note in part.notes) if work.comm.rank == 0 else ()
+    ):
         log.notice(note)
     summary = summarize([part.tally for part in parts], work.restored, work.data.bytes_per_token)
-    return Predictions({}, summary, merged_unseen(part.unseen for part in parts), sum(part.rows for part in parts))
+    return Predictions(
+        {}, summary, merged_unseen(part.unseen for part in parts), sum(part.rows for part in parts)
+    )

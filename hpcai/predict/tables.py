@@ -1,4 +1,7 @@
-"""Writes predictions as Parquet, Feather or Excel. A part is stored as an Arrow batch, and the file is written batch by batch."""
+"""Writes predictions as Parquet, Feather or Excel.
+
+A part is stored as an Arrow batch, and the file is written batch by batch.
+"""
 
 from __future__ import annotations
 
@@ -28,12 +31,23 @@ def _batch(columns: Sequence[Any]) -> Any:
 def streams(suffix: str, columns: Sequence[Any]) -> list[bytes]:
     """Return a part's bytes. Raises: UsageError if a workbook cannot be written."""
     if suffix == ".xlsx" and find_spec("xlsxwriter") is None:
-        raise UsageError("FILE.xlsx needs the package XlsxWriter: pip install XlsxWriter, or write FILE.csv")
+        raise UsageError(
+            "FILE.xlsx needs the package XlsxWriter: pip install XlsxWriter, or write FILE.csv"
+        )
     return [_batch(columns).serialize().to_pybytes()]
 
 
-def join(suffix: str, file: BinaryIO, columns: Sequence[Any], rows: int, parts: Sequence[Callable[[BinaryIO], object]]) -> None:
-    """Write the whole file from the stream of all parts. Raises: UsageError for more cells than a workbook holds."""
+def join(
+    suffix: str,
+    file: BinaryIO,
+    columns: Sequence[Any],
+    rows: int,
+    parts: Sequence[Callable[[BinaryIO], object]],
+) -> None:
+    """Write the whole file from the stream of all parts.
+
+    Raises: UsageError for more cells than a workbook holds.
+    """
     schema = _batch(columns).schema
     with tempfile.TemporaryFile(dir=os.path.dirname(file.name)) as joined:
         joined.write(schema.serialize())
@@ -43,7 +57,9 @@ def join(suffix: str, file: BinaryIO, columns: Sequence[Any], rows: int, parts: 
         if suffix == ".xlsx":
             _write_workbook(file, schema.names, rows, batches)
             return
-        with (pyarrow.parquet.ParquetWriter if suffix == ".parquet" else pa.ipc.new_file)(file, schema) as writer:
+        with (pyarrow.parquet.ParquetWriter if suffix == ".parquet" else pa.ipc.new_file)(
+            file, schema
+        ) as writer:
             for batch in batches:
                 writer.write_batch(batch)
 
@@ -54,15 +70,22 @@ def _write_workbook(file: BinaryIO, names: list[str], rows: int, batches: Iterat
 
     if rows > SHEET_ROWS or len(names) > SHEET_COLUMNS:
         raise UsageError(
-            f"--output: expected at most {SHEET_ROWS:,} rows and {SHEET_COLUMNS:,} columns for Excel, got {rows:,} and "
-            f"{len(names):,}; write FILE.csv or FILE.parquet"
+            f"--output: expected at most {SHEET_ROWS:,} rows and {SHEET_COLUMNS:,} columns for "
+            f"Excel, got {rows:,} and {len(names):,}; write FILE.csv or FILE.parquet"
         )
-    settings = {"constant_memory": True, "remove_timezone": True, "tmpdir": os.path.dirname(file.name)}
+    settings = {
+        "constant_memory": True,
+        "remove_timezone": True,
+        "tmpdir": os.path.dirname(file.name),
+    }
     with xlsxwriter.Workbook(file, settings) as book:
-        book.set_properties({"created": datetime.datetime(1980, 1, 1)})  # so that equal predictions give equal bytes
+        # so that equal predictions give equal bytes
+        book.set_properties({"created": datetime.datetime(1980, 1, 1)})
         sheet = book.add_worksheet("predictions")
         row = 0
-        day, instant = (book.add_format({"num_format": form}) for form in ("yyyy-mm-dd", "yyyy-mm-dd hh:mm:ss"))
+        day, instant = (
+            book.add_format({"num_format": form}) for form in ("yyyy-mm-dd", "yyyy-mm-dd hh:mm:ss")
+        )
         for column, name in enumerate(names):
             sheet.set_column(column, column, min(max(len(name) + 2, 12), 40))
             sheet.write_string(0, column, name[:CELL_CHARS])
@@ -72,10 +95,14 @@ def _write_workbook(file: BinaryIO, names: list[str], rows: int, batches: Iterat
                 for column, cell in enumerate(cells):
                     if isinstance(cell, bool):
                         sheet.write_boolean(row, column, cell)
-                    elif (isinstance(cell, int) and abs(cell) < 10**15) or (isinstance(cell, float) and math.isfinite(cell)):
+                    elif (isinstance(cell, int) and abs(cell) < 10**15) or (
+                        isinstance(cell, float) and math.isfinite(cell)
+                    ):
                         sheet.write_number(row, column, cell)
                     elif isinstance(cell, datetime.date) and cell.year >= 1900:
-                        has_time = isinstance(cell, datetime.datetime) and cell.time() != datetime.time()
+                        has_time = (
+                            isinstance(cell, datetime.datetime) and cell.time() != datetime.time()
+                        )
                         sheet.write_datetime(row, column, cell, instant if has_time else day)
                     elif cell is not None and cell == cell and cell != "":
                         sheet.write_string(row, column, str(cell)[:CELL_CHARS])

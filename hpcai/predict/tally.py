@@ -1,4 +1,7 @@
-"""Predicted parts, their stores, and their tallies. Each part has its own tally, so that parts of an earlier run count too."""
+"""Predicted parts, their stores, and their tallies.
+
+Each part has its own tally, so that parts of an earlier run count too.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,9 @@ def tally_to_json(tally: Tally) -> dict[str, Any]:
     moments = fields.pop("moments")
     return fields | {
         "counts": None if tally.counts is None else tally.counts.tolist(),
-        "quantities": None if moments is None else [moments.n, *(array.tolist() for array in moments[1:])],
+        "quantities": None
+        if moments is None
+        else [moments.n, *(array.tolist() for array in moments[1:])],
     }
 
 
@@ -36,14 +41,17 @@ def tally_from_json(fields: dict[str, Any]) -> Tally:
         fields["correct"],
         fields["weight"],
         None if counts is None else np.array(counts, np.int64),
-        None if moments is None else RegressionMoments(moments[0], *(np.array(values) for values in moments[1:])),
+        None
+        if moments is None
+        else RegressionMoments(moments[0], *(np.array(values) for values in moments[1:])),
     )
 
 
 def pool_counts(tally: Tally, first: Tally) -> Tally:
     """Add the class counts to those of the first part, and return the tally without counts.
 
-    This saves memory: there may be thousands of parts, each with the counts of thousands of classes.
+    This saves memory: there may be thousands of parts, each with the counts of thousands of
+    classes.
     """
     if tally.counts is None or first.counts is None:
         return tally
@@ -51,8 +59,12 @@ def pool_counts(tally: Tally, first: Tally) -> Tally:
     return tally._replace(counts=None)
 
 
-def summarize(tallies: Sequence[Tally], restored: Restored, bytes_per_token: float) -> dict[str, Any]:
-    """Return the metrics of all samples, under the names of a run's summary.json; empty without labels."""
+def summarize(
+    tallies: Sequence[Tally], restored: Restored, bytes_per_token: float
+) -> dict[str, Any]:
+    """Return the metrics of all samples, under the names of a run's summary.json; empty without
+    labels.
+    """
     targets = sum(tally.targets for tally in tallies)
     if not targets:
         return {}
@@ -63,7 +75,10 @@ def summarize(tallies: Sequence[Tally], restored: Restored, bytes_per_token: flo
     summary: dict[str, Any] = {"test_loss": loss}
     if names is None:
         labels = label_columns(encoding.get("label") or {})
-        units = [float(np.ldexp(label.get("deviation", 1.0), label.get("exponent", 0))) for label in labels]
+        units = [
+            float(np.ldexp(label.get("deviation", 1.0), label.get("exponent", 0)))
+            for label in labels
+        ]
         errors, outputs = regression_metrics([tally.moments for tally in tallies], units)
         return summary | errors | ({"outputs": outputs} if len(labels) > 1 else {})
     if restored.model.loss.counts:
@@ -75,8 +90,9 @@ def summarize(tallies: Sequence[Tally], restored: Restored, bytes_per_token: flo
 
 
 class PredictedPart(NamedTuple):
-    """The predictions for a part of the data. unseen: by column, the categories that the training data did not have. notes:
-    see Chunk.
+    """The predictions for a part of the data.
+
+    unseen: by column, the categories that the training data did not have. notes: see Chunk.
     """
 
     number: int
@@ -95,10 +111,16 @@ class PartStore(Protocol):
     """Stores the predicted parts, and decides which replica predicts each part."""
 
     def may_claim(self, number: int) -> bool:
-        """Return whether this replica is among those that may predict a part. All ranks of a replica get the same answer."""
+        """Return whether this replica is among those that may predict a part.
+
+        All ranks of a replica get the same answer.
+        """
 
     def claim(self, number: int) -> bool:
-        """Return whether the caller predicts this part. Of the replicas that may claim it, exactly one gets True."""
+        """Return whether the caller predicts this part.
+
+        Of the replicas that may claim it, exactly one gets True.
+        """
 
     @property
     def failed(self) -> bool:
@@ -132,4 +154,8 @@ class MemoryStore:
 
     def write(self, part: PredictedPart) -> None:
         """Store a part."""
-        self.parts.append(part._replace(tally=pool_counts(part.tally, self.parts[0].tally)) if self.parts else part)
+        self.parts.append(
+            part._replace(tally=pool_counts(part.tally, self.parts[0].tally))
+            if self.parts
+            else part
+        )

@@ -23,7 +23,10 @@ from hpcai.predict.tally import PartStore, PredictedPart
 
 
 class PredictionJob:
-    """Predicts some data with a restored model. top: how many classes to list with their probabilities."""
+    """Predicts some data with a restored model.
+
+    top: how many classes to list with their probabilities.
+    """
 
     def __init__(self, restored: Restored, data: PartedData, top: int):
         self.restored = restored
@@ -59,7 +62,9 @@ class PredictionJob:
                 if number in done or not store.may_claim(number):
                     continue
                 failed = store.failed or failure is not None
-                states = self.replica.allgather_object((failed, self.replica.rank == 0 and not failed and store.claim(number)))
+                states = self.replica.allgather_object(
+                    (failed, self.replica.rank == 0 and not failed and store.claim(number))
+                )
                 if any(failed for failed, _ in states):
                     break
                 if not states[0][1]:
@@ -74,8 +79,13 @@ class PredictionJob:
             raise failure
         return count
 
-    def _predict_and_store(self, store: PartStore, number: int, part: Chunk) -> HpcaiError | OSError | None:
-        """Predict a part and store it. Return an error instead of raising it, since the replica's other ranks do not have it."""
+    def _predict_and_store(
+        self, store: PartStore, number: int, part: Chunk
+    ) -> HpcaiError | OSError | None:
+        """Predict a part and store it.
+
+        Return an error instead of raising it, since the replica's other ranks do not have it.
+        """
         try:
             with np.errstate(over="ignore", invalid="ignore"):  # NonFiniteError reports this once
                 columns, tally = self._predict(part)
@@ -88,7 +98,9 @@ class PredictionJob:
         return None
 
     def _predict(self, part: Chunk) -> tuple[list[OutputColumn] | None, Tally]:
-        """Return the columns and the tally of a part on the one rank of the replica that stores them; None on other ranks."""
+        """Return the columns and the tally of a part on the one rank of the replica that stores
+        them; None on other ranks.
+        """
         mesh = self.restored.mesh
         pieces = [self._columns(self._no_scores)]
         finite = True
@@ -96,7 +108,8 @@ class PredictionJob:
         def keep_columns(y: Array) -> None:
             nonlocal finite
             finite = finite and bool(np.isfinite(y).all())
-            if finite and not mesh.tp.rank:  # the scores themselves, rows times classes, may not fit into memory
+            if finite and not mesh.tp.rank:
+                # the scores themselves, rows times classes, may not fit into memory
                 pieces.append(self._columns(y))
 
         metrics = MetricAccumulator(self.restored.model, self.classes, self.context)
@@ -105,8 +118,9 @@ class PredictionJob:
             return None, Tally()
         if not finite:
             raise NonFiniteError(
-                f"the model of {self.restored.path} has scores that are not finite: the data's numbers or the model's "
-                "parameters are too large; scale the data, or take an earlier checkpoint"
+                f"the model of {self.restored.path} has scores that are not finite: the data's "
+                "numbers or the model's parameters are too large; scale the data, or take an "
+                "earlier checkpoint"
             )
         columns = [
             same_column[0]._replace(values=np.concatenate([piece.values for piece in same_column]))
@@ -126,13 +140,18 @@ class PredictionJob:
         if not self.classes:
             values = decoded(y.astype(np.float64), 0, self.label)
             if self.label.get("kind") == "numbers":
-                return [OutputColumn(f"prediction_{name}", values[:, i]) for i, name in enumerate(self.label["values"])]
+                return [
+                    OutputColumn(f"prediction_{name}", values[:, i])
+                    for i, name in enumerate(self.label["values"])
+                ]
             return [OutputColumn("prediction", values if values.ndim == 1 else values[:, 0])]
         columns: list[OutputColumn] = []
         names = class_values(self.label) if "values" in self.label else None
 
         def column(name: str, codes: Array) -> OutputColumn:
-            return OutputColumn(name, codes if names is None else np.minimum(codes, len(names) - 1), names)
+            return OutputColumn(
+                name, codes if names is None else np.minimum(codes, len(names) - 1), names
+            )
 
         columns.append(column("prediction", y.argmax(1)))
         if self.top:
@@ -148,15 +167,18 @@ class PredictionJob:
 
 
 def top_classes(p: Array, top: int) -> Array:
-    """Return the `top` likeliest classes of each row, (rows, top), or fewer columns if there are fewer classes. Ties keep their
-    order.
+    """Return the `top` likeliest classes of each row, (rows, top), or fewer columns if there are
+    fewer classes.
+
+    Ties keep their order.
 
     >>> top_classes(np.array([[0.2, 0.3, 0.2, 0.3]]), 3)
     array([[1, 3, 0]])
     """
     if p.shape[1] < 8 * top:
         return np.argsort(-p, axis=1, kind="stable")[:, :top]
-    best, remaining, rows = list[Array](), p.copy(), np.arange(len(p))  # sorting thousands of classes takes ten times as long
+    # sorting thousands of classes takes ten times as long
+    best, remaining, rows = list[Array](), p.copy(), np.arange(len(p))
     for _ in range(top):
         best.append(remaining.argmax(1))
         remaining[rows, best[-1]] = -1
@@ -164,7 +186,10 @@ def top_classes(p: Array, top: int) -> Array:
 
 
 def _beside(kept: Mapping[str, Any], columns: list[OutputColumn]) -> list[OutputColumn]:
-    """Return the kept columns of the data, followed by the output columns. A name that is taken gets a number."""
+    """Return the kept columns of the data, followed by the output columns.
+
+    A name that is taken gets a number.
+    """
     if not kept:
         return columns
     names = unique_names([*kept, *(column.name for column in columns)])[len(kept) :]

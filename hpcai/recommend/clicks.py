@@ -1,4 +1,6 @@
-"""Samples of who clicked which item: from a seeded generator that knows each click's probability, or from MovieLens ratings."""
+"""Samples of who clicked which item: from a seeded generator that knows each click's probability,
+or from MovieLens ratings.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +40,9 @@ READING_COST = 10
 
 
 class Clicks(NamedTuple):
-    """Samples: ids in the tables "user" and "item", whether the user clicked, and the true logit if it is known."""
+    """Samples: ids in the tables "user" and "item", whether the user clicked, and the true logit if
+    it is known.
+    """
 
     ids: dict[str, Array]
     clicked: Array
@@ -46,10 +50,13 @@ class Clicks(NamedTuple):
 
 
 class ClickSource(NamedTuple):
-    """A data set. `train` and `test` return the samples with the given numbers, which run on through the epochs.
+    """A data set.
 
-    description: tells data sets apart. train_samples: None if no sample comes twice. names: for each table, the data's own id
-    of each row, if that is not the row's number. known: returns the items that a user has rated.
+    `train` and `test` return the samples with the given numbers, which run on through the epochs.
+
+    description: tells data sets apart. train_samples: None if no sample comes twice. names: for
+    each table, the data's own id of each row, if that is not the row's number. known: returns the
+    items that a user has rated.
     """
 
     description: str
@@ -65,8 +72,9 @@ class ClickSource(NamedTuple):
 def generated(users: int, items: int, seed: int) -> ClickSource:
     """Return clicks whose logit is a user's bias + an item's bias + the product of their factors.
 
-    Users are equally active, and the first quarter of the items gets half of the views. Every number is a hash of the seed and
-    of an id or a sample's number, so the generator needs no memory, and a rank makes only its own samples.
+    Users are equally active, and the first quarter of the items gets half of the views. Every
+    number is a hash of the seed and of an id or a sample's number, so the generator needs no
+    memory, and a rank makes only its own samples.
     """
     keys = generator(seed, 0).integers(2**64, size=(4, 3), dtype=np.uint64)
 
@@ -74,19 +82,27 @@ def generated(users: int, items: int, seed: int) -> ClickSource:
         draws = _uniform(key, numbers, np.uint32)
         user = (draws[:, 0] * users).astype(np.int64)
         item = (draws[:, 1] ** 2 * items).astype(np.int64)
-        u, v = (_uniform(keys[table], ids, np.uint16) * 2 - 1 for table, ids in enumerate((user, item)))
+        u, v = (
+            _uniform(keys[table], ids, np.uint16) * 2 - 1 for table, ids in enumerate((user, item))
+        )
         logit = 1.5 * (u[:, :FACTORS] * v[:, :FACTORS]).sum(1) + u[:, FACTORS] + v[:, FACTORS] - 1
         return Clicks({"user": user, "item": item}, draws[:, 2] * (1 + np.exp(-logit)) < 1, logit)
 
     description = f"generated clicks of {counted(users, 'user')} on {counted(items, 'item')}"
     rows = {"user": users, "item": items}
     return ClickSource(
-        description, rows, functools.partial(samples, keys[2]), functools.partial(samples, keys[3]), None, TEST_SAMPLES
+        description,
+        rows,
+        functools.partial(samples, keys[2]),
+        functools.partial(samples, keys[3]),
+        None,
+        TEST_SAMPLES,
     )
 
 
 def _uniform(keys: Array, numbers: Array, dtype: type) -> Array:
-    """Return for each number a row of floats between 0 and 1: the bits of SplitMix64 for each key, cut into pieces of this dtype.
+    """Return for each number a row of floats between 0 and 1: the bits of SplitMix64 for each key,
+    cut into pieces of this dtype.
 
     Source: Steele et al., doi:10.1145/2714064.2660195.
     """
@@ -103,26 +119,40 @@ def read_ratings(path: Path) -> Array:
         folder = path
         path = files.first_existing([path / name for name in RATINGS]) or path
         if path == folder:
-            raise DataError(f"expected one of {', '.join(RATINGS)} in {folder}, got none of them; give the file of ratings")
+            raise DataError(
+                f"expected one of {', '.join(RATINGS)} in {folder}, got none of them; give the "
+                "file of ratings"
+            )
     raw = files.read_bytes(path, available() // READING_COST)
     raw = raw.removeprefix(codecs.BOM_UTF8).replace(b"::", b",").replace(b"\t", b",")
     header_lines = int(raw[:2].lstrip(b'"')[:1].isalpha())
     try:
         with warnings.catch_warnings(action="ignore"):  # about an empty file
-            ratings = np.loadtxt(io.BytesIO(raw), RECORD, delimiter=",", skiprows=header_lines, usecols=(0, 1, 2), ndmin=1)
+            ratings = np.loadtxt(
+                io.BytesIO(raw),
+                RECORD,
+                delimiter=",",
+                skiprows=header_lines,
+                usecols=(0, 1, 2),
+                ndmin=1,
+            )
     except ValueError as error:
         raise DataError(
-            f"{path}: expected lines of user, item and rating as in MovieLens, got others ({one_line(error)})"
+            f"{path}: expected lines of user, item and rating as in MovieLens, got others "
+            f"({one_line(error)})"
         ) from None
     if (wrong := ratings["rating"][~((ratings["rating"] >= 0) & (ratings["rating"] <= 5))]).size:
-        raise DataError(f"{path}: expected ratings from 0 to 5 in the third column, got {wrong[0]:g}")
+        raise DataError(
+            f"{path}: expected ratings from 0 to 5 in the third column, got {wrong[0]:g}"
+        )
     return ratings
 
 
 class IndexedRatings(NamedTuple):
     """Ratings as clicks, in arrays that ranks can share.
 
-    names: by table, the name of each row. train, test: the numbers of the clicks for each. crc: of the records.
+    names: by table, the name of each row. train, test: the numbers of the clicks for each. crc: of
+    the records.
     """
 
     clicks: Clicks
@@ -133,7 +163,10 @@ class IndexedRatings(NamedTuple):
 
 
 def indexed(ratings: Array, seed: int) -> IndexedRatings:
-    """Return ratings with numbered users and items, and a random tenth for testing. Raises: DataError."""
+    """Return ratings with numbered users and items, and a random tenth for testing.
+
+    Raises: DataError.
+    """
     names = {}
     ids = {}
     clicked = ratings["rating"] >= LIKED
@@ -142,10 +175,12 @@ def indexed(ratings: Array, seed: int) -> IndexedRatings:
     test, train = np.split(generator(seed, 0).permutation(len(ratings)), [len(ratings) // 10])
     if not 0 < (liked := np.count_nonzero(clicked[test])) < len(test):
         raise DataError(
-            f"expected ratings both below and from {LIKED} stars in the tenth for testing, got {liked:,} of {len(test):,} from "
-            f"{LIKED} stars; give more ratings"
+            f"expected ratings both below and from {LIKED} stars in the tenth for testing, got "
+            f"{liked:,} of {len(test):,} from {LIKED} stars; give more ratings"
         )
-    return IndexedRatings(Clicks(ids, clicked), names, train, test, zlib.crc32(ratings.view(np.uint8).data))
+    return IndexedRatings(
+        Clicks(ids, clicked), names, train, test, zlib.crc32(ratings.view(np.uint8).data)
+    )
 
 
 def rated(ratings: IndexedRatings, seed: int) -> ClickSource:
@@ -169,7 +204,8 @@ def rated(ratings: IndexedRatings, seed: int) -> ClickSource:
 
     rows = {table: len(names[table]) for table in names}
     description = (
-        f"{counted(len(clicked), 'rating')} of {counted(rows['user'], 'user')} on {counted(rows['item'], 'item')} (CRC {crc:08x})"
+        f"{counted(len(clicked), 'rating')} of {counted(rows['user'], 'user')} on "
+        f"{counted(rows['item'], 'item')} (CRC {crc:08x})"
     )
     return ClickSource(
         description,

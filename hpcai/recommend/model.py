@@ -1,4 +1,7 @@
-"""Logistic matrix factorization. A row holds factors and a bias; a click's logit is the factors' product plus both biases."""
+"""Logistic matrix factorization.
+
+A row holds factors and a bias; a click's logit is the factors' product plus both biases.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,10 @@ from hpcai.recommend.clicks import Clicks, ClickSource
 
 
 def logits(user: Array, item: Array) -> Array:
-    """Return the logits of pairs of rows. A logit's bits do not depend on the other pairs, as those of BLAS would."""
+    """Return the logits of pairs of rows.
+
+    A logit's bits do not depend on the other pairs, as those of BLAS would.
+    """
     return (user[:, :-1] * item[:, :-1]).sum(1) + user[:, -1] + item[:, -1]
 
 
@@ -33,14 +39,19 @@ def train_step(tables: Embeddings, clicks: Clicks, batch: int, lr: float, l2: fl
         for table, other in (("user", "item"), ("item", "user")):
             gradients[table] = error[:, None] * rows[other] + l2 / batch * rows[table]
             gradients[table][:, -1] = error
-        softplus = np.maximum(logit, 0) + np.log(1 + np.exp(-np.abs(logit)))  # np.logaddexp has no vector instructions
+        # np.logaddexp has no vector instructions
+        softplus = np.maximum(logit, 0) + np.log(1 + np.exp(-np.abs(logit)))
         loss = float((softplus - logit * clicks.clicked).sum()) / batch
     tables.update(clicks.ids, gradients, lr)
     return loss
 
 
 def evaluate(tables: Embeddings, source: ClickSource, comm: Communicator) -> dict[str, float]:
-    """Return loss and AUC on the test samples, and those of the true logits if the source knows them. Collective."""
+    """Return loss and AUC on the test samples, and those of the true logits if the source knows
+    them.
+
+    Collective.
+    """
     own = comm.chunk(source.test_samples)
     clicks = source.test(np.arange(own.start, own.stop))
 
@@ -63,21 +74,33 @@ def evaluate(tables: Embeddings, source: ClickSource, comm: Communicator) -> dic
 
 
 def auc(scores: Array, clicked: Array) -> float:
-    """Return the area under the ROC curve: the fraction of (click, no click) pairs that the click wins. A tie counts half.
+    """Return the area under the ROC curve: the fraction of (click, no click) pairs that the click
+    wins.
+
+    A tie counts half.
 
     >>> auc(np.array([1, 2, 2, 3]), np.array([False, False, True, True]))
     0.875
     """
     positive = np.sort(scores[clicked])
     negative = np.sort(scores[~clicked])
-    twice_won = negative.searchsorted(positive, "left").sum() + negative.searchsorted(positive, "right").sum()
+    twice_won = (
+        negative.searchsorted(positive, "left").sum()
+        + negative.searchsorted(positive, "right").sum()
+    )
     return float(twice_won / (2 * len(positive) * len(negative)))
 
 
-def best_items(tables: Embeddings, user: int, known: Array, count: int, comm: Communicator) -> list[tuple[int, float]]:
-    """Return the items that a user most likely clicks, except the known ones, with their probabilities. Collective.
+def best_items(
+    tables: Embeddings, user: int, known: Array, count: int, comm: Communicator
+) -> list[tuple[int, float]]:
+    """Return the items that a user most likely clicks, except the known ones, with their
+    probabilities.
 
-    Each rank scores the items that it owns, so only the user's row and each rank's best items travel.
+    Collective.
+
+    Each rank scores the items that it owns, so only the user's row and each rank's best items
+    travel.
     """
     own, rows = tables.shard("item")
     logit = logits(tables.lookup({"user": [user]})["user"], rows)
@@ -85,5 +108,7 @@ def best_items(tables: Embeddings, user: int, known: Array, count: int, comm: Co
     order = np.argsort(-logit, kind="stable")
     best = order[~np.isin(items[order], known)][:count]
     candidates = list(zip((-logit[best]).tolist(), items[best].tolist(), strict=True))
-    overall = comm.allreduce_object(candidates, lambda first, second: sorted(first + second)[:count])
+    overall = comm.allreduce_object(
+        candidates, lambda first, second: sorted(first + second)[:count]
+    )
     return [(item, float(probabilities(np.array(-negated)))) for negated, item in overall]

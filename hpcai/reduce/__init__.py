@@ -1,6 +1,8 @@
-"""Reducers join codecs and collectives: they compute the mean of an array over all ranks with fewer bytes.
+"""Reducers join codecs and collectives: they compute the mean of an array over all ranks with fewer
+bytes.
 
-Programs use `GradientReducer` (gradients.py). It and `hpcai.train` get their reducers from compression.py.
+Programs use `GradientReducer` (gradients.py). It and `hpcai.train` get their reducers from
+compression.py.
 
 To add a codec to --compress, write it in hpcai/compress/ and give it a row in codec_table.py.
 """

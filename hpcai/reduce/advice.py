@@ -1,11 +1,13 @@
-"""Predicts the time of each way to reduce a gradient on this machine, from the measured times of communication and of coding.
+"""Predicts the time of each way to reduce a gradient on this machine, from the measured times of
+communication and of coding.
 
-For each collective, a curve of seconds over bytes is measured, up to sizes that take a tenth of a second. Beyond these sizes, a
-byte costs as much as in the curve's last segment. Coding is timed on the real sizes, on all ranks at once, with nothing sent. The
-fraction of coding that overlaps with communication is measured too, since moving bytes also needs the core.
+For each collective, a curve of seconds over bytes is measured, up to sizes that take a tenth of a
+second. Beyond these sizes, a byte costs as much as in the curve's last segment. Coding is timed on
+the real sizes, on all ranks at once, with nothing sent. The fraction of coding that overlaps with
+communication is measured too, since moving bytes also needs the core.
 
-On several nodes with several ranks, the collectives on a node have their own curves, and payloads are timed along all rails at
-once, since the rails share a node's link.
+On several nodes with several ranks, the collectives on a node have their own curves, and payloads
+are timed along all rails at once, since the rails share a node's link.
 """
 
 from __future__ import annotations
@@ -41,7 +43,8 @@ class TimeCurve(NamedTuple):
     seconds: tuple[float, ...]
 
     def at(self, nbytes: int) -> float:
-        """Return the seconds for an array of `nbytes` bytes: linear between the measured points and beyond the last.
+        """Return the seconds for an array of `nbytes` bytes: linear between the measured points and
+        beyond the last.
 
         >>> TimeCurve((0, 100, 200), (1.0, 2.0, 4.0)).at(50), TimeCurve((0, 100, 200), (1.0, 2.0, 4.0)).at(300)
         (1.5, 6.0)
@@ -56,9 +59,10 @@ class TimeCurve(NamedTuple):
 class LinkModel(NamedTuple):
     """The measured speed of the connection between ranks.
 
-    curves: one for each kind of collective; with two levels also for those on a node, as "node allgather". The other fields
-    describe `allgather_each`, with two levels along a rail while all rails send. call_s: seconds of a call, in which the core is
-    busy. byte_s: seconds per byte. hidden: the fraction of the bytes' time that can overlap with coding.
+    curves: one for each kind of collective; with two levels also for those on a node, as "node
+    allgather". The other fields describe `allgather_each`, with two levels along a rail while all
+    rails send. call_s: seconds of a call, in which the core is busy. byte_s: seconds per byte.
+    hidden: the fraction of the bytes' time that can overlap with coding.
     """
 
     curves: dict[str, TimeCurve]
@@ -70,9 +74,10 @@ class LinkModel(NamedTuple):
 class Prediction(NamedTuple):
     """The predicted cost of one --compress choice, summed over all buckets.
 
-    coding_s: seconds of coding that communication does not hide. wire_s: seconds of communication. sent: bytes that a rank sends;
-    on several nodes, bytes that leave a node. last_s: seconds of communication for the last bucket. hidden_s: seconds of
-    communication that the backward pass hides (see `with_overlap`).
+    coding_s: seconds of coding that communication does not hide. wire_s: seconds of communication.
+    sent: bytes that a rank sends; on several nodes, bytes that leave a node. last_s: seconds of
+    communication for the last bucket. hidden_s: seconds of communication that the backward pass
+    hides (see `with_overlap`).
     """
 
     name: str
@@ -89,15 +94,20 @@ class Prediction(NamedTuple):
 
 
 def measure_link(comm: Communicator, largest: int, algorithm: str = "auto") -> LinkModel:
-    """Measure the collectives on arrays of up to `largest` bytes. The result is the same on all ranks. Collective.
+    """Measure the collectives on arrays of up to `largest` bytes.
 
-    algorithm: used for all-reduces. Gradients have their own curve, since they are symmetric arrays, which are faster on a node.
+    The result is the same on all ranks. Collective.
+
+    algorithm: used for all-reduces. Gradients have their own curve, since they are symmetric
+    arrays, which are faster on a node.
     """
     allreduce = partial(comm.allreduce, op="mean", algorithm=algorithm)
     curves = {
         "gradient": _measure_curve(comm, allreduce, comm.symmetric_empty, largest),
         "allreduce": _measure_curve(comm, allreduce, np.empty, largest),
-        "allgather": _measure_curve(comm, lambda x: comm.allgather(x.view(np.uint8)), np.empty, largest),
+        "allgather": _measure_curve(
+            comm, lambda x: comm.allgather(x.view(np.uint8)), np.empty, largest
+        ),
         "alltoall": _measure_curve(comm, comm.alltoall, np.empty, largest),
     }
     levels = comm.levels()
@@ -108,8 +118,13 @@ def measure_link(comm: Communicator, largest: int, algorithm: str = "auto") -> L
     return LinkModel(curves, *_measure_stream(comm, levels))
 
 
-def predict(reducers: Sequence[tuple[int, Reducer | BucketReducer]], comm: Communicator, link: LinkModel) -> Prediction:
-    """Predict the cost of reducing arrays of these lengths with their reducers. Equal on all ranks. Collective."""
+def predict(
+    reducers: Sequence[tuple[int, Reducer | BucketReducer]], comm: Communicator, link: LinkModel
+) -> Prediction:
+    """Predict the cost of reducing arrays of these lengths with their reducers.
+
+    Equal on all ranks. Collective.
+    """
     coding_s = 0.0
     comm_s = 0.0
     last_s = 0.0
@@ -118,7 +133,11 @@ def predict(reducers: Sequence[tuple[int, Reducer | BucketReducer]], comm: Commu
     levels = levels_of(comm)
     for n, reducer in reducers:
         gradient = np.random.default_rng([comm.rank, n]).standard_normal(n, np.float32)
-        bucket = reducer if isinstance(reducer, BucketReducer) else BucketReducer([BucketPart(slice(0, n), reducer)])
+        bucket = (
+            reducer
+            if isinstance(reducer, BucketReducer)
+            else BucketReducer([BucketPart(slice(0, n), reducer)])
+        )
         counting = Counting(SilentRank(comm.rank, comm.size, layout), gradient=gradient)
         timings = _measure_coding(bucket, gradient, comm, counting)
         if levels is None:
@@ -126,7 +145,9 @@ def predict(reducers: Sequence[tuple[int, Reducer | BucketReducer]], comm: Commu
         else:
             traffic = _traffic_by_node(counting.calls, link, comm, levels)
         stream_s = link.byte_s * traffic.streamed_bytes
-        coding_s += statistics.median(spent - link.hidden * min(overlap_s, stream_s) for spent, overlap_s in timings)
+        coding_s += statistics.median(
+            spent - link.hidden * min(overlap_s, stream_s) for spent, overlap_s in timings
+        )
         last_s = traffic.calls_s + stream_s
         comm_s += last_s
         sent += traffic.sent
@@ -136,7 +157,8 @@ def predict(reducers: Sequence[tuple[int, Reducer | BucketReducer]], comm: Commu
 class _Traffic(NamedTuple):
     """The communication of one reduction.
 
-    calls_s: the seconds that coding cannot overlap. streamed_bytes: of the arrays in streams. sent: as in `Prediction`.
+    calls_s: the seconds that coding cannot overlap. streamed_bytes: of the arrays in streams. sent:
+    as in `Prediction`.
     """
 
     calls_s: float
@@ -147,15 +169,21 @@ class _Traffic(NamedTuple):
 def _traffic(calls: Sequence[Sent], link: LinkModel, ranks: int) -> _Traffic:
     """Return the traffic of a rank's calls on one level."""
     streamed_bytes = sum(call.nbytes for call in calls if call.beside)
-    return _Traffic(_calls_s(calls, link), streamed_bytes, sum(sent_bytes(call, ranks) for call in calls))
+    return _Traffic(
+        _calls_s(calls, link), streamed_bytes, sum(sent_bytes(call, ranks) for call in calls)
+    )
 
 
-def _traffic_by_node(calls: Sequence[Sent], link: LinkModel, comm: Communicator, levels: Levels) -> _Traffic:
+def _traffic_by_node(
+    calls: Sequence[Sent], link: LinkModel, comm: Communicator, levels: Levels
+) -> _Traffic:
     """Return the traffic of the busiest node, from the calls of all ranks. Collective."""
     streamed_bytes = sum(call.nbytes for call in calls if call.beside)
     along_rail = sum(node_bytes(call, comm.layout) for call in calls if call.level == "rail")
     among_all = sum(node_bytes(call, comm.layout) for call in calls if call.level == "all")
-    node_streamed, along_rails = levels.node.allreduce(np.array([streamed_bytes, along_rail], np.float64))
+    node_streamed, along_rails = levels.node.allreduce(
+        np.array([streamed_bytes, along_rail], np.float64)
+    )
     own = _Traffic(_calls_s(calls, link), node_streamed / levels.rails, along_rails + among_all)
     return _Traffic(*comm.allreduce(np.array(own, np.float64), "max").tolist())
 
@@ -167,23 +195,32 @@ def _calls_s(calls: Sequence[Sent], link: LinkModel) -> float:
         if call.beside:
             seconds += link.call_s
         else:
-            seconds += link.curves[f"node {call.kind}" if call.level == "node" else call.kind].at(call.nbytes)
+            seconds += link.curves[f"node {call.kind}" if call.level == "node" else call.kind].at(
+                call.nbytes
+            )
     return seconds
 
 
-def with_overlap(predictions: Sequence[Prediction], share: float, backward_s: float) -> list[Prediction]:
-    """Return the predictions for a run that reduces buckets while the backward pass computes the next ones.
+def with_overlap(
+    predictions: Sequence[Prediction], share: float, backward_s: float
+) -> list[Prediction]:
+    """Return the predictions for a run that reduces buckets while the backward pass computes the
+    next ones.
 
-    share: the fraction of the overlapping time that is saved (see `measure_overlap`). The last bucket is full only when the
-    backward pass ends. Coding takes the core from the backward pass, so overlapping these two saves nothing.
+    share: the fraction of the overlapping time that is saved (see `measure_overlap`). The last
+    bucket is full only when the backward pass ends. Coding takes the core from the backward pass,
+    so overlapping these two saves nothing.
     """
     return [
-        prediction._replace(hidden_s=share * min(prediction.wire_s - prediction.last_s, backward_s)) for prediction in predictions
+        prediction._replace(hidden_s=share * min(prediction.wire_s - prediction.last_s, backward_s))
+        for prediction in predictions
     ]
 
 
 def measure_overlap(comm: Communicator, nbytes: int) -> float:
-    """Time all-reduces of `nbytes` on a background thread while equally long matrix products run. Collective.
+    """Time all-reduces of `nbytes` on a background thread while equally long matrix products run.
+
+    Collective.
 
     Returns: the saved fraction of the shorter of both times, 0 to 1; the same on all ranks.
     """
@@ -205,11 +242,15 @@ def measure_overlap(comm: Communicator, nbytes: int) -> float:
 
     computing_s = measure_seconds(comm, compute)
     both_s = measure_seconds(comm, both)
-    return float(np.clip((reducing_s + computing_s - both_s) / min(reducing_s, computing_s), 0.0, 1.0))
+    return float(
+        np.clip((reducing_s + computing_s - both_s) / min(reducing_s, computing_s), 0.0, 1.0)
+    )
 
 
 def best(predictions: Sequence[Prediction], gain: float = 1.05) -> Prediction:
-    """Return the fastest prediction if it is faster than the first by a factor of `gain`; otherwise the first."""
+    """Return the fastest prediction if it is faster than the first by a factor of `gain`; otherwise
+    the first.
+    """
     quickest = min(predictions, key=lambda prediction: prediction.seconds)
     return quickest if predictions[0].seconds > gain * quickest.seconds else predictions[0]
 
@@ -220,7 +261,10 @@ def _fill(x: Array) -> None:
 
 
 def _measure_curve(
-    comm: Communicator, call: Callable[[Array], object], allocate: Callable[..., Array], largest: int
+    comm: Communicator,
+    call: Callable[[Array], object],
+    allocate: Callable[..., Array],
+    largest: int,
 ) -> TimeCurve:
     sizes: list[int] = []
     seconds: list[float] = []
@@ -237,11 +281,13 @@ def _measure_curve(
 
 
 def _measure_stream(comm: Communicator, levels: Levels | None = None) -> tuple[float, float, float]:
-    """Return the seconds per call and per byte of a stream of all-gathers, and the fraction of copying that the bytes hide.
+    """Return the seconds per call and per byte of a stream of all-gathers, and the fraction of
+    copying that the bytes hide.
 
-    Three streams are timed: long arrays, long arrays with copies, short arrays with copies. The copies for an array take about as
-    long as its all-gather. That time is measured on long arrays: a curve of small arrays, extended to long arrays, would turn a
-    disturbance of its last points into thousands of copies.
+    Three streams are timed: long arrays, long arrays with copies, short arrays with copies. The
+    copies for an array take about as long as its all-gather. That time is measured on long arrays:
+    a curve of small arrays, extended to long arrays, would turn a disturbance of its last points
+    into thousands of copies.
 
     levels: if given, the streams run along all rails at once.
     """
@@ -262,18 +308,26 @@ def _measure_stream(comm: Communicator, levels: Levels | None = None) -> tuple[f
 
     def stream_s(row_bytes: int, copies: int) -> float:
         rows = [np.zeros((group.size, row_bytes // group.size), np.uint8) for _ in range(count)]
-        return measure_seconds(comm, lambda: sum(1 for _ in group.allgather_each(with_copies(rows, copies))))
+        return measure_seconds(
+            comm, lambda: sum(1 for _ in group.allgather_each(with_copies(rows, copies)))
+        )
 
     copying_s = measure_seconds(comm, lambda: sum(1 for _ in with_copies([source] * count, copies)))
     calls_s = max(0.0, stream_s(8 * group.size, copies) - copying_s)
     bytes_s = max(1e-9, stream_s(PART_BYTES, 0) - calls_s)
-    hidden = (bytes_s + copying_s + calls_s - stream_s(PART_BYTES, copies)) / min(bytes_s, copying_s)
+    hidden = (bytes_s + copying_s + calls_s - stream_s(PART_BYTES, copies)) / min(
+        bytes_s, copying_s
+    )
     return calls_s / count, bytes_s / (count * PART_BYTES), min(1.0, max(0.0, hidden))
 
 
-def _measure_coding(reducer: BucketReducer, gradient: Array, comm: Communicator, counting: Counting) -> list[tuple[float, float]]:
-    """Time a few reductions that send nothing. Return for each the seconds of coding on the slowest rank, and how many of these
-    seconds communication could hide. `counting` keeps the calls of the last reduction.
+def _measure_coding(
+    reducer: BucketReducer, gradient: Array, comm: Communicator, counting: Counting
+) -> list[tuple[float, float]]:
+    """Time a few reductions that send nothing.
+
+    Return for each the seconds of coding on the slowest rank, and how many of these seconds
+    communication could hide. `counting` keeps the calls of the last reduction.
     """
     original = gradient.copy()
     reducer.init(gradient)
@@ -285,14 +339,19 @@ def _measure_coding(reducer: BucketReducer, gradient: Array, comm: Communicator,
         comm.barrier()
         begin = perf_counter()
         reducer.reduce(gradient, counting)
-        timing[:] = perf_counter() - begin - sum(call.seconds for call in counting.calls), counting.beside_s
+        timing[:] = (
+            perf_counter() - begin - sum(call.seconds for call in counting.calls),
+            counting.beside_s,
+        )
     comm.allreduce(timings, "max")
     return [(spent, min(spent, overlap_s)) for spent, overlap_s in timings[1:].tolist()]
 
 
 def measure_seconds(comm: Communicator, call: Callable[[], object]) -> float:
-    """Return the lower quartile of the times of 5 calls (3 if they take long), after one warm-up call. The slowest rank's time
-    counts. Disturbances, above all lost packets, only make a call longer.
+    """Return the lower quartile of the times of 5 calls (3 if they take long), after one warm-up
+    call.
+
+    The slowest rank's time counts. Disturbances, above all lost packets, only make a call longer.
     """
     times: list[float] = []
     while len(times) <= REPEATS and not (len(times) > 3 and sum(times) > 2 * LONGEST_S):

@@ -1,8 +1,10 @@
-"""Moves the blocks of one payload into a row for each rank and back, in a few numpy calls for any number of ranks.
+"""Moves the blocks of one payload into a row for each rank and back, in a few numpy calls for any
+number of ranks.
 
-It serves codecs that encode each block of 256 elements by itself, without random numbers, into one array of *fields*: for int8,
-4 bytes of each block (the scales), then 256 bytes of each block (the levels). Only the last field of the last block may be short.
-In a row, the fields of a block lie together.
+It serves codecs that encode each block of 256 elements by itself, without random numbers, into one
+array of *fields*: for int8, 4 bytes of each block (the scales), then 256 bytes of each block (the
+levels). Only the last field of the last block may be short. In a row, the fields of a block lie
+together.
 """
 
 from __future__ import annotations
@@ -31,7 +33,8 @@ def fields_of(codec: Codec) -> Sequence[int]:
 
 
 class BlockRows:
-    """The place of each block of n elements: in the row of the rank that owns it (see `owned_chunk` of combine.py).
+    """The place of each block of n elements: in the row of the rank that owns it (see `owned_chunk`
+    of combine.py).
 
     row_bytes: the bytes that a row needs.
 
@@ -50,7 +53,9 @@ class BlockRows:
         counts = np.diff(starts)
         self._row_of = np.repeat(np.arange(ranks), counts)
         self._column_of = np.arange(blocks) - starts[self._row_of]
-        self._fields = [slice(*ends) for ends in itertools.pairwise([0, *itertools.accumulate(field_bytes)])]
+        self._fields = [
+            slice(*ends) for ends in itertools.pairwise([0, *itertools.accumulate(field_bytes)])
+        ]
         self._block_bytes = sum(field_bytes)
         self.row_bytes = int(counts.max()) * self._block_bytes
 
@@ -64,12 +69,16 @@ class BlockRows:
             flat = np.concatenate([flat, np.zeros(missing, np.uint8)])
         cells = self._cells(rows)
         for field in self._fields:
-            cells[row_of, column_of, field] = flat[count * field.start : count * field.stop].reshape(count, -1)
+            cells[row_of, column_of, field] = flat[
+                count * field.start : count * field.stop
+            ].reshape(count, -1)
 
     def unpack(self, rows: Array) -> Array:
         """Return the bytes of the payload of all blocks; a short last block is padded."""
         cells = self._cells(rows)
-        return np.concatenate([cells[self._row_of, self._column_of, field] for field in self._fields], axis=None)
+        return np.concatenate(
+            [cells[self._row_of, self._column_of, field] for field in self._fields], axis=None
+        )
 
     def unpack_equal(self, rows: Array, count: int) -> Array:
         """Return the bytes of one payload of the first `count` blocks of every row."""

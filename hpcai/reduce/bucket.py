@@ -1,7 +1,8 @@
 """`BucketReducer`: everything that a training run needs to compress one bucket of its gradient.
 
-It computes the same bits as `by_parts` of `policy(error_feedback(reducer))`, but its residuals, step count and cost are plain
-attributes, so that checkpoints, recovery and reports read them directly.
+It computes the same bits as `by_parts` of `policy(error_feedback(reducer))`, but its residuals,
+step count and cost are plain attributes, so that checkpoints, recovery and reports read them
+directly.
 """
 
 from __future__ import annotations
@@ -19,7 +20,14 @@ from hpcai.comm.protocols import Collectives
 from hpcai.core.xp import Array, namespace
 from hpcai.ops.signature import is_array
 from hpcai.reduce import by_node
-from hpcai.reduce.combine import ErrorFeedbackState, ScatterState, exact, reduce_with_residual, total_residual, zero_residual
+from hpcai.reduce.combine import (
+    ErrorFeedbackState,
+    ScatterState,
+    exact,
+    reduce_with_residual,
+    total_residual,
+    zero_residual,
+)
 from hpcai.reduce.counting import CostRecord, bytes_between_nodes
 from hpcai.reduce.reducer import Reducer, State, chunks_of
 
@@ -28,8 +36,9 @@ from hpcai.reduce.reducer import Reducer, State, chunks_of
 class BucketPart:
     """Neighboring arrays of a bucket that use the same codec and are reduced together.
 
-    where: the part's slice of the bucket. reducer: the codec and its collective, without error feedback. feedback: whether to
-    use error feedback. residual: this rank's residual; None without feedback or compression. state: the reducer's state.
+    where: the part's slice of the bucket. reducer: the codec and its collective, without error
+    feedback. feedback: whether to use error feedback. residual: this rank's residual; None without
+    feedback or compression. state: the reducer's state.
     """
 
     where: slice
@@ -40,11 +49,19 @@ class BucketPart:
 
     @property
     def owner_residual(self) -> Array | None:
-        """This rank's residual as the owner of a chunk (see `by_scatter`); None if the part has no such residual."""
-        return self.state.owed if self.residual is not None and isinstance(self.state, ScatterState) else None
+        """This rank's residual as the owner of a chunk (see `by_scatter`); None if the part has no
+        such residual.
+        """
+        return (
+            self.state.owed
+            if self.residual is not None and isinstance(self.state, ScatterState)
+            else None
+        )
 
     def rail_chunk(self, layout: NodeLayout, rank: int) -> slice | None:
-        """Return the slice of the part for which `rank` holds its node's residual; None if every rank has its own residual."""
+        """Return the slice of the part for which `rank` holds its node's residual; None if every
+        rank has its own residual.
+        """
         chunks = chunks_of(self.reducer)
         if self.residual is None or chunks is None or not has_two_levels(layout):
             return None
@@ -55,21 +72,27 @@ class BucketPart:
 class BucketReducer:
     """Replaces one bucket of gradients by its mean over ranks, step after step.
 
-    parts: consecutive, they cover the bucket. smallest: parts with fewer elements are not compressed, since only latency matters
-    for them. warmup: the number of first steps that are not compressed, since their gradients vary widely.
+    parts: consecutive, they cover the bucket. smallest: parts with fewer elements are not
+    compressed, since only latency matters for them. warmup: the number of first steps that are not
+    compressed, since their gradients vary widely.
     """
 
     def __init__(self, parts: Sequence[BucketPart], smallest: int = 0, warmup: int = 0):
         self.parts = parts
         self.smallest = smallest
         self.warmup = warmup
-        self.name = " and ".join(dict.fromkeys(part.reducer.name + ", error feedback" * part.feedback for part in parts))
+        self.name = " and ".join(
+            dict.fromkeys(part.reducer.name + ", error feedback" * part.feedback for part in parts)
+        )
         self.steps = 0
         self.cost = CostRecord()
         self._last_layout: NodeLayout | None = None  # of the last compressed reduction on a GPU
 
     def init(self, x: Array) -> None:
-        """Allocate the residuals and states for buckets like x. Call it once, before the first step."""
+        """Allocate the residuals and states for buckets like x.
+
+        Call it once, before the first step.
+        """
         for part in self.parts:
             if x[part.where].size >= self.smallest:
                 part.state = part.reducer.init(x[part.where])
@@ -93,33 +116,44 @@ class BucketReducer:
             if part.residual is None:
                 mean, _, part.state = part.reducer.reduce(values, comm, part.state)
             else:
-                mean, _, part.state = reduce_with_residual(part.reducer, values, part.residual, comm, part.state)
+                mean, _, part.state = reduce_with_residual(
+                    part.reducer, values, part.residual, comm, part.state
+                )
             if mean is not values:
                 values[:] = mean
 
     def reduce_and_record(self, x: Array, comm: Collectives, algorithm: str) -> None:
-        """Call `reduce` with this all-reduce algorithm, and record its bytes and seconds in `cost`. Collective."""
+        """Call `reduce` with this all-reduce algorithm, and record its bytes and seconds in `cost`.
+
+        Collective.
+        """
         with self.cost.of(comm, algorithm) as counting:
             self.reduce(x, counting)
 
     def residual_norm(self, comm: Collectives) -> float | None:
-        """Return the norm of this rank's total residual (see `total_residual`); None without error feedback.
+        """Return the norm of this rank's total residual (see `total_residual`); None without error
+        feedback.
 
-        A node's residual belongs to a sum over the node's ranks, so it is divided by their average number.
+        A node's residual belongs to a sum over the node's ranks, so it is divided by their average
+        number.
         """
         layout = layout_of(comm)
         squares = []
         for part in self.parts:
             if part.residual is None:
                 continue
-            norm = float(np.linalg.norm(total_residual(ErrorFeedbackState(part.residual, part.state), comm)))
+            norm = float(
+                np.linalg.norm(total_residual(ErrorFeedbackState(part.residual, part.state), comm))
+            )
             if part.rail_chunk(layout, comm.rank) is not None:
                 norm *= len(layout.nodes) / layout.size
             squares.append(norm**2)
         return math.sqrt(sum(squares)) if squares else None
 
     def encoded_norm(self, x: Array, comm: Collectives) -> float:
-        """Return the norm of the bucket x without the chunks of other rails: of the elements that `residual_norm` covers."""
+        """Return the norm of the bucket x without the chunks of other rails: of the elements that
+        `residual_norm` covers.
+        """
         layout = layout_of(comm)
         norms = []
         for part in self.parts:
@@ -128,7 +162,9 @@ class BucketReducer:
         return math.hypot(*norms)
 
     def bytes_between_nodes(self, layout: NodeLayout, xp: Any = np) -> float:
-        """Return the bytes that left the busiest node of this layout in the last reduction. Not collective.
+        """Return the bytes that left the busiest node of this layout in the last reduction.
+
+        Not collective.
 
         xp: the array library that the codecs take.
         """
@@ -142,30 +178,46 @@ class BucketReducer:
         return sent
 
     def shared_arrays(self) -> list[Array]:
-        """Return the arrays of the reducers' states that are equal on all ranks, such as PowerSGD's factors."""
+        """Return the arrays of the reducers' states that are equal on all ranks, such as PowerSGD's
+        factors.
+        """
         return [array for part in self.parts for array in shared_arrays(part.state)]
 
     def counters(self) -> Any:
-        """Return the step count and the codecs' counters as JSON, in the format of a checkpoint's manifest."""
+        """Return the step count and the codecs' counters as JSON, in the format of a checkpoint's
+        manifest.
+        """
         return counters(self._stored_form())
 
     def load_counters(self, saved: Any) -> None:
-        """Continue from saved `counters`. Counters of another shape, as after another --compress, are ignored."""
+        """Continue from saved `counters`.
+
+        Counters of another shape, as after another --compress, are ignored.
+        """
         restored = with_counters(self._stored_form(), saved)
-        for part, (steps, state) in zip(self.parts, restored if len(self.parts) > 1 else [restored], strict=True):
+        for part, (steps, state) in zip(
+            self.parts, restored if len(self.parts) > 1 else [restored], strict=True
+        ):
             self.steps = steps
             part.state = state if part.residual is None else state[1]
 
     def _stored_form(self) -> tuple[Any, ...]:
-        """Return the states nested as manifests store them: (steps, state) for each part, or (steps, (None, state)) with error
-        feedback. A single part is not wrapped in a list of parts.
+        """Return the states nested as manifests store them: (steps, state) for each part, or
+        (steps, (None, state)) with error feedback.
+
+        A single part is not wrapped in a list of parts.
         """
-        forms = tuple((self.steps, part.state if part.residual is None else (None, part.state)) for part in self.parts)
+        forms = tuple(
+            (self.steps, part.state if part.residual is None else (None, part.state))
+            for part in self.parts
+        )
         return forms if len(forms) > 1 else forms[0]
 
 
 def shared_arrays(state: State) -> list[Array]:
-    """Return the arrays in a reducer's state, which may be nested tuples, except for the owner's residual."""
+    """Return the arrays in a reducer's state, which may be nested tuples, except for the owner's
+    residual.
+    """
     if isinstance(state, ScatterState):
         return shared_arrays((state.first, state.second))
     if isinstance(state, tuple):
@@ -183,6 +235,9 @@ def counters(state: State) -> Any:
 def with_counters(state: State, saved: Any) -> State:
     """Return `state` with its integers taken from `saved`, wherever both have the same shape."""
     if isinstance(state, tuple) and isinstance(saved, list) and len(saved) == len(state):
-        children = [with_counters(child, saved_child) for child, saved_child in zip(state, saved, strict=True)]
+        children = [
+            with_counters(child, saved_child)
+            for child, saved_child in zip(state, saved, strict=True)
+        ]
         return type(state)(*children) if hasattr(state, "_fields") else tuple(children)
     return saved if type(state) is type(saved) is int else state

@@ -1,8 +1,9 @@
-"""Compression by node: sum exactly on each node, compress only between nodes, and spread the mean on each node.
+"""Compression by node: sum exactly on each node, compress only between nodes, and spread the mean
+on each node.
 
-The array is cut into one chunk for each rail in use (see comm/levels.py). Only a rail's ranks encode and send its chunk, so one
-encoded array leaves a node, however many ranks it has. A node has one residual: each rail's rank holds that of its chunk, and
-zeros elsewhere.
+The array is cut into one chunk for each rail in use (see comm/levels.py). Only a rail's ranks
+encode and send its chunk, so one encoded array leaves a node, however many ranks it has. A node has
+one residual: each rail's rank holds that of its chunk, and zeros elsewhere.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ from hpcai.ops.gpu import payload_launches
 T = TypeVar("T")
 
 MIN_ELEMENTS_PER_NODE = 32 * BLOCK
-"""A rail's chunk has at least this many elements for each node. Messages are padded to whole blocks, which then adds 3 %."""
+"""A rail's chunk has at least this many elements for each node.
+
+Messages are padded to whole blocks, which then adds 3 %.
+"""
 
 EMPTY = slice(0, 0)
 
@@ -36,8 +40,8 @@ _is_repeated = ContextVar("is_repeated", default=False)
 def rail_chunks(layout: NodeLayout, n: int, cut: int = BLOCK) -> list[slice]:
     """Return the chunk of n elements of each rail in use. Short arrays use fewer rails.
 
-    Chunks end at block boundaries and at multiples of `cut`. They are equally long, except that the last also takes the rest.
-    If `cut` is 0, there is one chunk.
+    Chunks end at block boundaries and at multiples of `cut`. They are equally long, except that the
+    last also takes the rest. If `cut` is 0, there is one chunk.
 
     >>> [chunk.stop for chunk in rail_chunks(NodeLayout.of_sizes([4, 3]), 100_000)]
     [33280, 66560, 100000]
@@ -61,9 +65,11 @@ def own_chunk(chunks: list[slice], local_rank: int) -> slice:
 
 @contextmanager
 def repeated(is_repeated: bool) -> Iterator[None]:
-    """Within this context, tell reducers whether all ranks have reduced with these states on this communicator before.
+    """Within this context, tell reducers whether all ranks have reduced with these states on this
+    communicator before.
 
-    Then their lengths are equal, and their residuals are zero outside of their chunks, so `prepare` has nothing to do.
+    Then their lengths are equal, and their residuals are zero outside of their chunks, so `prepare`
+    has nothing to do.
     """
     token = _is_repeated.set(is_repeated)
     try:
@@ -73,7 +79,10 @@ def repeated(is_repeated: bool) -> Iterator[None]:
 
 
 def prepare(x: Array, comm: Collectives, residuals: Sequence[tuple[Array, slice, int]]) -> None:
-    """Compare the ranks' lengths, and move to x what residuals from another layout hold outside of their chunks. Collective.
+    """Compare the ranks' lengths, and move to x what residuals from another layout hold outside of
+    their chunks.
+
+    Collective.
 
     residuals: each with its chunk and its weight, as for `move_outside`.
     """
@@ -87,16 +96,20 @@ def prepare(x: Array, comm: Collectives, residuals: Sequence[tuple[Array, slice,
 def require_equal_length(n: int, comm: Collectives) -> None:
     """Raise RankMismatch on all ranks unless all reduce n elements. Collective, between the hosts.
 
-    It is the one call in which all ranks take part. Without it, only one node or rail would notice a different call or a late
-    rank, and the others would wait for that group.
+    It is the one call in which all ranks take part. Without it, only one node or rail would notice
+    a different call or a late rank, and the others would wait for that group.
     """
     longest, negated_shortest = comm.allreduce(np.array([n, -n], np.int64), "max").tolist()
     if longest != -negated_shortest:
-        raise RankMismatch(f"a reducer expected arrays of one length on all ranks, got {-negated_shortest} to {longest} elements")
+        raise RankMismatch(
+            f"a reducer expected arrays of one length on all ranks, got {-negated_shortest} to "
+            f"{longest} elements"
+        )
 
 
 def move_outside(source: Array, kept: slice, target: Array, weight: int = 1) -> None:
-    """Add weight times the elements of `source` outside of `kept` to `target`, and zero them in `source`.
+    """Add weight times the elements of `source` outside of `kept` to `target`, and zero them in
+    `source`.
 
     These elements are zeros, which are only read, unless the residual comes from another layout.
     """
@@ -105,22 +118,26 @@ def move_outside(source: Array, kept: slice, target: Array, weight: int = 1) -> 
         return
     for outside in (slice(0, kept.start), slice(kept.stop, source.size)):
         values = source[outside]
-        if values.size and values.view(np.uint32).max():  # several times faster than any() of floats
+        if values.size and values.view(np.uint32).max():
+            # several times faster than any() of floats
             target[outside] += np.float32(weight) * values
             values[:] = 0
 
 
-def reduce_by_node(x: Array, levels: Levels, chunks: list[slice], along_rail: Callable[[Array, slice, float], T]) -> T | None:
+def reduce_by_node(
+    x: Array, levels: Levels, chunks: list[slice], along_rail: Callable[[Array, slice, float], T]
+) -> T | None:
     """Replace x by its mean over all ranks. Collective.
 
-    Args:   x: (n,) f32.
-            levels, chunks: this rank's communicators, and the chunks of the rails.
-            along_rail: takes the node's sum of this rank's chunk, that chunk's slice, and a scale. It replaces the sum by the
-                mean over the rail of the scaled sums.
+    Args:
+        x: (n,) f32.
+        levels, chunks: this rank's communicators, and the chunks of the rails.
+        along_rail: takes the node's sum of this rank's chunk, that chunk's slice, and a scale. It
+            replaces the sum by the mean over the rail of the scaled sums.
     Returns: the result of `along_rail`; None on a rank without a chunk.
     """
-    # The mean over nodes of `scale` times their sums is the mean over ranks, also for uneven nodes. And the codec sees values
-    # of the size of one rank's array, where a sum might overflow fp16.
+    # The mean over nodes of `scale` times their sums is the mean over ranks, also for uneven nodes.
+    # And the codec sees values of the size of one rank's array, where a sum might overflow fp16.
     scale = levels.nodes / levels.ranks
     node = levels.node
     chunk = own_chunk(chunks, node.rank)
@@ -156,8 +173,10 @@ def scaled(x: Array, residual: Array, scale: float) -> Iterator[None]:
 
 
 def _padded_chunks(x: Array, ranks: int, chunks: list[slice]) -> Array | None:
-    """Return a copy of a GPU's array with one row for each of the node's ranks, if its chunks would need more than one collective
-    each way; else None. On a GPU two copies are expected to cost less than further collectives.
+    """Return a copy of a GPU's array with one row for each of the node's ranks, if its chunks would
+    need more than one collective each way; else None.
+
+    On a GPU two copies are expected to cost less than further collectives.
     """
     is_even = len(chunks) == ranks and ranks * chunks[0].stop == x.size
     if namespace(x) is np or len(chunks) == 1 or is_even:

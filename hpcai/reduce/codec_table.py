@@ -1,4 +1,6 @@
-"""CODECS, the table of the choices of --compress. The option's checks, --help and the documentation come from its rows.
+"""CODECS, the table of the choices of --compress.
+
+The option's checks, --help and the documentation come from its rows.
 
 To add a codec, write a function in hpcai/compress/ that returns a `Codec`, and add one row here.
 """
@@ -23,13 +25,19 @@ from hpcai.reduce.reducer import Reducer
 from hpcai.reduce.reproducible import reproducible
 
 MakeReducer = Callable[[str, int, Sequence[ArraySpec], int], Reducer]
-"""A row's `make(argument, ranks, places, seed)`. argument: the text after the colon. For the other parameters see `by_name`."""
+"""A row's `make(argument, ranks, places, seed)`.
+
+argument: the text after the colon. For the other parameters see `by_name`.
+"""
 
 _RATIO = re.compile(r"([0-9]*\.)?[0-9]+(e-?[0-9]{1,3})?")
 
 
 def _cheapest(codec: Codec, ranks: int) -> Reducer:
-    """Return the reducer of a codec with the cheapest collective for the number of ranks. `by_scatter` gathers on two nodes."""
+    """Return the reducer of a codec with the cheapest collective for the number of ranks.
+
+    `by_scatter` gathers on two nodes.
+    """
     return by_gather(codec) if ranks <= MAX_GATHERING else by_scatter(codec)
 
 
@@ -40,16 +48,20 @@ def reducer_of(codec: Codec, ranks: int) -> Reducer:
 
 @dataclass(frozen=True)
 class _PlainCodec:
-    """Makes the reducer of a codec without an argument, with the cheapest collective for the number of ranks.
+    """Makes the reducer of a codec without an argument, with the cheapest collective for the number
+    of ranks.
 
-    bits: of each element in a payload. has_scales: whether an f32 for each block comes before the elements.
+    bits: of each element in a payload. has_scales: whether an f32 for each block comes before the
+    elements.
     """
 
     codec: Callable[[], Codec]
     bits: int
     has_scales: bool = True
 
-    def __call__(self, argument: str, ranks: int, places: Sequence[ArraySpec], seed: int) -> Reducer:
+    def __call__(
+        self, argument: str, ranks: int, places: Sequence[ArraySpec], seed: int
+    ) -> Reducer:
         element_bytes = BLOCK * self.bits // 8
         codec = self.codec()
         mark_fields(codec, (4, element_bytes) if self.has_scales else (element_bytes,))
@@ -64,13 +76,18 @@ class _RatioCodec:
     codec: Callable[[float, int], Codec]
     collective: Callable[[Codec], Reducer]
 
-    def __call__(self, argument: str, ranks: int, places: Sequence[ArraySpec], seed: int) -> Reducer:
+    def __call__(
+        self, argument: str, ranks: int, places: Sequence[ArraySpec], seed: int
+    ) -> Reducer:
         try:
-            return self.collective(self.codec(float(argument) if _RATIO.fullmatch(argument) else 0.0, seed))
+            return self.collective(
+                self.codec(float(argument) if _RATIO.fullmatch(argument) else 0.0, seed)
+            )
         except ValueError:
             text = f"{self.name}:{argument}".rstrip(":")
             raise UsageError(
-                f"--compress {self.name}: expected a ratio above 0 and up to 1, as in {self.name}:0.01; got {text[:60]!r}"
+                f"--compress {self.name}: expected a ratio above 0 and up to 1, as in "
+                f"{self.name}:0.01; got {text[:60]!r}"
             ) from None
 
 
@@ -85,7 +102,10 @@ def _top_k(ratio: float, seed: int) -> Codec:
 
 def _dynamiq(argument: str, ranks: int, places: Sequence[ArraySpec], seed: int) -> Reducer:
     if argument not in ("", *map(str, dynamiq.BITS)):
-        raise UsageError(f"--compress dynamiq: expected 3 to 8 bits, as in dynamiq:5; got {'dynamiq:' + argument[:52]!r}")
+        raise UsageError(
+            "--compress dynamiq: expected 3 to 8 bits, as in dynamiq:5; got "
+            f"{'dynamiq:' + argument[:52]!r}"
+        )
     return _cheapest(dynamiq.dynamiq(int(argument or dynamiq.DEFAULT_BITS)), ranks)
 
 
@@ -93,7 +113,8 @@ def _power_sgd(argument: str, ranks: int, places: Sequence[ArraySpec], seed: int
     if not re.fullmatch("[1-9][0-9]{0,8}", argument):
         text = f"powersgd:{argument}".rstrip(":")
         raise UsageError(
-            f"--compress powersgd: expected an approximation rank of at least 1, as in powersgd:4; got {text[:60]!r}"
+            "--compress powersgd: expected an approximation rank of at least 1, as in powersgd:4; "
+            f"got {text[:60]!r}"
         )
     return power_sgd(int(argument), places, seed=seed)
 
@@ -103,18 +124,40 @@ CODECS = {
     "bf16": Choice("bfloat16", _PlainCodec(cast.bf16, bits=16, has_scales=False)),
     "fp16": Choice("IEEE half precision", _PlainCodec(cast.fp16, bits=16, has_scales=False)),
     "fp8": Choice(
-        "8-bit floating point (e4m3) with a scale for each block", _PlainCodec(quantize.fp8, bits=8), source="arXiv:2209.05433"
+        "8-bit floating point (e4m3) with a scale for each block",
+        _PlainCodec(quantize.fp8, bits=8),
+        source="arXiv:2209.05433",
     ),
-    "int8": Choice("8-bit levels with a scale for each block", _PlainCodec(quantize.int8, bits=8), source="arXiv:1610.02132"),
-    "int4": Choice("4-bit levels with a scale for each block", _PlainCodec(quantize.int4, bits=4), source="arXiv:1610.02132"),
-    "sign": Choice("signs with a scale for each block", _PlainCodec(sign.sign, bits=1), source="arXiv:1802.04434"),
+    "int8": Choice(
+        "8-bit levels with a scale for each block",
+        _PlainCodec(quantize.int8, bits=8),
+        source="arXiv:1610.02132",
+    ),
+    "int4": Choice(
+        "4-bit levels with a scale for each block",
+        _PlainCodec(quantize.int4, bits=4),
+        source="arXiv:1610.02132",
+    ),
+    "sign": Choice(
+        "signs with a scale for each block",
+        _PlainCodec(sign.sign, bits=1),
+        source="arXiv:1802.04434",
+    ),
     "int8sum": Choice("8-bit levels, which the all-reduce sums as integers", _fixed(integer_sum)),
     "dynamiq:BITS": Choice(
-        "BITS bits on average (default: 5), more for blocks of large values", _dynamiq, source="arXiv:2602.08923"
+        "BITS bits on average (default: 5), more for blocks of large values",
+        _dynamiq,
+        source="arXiv:2602.08923",
     ),
-    "topk:RATIO": Choice("the elements of largest magnitude", _RatioCodec("topk", _top_k, by_gather), source="arXiv:1704.05021"),
+    "topk:RATIO": Choice(
+        "the elements of largest magnitude",
+        _RatioCodec("topk", _top_k, by_gather),
+        source="arXiv:1704.05021",
+    ),
     "randomk:RATIO": Choice(
-        "random elements, the same on all ranks", _RatioCodec("randomk", random_k.random_k, by_sum), source="arXiv:1809.07599"
+        "random elements, the same on all ranks",
+        _RatioCodec("randomk", random_k.random_k, by_sum),
+        source="arXiv:1809.07599",
     ),
     "powersgd:RANK": Choice("low-rank factors of matrices", _power_sgd, source="arXiv:1905.13727"),
     "reproducible": Choice(
@@ -134,10 +177,18 @@ CODECS = {
 WITHOUT_RESIDUAL = ("none", "reproducible")
 """The choices that need no error feedback."""
 
-PLAIN = {name: choice.make.codec for name, choice in CODECS.items() if isinstance(choice.make, _PlainCodec)}
+PLAIN = {
+    name: choice.make.codec
+    for name, choice in CODECS.items()
+    if isinstance(choice.make, _PlainCodec)
+}
 """Name -> codec(), for the codecs without an argument."""
 
-WITH_RATIO = {choice.make.name: choice.make.codec for choice in CODECS.values() if isinstance(choice.make, _RatioCodec)}
+WITH_RATIO = {
+    choice.make.name: choice.make.codec
+    for choice in CODECS.values()
+    if isinstance(choice.make, _RatioCodec)
+}
 """Name -> codec(ratio, seed), for the codecs that send a ratio of the elements."""
 
 _BY_BASE = {name.partition(":")[0]: name for name in CODECS}
@@ -149,10 +200,15 @@ def is_builtin(name: str) -> bool:
 
 
 def row(name: str) -> Choice:
-    """Return the row that a value of --compress names. Raises: UsageError, which names the choices."""
+    """Return the row that a value of --compress names.
+
+    Raises: UsageError, which names the choices.
+    """
     base, colon, _ = name.partition(":")
     full = _BY_BASE.get(base, "")
     if not full or (colon and ":" not in full):
         near = did_you_mean(base, list(_BY_BASE))
-        raise UsageError(f"--compress: expected one of {', '.join(CODECS)}; got {name[:60]!r}{near}")
+        raise UsageError(
+            f"--compress: expected one of {', '.join(CODECS)}; got {name[:60]!r}{near}"
+        )
     return CODECS[full]

@@ -25,21 +25,34 @@ from hpcai.ops import blocks
 from hpcai.ops.signature import takes
 from hpcai.reduce import by_node, gpu_rows
 from hpcai.reduce.block_rows import BlockRows, fields_of
-from hpcai.reduce.reducer import Reduced, Reducer, State, chunks_of, in_default_float_mode, taking_foreign_arrays, with_chunks
+from hpcai.reduce.reducer import (
+    Reduced,
+    Reducer,
+    State,
+    chunks_of,
+    in_default_float_mode,
+    taking_foreign_arrays,
+    with_chunks,
+)
 
 PART = 1 << 18
 """Elements that `by_gather` encodes and sends at a time: 1 MiB of f32, which stays in the cache."""
 
 PIECE = 1 << 18
-"""Elements that `by_scatter` sends of a chunk at a time. With shorter pieces int4 was slower than with whole chunks
-(bench/results/compression.md).
+"""Elements that `by_scatter` sends of a chunk at a time.
+
+With shorter pieces int4 was slower than with whole chunks (bench/results/compression.md).
 """
 
 MAX_CODED_IN_TURN = 8
 """Up to this many ranks or nodes, `by_scatter` calls the codec for each one's chunk."""
 
 SHORT_CHUNK = 1 << 16
-"""Chunks of up to this many elements are coded all at once, which trades calls from Python for copies. It is an estimate."""
+"""Chunks of up to this many elements are coded all at once, which trades calls from Python for
+copies.
+
+It is an estimate.
+"""
 
 MAX_GATHERING = 2
 """Up to this many ranks or nodes, gathering payloads sends no more bytes than scattering them."""
@@ -55,7 +68,11 @@ _thread_buffers = threading.local()
 
 def exact() -> Reducer:
     """Return the plain all-reduce as a reducer. Cost: 8(P-1)/P bytes an element sent per rank."""
-    return Reducer("none", lambda x: None, lambda x, comm, state: Reduced(comm.allreduce(x, "mean"), None, state))
+    return Reducer(
+        "none",
+        lambda x: None,
+        lambda x, comm, state: Reduced(comm.allreduce(x, "mean"), None, state),
+    )
 
 
 def by_sum(codec: Codec) -> Reducer:
@@ -64,7 +81,9 @@ def by_sum(codec: Codec) -> Reducer:
     Raises: ValueError if the codec is not summable. Cost: 2(P-1)/P payloads sent per rank.
     """
     if not codec.summable:
-        raise ValueError(f"the payloads of {codec.name} cannot be summed; use by_gather or by_scatter")
+        raise ValueError(
+            f"the payloads of {codec.name} cannot be summed; use by_gather or by_scatter"
+        )
 
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
@@ -84,14 +103,17 @@ def by_sum(codec: Codec) -> Reducer:
 
 
 def by_gather(codec: Codec) -> Reducer:
-    """Return a reducer in which every rank gets every payload and adds the decoded arrays, in the order of ranks.
+    """Return a reducer in which every rank gets every payload and adds the decoded arrays, in the
+    order of ranks.
 
-    It suits few ranks, and payloads whose sum needs as many bytes as all of them together. If the codec can cut arrays, they are
-    sent in parts of 1 MiB, which stay in the cache. A GPU sends one part.
+    It suits few ranks, and payloads whose sum needs as many bytes as all of them together. If the
+    codec can cut arrays, they are sent in parts of 1 MiB, which stay in the cache. A GPU sends one
+    part.
 
-    On N nodes with several ranks, the ranks of a node first sum their arrays exactly, and the nodes gather the payloads of these
-    sums. A node's ranks share the encoding if the codec can cut arrays; otherwise its first rank encodes the whole sum. A
-    UserWarning says if more bytes leave a node than without compression.
+    On N nodes with several ranks, the ranks of a node first sum their arrays exactly, and the nodes
+    gather the payloads of these sums. A node's ranks share the encoding if the codec can cut
+    arrays; otherwise its first rank encodes the whole sum. A UserWarning says if more bytes leave a
+    node than without compression.
 
     Cost: P-1 payloads sent per rank; on several nodes, N-1 payloads per node.
     """
@@ -108,10 +130,14 @@ def by_gather(codec: Codec) -> Reducer:
     def keep(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
         return gather(x, residual, comm, state, feedback=True)
 
-    def gather(x: Array, residual: Array, comm: Collectives, state: State, feedback: bool) -> Reduced:
+    def gather(
+        x: Array, residual: Array, comm: Collectives, state: State, feedback: bool
+    ) -> Reduced:
         levels = levels_of(comm)
         if levels is None:
-            return _finish(codec, x, residual, comm, state, _gather(codec, x, residual, comm, state, feedback))
+            return _finish(
+                codec, x, residual, comm, state, _gather(codec, x, residual, comm, state, feedback)
+            )
 
         def along_rail(node_sum: Array, chunk: slice, scale: float) -> _Exchanged:
             return _gather(codec, node_sum, residual[chunk], levels.rail, state, feedback, scale)
@@ -119,7 +145,14 @@ def by_gather(codec: Codec) -> Reducer:
         rail_chunks = chunks(layout_of(comm), x.size)
         residuals = [(residual, by_node.own_chunk(rail_chunks, levels.node.rank), 1)]
         by_node.prepare(x, comm, residuals if feedback else [])
-        return _finish(codec, x, residual, comm, state, by_node.reduce_by_node(x, levels, rail_chunks, along_rail))
+        return _finish(
+            codec,
+            x,
+            residual,
+            comm,
+            state,
+            by_node.reduce_by_node(x, levels, rail_chunks, along_rail),
+        )
 
     return with_chunks(in_default_float_mode(Reducer(codec.name, codec.init, reduce, keep)), chunks)
 
@@ -127,8 +160,9 @@ def by_gather(codec: Codec) -> Reducer:
 class ScatterState(NamedTuple):
     """The state of `by_scatter`.
 
-    first, second: the codec's states for the first and the second encoding. owed: this rank's residual as the owner of a chunk,
-    (n,) f32, in units of the mean, zero outside that chunk (see `owner_chunk`).
+    first, second: the codec's states for the first and the second encoding. owed: this rank's
+    residual as the owner of a chunk, (n,) f32, in units of the mean, zero outside that chunk (see
+    `owner_chunk`).
     """
 
     first: State
@@ -137,16 +171,20 @@ class ScatterState(NamedTuple):
 
 
 def by_scatter(codec: Codec) -> Reducer:
-    """Return a reducer in which each rank owns a chunk of the array. The owner decodes that chunk from all ranks, averages in
-    f32, encodes the mean and sends it to all ranks.
+    """Return a reducer in which each rank owns a chunk of the array.
 
-    With error feedback, the owner keeps the residual of the second encoding and adds it to its next mean. In the owner's gradient
-    that residual would count P times and be encoded once more. If the codec can cut arrays, chunks are exchanged in pieces that
-    stay in the cache. A GPU sends whole chunks.
+    The owner decodes that chunk from all ranks, averages in f32, encodes the mean and sends it to
+    all ranks.
 
-    On N nodes with several ranks, the ranks of a node first sum their arrays exactly and share the encoding of the sum, and the
-    nodes own the chunks. Two such nodes gather their payloads instead: that sends the same bytes, and encodes only once. A
-    UserWarning says if more bytes leave a node than without compression.
+    With error feedback, the owner keeps the residual of the second encoding and adds it to its next
+    mean. In the owner's gradient that residual would count P times and be encoded once more. If the
+    codec can cut arrays, chunks are exchanged in pieces that stay in the cache. A GPU sends whole
+    chunks.
+
+    On N nodes with several ranks, the ranks of a node first sum their arrays exactly and share the
+    encoding of the sum, and the nodes own the chunks. Two such nodes gather their payloads instead:
+    that sends the same bytes, and encodes only once. A UserWarning says if more bytes leave a node
+    than without compression.
 
     Cost: 2(P-1)/P payloads sent per rank; on several nodes, 2(N-1)/N payloads per node.
 
@@ -154,15 +192,24 @@ def by_scatter(codec: Codec) -> Reducer:
     """
     field_bytes = fields_of(codec)
 
-    def exchange(x: Array, residual: Array, comm: Collectives, state: ScatterState, scale: float = 1.0) -> _Exchanged:
+    def exchange(
+        x: Array, residual: Array, comm: Collectives, state: ScatterState, scale: float = 1.0
+    ) -> _Exchanged:
         coder = row_coder_for(codec, x)
         if coder is not None and coder.decode is not None:
             owned = owned_chunk(x.size, comm.size, comm.rank)
-            return _Exchanged(state, gpu_rows.scatter(coder, x, residual, state.owed, owned, comm, scale) - 2 * x.nbytes)
-        has_short_chunks = comm.size > MAX_CODED_IN_TURN and blocks.BLOCK <= x.size <= comm.size * SHORT_CHUNK
+            return _Exchanged(
+                state,
+                gpu_rows.scatter(coder, x, residual, state.owed, owned, comm, scale) - 2 * x.nbytes,
+            )
+        has_short_chunks = (
+            comm.size > MAX_CODED_IN_TURN and blocks.BLOCK <= x.size <= comm.size * SHORT_CHUNK
+        )
         with by_node.scaled(x, residual, scale):
             if field_bytes and has_short_chunks and namespace(x) is np:
-                return _scatter_at_once(codec, BlockRows(x.size, comm.size, field_bytes), x, residual, comm, state)
+                return _scatter_at_once(
+                    codec, BlockRows(x.size, comm.size, field_bytes), x, residual, comm, state
+                )
             return _scatter(codec, x, residual, comm, state)
 
     def init(x: Array) -> State:
@@ -181,16 +228,32 @@ def by_scatter(codec: Codec) -> Reducer:
     def keep(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
         return scatter(x, residual, comm, state, feedback=True)
 
-    def scatter(x: Array, residual: Array, comm: Collectives, state: ScatterState, feedback: bool) -> Reduced:
+    def scatter(
+        x: Array, residual: Array, comm: Collectives, state: ScatterState, feedback: bool
+    ) -> Reduced:
         levels = levels_of(comm)
         if levels is None:
             return _finish(codec, x, residual, comm, state, exchange(x, residual, comm, state))
 
         def along_rail(node_sum: Array, chunk: slice, scale: float) -> _Exchanged:
             if levels.nodes <= MAX_GATHERING:
-                gathered = _gather(codec, node_sum, residual[chunk], levels.rail, state.first, feedback=True, scale=scale)
+                gathered = _gather(
+                    codec,
+                    node_sum,
+                    residual[chunk],
+                    levels.rail,
+                    state.first,
+                    feedback=True,
+                    scale=scale,
+                )
                 return gathered._replace(state=state._replace(first=gathered.state))
-            scattered = exchange(node_sum, residual[chunk], levels.rail, state._replace(owed=state.owed[chunk]), scale)
+            scattered = exchange(
+                node_sum,
+                residual[chunk],
+                levels.rail,
+                state._replace(owed=state.owed[chunk]),
+                scale,
+            )
             return scattered._replace(state=scattered.state._replace(owed=state.owed))
 
         layout = layout_of(comm)
@@ -200,16 +263,26 @@ def by_scatter(codec: Codec) -> Reducer:
             (state.owed, owner_chunk(layout, x.size, comm.rank), comm.size),
         ]
         by_node.prepare(x, comm, residuals if feedback else [])
-        return _finish(codec, x, residual, comm, state, by_node.reduce_by_node(x, levels, rail_chunks, along_rail))
+        return _finish(
+            codec,
+            x,
+            residual,
+            comm,
+            state,
+            by_node.reduce_by_node(x, levels, rail_chunks, along_rail),
+        )
 
-    return with_chunks(in_default_float_mode(Reducer(codec.name, init, reduce, keep)), by_node.rail_chunks)
+    return with_chunks(
+        in_default_float_mode(Reducer(codec.name, init, reduce, keep)), by_node.rail_chunks
+    )
 
 
 class _Exchanged(NamedTuple):
     """The result of `_gather` and `_scatter`.
 
     state: the next state.
-    surplus_bytes: by how much the rows of their collectives exceed those of an uncompressed all-reduce; negative if they save.
+    surplus_bytes: by how much the rows of their collectives exceed those of an uncompressed
+    all-reduce; negative if they save.
     """
 
     state: State
@@ -217,11 +290,21 @@ class _Exchanged(NamedTuple):
 
 
 def _gather(
-    codec: Codec, x: Array, residual: Array, comm: Collectives, state: State, feedback: bool, scale: float = 1.0
+    codec: Codec,
+    x: Array,
+    residual: Array,
+    comm: Collectives,
+    state: State,
+    feedback: bool,
+    scale: float = 1.0,
 ) -> _Exchanged:
-    """Replace x by the mean of all ranks' payloads of scale * x, or with `feedback` of scale * (x + residual)."""
+    """Replace x by the mean of all ranks' payloads of scale * x, or with `feedback` of scale * (x +
+    residual).
+    """
     if (coder := row_coder_for(codec, x)) is not None:
-        return _Exchanged(state, gpu_rows.gather(coder, x, residual, comm, feedback, scale) - 2 * x.nbytes)
+        return _Exchanged(
+            state, gpu_rows.gather(coder, x, residual, comm, feedback, scale) - 2 * x.nbytes
+        )
     with by_node.scaled(x, residual, scale):
         return _gather_in_parts(codec, x, residual, comm, state, feedback)
 
@@ -234,11 +317,15 @@ def _encode_alone(codec: Codec, x: Array, residual: Array, state: State) -> tupl
 
 
 def _cut_for(codec: Codec, x: Array, state: State) -> int:
-    """Return where x may be cut for a CPU's cache; 0 on a GPU, unless the codec has a state, which may count the pieces."""
+    """Return where x may be cut for a CPU's cache; 0 on a GPU, unless the codec has a state, which
+    may count the pieces.
+    """
     return codec.cut if namespace(x) is np or state is not None else 0
 
 
-def _gather_in_parts(codec: Codec, x: Array, residual: Array, comm: Collectives, state: State, feedback: bool) -> _Exchanged:
+def _gather_in_parts(
+    codec: Codec, x: Array, residual: Array, comm: Collectives, state: State, feedback: bool
+) -> _Exchanged:
     """As `_gather`, by the codec's own functions."""
     encode = encode_keeping if feedback else _encode_alone
     parts = gather_parts(x.size, _cut_for(codec, x, state))
@@ -246,9 +333,12 @@ def _gather_in_parts(codec: Codec, x: Array, residual: Array, comm: Collectives,
 
     def rows() -> Iterator[Array]:
         nonlocal state
-        for part in parts:  # two buffers are enough: a part is decoded before the next but one is encoded
+        # two buffers are enough: a part is decoded before the next but one is encoded
+        for part in parts:
             payload, state = encode(codec, x[part], residual[part], state)
-            rows = _row_buffer(namespace(x), comm.size, payload_bytes(payload), turn=len(layouts) % 2)
+            rows = _row_buffer(
+                namespace(x), comm.size, payload_bytes(payload), turn=len(layouts) % 2
+            )
             _pack_into(rows[comm.rank], payload)
             layouts.append(_payload_layout(payload))
             del payload  # the next payload uses its memory
@@ -263,8 +353,12 @@ def _gather_in_parts(codec: Codec, x: Array, residual: Array, comm: Collectives,
     return _Exchanged(state, nbytes - 2 * x.nbytes)
 
 
-def _scatter(codec: Codec, x: Array, residual: Array, comm: Collectives, state: ScatterState) -> _Exchanged:
-    """Replace x by the mean of x + residual over the ranks of `comm`, each of which averages one chunk."""
+def _scatter(
+    codec: Codec, x: Array, residual: Array, comm: Collectives, state: ScatterState
+) -> _Exchanged:
+    """Replace x by the mean of x + residual over the ranks of `comm`, each of which averages one
+    chunk.
+    """
     first, second, owner_residual = state
     rounds = scatter_rounds(x.size, comm.size, _cut_for(codec, x, first))
     layouts: list[list[PayloadLayout]] = []
@@ -278,7 +372,9 @@ def _scatter(codec: Codec, x: Array, residual: Array, comm: Collectives, state: 
                 payload, first = encode_keeping(codec, x[piece], residual[piece], first)
                 payloads.append(payload)
             layouts.append([_payload_layout(payload) for payload in payloads])
-            rows = _row_buffer(namespace(x), comm.size, max(map(payload_bytes, payloads)), turn=len(layouts) % 2)
+            rows = _row_buffer(
+                namespace(x), comm.size, max(map(payload_bytes, payloads)), turn=len(layouts) % 2
+            )
             for row, payload in zip(rows, payloads, strict=True):
                 _pack_into(row, payload)
             yield rows
@@ -305,7 +401,12 @@ def _scatter(codec: Codec, x: Array, residual: Array, comm: Collectives, state: 
 
 
 def _scatter_at_once(
-    codec: Codec, table: BlockRows, x: Array, residual: Array, comm: Collectives, state: ScatterState
+    codec: Codec,
+    table: BlockRows,
+    x: Array,
+    residual: Array,
+    comm: Collectives,
+    state: ScatterState,
 ) -> _Exchanged:
     """As `_scatter`, with the same few calls of the codec for any number of ranks."""
     (encoded,), first = encode_keeping(codec, x, residual, state.first)
@@ -323,11 +424,20 @@ def _scatter_at_once(
         block_count = blocks.block_count(mean.size)
         terms = np.empty((comm.size, block_count * blocks.BLOCK), np.float32)
         assert codec.put is not None
-        codec.put(terms.reshape(-1), (table.unpack_equal(received, block_count).view(encoded.dtype),), 1.0 / comm.size)
+        codec.put(
+            terms.reshape(-1),
+            (table.unpack_equal(received, block_count).view(encoded.dtype),),
+            1.0 / comm.size,
+        )
         with np.errstate(all="ignore"):
-            mean[:] = np.add.reduce(terms, axis=0, initial=-0.0)[: mean.size]  # adds row after row, as `_decode_mean` does
+            # adds row after row, as `_decode_mean` does
+            mean[:] = np.add.reduce(terms, axis=0, initial=-0.0)[: mean.size]
         (encoded_mean,), second = encode_keeping(codec, mean, state.owed[owned], second)
-        table.pack(rows, encoded_mean, blocks=slice(owned.start // blocks.BLOCK, blocks.block_count(owned.stop)))
+        table.pack(
+            rows,
+            encoded_mean,
+            blocks=slice(owned.start // blocks.BLOCK, blocks.block_count(owned.stop)),
+        )
         return rows
 
     for rows in comm.exchange_each([sent], average_owned):
@@ -335,14 +445,26 @@ def _scatter_at_once(
     return _Exchanged(ScatterState(first, second, state.owed), 2 * sent.nbytes - 2 * x.nbytes)
 
 
-def _finish(codec: Codec, x: Array, residual: Array, comm: Collectives, state: State, exchanged: _Exchanged | None) -> Reduced:
-    """Return the result of a reduction, and warn on rank 0 if it sent more between nodes than no compression would.
+def _finish(
+    codec: Codec,
+    x: Array,
+    residual: Array,
+    comm: Collectives,
+    state: State,
+    exchanged: _Exchanged | None,
+) -> Reduced:
+    """Return the result of a reduction, and warn on rank 0 if it sent more between nodes than no
+    compression would.
 
     exchanged: None on a rank that encoded nothing, and so keeps `state`.
     """
     if exchanged is None:
         return Reduced(x, residual, state)
-    if comm.rank == 0 and exchanged.surplus_bytes > NEGLIGIBLE_BYTES and (nodes := len(layout_of(comm).nodes)) > 1:
+    if (
+        comm.rank == 0
+        and exchanged.surplus_bytes > NEGLIGIBLE_BYTES
+        and (nodes := len(layout_of(comm).nodes)) > 1
+    ):
         _warn_of_surplus(codec.name, nodes)
     return Reduced(x, residual, exchanged.state)
 
@@ -351,20 +473,24 @@ def _finish(codec: Codec, x: Array, residual: Array, comm: Collectives, state: S
 def _warn_of_surplus(codec_name: str, nodes: int) -> None:
     """Warn once in a process, not for each array."""
     log.warn(
-        f"{codec_name} sends more bytes between {nodes} nodes than no compression; "
-        "take a lower ratio, a codec such as int8, or larger buckets, and leave short arrays uncompressed"
+        f"{codec_name} sends more bytes between {nodes} nodes than no compression; take a lower "
+        "ratio, a codec such as int8, or larger buckets, and leave short arrays uncompressed"
     )
 
 
 class ErrorFeedbackState(NamedTuple):
-    """The state of `error_feedback`. memory: this rank's residual, (n,) f32. inner: the state of the wrapped reducer."""
+    """The state of `error_feedback`.
+
+    memory: this rank's residual, (n,) f32. inner: the state of the wrapped reducer.
+    """
 
     memory: Array
     inner: State
 
 
 def error_feedback(reducer: Reducer) -> Reducer:
-    """Return a reducer that adds the residual of each array to the next array, so that nothing is lost over time.
+    """Return a reducer that adds the residual of each array to the next array, so that nothing is
+    lost over time.
 
     State: ErrorFeedbackState.
 
@@ -380,16 +506,27 @@ def error_feedback(reducer: Reducer) -> Reducer:
         mean, _, inner = reduce_with_residual(reducer, x, residual, comm, inner)
         return Reduced(mean, residual, ErrorFeedbackState(residual, inner))
 
-    return with_chunks(taking_foreign_arrays(Reducer(f"{reducer.name}, error feedback", init, reduce)), chunks_of(reducer))
+    return with_chunks(
+        taking_foreign_arrays(Reducer(f"{reducer.name}, error feedback", init, reduce)),
+        chunks_of(reducer),
+    )
 
 
 def zero_residual(x: Array) -> Array:
-    """Return zeros like x. Unlike with `zeros_like`, pages that stay unwritten, as other rails' chunks do, take no memory."""
+    """Return zeros like x.
+
+    Unlike with `zeros_like`, pages that stay unwritten, as other rails' chunks do, take no memory.
+    """
     return namespace(x).zeros(x.shape, x.dtype)
 
 
-def reduce_with_residual(reducer: Reducer, x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
-    """Reduce x + residual, and write the new residual to `residual`: one step of error feedback. Collective."""
+def reduce_with_residual(
+    reducer: Reducer, x: Array, residual: Array, comm: Collectives, state: State
+) -> Reduced:
+    """Reduce x + residual, and write the new residual to `residual`: one step of error feedback.
+
+    Collective.
+    """
     if reducer.keep is not None:
         return reducer.keep(x, residual, comm, state)
     x += residual
@@ -401,7 +538,8 @@ def reduce_with_residual(reducer: Reducer, x: Array, residual: Array, comm: Coll
 def total_residual(state: ErrorFeedbackState, comm: Collectives) -> Array:
     """Return this rank's residual plus P times its residual as the owner of a chunk, (n,) f32.
 
-    The mean of the result over ranks is the part of the gradient that the means so far have not delivered.
+    The mean of the result over ranks is the part of the gradient that the means so far have not
+    delivered.
     """
     total = state.memory.copy()
     if isinstance(state.inner, ScatterState):
@@ -428,23 +566,29 @@ def _decode_mean(codec: Codec, x: Array, payloads: list[Payload]) -> None:
 
 
 def gather_parts(n: int, cut: int) -> list[slice]:
-    """Return the parts into which `by_gather` cuts n elements: at most PART elements each, cut at multiples of `cut`. If `cut` is
-    0, there is one part.
+    """Return the parts into which `by_gather` cuts n elements: at most PART elements each, cut at
+    multiples of `cut`.
+
+    If `cut` is 0, there is one part.
     """
     step = max(cut, PART // cut * cut) if cut else max(1, n)
     return [slice(start, min(n, start + step)) for start in range(0, max(1, n), step)]
 
 
 def owned_chunk(n: int, ranks: int, rank: int) -> slice:
-    """Return the chunk of n elements that `rank` owns in `by_scatter`. Chunks end at block boundaries, so that they have the same
-    scales as the whole array.
+    """Return the chunk of n elements that `rank` owns in `by_scatter`.
+
+    Chunks end at block boundaries, so that they have the same scales as the whole array.
     """
     cut = schedule.split(blocks.block_count(n), ranks, rank)
     return slice(min(n, cut.start * blocks.BLOCK), min(n, cut.stop * blocks.BLOCK))
 
 
 def owner_chunk(layout: NodeLayout, n: int, rank: int) -> slice:
-    """Return the elements whose mean `rank` encodes in `by_scatter`, on any layout. It is empty where two nodes gather."""
+    """Return the elements whose mean `rank` encodes in `by_scatter`, on any layout.
+
+    It is empty where two nodes gather.
+    """
     if not has_two_levels(layout):
         return owned_chunk(n, layout.size, rank)
     if len(layout.nodes) <= MAX_GATHERING:
@@ -456,15 +600,22 @@ def owner_chunk(layout: NodeLayout, n: int, rank: int) -> slice:
 
 
 def scatter_rounds(n: int, ranks: int, cut: int) -> list[list[slice]]:
-    """Return the rounds in which `by_scatter` sends n elements. A round has one piece of every rank's chunk: at most PIECE
-    elements, cut at multiples of `cut`. If `cut` is 0, there is one round of whole chunks.
+    """Return the rounds in which `by_scatter` sends n elements.
+
+    A round has one piece of every rank's chunk: at most PIECE elements, cut at multiples of `cut`.
+    If `cut` is 0, there is one round of whole chunks.
     """
     chunks = [owned_chunk(n, ranks, rank) for rank in range(ranks)]
     longest = max(chunk.stop - chunk.start for chunk in chunks)
     step = max(cut, PIECE // cut * cut) if cut else max(1, longest)
     starts = range(0, max(1, longest), step)
     return [
-        [slice(min(chunk.stop, chunk.start + offset), min(chunk.stop, chunk.start + offset + step)) for chunk in chunks]
+        [
+            slice(
+                min(chunk.stop, chunk.start + offset), min(chunk.stop, chunk.start + offset + step)
+            )
+            for chunk in chunks
+        ]
         for offset in starts
     ]
 
@@ -485,7 +636,8 @@ def _unpack(row: Array, layout: PayloadLayout) -> Payload:
     offset = 0
     for dtype, shape, nbytes in layout:
         raw = row[offset : offset + nbytes]
-        if offset % dtype.itemsize and namespace(row) is not np:  # a GPU faults on an element that is not aligned
+        if offset % dtype.itemsize and namespace(row) is not np:
+            # a GPU faults on an element that is not aligned
             raw = raw.copy()
         parts.append(raw.view(dtype).reshape(shape))
         offset += nbytes
@@ -493,8 +645,10 @@ def _unpack(row: Array, layout: PayloadLayout) -> Payload:
 
 
 def _row_buffer(xp: Any, ranks: int, nbytes: int, turn: int) -> Array:
-    """Return (P, bytes) uint8, uninitialized. It is one of this thread's four buffers, which are reused so that their pages and
-    requests already exist. On a GPU it comes from cupy's pool, which knows the stream and the device.
+    """Return (P, bytes) uint8, uninitialized.
+
+    It is one of this thread's four buffers, which are reused so that their pages and requests
+    already exist. On a GPU it comes from cupy's pool, which knows the stream and the device.
     """
     row_bytes = _padded(nbytes)
     if xp is not np:
@@ -507,5 +661,7 @@ def _row_buffer(xp: Any, ranks: int, nbytes: int, turn: int) -> Array:
 
 
 def _padded(nbytes: int) -> int:
-    """Return the bytes of a row, padded to a multiple of 8, so that rows are aligned for every dtype."""
+    """Return the bytes of a row, padded to a multiple of 8, so that rows are aligned for every
+    dtype.
+    """
     return -(-nbytes // 8) * 8

@@ -1,4 +1,6 @@
-"""From the choice of codecs to a reducer for each bucket of a flat gradient, for `hpcai.train` and `GradientReducer`."""
+"""From the choice of codecs to a reducer for each bucket of a flat gradient, for `hpcai.train` and
+`GradientReducer`.
+"""
 
 from __future__ import annotations
 
@@ -36,15 +38,24 @@ class BucketCompression(NamedTuple):
     seed: int = 0
 
 
-def bucket_reducers(compression: BucketCompression, layout: Layout, buckets: Sequence[slice], ranks: int) -> list[BucketReducer]:
+def bucket_reducers(
+    compression: BucketCompression, layout: Layout, buckets: Sequence[slice], ranks: int
+) -> list[BucketReducer]:
     """Return a reducer for each bucket of the layout, for this number of ranks."""
     return [_bucket_reducer(compression, layout, bucket, ranks) for bucket in buckets]
 
 
-def _bucket_reducer(compression: BucketCompression, layout: Layout, bucket: slice, ranks: int) -> BucketReducer:
+def _bucket_reducer(
+    compression: BucketCompression, layout: Layout, bucket: slice, ranks: int
+) -> BucketReducer:
     """Neighboring arrays with the same codec form one part, and a part is reduced together."""
-    slots = [slot for slot in layout.slots if bucket.start <= slot.start and slot.stop <= bucket.stop]
-    groups = [(codec, list(members)) for codec, members in groupby(slots, lambda slot: compression.codec_of(slot.name))]
+    slots = [
+        slot for slot in layout.slots if bucket.start <= slot.start and slot.stop <= bucket.stop
+    ]
+    groups = [
+        (codec, list(members))
+        for codec, members in groupby(slots, lambda slot: compression.codec_of(slot.name))
+    ]
     bounds = [*(members[0].start for _, members in groups), bucket.stop]
     parts = []
     for (codec, members), start, stop in zip(groups, bounds, bounds[1:], strict=False):
@@ -54,5 +65,7 @@ def _bucket_reducer(compression: BucketCompression, layout: Layout, bucket: slic
             places = [(slot.start - start, slot.shape) for slot in members]
             reducer = by_name(codec, ranks, places=places, seed=compression.seed, feedback=False)
         feedback = compression.error_feedback and codec not in WITHOUT_RESIDUAL
-        parts.append(BucketPart(slice(start - bucket.start, stop - bucket.start), reducer, feedback))
+        parts.append(
+            BucketPart(slice(start - bucket.start, stop - bucket.start), reducer, feedback)
+        )
     return BucketReducer(parts, compression.min_elements, compression.warmup_steps)

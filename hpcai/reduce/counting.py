@@ -1,4 +1,6 @@
-"""The cost of reducers. `Counting` records the bytes and seconds of collectives; `SilentRank` sends nothing, to time coding
+"""The cost of reducers.
+
+`Counting` records the bytes and seconds of collectives; `SilentRank` sends nothing, to time coding
 alone; `bytes_between_nodes` counts what leaves a node, for any layout.
 """
 
@@ -26,7 +28,8 @@ Level = Literal["all", "node", "rail"]
 
 
 class Sent(NamedTuple):
-    """A call of a collective: its kind, the bytes of its array, its seconds, and whether coding overlapped with it (`beside`).
+    """A call of a collective: its kind, the bytes of its array, its seconds, and whether coding
+    overlapped with it (`beside`).
 
     level: whether all ranks take part, or those of this rank's node or rail.
     """
@@ -48,7 +51,9 @@ def sent_bytes(sent: Sent, ranks: int) -> float:
 
 
 def node_bytes(sent: Sent, layout: NodeLayout) -> float:
-    """Return the bytes that leave the busiest node in this collective. A call along a rail counts for that rail alone.
+    """Return the bytes that leave the busiest node in this collective.
+
+    A call along a rail counts for that rail alone.
 
     >>> two_nodes = NodeLayout.of_sizes([6, 6])
     >>> node_bytes(Sent("allreduce", 1000), two_nodes), node_bytes(Sent("allreduce", 1000, level="node"), two_nodes)
@@ -59,21 +64,31 @@ def node_bytes(sent: Sent, layout: NodeLayout) -> float:
     if sent.level == "rail" or sent.kind in ("allreduce", "gradient"):
         return sent_bytes(sent, len(layout.nodes))
     if sent.kind == "alltoall":
-        return max(len(ranks) * sent.nbytes * (layout.size - len(ranks)) / layout.size for ranks in layout.nodes)
+        return max(
+            len(ranks) * sent.nbytes * (layout.size - len(ranks)) / layout.size
+            for ranks in layout.nodes
+        )
     return sent.nbytes * (layout.size - layout.smallest) / layout.size
 
 
 def bytes_between_nodes(layout: NodeLayout, reducer: Reducer | str, n: int, xp: Any = np) -> float:
-    """Return the bytes that leave the busiest node when the ranks of `layout` reduce n elements of f32. Nothing is sent.
+    """Return the bytes that leave the busiest node when the ranks of `layout` reduce n elements of
+    f32.
 
-    Args:   layout: which ranks share a node.
-            reducer: any reducer, or a name that --compress accepts. For PowerSGD give the reducer, which knows the matrices.
-            n: the length of the array.
-            xp: the array library that the reducer is tried with; cupy for a codec that takes only GPU arrays.
-    Returns: the bytes of the collectives' arrays, without the headers of messages. An all-reduce of m bytes over N nodes counts
-             as 2m(N-1)/N.
+    Nothing is sent.
+
+    Args:
+        layout: which ranks share a node.
+        reducer: any reducer, or a name that --compress accepts. For PowerSGD give the reducer,
+            which knows the matrices.
+        n: the length of the array.
+        xp: the array library that the reducer is tried with; cupy for a codec that takes only GPU
+            arrays.
+    Returns: the bytes of the collectives' arrays, without the headers of messages. An all-reduce of
+        m bytes over N nodes counts as 2m(N-1)/N.
     Raises: UsageError (no such name).
-    Cost:   the coding of one or two ranks; of all ranks of a node for a reducer without `chunks` that compresses by node.
+    Cost: the coding of one or two ranks; of all ranks of a node for a reducer without `chunks` that
+        compresses by node.
 
     >>> layout, n = NodeLayout.of_sizes([8] * 12), 1 << 20
     >>> round(bytes_between_nodes(layout, "int8", n) / bytes_between_nodes(layout, "none", n), 2)
@@ -90,17 +105,24 @@ def bytes_between_nodes(layout: NodeLayout, reducer: Reducer | str, n: int, xp: 
         return total
     # Rails whose chunks are equally long send the same bytes.
     chunks = chunks_of(reducer)
-    classes = range(layout.smallest) if chunks is None else [c.stop - c.start for c in chunks(layout, n)]
+    classes = (
+        range(layout.smallest) if chunks is None else [c.stop - c.start for c in chunks(layout, n)]
+    )
     calls_by_class = {classes[0]: first_calls}
     for rank, rail_class in zip(ranks, classes, strict=False):
         if rail_class not in calls_by_class:
             calls_by_class[rail_class] = _silent_calls(reducer, n, layout, rank, xp)
-        total += sum(node_bytes(call, layout) for call in calls_by_class[rail_class] if call.level == "rail")
+        total += sum(
+            node_bytes(call, layout) for call in calls_by_class[rail_class] if call.level == "rail"
+        )
     return total
 
 
 def _silent_calls(reducer: Reducer, n: int, layout: NodeLayout, rank: int, xp: Any) -> list[Sent]:
-    """Return the calls that `rank` makes to reduce n elements. The size of a payload does not depend on the values."""
+    """Return the calls that `rank` makes to reduce n elements.
+
+    The size of a payload does not depend on the values.
+    """
     x = xp.zeros(n, np.float32)
     counting = Counting(SilentRank(rank, layout.size, layout))
     reducer.reduce(x, counting, reducer.init(x))
@@ -108,7 +130,10 @@ def _silent_calls(reducer: Reducer, n: int, layout: NodeLayout, rank: int, xp: A
 
 
 class _Stopwatch:
-    """Times the producer of a stream. first: seconds until the first array. total: all seconds, including `timed_call`."""
+    """Times the producer of a stream.
+
+    first: seconds until the first array. total: all seconds, including `timed_call`.
+    """
 
     def __init__(self) -> None:
         self.first = 0.0
@@ -135,12 +160,16 @@ class _Stopwatch:
 
 
 class Counting:
-    """A wrapper of a communicator that records its calls in `calls`. beside_s: the seconds of coding that overlapped with a
-    collective.
+    """A wrapper of a communicator that records its calls in `calls`.
+
+    beside_s: the seconds of coding that overlapped with a collective.
     """
 
     def __init__(self, comm: Collectives, algorithm: str = "auto", gradient: Array | None = None):
-        """algorithm: used for all-reduces. gradient: all-reduces of this array or its parts are recorded as kind "gradient"."""
+        """algorithm: used for all-reduces.
+
+        gradient: all-reduces of this array or its parts are recorded as kind "gradient".
+        """
         self.comm = comm
         self.rank = comm.rank
         self.size = comm.size
@@ -156,11 +185,16 @@ class Counting:
         return layout_of(self.comm)
 
     def levels(self) -> Levels | None:
-        """Return this rank's node and rail, whose calls are recorded here too; None if there is only one level."""
+        """Return this rank's node and rail, whose calls are recorded here too; None if there is
+        only one level.
+        """
         levels = levels_of(self.comm)
         if levels is None:
             return None
-        return levels._replace(node=_CountingLevel(levels.node, "node", self), rail=_CountingLevel(levels.rail, "rail", self))
+        return levels._replace(
+            node=_CountingLevel(levels.node, "node", self),
+            rail=_CountingLevel(levels.rail, "rail", self),
+        )
 
     def allreduce(self, x: Array, op: str = "sum", *, algorithm: str = "auto") -> Array:
         """Call Communicator.allreduce and record it."""
@@ -176,19 +210,31 @@ class Counting:
         return self._record("allgather", x, begin)
 
     def allgather_each(self, arrays: Iterable[Array]) -> Iterator[Array]:
-        """Call Communicator.allgather_each and record it, without the time of producing and consuming arrays."""
+        """Call Communicator.allgather_each and record it, without the time of producing and
+        consuming arrays.
+        """
         producer = _Stopwatch()
-        yield from self._record_stream(("allgather",), self.comm.allgather_each(producer.each(arrays)), producer)
+        yield from self._record_stream(
+            ("allgather",), self.comm.allgather_each(producer.each(arrays)), producer
+        )
 
-    def exchange_each(self, arrays: Iterable[Array], own: Callable[[Array], Array]) -> Iterator[Array]:
-        """Call Communicator.exchange_each and record it, without the time of `own` and of producing and consuming arrays."""
+    def exchange_each(
+        self, arrays: Iterable[Array], own: Callable[[Array], Array]
+    ) -> Iterator[Array]:
+        """Call Communicator.exchange_each and record it, without the time of `own` and of producing
+        and consuming arrays.
+        """
         producer = _Stopwatch()
         stream = self.comm.exchange_each(producer.each(arrays), partial(producer.timed_call, own))
         yield from self._record_stream(("alltoall", "allgather"), stream, producer)
 
-    def _record_stream(self, kinds: tuple[str, ...], stream: Iterator[Array], producer: _Stopwatch) -> Iterator[Array]:
-        """Yield the stream's arrays and record their calls. Work on an array overlaps with the sending of other arrays, except
-        for producing the first array and consuming the last one. Nothing overlaps in a stream of one array.
+    def _record_stream(
+        self, kinds: tuple[str, ...], stream: Iterator[Array], producer: _Stopwatch
+    ) -> Iterator[Array]:
+        """Yield the stream's arrays and record their calls.
+
+        Work on an array overlaps with the sending of other arrays, except for producing the first
+        array and consuming the last one. Nothing overlaps in a stream of one array.
         """
         consume_s = 0.0
         count = 0
@@ -199,7 +245,10 @@ class Counting:
             spent = perf_counter() - begin - (producer.total - before)
             if x is None:
                 break
-            self.calls += [Sent(kind, x.nbytes, spent / len(kinds), beside=True, level=self.level) for kind in kinds]
+            self.calls += [
+                Sent(kind, x.nbytes, spent / len(kinds), beside=True, level=self.level)
+                for kind in kinds
+            ]
             self._add_overlap(consume_s)
             count += 1
             begin = perf_counter()
@@ -252,7 +301,9 @@ class _CountingLevel(Counting):
 
 @dataclass
 class CostRecord:
-    """The cost of one bucket's reductions: their number, seconds of coding, and the calls of the last one."""
+    """The cost of one bucket's reductions: their number, seconds of coding, and the calls of the
+    last one.
+    """
 
     count: int = 0
     coding_s: float = 0.0
@@ -260,7 +311,9 @@ class CostRecord:
 
     @contextmanager
     def of(self, comm: Collectives, algorithm: str) -> Iterator[Counting]:
-        """Yield `comm` wrapped in `Counting`, and record the body of the `with` statement as one reduction."""
+        """Yield `comm` wrapped in `Counting`, and record the body of the `with` statement as one
+        reduction.
+        """
         counting = Counting(comm, algorithm)
         begin = perf_counter()
         yield counting
@@ -270,7 +323,8 @@ class CostRecord:
 
 
 class SilentRank:
-    """One rank that simulates `size` ranks: every other rank is assumed to send this rank's data, and nothing is sent.
+    """One rank that simulates `size` ranks: every other rank is assumed to send this rank's data,
+    and nothing is sent.
 
     A reducer on this communicator takes only the time of coding on `size` ranks.
     """
@@ -312,8 +366,12 @@ class SilentRank:
         """Copy this rank's row of each array into all rows."""
         yield from pipelined.allgather_in_turn(self, arrays)
 
-    def exchange_each(self, arrays: Iterable[Array], own: Callable[[Array], Array]) -> Iterator[Array]:
-        """Give `own` this rank's row of each array in all rows. Every other rank returns the row that it was sent.
+    def exchange_each(
+        self, arrays: Iterable[Array], own: Callable[[Array], Array]
+    ) -> Iterator[Array]:
+        """Give `own` this rank's row of each array in all rows.
+
+        Every other rank returns the row that it was sent.
 
         This rank's result could not stand for theirs, since their chunks may have other lengths.
         """

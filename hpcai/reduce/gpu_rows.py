@@ -1,8 +1,11 @@
-"""The exchanges of `by_gather` and `by_scatter` on GPUs: the whole array in one piece, with the same few calls on any number of
-ranks. The host waits for nothing.
+"""The exchanges of `by_gather` and `by_scatter` on GPUs: the whole array in one piece, with the
+same few calls on any number of ranks.
 
-Rows come from cupy's pool at each call. The pool keeps the memory of each stream apart, so reductions on different streams and
-devices share none, and a repeated reduction asks the driver for none.
+The host waits for nothing.
+
+Rows come from cupy's pool at each call. The pool keeps the memory of each stream apart, so
+reductions on different streams and devices share none, and a repeated reduction asks the driver for
+none.
 """
 
 from __future__ import annotations
@@ -16,8 +19,13 @@ from hpcai.core.xp import Array, namespace
 from hpcai.ops.blocks import BLOCK, block_count
 
 
-def gather(coder: RowCoder, x: Array, residual: Array, comm: Collectives, feedback: bool, scale: float) -> int:
-    """Replace x by the mean of all ranks' payloads, and return the bytes of the rows. Arguments as for `RowCoder.encode`."""
+def gather(
+    coder: RowCoder, x: Array, residual: Array, comm: Collectives, feedback: bool, scale: float
+) -> int:
+    """Replace x by the mean of all ranks' payloads, and return the bytes of the rows.
+
+    Arguments as for `RowCoder.encode`.
+    """
     rows = _empty_rows(x, comm.size, coder.payload_bytes(x.size))
     coder.encode(rows[comm.rank : comm.rank + 1], x, residual, feedback, scale)
     for received in comm.allgather_each([rows]):
@@ -25,8 +33,17 @@ def gather(coder: RowCoder, x: Array, residual: Array, comm: Collectives, feedba
     return rows.nbytes
 
 
-def scatter(coder: RowCoder, x: Array, residual: Array, owed: Array, owned: slice, comm: Collectives, scale: float) -> int:
-    """Replace x by the mean of scale * (x + residual), and return the bytes of the rows of both collectives.
+def scatter(
+    coder: RowCoder,
+    x: Array,
+    residual: Array,
+    owed: Array,
+    owned: slice,
+    comm: Collectives,
+    scale: float,
+) -> int:
+    """Replace x by the mean of scale * (x + residual), and return the bytes of the rows of both
+    collectives.
 
     owed, owned: this rank's residual as an owner, like x, and the chunk that it averages.
     """
@@ -48,5 +65,8 @@ def scatter(coder: RowCoder, x: Array, residual: Array, owed: Array, owned: slic
 
 
 def _empty_rows(like: Array, ranks: int, nbytes: int) -> Array:
-    """Return rows of words. A rank with an array on its CPU sends bytes, cut in another way, and so gets a RankMismatch."""
+    """Return rows of words.
+
+    A rank with an array on its CPU sends bytes, cut in another way, and so gets a RankMismatch.
+    """
     return namespace(like).empty((ranks, ceil_div(nbytes, 8)), np.uint64)

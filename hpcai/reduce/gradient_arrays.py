@@ -1,4 +1,6 @@
-"""The leaves of a nest of gradients as arrays of numpy or cupy: views where a leaf is mutable, and copies for JAX."""
+"""The leaves of a nest of gradients as arrays of numpy or cupy: views where a leaf is mutable, and
+copies for JAX.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,10 @@ FLOAT_NAMES = {DTYPES[name]: name for name in ("f16", "bf16", "f32", "f64")}
 
 
 class GradientSpec(NamedTuple):
-    """What one leaf must be in every call and on all ranks. same_as: the name of an earlier leaf that is the same object."""
+    """What one leaf must be in every call and on all ranks.
+
+    same_as: the name of an earlier leaf that is the same object.
+    """
 
     name: str
     shape: tuple[int, ...]
@@ -36,7 +41,10 @@ class GradientSpec(NamedTuple):
 
 
 class GradientArrays:
-    """The leaves of one call. arrays: for each leaf, an array that will hold its mean; valid after `pack` or `describe`."""
+    """The leaves of one call.
+
+    arrays: for each leaf, an array that will hold its mean; valid after `pack` or `describe`.
+    """
 
     def __init__(self, names: list[str], leaves: list[Any]):
         self.arrays = _torch_views(leaves) or leaves.copy()
@@ -51,14 +59,19 @@ class GradientArrays:
         return [self._convert(index) for index in range(len(self.arrays))]
 
     def pack(self, slots: list[Any], specs: list[GradientSpec], repeated: list[int]) -> None:
-        """Copy each leaf to its slot, unless that is None. Raises: UsageError for a leaf that differs from its spec.
+        """Copy each leaf to its slot, unless that is None.
+
+        Raises: UsageError for a leaf that differs from its spec.
 
         repeated: the indices of the specs that have `same_as`.
         """
         for index in sorted({*_copy_plain_arrays(slots, self.arrays), *repeated, *self._same_as}):
             spec = self._convert(index)
             if spec != specs[index]:
-                raise UsageError(f"{spec.name}: expected {specs[index]}, as in the first call, got {spec}; {UNCHANGED_ADVICE}")
+                raise UsageError(
+                    f"{spec.name}: expected {specs[index]}, as in the first call, got {spec}; "
+                    f"{UNCHANGED_ADVICE}"
+                )
             if slots[index] is not None:
                 assign(slots[index], self.arrays[index])
 
@@ -69,14 +82,21 @@ class GradientArrays:
                 assign(self.arrays[index], slots[index])
 
     def finish(self) -> list[Any] | None:
-        """Give the arrays back to their libraries. Return the new leaves; None if all have changed in place."""
+        """Give the arrays back to their libraries.
+
+        Return the new leaves; None if all have changed in place.
+        """
         for borrowed in self._borrowed:
             borrowed.give_back()
         if not self._copied:
             return None
         leaves = self._leaves.copy()
-        places = [leaves[index].sharding if leaves[index].committed else None for index in self._copied]
-        means = sys.modules["jax"].device_put([self.arrays[index] for index in self._copied], places)
+        places = [
+            leaves[index].sharding if leaves[index].committed else None for index in self._copied
+        ]
+        means = sys.modules["jax"].device_put(
+            [self.arrays[index] for index in self._copied], places
+        )
         for index, mean in zip(self._copied, means, strict=True):
             leaves[index] = mean
         return leaves
@@ -88,11 +108,18 @@ class GradientArrays:
             array = self._array_of(index)
         except foreign.EXPORT_ERRORS as error:
             got = type(self._leaves[index]).__name__
-            raise UsageError(f"{name}: expected an array that can take the mean, got {got}: {one_line(error)}") from None
+            raise UsageError(
+                f"{name}: expected an array that can take the mean, got {got}: {one_line(error)}"
+            ) from None
         if array.dtype not in FLOAT_NAMES:
-            raise UsageError(f"{name}: expected f16, bf16, f32 or f64, got {array.dtype}; reduce it with comm.allreduce")
+            raise UsageError(
+                f"{name}: expected f16, bf16, f32 or f64, got {array.dtype}; reduce it with "
+                "comm.allreduce"
+            )
         self.arrays[index] = array
-        return GradientSpec(name, array.shape, array.dtype, namespace(array) is not np, self._same_as.get(index, ""))
+        return GradientSpec(
+            name, array.shape, array.dtype, namespace(array) is not np, self._same_as.get(index, "")
+        )
 
     def _array_of(self, index: int) -> Array:
         """Raises: one of EXPORT_ERRORS, with advice."""
@@ -112,7 +139,9 @@ class GradientArrays:
         elif leaf is None:
             raise TypeError("give zeros for a missing gradient")
         elif isinstance(leaf, (int, float, np.generic)):
-            raise TypeError("a number cannot change in place; pass np.array(x), or use comm.allreduce")
+            raise TypeError(
+                "a number cannot change in place; pass np.array(x), or use comm.allreduce"
+            )
         else:
             raise TypeError("pass arrays in dicts, lists and tuples")
         if namespace(array) is np and not array.flags.writeable:
@@ -132,7 +161,10 @@ def assign(target: Array, source: Array) -> None:
 
 
 def _copy_plain_arrays(targets: list[Any], sources: list[Any]) -> Any:
-    """Copy the pairs that are writable, contiguous numpy arrays of one shape and dtype. Return the indices of the others."""
+    """Copy the pairs that are writable, contiguous numpy arrays of one shape and dtype.
+
+    Return the indices of the others.
+    """
     copy_arrays = getattr(native.kernels(), "copy_arrays", None)
     return range(len(targets)) if copy_arrays is None else copy_arrays(targets, sources)
 
@@ -156,7 +188,10 @@ def _jax_copy(leaf: Any) -> Array:
 
 
 def _torch_views(leaves: list[Any]) -> list[Any] | None:
-    """Return views of all leaves if all are plain CPU tensors, else None. It takes a fraction of the time of DLPack."""
+    """Return views of all leaves if all are plain CPU tensors, else None.
+
+    It takes a fraction of the time of DLPack.
+    """
     if not foreign.is_torch(leaves[0]) or not leaves[0].is_cpu:
         return None
     torch = sys.modules["torch"]

@@ -1,4 +1,7 @@
-"""The two ways to the mean of many arrays: exact, and compressed. Both pack the arrays into flat buffers that they keep."""
+"""The two ways to the mean of many arrays: exact, and compressed.
+
+Both pack the arrays into flat buffers that they keep.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,10 @@ from hpcai.reduce.gradient_arrays import GradientSpec, assign
 from hpcai.reduce.reproducible import largest_magnitude
 
 MAX_PACKED_ELEMENTS = 1 << 16
-"""A longer array gets its own all-reduce, in place, where two copies would cost more than a call. It is an estimate."""
+"""A longer array gets its own all-reduce, in place, where two copies would cost more than a call.
+
+It is an estimate.
+"""
 
 
 class MeanVotes(NamedTuple):
@@ -46,9 +52,15 @@ class MeanVotes(NamedTuple):
         if self.refused:
             refuse(comm, problem)
         if self.weighted and self.unweighted:
-            raise UsageError("weight: expected one on all ranks or on none, got one on some; a rank without samples gives 0")
+            raise UsageError(
+                "weight: expected one on all ranks or on none, got one on some; a rank without "
+                "samples gives 0"
+            )
         if self.weighted and not self.weight:
-            raise UsageError("weight: expected one above 0 on some rank, got 0 on all; skip a step without samples")
+            raise UsageError(
+                "weight: expected one above 0 on some rank, got 0 on all; skip a step without "
+                "samples"
+            )
 
 
 VOTES = len(MeanVotes._fields)
@@ -66,7 +78,9 @@ def flat_layout(specs: Sequence[GradientSpec]) -> arena.Layout:
 
 
 class ExactMean:
-    """Averages without compression. Short arrays and the votes share one all-reduce for f64, and one for the other types.
+    """Averages without compression.
+
+    Short arrays and the votes share one all-reduce for f64, and one for the other types.
 
     slots: for each leaf, its place in a buffer; None for a long array.
     """
@@ -74,14 +88,20 @@ class ExactMean:
     def __init__(self, comm: Communicator, specs: Sequence[GradientSpec], xp: Any):
         """Collective."""
         self._comm = comm
-        self._long = [index for index, spec in enumerate(specs) if prod(spec.shape) > MAX_PACKED_ELEMENTS]
+        self._long = [
+            index for index, spec in enumerate(specs) if prod(spec.shape) > MAX_PACKED_ELEMENTS
+        ]
         self._buffers: list[Array] = []
         self.slots: list[Any] = [None] * len(specs)
         for dtype in sorted({accumulation_dtype(spec.dtype) for spec in specs}):
             self._add_buffer(specs, dtype, xp)
 
     def _add_buffer(self, specs: Sequence[GradientSpec], dtype: np.dtype, xp: Any) -> None:
-        sizes = {index: prod(spec.shape) for index, spec in enumerate(specs) if accumulation_dtype(spec.dtype) == dtype}
+        sizes = {
+            index: prod(spec.shape)
+            for index, spec in enumerate(specs)
+            if accumulation_dtype(spec.dtype) == dtype
+        }
         packed = {index: size for index, size in sizes.items() if size <= MAX_PACKED_ELEMENTS}
         buffer = self._comm.symmetric_empty(sum(packed.values()) + VOTES, dtype, xp)
         buffer[:] = 0
@@ -92,10 +112,14 @@ class ExactMean:
         self._buffers.append(buffer)
 
     def reduce(self, arrays: list[Array], weight: float | None, problem: str) -> None:
-        """Replace the slots and the long arrays by their means. Collective. Raises: UsageError, before any array changes."""
+        """Replace the slots and the long arrays by their means. Collective.
+
+        Raises: UsageError, before any array changes.
+        """
         own_votes = MeanVotes.of_rank(problem, weight)
         mean_weight = 0.0
-        for buffer in self._buffers:  # f64 comes last, so the long arrays get the most precise weight
+        # f64 comes last, so the long arrays get the most precise weight
+        for buffer in self._buffers:
             values = buffer[:-VOTES]
             if weight is not None:
                 _scale(values, weight)
@@ -125,11 +149,17 @@ class ExactMean:
 class CompressedMean:
     """Averages one flat f32 gradient, bucket by bucket, with the reducers that `hpcai.train` uses.
 
-    slots: for each leaf, its place in the flat gradient. buckets, reducers: the slices of that gradient, and their reducers.
+    slots: for each leaf, its place in the flat gradient. buckets, reducers: the slices of that
+    gradient, and their reducers.
     """
 
     def __init__(
-        self, comm: Communicator, specs: Sequence[GradientSpec], xp: Any, compression: BucketCompression, bucket_bytes: int
+        self,
+        comm: Communicator,
+        specs: Sequence[GradientSpec],
+        xp: Any,
+        compression: BucketCompression,
+        bucket_bytes: int,
     ):
         """Collective."""
         layout = flat_layout(specs)
@@ -146,7 +176,9 @@ class CompressedMean:
         self._has_warned = False
 
     def weigh(self, weight: float | None, problem: str) -> bool:
-        """Scale the slots so that their plain mean is the weighted mean. Return whether all ranks' are finite. Collective.
+        """Scale the slots so that their plain mean is the weighted mean.
+
+        Return whether all ranks' are finite. Collective.
 
         Raises: UsageError, on all ranks.
         """
@@ -174,7 +206,10 @@ class CompressedMean:
 
     def _warn_of_overflow(self, name: str) -> None:
         if self._comm.rank == 0 and not self._has_warned:
-            log.warn(f"finite gradients overflowed in {name}, so a bucket's residuals were dropped; scale the gradients down")
+            log.warn(
+                f"finite gradients overflowed in {name}, so a bucket's residuals were dropped; "
+                "scale the gradients down"
+            )
         self._has_warned = True
 
 

@@ -1,4 +1,7 @@
-"""The structure of a nest of gradients. Leaves have names, such as grads['w'][0], and are numbered in their names' order."""
+"""The structure of a nest of gradients.
+
+Leaves have names, such as grads['w'][0], and are numbered in their names' order.
+"""
 
 from __future__ import annotations
 
@@ -20,18 +23,26 @@ UNCHANGED_ADVICE = "give zeros for a missing gradient, and take another reducer 
 
 
 class GradientNest:
-    """The structure of the first nest that a reducer got. names: of its leaves that are not None, sorted."""
+    """The structure of the first nest that a reducer got.
+
+    names: of its leaves that are not None, sorted.
+    """
 
     def __init__(self, grads: Any):
         """Raises: UsageError."""
         self.names = sorted(named_leaves(grads))
         if not self.names:
-            raise UsageError(f"{ROOT}: expected at least one array, got none; compute the gradients first")
+            raise UsageError(
+                f"{ROOT}: expected at least one array, got none; compute the gradients first"
+            )
         self._numbers = {name: number for number, name in enumerate(self.names)}
         self._skeleton = map_leaves(grads, lambda name, _: self._numbers[name])
 
     def leaves(self, grads: Any) -> list[Any]:
-        """Return the leaves of a nest in the order of `names`. Raises: UsageError if it has other leaves."""
+        """Return the leaves of a nest in the order of `names`.
+
+        Raises: UsageError if it has other leaves.
+        """
         leaves: list[Any] = [None] * len(self.names)
         match_nest = getattr(native.kernels(), "match_nest", None)
         if match_nest is not None and match_nest(self._skeleton, grads, leaves):
@@ -40,12 +51,18 @@ class GradientNest:
         if by_name.keys() != self._numbers.keys():
             name = min(by_name.keys() ^ self._numbers.keys())
             expected, got = ("nothing", "a value") if name in by_name else ("an array", "nothing")
-            raise UsageError(f"{name}: expected {expected}, as in the first call, got {got}; {UNCHANGED_ADVICE}")
+            raise UsageError(
+                f"{name}: expected {expected}, as in the first call, got {got}; {UNCHANGED_ADVICE}"
+            )
         return [by_name[name] for name in self.names]
 
     def with_leaves(self, leaves: list[Any], like: Any = None) -> Any:
-        """Return a new nest of these leaves, with the containers of `like`, or else of the first nest."""
-        return map_leaves(self._skeleton if like is None else like, lambda name, _: leaves[self._numbers[name]])
+        """Return a new nest of these leaves, with the containers of `like`, or else of the first
+        nest.
+        """
+        return map_leaves(
+            self._skeleton if like is None else like, lambda name, _: leaves[self._numbers[name]]
+        )
 
 
 def named_leaves(grads: Any) -> dict[str, Any]:
@@ -58,11 +75,16 @@ def named_leaves(grads: Any) -> dict[str, Any]:
     for path, node in nests.leaves(grads):
         for key in path:
             if not isinstance(key, KEY_TYPES):
-                raise UsageError(f"{ROOT}: expected strings or numbers as keys, got {type(key).__name__}; use names")
+                raise UsageError(
+                    f"{ROOT}: expected strings or numbers as keys, got {type(key).__name__}; use "
+                    "names"
+                )
         name = nests.spelled(ROOT, path)
         if _is_pytree(node):
             trees = sys.modules["jax"].tree_util
-            by_name |= {name + trees.keystr(keys): leaf for keys, leaf in trees.tree_leaves_with_path(node)}
+            by_name |= {
+                name + trees.keystr(keys): leaf for keys, leaf in trees.tree_leaves_with_path(node)
+            }
         elif node is not None:
             by_name[name] = node
     return by_name
@@ -75,9 +97,15 @@ def map_leaves(grads: Any, function: Callable[[str, Any], Any]) -> Any:
         if not _is_pytree(node):
             return function(name, node)
         trees = sys.modules["jax"].tree_util
-        return trees.tree_map_with_path(lambda keys, leaf: function(name + trees.keystr(keys), leaf), node)
+        return trees.tree_map_with_path(
+            lambda keys, leaf: function(name + trees.keystr(keys), leaf), node
+        )
 
-    nodes = {path: mapped(nests.spelled(ROOT, path), node) for path, node in nests.leaves(grads) if node is not None}
+    nodes = {
+        path: mapped(nests.spelled(ROOT, path), node)
+        for path, node in nests.leaves(grads)
+        if node is not None
+    }
     return nests.with_leaves(grads, nodes)
 
 

@@ -1,4 +1,6 @@
-"""`GradientReducer`: the mean of a nest of gradients over all ranks, for a program's own training loop."""
+"""`GradientReducer`: the mean of a nest of gradients over all ranks, for a program's own training
+loop.
+"""
 
 from __future__ import annotations
 
@@ -44,14 +46,17 @@ class _AgreedGradients(NamedTuple):
 
 
 class GradientReducer:
-    """Averages gradients over the ranks, in few collectives, and keeps what compression leaves out for the next step.
+    """Averages gradients over the ranks, in few collectives, and keeps what compression leaves out
+    for the next step.
 
-    Args:   comm: the ranks, as for `hpcai.fit`; by default those of `hpcai.init()`.
-            compress: a name that --compress accepts, such as "int8" or "powersgd:4", or a `Codec`. Codecs work in f32.
-            min_elements: a bucket with fewer elements is not compressed.
-            warmup_steps: the number of first calls that are not compressed.
-            bucket_bytes: arrays are compressed together until they reach this size in f32.
-            seed: of the codec's random choices.
+    Args:
+        comm: the ranks, as for `hpcai.fit`; by default those of `hpcai.init()`.
+        compress: a name that --compress accepts, such as "int8" or "powersgd:4", or a `Codec`.
+            Codecs work in f32.
+        min_elements: a bucket with fewer elements is not compressed.
+        warmup_steps: the number of first calls that are not compressed.
+        bucket_bytes: arrays are compressed together until they reach this size in f32.
+        seed: of the codec's random choices.
     Raises: UsageError.
 
     >>> import hpcai
@@ -73,17 +78,30 @@ class GradientReducer:
         bucket_bytes: int = BUCKET_BYTES,
         seed: int = 0,
     ):
-        if comm is not None and not isinstance(comm, Communicator) and not handles.is_communicator(comm):
+        if (
+            comm is not None
+            and not isinstance(comm, Communicator)
+            and not handles.is_communicator(comm)
+        ):
             raise UsageError(
-                f'comm: expected a communicator of hpcai or mpi4py, got {type(comm).__name__}; pass a codec as compress="int8"'
+                f"comm: expected a communicator of hpcai or mpi4py, got {type(comm).__name__}; "
+                'pass a codec as compress="int8"'
             )
-        counts = _checked_counts(min_elements=min_elements, warmup_steps=warmup_steps, bucket_bytes=bucket_bytes, seed=seed)
+        counts = _checked_counts(
+            min_elements=min_elements,
+            warmup_steps=warmup_steps,
+            bucket_bytes=bucket_bytes,
+            seed=seed,
+        )
         _check_codec(compress, counts["seed"])
         if compress == "reproducible":  # an all-reduce of floats would depend on the topology
             counts |= {"min_elements": 0, "warmup_steps": 0}
         self.comm = job.default(comm)
         self.compress = compress
-        self._settings: dict[str, Any] = {"compress": compress if isinstance(compress, str) else compress.name, **counts}
+        self._settings: dict[str, Any] = {
+            "compress": compress if isinstance(compress, str) else compress.name,
+            **counts,
+        }
         self._gradients: _AgreedGradients | None = None
         self._mean: ExactMean | CompressedMean | None = None
         self._restored: SavedReducer | None = None  # until a mean has taken it over
@@ -95,13 +113,16 @@ class GradientReducer:
     def mean(self, grads: Any, weight: float | None = None) -> Any:
         """Return the mean of the gradients over all ranks, with the same bytes on each. Collective.
 
-        Arrays of numpy, cupy and PyTorch change in place. JAX's are returned in a new nest. If a rank has a NaN or an infinity,
-        the mean is not compressed, and the residuals stay as they are.
+        Arrays of numpy, cupy and PyTorch change in place. JAX's are returned in a new nest. If a
+        rank has a NaN or an infinity, the mean is not compressed, and the residuals stay as they
+        are.
 
-        Args:   grads: an array, or dicts, lists, tuples and JAX's pytrees of arrays and None, or an iterator of these. Arrays
-                have f16, bf16, f32 or f64, and any strides. Names, shapes and dtypes are equal on all ranks and in all calls.
-                weight: this rank's weight in the mean, such as its number of samples; on all ranks or on none. With 0 the
-                rank's gradients are ignored.
+        Args:
+            grads: an array, or dicts, lists, tuples and JAX's pytrees of arrays and None, or an
+                iterator of these. Arrays have f16, bf16, f32 or f64, and any strides. Names, shapes
+                and dtypes are equal on all ranks and in all calls.
+            weight: this rank's weight in the mean, such as its number of samples; on all ranks or
+                on none. With 0 the rank's gradients are ignored.
         Returns: `grads`; a list for an iterator; a new nest if it has arrays of JAX.
         Raises: UsageError, on all ranks, before any array changes.
         """
@@ -164,9 +185,15 @@ class GradientReducer:
             problem = str(error)
         refuse(self.comm, problem)
         restored_meta = None if self._restored is None else self._restored.meta["settings"]
-        self.comm.require_same("make and restore the reducer alike on all ranks", **self._settings, restored=restored_meta)
+        self.comm.require_same(
+            "make and restore the reducer alike on all ranks",
+            **self._settings,
+            restored=restored_meta,
+        )
         descriptions = {spec.name: str(spec) for spec in gradients.specs}
-        self.comm.require_same("give the same nest on all ranks, with zeros for a missing gradient", **descriptions)
+        self.comm.require_same(
+            "give the same nest on all ranks, with zeros for a missing gradient", **descriptions
+        )
         return gradients
 
     def _new_mean(self, gradients: _AgreedGradients) -> ExactMean | CompressedMean:
@@ -180,8 +207,12 @@ class GradientReducer:
             warmup_steps=settings["warmup_steps"],
             seed=settings["seed"],
         )
-        mean = CompressedMean(self.comm, gradients.specs, gradients.xp, compression, settings["bucket_bytes"])
-        if isinstance(compress, Codec) and any(reducer.shared_arrays() for reducer in mean.reducers):
+        mean = CompressedMean(
+            self.comm, gradients.specs, gradients.xp, compression, settings["bucket_bytes"]
+        )
+        if isinstance(compress, Codec) and any(
+            reducer.shared_arrays() for reducer in mean.reducers
+        ):
             raise UsageError(
                 f"compress: expected None or integers as the state of {compress.name}, got arrays; "
                 "the reducer keeps the residual itself"
@@ -189,38 +220,55 @@ class GradientReducer:
         return mean
 
     def owed(self, like: Any = None) -> Any:
-        """Return what compression has left out of the means so far: a nest of f32 numpy arrays, equal on all ranks. Collective.
+        """Return what compression has left out of the means so far: a nest of f32 numpy arrays,
+        equal on all ranks.
 
-        Args:   like: a nest with the gradients' structure; needed only if no `mean` came before, or since a restore.
+        Collective.
+
+        Args:
+            like: a nest with the gradients' structure; needed only if no `mean` came before, or
+                since a restore.
         Raises: UsageError, on all ranks.
         """
         if like is None and self._gradients is None:
-            raise UsageError("owed: expected a call of mean before, got none; pass like=, a nest such as the gradients")
-        gradients = self._gradients or self._agreed(list(like) if isinstance(like, (Iterator, ValuesView)) else like)
+            raise UsageError(
+                "owed: expected a call of mean before, got none; pass like=, a nest such as the "
+                "gradients"
+            )
+        gradients = self._gradients or self._agreed(
+            list(like) if isinstance(like, (Iterator, ValuesView)) else like
+        )
         layout = flat_layout(gradients.specs)
         total = states.owed(self.save(), layout.size, self.comm)
         return gradients.nest.with_leaves(list(arena.views(total, layout).values()))
 
     def state_dict(self) -> dict[str, Any]:
-        """Return a copy of this rank's state, of plain values and numpy arrays. Every rank saves its own. Not collective.
+        """Return a copy of this rank's state, of plain values and numpy arrays.
+
+        Every rank saves its own. Not collective.
 
         `Run.track` saves a reducer without this, and also resumes it on other ranks.
         """
         return {"rank": self.comm.rank, **self.save()._asdict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from the `state_dict` of the same rank, on as many ranks as before. Every rank calls it. Not collective.
+        """Continue from the `state_dict` of the same rank, on as many ranks as before.
+
+        Every rank calls it. Not collective.
 
         Raises: CheckpointError.
         """
         if not isinstance(state, Mapping) or state.keys() != {"rank", *SavedReducer._fields}:
-            raise CheckpointError(f"expected the state_dict of a GradientReducer, got {short_repr(state)}")
+            raise CheckpointError(
+                f"expected the state_dict of a GradientReducer, got {short_repr(state)}"
+            )
         loaded = self.read(state["meta"], state["shared"], lambda rank: state["own"])
         is_own = (state["rank"], state["meta"]["ranks"]) == (self.comm.rank, self.comm.size)
         if not is_own and loaded.meta["shapes"] is not None:
             raise CheckpointError(
-                f"expected the reducer's state of rank {self.comm.rank} of {self.comm.size}, got that of rank {state['rank']} of "
-                f"{counted(state['meta']['ranks'], 'rank')}; load each rank's own, or use Run.track for other numbers of ranks"
+                f"expected the reducer's state of rank {self.comm.rank} of {self.comm.size}, got "
+                f"that of rank {state['rank']} of {counted(state['meta']['ranks'], 'rank')}; load "
+                "each rank's own, or use Run.track for other numbers of ranks"
             )
         self.restore(loaded)
 
@@ -236,17 +284,25 @@ class GradientReducer:
             return states.of_mean(self._mean, self._gradients.specs, self._settings, self.comm)
 
     def read(
-        self, meta: Mapping[str, Any], shared: Mapping[str, Array], read_own: Callable[[int], Mapping[str, Array]]
+        self,
+        meta: Mapping[str, Any],
+        shared: Mapping[str, Array],
+        read_own: Callable[[int], Mapping[str, Array]],
     ) -> SavedReducer:
-        """Return this rank's share of what any number of ranks have saved, for `restore`. Raises: CheckpointError.
+        """Return this rank's share of what any number of ranks have saved, for `restore`.
 
-        Args:   meta, shared: as `save` returned them.
-                read_own: returns `own` of one of those ranks.
+        Raises: CheckpointError.
+        Args:
+            meta, shared: as `save` returned them.
+            read_own: returns `own` of one of those ranks.
         """
         return states.read(meta, shared, read_own, self.comm)
 
     def restore(self, loaded: SavedReducer) -> None:
-        """Continue from what `read` returned. The next `mean` takes the state over, since only it knows the arrays' device."""
+        """Continue from what `read` returned.
+
+        The next `mean` takes the state over, since only it knows the arrays' device.
+        """
         self._restored = None if loaded.meta["shapes"] is None else loaded
         self._gradients = None
         self._mean = None
@@ -273,7 +329,9 @@ def _described(grads: Any) -> _AgreedGradients:
         return _AgreedGradients(nest, specs, repeated, np, contextlib.nullcontext())
     gpus = sorted({array.device.id for array in on_gpu})
     if len(gpus) > 1:
-        raise UsageError(f"grads: expected arrays on one GPU, got the GPUs {gpus}; take a reducer for each")
+        raise UsageError(
+            f"grads: expected arrays on one GPU, got the GPUs {gpus}; take a reducer for each"
+        )
     return _AgreedGradients(nest, specs, repeated, namespace(on_gpu[0]), on_gpu[0].device)
 
 
@@ -288,7 +346,10 @@ def _check_codec(compress: Any, seed: int) -> None:
     if isinstance(compress, Codec):
         return
     if not isinstance(compress, str):
-        raise UsageError(f'compress: expected a name such as "int8" or "none", or a Codec, got {short_repr(compress)}')
+        raise UsageError(
+            'compress: expected a name such as "int8" or "none", or a Codec, got '
+            f"{short_repr(compress)}"
+        )
     try:
         by_name(compress, ranks=1, seed=seed)
     except (UsageError, ValueError) as error:
@@ -300,6 +361,11 @@ def _checked_weight(weight: Any) -> float | None:
         return None
     with contextlib.suppress(TypeError, ValueError, RuntimeError, OverflowError):
         value = float(weight)
-        if not isinstance(weight, (str, bytes)) and (value == 0 or MIN_WEIGHT <= value <= MAX_WEIGHT):
+        if not isinstance(weight, (str, bytes)) and (
+            value == 0 or MIN_WEIGHT <= value <= MAX_WEIGHT
+        ):
             return value
-    raise UsageError(f"weight: expected 0, or a number from {MIN_WEIGHT:g} to {MAX_WEIGHT:g}, got {short_repr(weight)}")
+    raise UsageError(
+        f"weight: expected 0, or a number from {MIN_WEIGHT:g} to {MAX_WEIGHT:g}, got "
+        f"{short_repr(weight)}"
+    )

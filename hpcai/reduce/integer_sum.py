@@ -1,7 +1,9 @@
-"""Homomorphic int8: ranks agree on scales first, so that any all-reduce can sum the integer levels; the sum is decoded once.
+"""Homomorphic int8: ranks agree on scales first, so that any all-reduce can sum the integer levels;
+the sum is decoded once.
 
-Sources: Li et al., NSDI 2024, arXiv:2302.08545 (sums of compressed gradients); Mishchenko et al., arXiv:2102.08374 (integer
-sums). Here each block of 256 elements has a scale, and four lanes of 8 bits are summed as one i32 (see ops/integers.py).
+Sources: Li et al., NSDI 2024, arXiv:2302.08545 (sums of compressed gradients); Mishchenko et al.,
+    arXiv:2102.08374 (integer sums). Here each block of 256 elements has a scale, and four lanes of
+    8 bits are summed as one i32 (see ops/integers.py).
 """
 
 from __future__ import annotations
@@ -23,10 +25,12 @@ MAX_RANKS = 32767
 
 
 def integer_sum() -> Reducer:
-    """Return a reducer of levels -limit..limit; a block's largest magnitude on any rank has the level limit = 127 // P.
+    """Return a reducer of levels -limit..limit; a block's largest magnitude on any rank has the
+    level limit = 127 // P.
 
-    The sum is exact, with the same bits for any topology: only each rank's own rounding is lost, and stays in its residual. From
-    32 ranks on, where 8 bits would leave at most 3 levels on either side, lanes have 16 bits.
+    The sum is exact, with the same bits for any topology: only each rank's own rounding is lost,
+    and stays in its residual. From 32 ranks on, where 8 bits would leave at most 3 levels on either
+    side, lanes have 16 bits.
     Cost: 2(P-1)/P (n + n/64) bytes sent per rank.
     """
 
@@ -49,13 +53,17 @@ def integer_sum() -> Reducer:
         lanes = words.view(lane)[: x.size]
         integers.encode_lanes_into(lanes, scales, residual, limit)
         comm.allreduce(words, "sum")
-        return Reduced(integers.decode_lanes_into(x, lanes, scales, limit, comm.size), residual, state)
+        return Reduced(
+            integers.decode_lanes_into(x, lanes, scales, limit, comm.size), residual, state
+        )
 
     return in_default_float_mode(Reducer("int8sum", lambda x: None, reduce, keep))
 
 
 def lanes_for(ranks: int) -> tuple[int, np.dtype]:
-    """Return (limit, lane dtype): the sum of `ranks` levels of 0..2 limit fits the lane. Raises: ValueError above 32,767 ranks.
+    """Return (limit, lane dtype): the sum of `ranks` levels of 0..2 limit fits the lane.
+
+    Raises: ValueError above 32,767 ranks.
 
     >>> lanes_for(2), lanes_for(31), lanes_for(32)
     ((63, dtype('uint8')), (4, dtype('uint8')), (1023, dtype('uint16')))

@@ -14,13 +14,18 @@ from hpcai.reduce.reducer import Reducer
 CHOICES = tuple(CODECS)
 
 
-def by_name(name: str, ranks: int, places: Sequence[ArraySpec] = (), seed: int = 0, feedback: bool = True) -> Reducer:
-    """Return the reducer of that name, with the cheapest collective for this number of ranks (see combine.py).
+def by_name(
+    name: str, ranks: int, places: Sequence[ArraySpec] = (), seed: int = 0, feedback: bool = True
+) -> Reducer:
+    """Return the reducer of that name, with the cheapest collective for this number of ranks (see
+    combine.py).
 
-    The reducer learns from the communicator of each call which ranks share a node, and then compresses only between nodes.
+    The reducer learns from the communicator of each call which ranks share a node, and then
+    compresses only between nodes.
 
-    places: for powersgd, the start and shape of each array in the flat array. seed: of random choices. feedback: use error
-    feedback, except for "none" and "reproducible". Raises: UsageError, which names the choices.
+    places: for powersgd, the start and shape of each array in the flat array. seed: of random
+    choices. feedback: use error feedback, except for "none" and "reproducible".
+    Raises: UsageError, which names the choices.
     """
     reducer: Reducer = row(name).make(name.partition(":")[2], ranks, places, seed)
     return error_feedback(reducer) if feedback and name not in WITHOUT_RESIDUAL else reducer
@@ -33,7 +38,8 @@ named = by_name
 def codec_by_name(name: str, *, seed: int = 0) -> Codec | None:
     """Return the codec of that name without a collective, for messages between two ranks.
 
-    seed: of random choices. Returns None for choices that only reduce: none, int8sum, powersgd and reproducible.
+    seed: of random choices. Returns None for choices that only reduce: none, int8sum, powersgd and
+    reproducible.
     """
     base, _, argument = name.partition(":")
     if base == "dynamiq":

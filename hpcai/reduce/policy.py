@@ -1,7 +1,9 @@
-"""Reducers that decide when and where to compress, for programs that call reducers themselves. Training runs use `BucketReducer`.
+"""Reducers that decide when and where to compress, for programs that call reducers themselves.
 
-Small arrays are not compressed, since only latency matters for them. The first steps are not compressed, since their gradients
-vary widely. Each part of an array can have its own reducer.
+Training runs use `BucketReducer`.
+
+Small arrays are not compressed, since only latency matters for them. The first steps are not
+compressed, since their gradients vary widely. Each part of an array can have its own reducer.
 """
 
 from __future__ import annotations
@@ -19,7 +21,8 @@ from hpcai.reduce.reducer import Reduced, Reducer, State, taking_foreign_arrays
 
 
 def policy(reducer: Reducer, smallest: int = 0, warmup: int = 0) -> Reducer:
-    """Use `reducer` for arrays of at least `smallest` elements after the first `warmup` arrays, and otherwise the exact mean.
+    """Use `reducer` for arrays of at least `smallest` elements after the first `warmup` arrays, and
+    otherwise the exact mean.
 
     State: (arrays so far, the reducer's own state, or None for a small array).
     """
@@ -48,22 +51,31 @@ class Parts(NamedTuple):
 
 
 def by_parts(parts: Sequence[tuple[slice, Reducer]]) -> Reducer:
-    """Reduce consecutive slices, which cover the whole array, each by its own reducer. State: Parts.
+    """Reduce consecutive slices, which cover the whole array, each by its own reducer.
 
-    Raises: ValueError unless slices are consecutive. Cost: the sum of the parts' costs; each part has its own calls.
+    State: Parts.
+    Raises: ValueError unless slices are consecutive.
+    Cost: the sum of the parts' costs; each part has its own calls.
     """
     names = list(dict.fromkeys(reducer.name for _, reducer in parts))
     ends = [0, *(where.stop for where, _ in parts)]
     if not parts or [where.start for where, _ in parts] != ends[:-1]:
-        raise ValueError(f"by_parts expected consecutive slices from 0 on, got {[where for where, _ in parts]}")
+        raise ValueError(
+            f"by_parts expected consecutive slices from 0 on, got {[where for where, _ in parts]}"
+        )
 
     def init(x: Array) -> State:
-        return Parts(tuple(where.start for where, _ in parts), tuple(reducer.init(x[where]) for where, reducer in parts))
+        return Parts(
+            tuple(where.start for where, _ in parts),
+            tuple(reducer.init(x[where]) for where, reducer in parts),
+        )
 
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
         if ends[-1] not in (x.size, None):
-            raise ValueError(f"by_parts expected an array of {counted(ends[-1], 'element')}, got {x.size}")
+            raise ValueError(
+                f"by_parts expected an array of {counted(ends[-1], 'element')}, got {x.size}"
+            )
         states = []
         residual = None
         for (where, reducer), inner in zip(parts, state.states, strict=True):

@@ -1,9 +1,12 @@
-"""PowerSGD: matrices are sent as the two thin factors of a low-rank approximation, found by one step of subspace iteration.
+"""PowerSGD: matrices are sent as the two thin factors of a low-rank approximation, found by one
+step of subspace iteration.
 
-M is a gradient matrix (n, m), r the approximation rank. P = M Q (n, r) is averaged and orthonormalized. Then Q = M^T P (m, r) is
-averaged, and P Q^T is the mean that all ranks get. Q starts the next step, since the subspace changes little (warm start).
+M is a gradient matrix (n, m), r the approximation rank. P = M Q (n, r) is averaged and
+orthonormalized. Then Q = M^T P (m, r) is averaged, and P Q^T is the mean that all ranks get. Q
+starts the next step, since the subspace changes little (warm start).
 
-Source: Vogels, Karimireddy & Jaggi, arXiv:1905.13727. Here Cholesky QR in f64 orthonormalises each P.
+Source: Vogels, Karimireddy & Jaggi, arXiv:1905.13727. Here Cholesky QR in f64 orthonormalises each
+    P.
 """
 
 from __future__ import annotations
@@ -33,16 +36,22 @@ BLOCK_ELEMENTS = 1 << 16
 
 
 def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 0) -> Reducer:
-    """Return a reducer of two all-reduces: one of all P's, one of all Q's and of all elements that are not factored.
+    """Return a reducer of two all-reduces: one of all P's, one of all Q's and of all elements that
+    are not factored.
 
-    places: the arrays in the flat array; matrices with r(n+m) < nm are sent as factors. Needs error feedback.
+    places: the arrays in the flat array; matrices with r(n+m) < nm are sent as factors. Needs error
+    feedback.
     State: the Q's, the same on all ranks; on a GPU they change in place.
     Cost: 8(P-1)/P bytes sent per rank for each of the r(n+m) elements of factors.
     """
     signature.require_counts(power_sgd, 1, approximation_rank=approximation_rank)
     random.check_seed(seed)
     r = int(approximation_rank)
-    matrices = [(start, shape) for start, shape in places if len(shape) == 2 and r * sum(shape) < prod(shape)]
+    matrices = [
+        (start, shape)
+        for start, shape in places
+        if len(shape) == 2 and r * sum(shape) < prod(shape)
+    ]
     q_shapes = [(columns, r) for _, (_, columns) in matrices]
 
     def init(x: Array) -> State:
@@ -62,13 +71,17 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
     def kernels_for(n: int) -> LowRank:
         ends = [0, *(start + prod(shape) for start, shape in matrices)]
         if max(ends) > n:
-            raise ValueError(f"powersgd: expected an array of length {max(ends)} or more, the end of its matrices, got {n}")
+            raise ValueError(
+                f"powersgd: expected an array of length {max(ends)} or more, the end of its "
+                f"matrices, got {n}"
+            )
         return LowRank(matrices, unfactored(n), r)
 
     def keep_on_gpu(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
         """As `keep`, in the same few kernels for any number of matrices.
 
-        The state changes in place: a state that was dropped could go back to another stream's pool before it has been read.
+        The state changes in place: a state that was dropped could go back to another stream's pool
+        before it has been read.
         """
         xp = namespace(x)
         kernels = kernels_for(x.size)
@@ -106,7 +119,9 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
         comm.allreduce(flat, "mean")
         ops.orthonormalise_into.trusted(flat.reshape(-1, r), [len(M) for M in ms])
 
-        qs, flat = _allocate_factors(np, [(M.shape[1], r) for M in ms], sum(s.stop - s.start for s in rest))
+        qs, flat = _allocate_factors(
+            np, [(M.shape[1], r) for M in ms], sum(s.stop - s.start for s in rest)
+        )
         for M, P, Q in zip(ms, ps, qs, strict=True):
             np.matmul(M.T, P, out=Q)
         tail = flat[flat.size - sum(s.stop - s.start for s in rest) :]
@@ -123,7 +138,11 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
             residual[s] = 0
             offset += s.stop - s.start
         # A column of Q that became zero keeps its old value, since a zero column would stay zero.
-        return Reduced(x, residual, tuple(np.where(Q.any(0), Q, previous) for Q, previous in zip(qs, state, strict=True)))
+        return Reduced(
+            x,
+            residual,
+            tuple(np.where(Q.any(0), Q, previous) for Q, previous in zip(qs, state, strict=True)),
+        )
 
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
@@ -134,11 +153,18 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
 
 def _stacked(factors: Sequence[Array], shapes: list[tuple[int, int]], xp: Any) -> tuple[Array, ...]:
     """Return the factors as neighbors in a GPU's memory; themselves if they lie so already."""
-    if [(factor.shape, factor.dtype) for factor in factors] != [(shape, np.float32) for shape in shapes]:
+    if [(factor.shape, factor.dtype) for factor in factors] != [
+        (shape, np.float32) for shape in shapes
+    ]:
         got = [described(factor) for factor in factors]
-        raise ValueError(f"powersgd: expected a state of f32 factors of the shapes {shapes}, got {got}; use the reducer's init")
+        raise ValueError(
+            f"powersgd: expected a state of f32 factors of the shapes {shapes}, got {got}; use "
+            "the reducer's init"
+        )
     are_adjacent = all(address(a) + a.nbytes == address(b) for a, b in pairwise(factors))
-    if are_adjacent and all(namespace(factor) is xp and factor.flags.c_contiguous for factor in factors):
+    if are_adjacent and all(
+        namespace(factor) is xp and factor.flags.c_contiguous for factor in factors
+    ):
         return tuple(factors)
     copies, _ = _allocate_factors(xp, shapes)
     for copy, factor in zip(copies, factors, strict=True):
@@ -152,9 +178,12 @@ def _row_blocks(M: Array) -> list[slice]:
     return [slice(start, start + step) for start in range(0, len(M), step)]
 
 
-def _allocate_factors(xp: Any, shapes: list[tuple[int, int]], extra: int = 0) -> tuple[list[Array], Array]:
-    """Return consecutive views of these shapes, and the flat array that holds them. The flat array ends with `extra` further
-    elements.
+def _allocate_factors(
+    xp: Any, shapes: list[tuple[int, int]], extra: int = 0
+) -> tuple[list[Array], Array]:
+    """Return consecutive views of these shapes, and the flat array that holds them.
+
+    The flat array ends with `extra` further elements.
     """
     flat = xp.empty(sum(map(prod, shapes)) + extra, np.float32)
     factors = []

@@ -19,11 +19,11 @@ State = Any
 class Reduced(NamedTuple):
     """The result of a reduction.
 
-    mean: the mean over all ranks, with the same bytes on each. residual: the part of this rank's array that compression left out,
-    or None. state: the reducer's next state.
+    mean: the mean over all ranks, with the same bytes on each. residual: the part of this rank's
+    array that compression left out, or None. state: the reducer's next state.
 
-    Nothing is lost: the mean over ranks of (x - residual) is `mean`. A reducer that compresses by node leaves the residual of the
-    node's sum with the ranks that encoded it.
+    Nothing is lost: the mean over ranks of (x - residual) is `mean`. A reducer that compresses by
+    node leaves the residual of the node's sum with the ranks that encoded it.
     """
 
     mean: Array
@@ -37,9 +37,10 @@ Chunks = Callable[[NodeLayout, int], list[slice]]
 class Reducer(NamedTuple):
     """Functions that compute the mean of an array over all ranks.
 
-    init(x) -> the state for arrays like x. reduce(x, comm, state) -> Reduced; x is flat f32, may be overwritten, and may become
-    the mean. keep(x, residual, comm, state) -> Reduced: the mean of x + residual; the same pass writes the new residual to
-    `residual`. If `keep` is None, `error_feedback` adds the residual to x, calls `reduce` and copies the new residual.
+    init(x) -> the state for arrays like x. reduce(x, comm, state) -> Reduced; x is flat f32, may be
+    overwritten, and may become the mean. keep(x, residual, comm, state) -> Reduced: the mean of x +
+    residual; the same pass writes the new residual to `residual`. If `keep` is None,
+    `error_feedback` adds the residual to x, calls `reduce` and copies the new residual.
     """
 
     name: str
@@ -49,10 +50,13 @@ class Reducer(NamedTuple):
 
 
 def with_chunks(reducer: Reducer, chunks: Chunks | None) -> Reducer:
-    """Mark a reducer as compressing by node, and return it. The mark is no field, since programs unpack the four fields.
+    """Mark a reducer as compressing by node, and return it.
 
-    chunks(layout, n) -> the slices that the first ranks of each node encode, and outside of which their residuals are zero. It
-    applies to several nodes with several ranks. None: every rank encodes its whole array.
+    The mark is no field, since programs unpack the four fields.
+
+    chunks(layout, n) -> the slices that the first ranks of each node encode, and outside of which
+    their residuals are zero. It applies to several nodes with several ranks. None: every rank
+    encodes its whole array.
     """
     vars(reducer.reduce)["chunks"] = chunks
     return reducer
@@ -64,8 +68,10 @@ def chunks_of(reducer: Reducer) -> Chunks | None:
 
 
 def taking_foreign_arrays(reducer: Reducer) -> Reducer:
-    """Return a reducer whose `init` and `reduce` also take an array of another library (see ops/foreign.py), and leave the mean
-    in it. Residual and state are arrays of numpy or cupy.
+    """Return a reducer whose `init` and `reduce` also take an array of another library (see
+    ops/foreign.py), and leave the mean in it.
+
+    Residual and state are arrays of numpy or cupy.
     """
 
     def init(x: Array) -> State:
@@ -88,13 +94,17 @@ def taking_foreign_arrays(reducer: Reducer) -> Reducer:
         try:
             return foreign.Borrowed(x)
         except TypeError as error:
-            raise TypeError(f"{reducer.name} expected an array that it can write to, got {type(x).__name__}: {error}") from None
+            raise TypeError(
+                f"{reducer.name} expected an array that it can write to, got {type(x).__name__}: "
+                f"{error}"
+            ) from None
 
     return reducer._replace(init=init, reduce=reduce)
 
 
 def in_default_float_mode(reducer: Reducer) -> Reducer:
-    """Return a reducer that ignores the rank's floating-point mode, so that all ranks decode the same mean.
+    """Return a reducer that ignores the rank's floating-point mode, so that all ranks decode the
+    same mean.
 
     It takes foreign arrays too, as all of hpcai's reducers do.
     """

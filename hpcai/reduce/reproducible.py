@@ -1,10 +1,13 @@
-"""Sums that have the same bits for any number of ranks, any topology and any way of cutting into pieces: sums of integers.
+"""Sums that have the same bits for any number of ranks, any topology and any way of cutting into
+pieces: sums of integers.
 
-All contributions are rounded to whole units of one power of two and added as i64. The largest magnitude of all contributions
-decides the unit, so neither unit nor sum depends on order. A contribution is an array that is computed in one piece: one rank's,
-or that of a *grain* (a fixed micro-batch), if the result must be the same for any number of ranks (see train/grains.py).
+All contributions are rounded to whole units of one power of two and added as i64. The largest
+magnitude of all contributions decides the unit, so neither unit nor sum depends on order. A
+contribution is an array that is computed in one piece: one rank's, or that of a *grain* (a fixed
+micro-batch), if the result must be the same for any number of ranks (see train/grains.py).
 
-Source: the idea of Demmel & Nguyen, ARITH 2013, doi:10.1109/ARITH.2013.9, with one bin, which the maximum chooses.
+Source: the idea of Demmel & Nguyen, ARITH 2013, doi:10.1109/ARITH.2013.9, with one bin, which the
+    maximum chooses.
 """
 
 from __future__ import annotations
@@ -28,10 +31,12 @@ MAX_CONTRIBUTIONS = 1 << 16
 
 
 def reproducible() -> Reducer:
-    """Return a reducer that sums one contribution per rank in i64, exact to 2**-46 of the largest magnitude.
+    """Return a reducer that sums one contribution per rank in i64, exact to 2**-46 of the largest
+    magnitude.
 
-    Only that rounding and the last rounding to f32 lose anything, so there is no residual. A NaN or infinity makes the whole
-    mean NaN. Cost: 16(P-1)/P bytes an element sent per rank.
+    Only that rounding and the last rounding to f32 lose anything, so there is no residual. A NaN or
+    infinity makes the whole mean NaN.
+    Cost: 16(P-1)/P bytes an element sent per rank.
     """
 
     @takes(x="f32 n", writes="x")
@@ -53,7 +58,10 @@ def reproducible() -> Reducer:
 
 
 def _mean_on_gpu(x: Array, comm: Collectives) -> Array:
-    """Replace x by the same mean as on CPUs. The kernels derive the unit themselves, so that the host need not wait for it."""
+    """Replace x by the same mean as on CPUs.
+
+    The kernels derive the unit themselves, so that the host need not wait for it.
+    """
     xp = namespace(x)
     largest = xp.zeros(1, np.float64)
     payload_launches.raise_to_largest_magnitude(largest, x)

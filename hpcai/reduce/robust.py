@@ -1,6 +1,7 @@
 """Reducers that limit the harm of ranks with wrong arrays; RULES is the table of --robust.
 
-A rank may contribute any values, NaN too, but must follow the protocol: it clips its own array, or sorts a chunk of all arrays.
+A rank may contribute any values, NaN too, but must follow the protocol: it clips its own array, or
+sorts a chunk of all arrays.
 """
 
 from __future__ import annotations
@@ -25,15 +26,21 @@ SEGMENT = 1 << 18
 """Elements that are exchanged and sorted at a time, so that they stay in the cache."""
 
 MAX_NETWORK_ROWS = 16
-"""Up to this many ranks, a sorting network on whole rows is faster than numpy's sort of each column."""
+"""Up to this many ranks, a sorting network on whole rows is faster than numpy's sort of each
+column.
+"""
 
 
 def clip(limit: float | None = None) -> Reducer:
-    """Return a reducer that shortens each rank's array to a norm of at most `limit`, and takes the mean.
+    """Return a reducer that shortens each rank's array to a norm of at most `limit`, and takes the
+    mean.
 
-    Args:   limit: above 0; None: the median of the ranks' norms. An array that is not finite counts as 0.
-    Returns: the reducer, without a state. Its result is NaN if half of the arrays or more are not finite.
-    Cost:   an all-reduce, a short message, and two passes over the array.
+    Args:
+        limit: above 0; None: the median of the ranks' norms. An array that is not finite counts as
+            0.
+    Returns: the reducer, without a state. Its result is NaN if half of the arrays or more are not
+        finite.
+    Cost: an all-reduce, a short message, and two passes over the array.
     Source: Sun et al., arXiv:1911.07963.
 
     >>> from hpcai.comm import threads
@@ -50,11 +57,13 @@ def clip(limit: float | None = None) -> Reducer:
 
 
 def centered(limit: float | None = None) -> Reducer:
-    """Return a reducer that clips each rank's difference from the previous result, and adds the mean to that result.
+    """Return a reducer that clips each rank's difference from the previous result, and adds the
+    mean to that result.
 
-    Args:   limit: of the difference's norm, above 0; None: the median of the ranks' norms.
+    Args:
+        limit: of the difference's norm, above 0; None: the median of the ranks' norms.
     Returns: the reducer. Its state is the previous result, equal on all ranks, and 0 at first.
-    Cost:   that of `clip`, and three more passes.
+    Cost: that of `clip`, and three more passes.
     Source: Karimireddy, He & Jaggi, arXiv:2012.10333.
     """
     _require_limit(centered, limit)
@@ -95,11 +104,15 @@ def _clipped_mean_into(x: Array, comm: Collectives, limit: float | None) -> Arra
 
 
 def trimmed(f: int) -> Reducer:
-    """Return a reducer that drops the `f` smallest and the `f` largest values of each element, and takes the mean of the rest.
+    """Return a reducer that drops the `f` smallest and the `f` largest values of each element, and
+    takes the mean of the rest.
 
-    Args:   f: the number of ranks that may be wrong. With 2f ranks or fewer the result is the median. NaN counts as largest.
+    Args:
+        f: the number of ranks that may be wrong. With 2f ranks or fewer the result is the median.
+            NaN counts as largest.
     Returns: the reducer, without a state.
-    Cost:   an all-to-all and an all-gather, which send the bytes of an all-reduce. Each rank sorts its chunk of all arrays.
+    Cost: an all-to-all and an all-gather, which send the bytes of an all-reduce. Each rank sorts
+        its chunk of all arrays.
     Source: Yin et al., arXiv:1803.01498.
 
     >>> from hpcai.comm import threads
@@ -111,7 +124,10 @@ def trimmed(f: int) -> Reducer:
 
 
 def median() -> Reducer:
-    """Return a reducer that takes the median of each element over the ranks. Cost and source: as `trimmed`."""
+    """Return a reducer that takes the median of each element over the ranks.
+
+    Cost and source: as `trimmed`.
+    """
     return _by_sorting("median", 1 << 62)
 
 
@@ -124,7 +140,11 @@ def _by_sorting(name: str, f: int) -> Reducer:
         for start in range(0, x.size, length):
             segment = x[start : start + length]
             missing = -segment.size % size
-            padded = np.concatenate([segment, namespace(x).zeros(missing, x.dtype)]) if missing else segment
+            padded = (
+                np.concatenate([segment, namespace(x).zeros(missing, x.dtype)])
+                if missing
+                else segment
+            )
             rows = comm.alltoall(padded.reshape(size, -1))
             first, *others = _sorted_rows(rows)[dropped : size - dropped]
             with np.errstate(all="ignore"):
@@ -147,7 +167,8 @@ def _sorted_rows(rows: Array) -> list[Array]:
         return list(rows)
     ordered = list(rows)
     spare = np.empty_like(rows[0])
-    for i in (i for turn in range(count) for i in range(turn % 2, count - 1, 2)):  # odd-even transposition
+    # odd-even transposition
+    for i in (i for turn in range(count) for i in range(turn % 2, count - 1, 2)):
         np.fmin(ordered[i], ordered[i + 1], out=spare)
         np.maximum(ordered[i], ordered[i + 1], out=ordered[i + 1])
         ordered[i], spare = spare, ordered[i]
@@ -165,7 +186,11 @@ RULES = {
         lambda argument: centered(float(argument) if argument else None),
         source="arXiv:2012.10333",
     ),
-    "median": Choice("the median of each element over the ranks", lambda argument: median(), source="arXiv:1803.01498"),
+    "median": Choice(
+        "the median of each element over the ranks",
+        lambda argument: median(),
+        source="arXiv:1803.01498",
+    ),
     "trimmed:F": Choice(
         "the mean of each element without its F smallest and F largest values",
         lambda argument: trimmed(int(argument)),
@@ -179,24 +204,36 @@ _ARGUMENTS = {
     "clip": (_NORM, "clip, or a norm above 0 as in clip:2.5"),
     "centered": (_NORM, "centered, or a norm above 0 as in centered:2.5"),
     "median": ("", "median without an argument"),
-    "trimmed": (":[1-9][0-9]{0,8}", "the number of ranks that may be wrong, from 1, as in trimmed:2"),
+    "trimmed": (
+        ":[1-9][0-9]{0,8}",
+        "the number of ranks that may be wrong, from 1, as in trimmed:2",
+    ),
 }
 
 
 def by_name(name: str) -> Reducer:
-    """Return the reducer that a value of --robust names. Raises: UsageError, which names the choices."""
+    """Return the reducer that a value of --robust names.
+
+    Raises: UsageError, which names the choices.
+    """
     base, colon, argument = name.partition(":")
     if base not in _ARGUMENTS:
-        raise UsageError(f"--robust: expected one of {', '.join(RULES)}; got {name[:60]!r}{did_you_mean(base, list(_ARGUMENTS))}")
+        raise UsageError(
+            f"--robust: expected one of {', '.join(RULES)}; got "
+            f"{name[:60]!r}{did_you_mean(base, list(_ARGUMENTS))}"
+        )
     pattern, expected = _ARGUMENTS[base]
-    if not re.fullmatch(pattern, colon + argument) or (colon and not 0 < float(argument) < math.inf):
+    if not re.fullmatch(pattern, colon + argument) or (
+        colon and not 0 < float(argument) < math.inf
+    ):
         raise UsageError(f"--robust {base}: expected {expected}; got {name[:60]!r}")
     reducer: Reducer = (RULES.get(base) or RULES[f"{base}:F"]).make(argument)
     return reducer
 
 
 def least_ranks(name: str) -> int:
-    """Return the least number of ranks in which the right ranks are a majority, for a valid value of --robust.
+    """Return the least number of ranks in which the right ranks are a majority, for a valid value
+    of --robust.
 
     >>> least_ranks("median"), least_ranks("trimmed:2")
     (3, 5)

@@ -1,7 +1,9 @@
-"""The state of a `GradientReducer` outside of its buckets: in a checkpoint, and on its way to other ranks.
+"""The state of a `GradientReducer` outside of its buckets: in a checkpoint, and on its way to other
+ranks.
 
-A rank's residuals are *spans* of the flat gradient, each with a divisor. The mean gradient is *owed* the sum, over all ranks and
-spans, of the values divided by their divisor. That sum is the same on any ranks, so it is what a resumed run keeps.
+A rank's residuals are *spans* of the flat gradient, each with a divisor. The mean gradient is
+*owed* the sum, over all ranks and spans, of the values divided by their divisor. That sum is the
+same on any ranks, so it is what a resumed run keeps.
 """
 
 from __future__ import annotations
@@ -34,7 +36,8 @@ class SavedReducer(NamedTuple):
 
     meta: JSON, equal on all ranks. "shapes" is None if there is no state.
     shared: arrays that are equal on all ranks, such as PowerSGD's factors.
-    own: this rank's residuals: "spans", (start, stop, divisor) for each span, and their "values", one after the other.
+    own: this rank's residuals: "spans", (start, stop, divisor) for each span, and their "values",
+    one after the other.
     """
 
     meta: dict[str, Any]
@@ -55,7 +58,12 @@ def empty(ranks: int) -> SavedReducer:
     return SavedReducer({"format": FORMAT, "ranks": ranks, "shapes": None}, {}, _stored([]))
 
 
-def of_mean(mean: CompressedMean, specs: Sequence[GradientSpec], settings: dict[str, Any], comm: Communicator) -> SavedReducer:
+def of_mean(
+    mean: CompressedMean,
+    specs: Sequence[GradientSpec],
+    settings: dict[str, Any],
+    comm: Communicator,
+) -> SavedReducer:
     """Return a copy of this rank's state."""
     meta = {
         "format": FORMAT,
@@ -64,15 +72,21 @@ def of_mean(mean: CompressedMean, specs: Sequence[GradientSpec], settings: dict[
         "settings": settings,
         "counters": [reducer.counters() for reducer in mean.reducers],
     }
-    shared = {name: to_host(array).flatten() for name, array in _shared_arrays(mean.reducers).items()}
+    shared = {
+        name: to_host(array).flatten() for name, array in _shared_arrays(mean.reducers).items()
+    }
     return SavedReducer(meta, shared, _stored(_live_spans(mean, comm)))
 
 
 def read(
-    meta: Mapping[str, Any], shared: Mapping[str, Array], read_own: Callable[[int], Mapping[str, Array]], comm: Communicator
+    meta: Mapping[str, Any],
+    shared: Mapping[str, Array],
+    read_own: Callable[[int], Mapping[str, Array]],
+    comm: Communicator,
 ) -> SavedReducer:
-    """Return this rank's share of the state that any number of ranks have saved. Raises: CheckpointError.
+    """Return this rank's share of the state that any number of ranks have saved.
 
+    Raises: CheckpointError.
     Cost: reads every P-th of the old ranks' residuals, and holds one of them and their sum.
     """
     size = _checked_size(meta)
@@ -85,7 +99,9 @@ def read(
             _add(total, _checked_spans(read_own(old_rank), size))
         spans = [ResidualSpan(0, total, 1)]
     else:
-        spans = [span for old_rank in old_ranks for span in _checked_spans(read_own(old_rank), size)]
+        spans = [
+            span for old_rank in old_ranks for span in _checked_spans(read_own(old_rank), size)
+        ]
     copies = {name: np.array(array, np.float32).reshape(-1) for name, array in shared.items()}
     return SavedReducer({**meta, "ranks": comm.size}, copies, _stored(spans))
 
@@ -97,16 +113,20 @@ def require_shapes(saved: SavedReducer, specs: Sequence[GradientSpec]) -> None:
     for name in sorted(expected.keys() | got.keys()):
         if expected.get(name) != got.get(name):
             raise UsageError(
-                f"{name}: expected {expected.get(name, 'nothing')}, the shape in the reducer's restored state, "
-                f"got {got.get(name, 'nothing')}; resume with the same model, or start a new run"
+                f"{name}: expected {expected.get(name, 'nothing')}, the shape in the reducer's "
+                f"restored state, got {got.get(name, 'nothing')}; resume with the same model, or "
+                "start a new run"
             )
 
 
-def continue_from(saved: SavedReducer, mean: CompressedMean, settings: dict[str, Any], comm: Communicator) -> None:
+def continue_from(
+    saved: SavedReducer, mean: CompressedMean, settings: dict[str, Any], comm: Communicator
+) -> None:
     """Give the state to new buckets, whose slots hold this step's gradient. Collective.
 
-    If every rank has the same spans as before, it gets its residuals back. Otherwise what is owed is added to every rank's
-    gradient, and so to the mean; error feedback then leaves the new residuals where this layout needs them.
+    If every rank has the same spans as before, it gets its residuals back. Otherwise what is owed
+    is added to every rank's gradient, and so to the mean; error feedback then leaves the new
+    residuals where this layout needs them.
     """
     if saved.meta["settings"] == settings:
         for reducer, counters in zip(mean.reducers, saved.meta["counters"], strict=False):
@@ -131,7 +151,9 @@ def owed(saved: SavedReducer, size: int, comm: Communicator) -> Array:
 
 
 def _live_spans(mean: CompressedMean, comm: Communicator) -> list[ResidualSpan]:
-    """Return views of all residuals that this rank can have: its own or its chunk of its node's, and those of a chunk's owner."""
+    """Return views of all residuals that this rank can have: its own or its chunk of its node's,
+    and those of a chunk's owner.
+    """
     spans = []
     for bucket, reducer in zip(mean.buckets, mean.reducers, strict=True):
         for part in reducer.parts:
@@ -147,7 +169,11 @@ def _live_spans(mean: CompressedMean, comm: Communicator) -> list[ResidualSpan]:
 
 
 def _shared_arrays(reducers: Sequence[BucketReducer]) -> dict[str, Array]:
-    return {f"{i}.{k}": array for i, reducer in enumerate(reducers) for k, array in enumerate(reducer.shared_arrays())}
+    return {
+        f"{i}.{k}": array
+        for i, reducer in enumerate(reducers)
+        for k, array in enumerate(reducer.shared_arrays())
+    }
 
 
 def _shapes(specs: Sequence[GradientSpec]) -> dict[str, list[int]]:
@@ -155,11 +181,15 @@ def _shapes(specs: Sequence[GradientSpec]) -> dict[str, list[int]]:
 
 
 def _table(spans: Sequence[ResidualSpan]) -> Array:
-    return np.array([(span.start, span.start + span.values.size, span.divisor) for span in spans], np.int64).reshape(-1)
+    return np.array(
+        [(span.start, span.start + span.values.size, span.divisor) for span in spans], np.int64
+    ).reshape(-1)
 
 
 def _stored(spans: Sequence[ResidualSpan]) -> dict[str, Array]:
-    values = np.concatenate([np.empty(0, np.float32), *(to_host(span.values) for span in spans)], dtype=np.float32)
+    values = np.concatenate(
+        [np.empty(0, np.float32), *(to_host(span.values) for span in spans)], dtype=np.float32
+    )
     return {"spans": _table(spans), "values": values}
 
 
@@ -179,7 +209,10 @@ def _checked_size(meta: Mapping[str, Any]) -> int:
     """Return the length of the flat gradient that `meta` describes. Raises: CheckpointError."""
     try:
         if meta["format"] != FORMAT:
-            raise CheckpointError(f"expected a reducer's state of format {FORMAT}, got {meta['format']!r}; use a newer hpcai")
+            raise CheckpointError(
+                f"expected a reducer's state of format {FORMAT}, got {meta['format']!r}; use a "
+                "newer hpcai"
+            )
         if type(meta["ranks"]) is not int or meta["ranks"] < 1:
             raise ValueError("no number of ranks")
         if meta["shapes"] is None:
@@ -190,11 +223,16 @@ def _checked_size(meta: Mapping[str, Any]) -> int:
             raise ValueError("an impossible shape")
         return arena.layout(meta["shapes"]).size
     except (AttributeError, KeyError, TypeError, ValueError) as error:
-        raise CheckpointError(f"expected the state of a GradientReducer, got a damaged one: {one_line(error)}") from None
+        raise CheckpointError(
+            f"expected the state of a GradientReducer, got a damaged one: {one_line(error)}"
+        ) from None
 
 
 def _checked_spans(own: Mapping[str, Array], size: int) -> Iterator[ResidualSpan]:
-    """Return the spans of one rank. Raises: CheckpointError unless they fit a flat gradient of this size."""
+    """Return the spans of one rank.
+
+    Raises: CheckpointError unless they fit a flat gradient of this size.
+    """
     table = np.asarray(own.get("spans", [0]), np.int64)
     values = np.asarray(own.get("values", []), np.float32).reshape(-1)
     if table.size % 3 == 0:
@@ -203,5 +241,6 @@ def _checked_spans(own: Mapping[str, Array], size: int) -> Iterator[ResidualSpan
         if are_inside and (stops - starts).sum() == values.size:
             return _spans({"spans": table, "values": values})
     raise CheckpointError(
-        f"expected a reducer's residuals within {counted(size, 'element')}, got damaged ones; use an older checkpoint"
+        f"expected a reducer's residuals within {counted(size, 'element')}, got damaged ones; use "
+        "an older checkpoint"
     )

@@ -1,8 +1,10 @@
-"""Checks for silent corruption: ranks compare digests of arrays that must have the same bits, and name the rank that differs.
+"""Checks for silent corruption: ranks compare digests of arrays that must have the same bits, and
+name the rank that differs.
 
-`require_equal` compares copies, `replay` repeats a computation on a neighbor, and `Verified` checks the payloads and sums of
-collectives. A repetition runs on another rank, since a broken core repeats its own error. Sources: Hochschild et al., "Cores that
-don't count", HotOS 2021; Dixit et al., arXiv:2102.11245.
+`require_equal` compares copies, `replay` repeats a computation on a neighbor, and `Verified` checks
+the payloads and sums of collectives. A repetition runs on another rank, since a broken core repeats
+its own error.
+Sources: Hochschild et al., "Cores that don't count", HotOS 2021; Dixit et al., arXiv:2102.11245.
 """
 
 from __future__ import annotations
@@ -28,10 +30,14 @@ from hpcai.core.xp import Array, copy_into, namespace, to_host
 from hpcai.errors import RankMismatch, SilentCorruption
 
 FURTHER_SHIFTS = (2, 0, 1)
-"""If two results differ, the next rank computes the part too, and then the first two ranks compute it again."""
+"""If two results differ, the next rank computes the part too, and then the first two ranks compute
+it again.
+"""
 
 SEGMENT_BYTES = 1 << 20
-"""`Verified.allreduce` reduces this many bytes at a time, so that its copies stay small and in the cache."""
+"""`Verified.allreduce` reduces this many bytes at a time, so that its copies stay small and in the
+cache.
+"""
 
 _FOLDS: dict[str, np.ufunc] = {"sum": np.add, "mean": np.add, "max": np.maximum, "min": np.minimum}
 
@@ -39,8 +45,9 @@ _FOLDS: dict[str, np.ufunc] = {"sum": np.add, "mean": np.add, "max": np.maximum,
 class Fault(NamedTuple):
     """A difference between bits that must be equal.
 
-    problem: in words. ranks: the ranks at fault, numbered as in the job. certain: if False, only some of these ranks are at
-    fault. random: whether a computation gave another result each time, on every rank.
+    problem: in words. ranks: the ranks at fault, numbered as in the job. certain: if False, only
+    some of these ranks are at fault. random: whether a computation gave another result each time,
+    on every rank.
     """
 
     problem: str
@@ -55,12 +62,17 @@ def digest(array: Any) -> str:
 
 
 def require_equal(comm: Communicator, arrays: Mapping[str, Array]) -> None:
-    """Check that all ranks have the same bits in these arrays, such as parameters and optimizer state. Collective.
+    """Check that all ranks have the same bits in these arrays, such as parameters and optimizer
+    state.
 
-    Args:   comm: the ranks.
-            arrays: by their names in messages.
-    Raises: SilentCorruption, on all ranks, which names the ranks that differ from the majority; without a majority, all ranks.
-    Cost:   one pass over the arrays, and a short message.
+    Collective.
+
+    Args:
+        comm: the ranks.
+        arrays: by their names in messages.
+    Raises: SilentCorruption, on all ranks, which names the ranks that differ from the majority;
+        without a majority, all ranks.
+    Cost: one pass over the arrays, and a short message.
 
     >>> from hpcai.comm import threads
     >>> threads.run(3, lambda comm: require_equal(comm, {"w": np.float32([comm.rank == 1])}))
@@ -74,13 +86,16 @@ def require_equal(comm: Communicator, arrays: Mapping[str, Array]) -> None:
 def replay(comm: Communicator, compute: Callable[[int], Mapping[str, Any]]) -> Mapping[str, Any]:
     """Return `compute(comm.rank)`, after the next rank has computed the same bits. Collective.
 
-    Args:   comm: the ranks, which need the same kind of processor and the same number of threads.
-            compute: takes the number of a rank, and returns that rank's results by name, such as the gradients of its samples.
-                The result must depend on nothing else, so seed random numbers by step and rank. This rank's own results are
-                computed last, so all calls may write into the same arrays.
+    Args:
+        comm: the ranks, which need the same kind of processor and the same number of threads.
+        compute: takes the number of a rank, and returns that rank's results by name, such as the
+            gradients of its samples. The result must depend on nothing else, so seed random numbers
+            by step and rank. This rank's own results are computed last, so all calls may write into
+            the same arrays.
     Returns: this rank's results.
     Raises: SilentCorruption, on all ranks. A third rank decides which of two ranks is wrong.
-    Cost:   a second call of `compute`, and a pass over both results; after a difference, three more calls.
+    Cost: a second call of `compute`, and a pass over both results; after a difference, three more
+        calls.
 
     >>> from hpcai.comm import threads
     >>> threads.run(2, lambda comm: replay(comm, lambda rank: {"square": (rank + 2) ** 2}))
@@ -92,22 +107,35 @@ def replay(comm: Communicator, compute: Callable[[int], Mapping[str, Any]]) -> M
 
     replayed = digest_at(1)
     results = compute(comm.rank)
-    if fault := cross_check(comm, tuple(_digests(results, "replay").items()), replayed, digest_at, "a result"):
+    if fault := cross_check(
+        comm, tuple(_digests(results, "replay").items()), replayed, digest_at, "a result"
+    ):
         raise as_error(comm, fault)
     return results
 
 
 def _digests(arrays: Mapping[str, Any], caller: str) -> dict[str, Hashable]:
     if not isinstance(arrays, Mapping):
-        raise TypeError(f"{caller} expected arrays by name, such as a dict, got {type(arrays).__name__}")
-    plain = {name: array if hasattr(array, "__cuda_array_interface__") else np.asarray(array) for name, array in arrays.items()}
+        raise TypeError(
+            f"{caller} expected arrays by name, such as a dict, got {type(arrays).__name__}"
+        )
+    plain = {
+        name: array if hasattr(array, "__cuda_array_interface__") else np.asarray(array)
+        for name, array in arrays.items()
+    }
     if objects := [name for name, array in plain.items() if array.dtype.hasobject]:
-        raise TypeError(f"{caller} expected arrays of numbers, got Python objects in {objects[0]!r}")
+        raise TypeError(
+            f"{caller} expected arrays of numbers, got Python objects in {objects[0]!r}"
+        )
     return {name: digest(array) for name, array in plain.items()}
 
 
 def outvoted(comm: Communicator, values: Mapping[str, Hashable]) -> Fault | None:
-    """Return the ranks whose values differ from the majority's; None if all ranks have the same values. Collective."""
+    """Return the ranks whose values differ from the majority's; None if all ranks have the same
+    values.
+
+    Collective.
+    """
     if all_true(comm, comm.broadcast_object(dict(values)) == dict(values)):
         return None
     gathered = comm.allgather_object(dict(values))
@@ -119,7 +147,9 @@ def outvoted(comm: Communicator, values: Mapping[str, Hashable]) -> Fault | None
     winner, votes = Counter(ballots).most_common(1)[0]
     certain = 2 * votes > comm.size
     ranks = [rank for rank, ballot in enumerate(ballots) if ballot != winner or not certain]
-    return Fault(f"the copies of {', '.join(map(str, differing[:3]))} differ", _in_job(comm, ranks), certain)
+    return Fault(
+        f"the copies of {', '.join(map(str, differing[:3]))} differ", _in_job(comm, ranks), certain
+    )
 
 
 def cross_check(
@@ -131,11 +161,14 @@ def cross_check(
     members: Sequence[int] = (),
     world: Communicator | None = None,
 ) -> Fault | None:
-    """Compare each member's result with the next member's replay. Return None if all are equal. Collective over `world`.
+    """Compare each member's result with the next member's replay.
 
-    own, replayed: the digests of this rank's part and of the previous member's. digest_at(shift): computes the part of the member
-    `shift` places before this rank, and returns its digest; all ranks of `world` call it together. result: the name of a result
-    in messages. members: the ranks that take part; default: all. world: all ranks that `digest_at` communicates with.
+    Return None if all are equal. Collective over `world`.
+
+    own, replayed: the digests of this rank's part and of the previous member's. digest_at(shift):
+    computes the part of the member `shift` places before this rank, and returns its digest; all
+    ranks of `world` call it together. result: the name of a result in messages. members: the ranks
+    that take part; default: all. world: all ranks that `digest_at` communicates with.
     """
     members = members or range(comm.size)
 
@@ -172,16 +205,23 @@ def cross_check(
     return Fault(problem, _in_job(comm, wrong | suspects), not suspects, random)
 
 
-def _cancel_out(comm: Communicator, members: Sequence[int], own: Hashable, replayed: Hashable) -> bool:
-    """Return whether every member's result has the same text as its replay, without gathering them. Collective.
+def _cancel_out(
+    comm: Communicator, members: Sequence[int], own: Hashable, replayed: Hashable
+) -> bool:
+    """Return whether every member's result has the same text as its replay, without gathering them.
 
-    A result and its replay are hashed with the number of their part, so equal pairs vanish from the XOR over all members.
+    Collective.
+
+    A result and its replay are hashed with the number of their part, so equal pairs vanish from the
+    XOR over all members.
     """
     mark = 0
     if comm.rank in members:
         place = members.index(comm.rank)
         for part, value in ((place, own), ((place - 1) % len(members), replayed)):
-            mark ^= int.from_bytes(hashlib.blake2b(repr((part, value)).encode(), digest_size=16).digest(), "little")
+            mark ^= int.from_bytes(
+                hashlib.blake2b(repr((part, value)).encode(), digest_size=16).digest(), "little"
+            )
     return comm.allreduce_object(mark, operator.xor) == 0
 
 
@@ -190,7 +230,9 @@ def merged(comm: Communicator, fault: Fault | None) -> Fault | None:
     faults = list(filter(None, distinct(comm, fault)))
     if len(faults) < 2:
         return next(iter(faults), None)
-    return faults[0]._replace(ranks=tuple(sorted({rank for fault in faults for rank in fault.ranks})), certain=False)
+    return faults[0]._replace(
+        ranks=tuple(sorted({rank for fault in faults for rank in fault.ranks})), certain=False
+    )
 
 
 def _in_job(comm: Communicator, ranks: Iterable[int]) -> tuple[int, ...]:
@@ -198,7 +240,11 @@ def _in_job(comm: Communicator, ranks: Iterable[int]) -> tuple[int, ...]:
 
 
 def as_error(comm: Communicator, fault: Fault) -> SilentCorruption:
-    """Return the error for a fault that all ranks of `comm` know, with the hosts of the ranks at fault. Collective."""
+    """Return the error for a fault that all ranks of `comm` know, with the hosts of the ranks at
+    fault.
+
+    Collective.
+    """
     cores = os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else set()
     own_rank = comm.transport.ranks[comm.rank]
     own_place = {own_rank: (socket.gethostname(), cores)} if own_rank in fault.ranks else {}
@@ -206,20 +252,27 @@ def as_error(comm: Communicator, fault: Fault) -> SilentCorruption:
     hosts = tuple(dict.fromkeys(places[rank][0] for rank in fault.ranks))
     cores = places[fault.ranks[0]][1]
     core = f", core {min(cores)}" if len(fault.ranks) == len(cores) == 1 else ""
-    place = f"host{'s' * (len(hosts) > 1)} {', '.join(hosts[:8])}{' and more' * (len(hosts) > 8)}{core}"
+    place = (
+        f"host{'s' * (len(hosts) > 1)} {', '.join(hosts[:8])}{' and more' * (len(hosts) > 8)}{core}"
+    )
     who = f"{'' if fault.certain or len(fault.ranks) == 1 else 'one of '}{name_ranks(list(fault.ranks))}"
-    return SilentCorruption(f"silent corruption on {who} ({place}): {fault.problem}", fault.ranks, hosts, fault.certain)
+    return SilentCorruption(
+        f"silent corruption on {who} ({place}): {fault.problem}", fault.ranks, hosts, fault.certain
+    )
 
 
 class Verified:
     """The collectives of a communicator, with checks. Reducers take it in place of a communicator.
 
-    The receiver of each payload compares it with the sender's digest, and two ranks compute each part of a sum. For a reducer
-    that compresses by node, that holds for the sums and copies on each node, and for the payloads between nodes.
+    The receiver of each payload compares it with the sender's digest, and two ranks compute each
+    part of a sum. For a reducer that compresses by node, that holds for the sums and copies on each
+    node, and for the payloads between nodes.
 
-    Args:   comm: the ranks.
-    Raises: SilentCorruption, on all ranks, from each collective. A damaged payload names both its sender and its receiver.
-    Cost:   `allreduce` sends 1.5 times the bytes of a ring, and makes several passes over them.
+    Args:
+        comm: the ranks.
+    Raises: SilentCorruption, on all ranks, from each collective. A damaged payload names both its
+        sender and its receiver.
+    Cost: `allreduce` sends 1.5 times the bytes of a ring, and makes several passes over them.
 
     >>> from hpcai.comm import threads
     >>> threads.run(2, lambda comm: Verified(comm).allreduce(np.float32([1, comm.rank])).tolist())
@@ -234,7 +287,10 @@ class Verified:
         self.fault: Fault | None = None
 
     def levels(self) -> Levels | None:
-        """Return this rank's node and rail with the same checks; None if there is only one level. Collective at first."""
+        """Return this rank's node and rail with the same checks; None if there is only one level.
+
+        Collective at first.
+        """
         levels = self.comm.levels()
         if levels is None:
             return None
@@ -251,7 +307,9 @@ class Verified:
         return levels._replace(node=node, rail=rail, phase=phase)
 
     def allreduce(self, x: Array, op: str = "sum", *, algorithm: str = "auto") -> Array:
-        """Reduce a C-contiguous array in place, in the order of the ranks, and return it. Collective.
+        """Reduce a C-contiguous array in place, in the order of the ranks, and return it.
+
+        Collective.
 
         op: "sum", "mean" (of floating-point numbers), "max" or "min". algorithm: is ignored.
         A cupy array is reduced in a copy in host memory, where the digests are computed.
@@ -262,9 +320,15 @@ class Verified:
         if not isinstance(x, np.ndarray) or not x.flags.c_contiguous or not x.flags.writeable:
             raise ValueError("Verified.allreduce expected a writeable, C-contiguous numpy array")
         if op not in _FOLDS or (op == "mean" and x.dtype.kind in "biu"):
-            raise ValueError(f"Verified.allreduce expected sum, max, min, or the mean of floats; got {op!r} of {x.dtype}")
+            raise ValueError(
+                f"Verified.allreduce expected sum, max, min, or the mean of floats; got {op!r} of "
+                f"{x.dtype}"
+            )
         if len(calls := sorted(distinct(self.comm, f"{op} of {x.size} {x.dtype}"))) > 1:
-            raise RankMismatch(f"Verified.allreduce expected the same call on all ranks, got {calls[0]} and {calls[1]}")
+            raise RankMismatch(
+                f"Verified.allreduce expected the same call on all ranks, got {calls[0]} and "
+                f"{calls[1]}"
+            )
         flat = x.reshape(-1)
         length = max(SEGMENT_BYTES // x.itemsize, 1024 * self.size)
         for start in range(0, flat.size, length):
@@ -292,7 +356,9 @@ class Verified:
         replayed = digest(fold(1))
         folded = fold(0)
         own = digest(folded)
-        if fault := cross_check(self.comm, own, replayed, lambda shift: digest(fold(shift)), "a sum"):
+        if fault := cross_check(
+            self.comm, own, replayed, lambda shift: digest(fold(shift)), "a sum"
+        ):
             self._fail(fault)
         rows[self.rank] = folded
         self._gather(rows, own)
@@ -324,7 +390,9 @@ class Verified:
         """Run `allgather` on several arrays in turn."""
         return pipelined.allgather_in_turn(self, arrays)
 
-    def exchange_each(self, arrays: Iterable[Array], own: Callable[[Array], Array]) -> Iterator[Array]:
+    def exchange_each(
+        self, arrays: Iterable[Array], own: Callable[[Array], Array]
+    ) -> Iterator[Array]:
         """Run `alltoall`, `own` and `allgather` on several arrays in turn."""
         return pipelined.exchange_in_turn(self, arrays, own)
 
@@ -338,12 +406,18 @@ class Verified:
         self._require_intact(chunks, self.comm.allgather(_as_rows([own] * self.size)))
 
     def _require_intact(self, payloads: list[Array], expected: Array) -> None:
-        """Raise SilentCorruption unless on all ranks the payloads, one from each rank, have the expected digests."""
+        """Raise SilentCorruption unless on all ranks the payloads, one from each rank, have the
+        expected digests.
+        """
         damaged = (_as_rows([digest(payload) for payload in payloads]) != expected).any(1)
         if not self.comm.allreduce(np.array([damaged.any()]), "max")[0]:
             return
         senders = self.comm.allgather_object(np.flatnonzero(damaged).tolist())
-        links = [(sender, receiver) for receiver, of_receiver in enumerate(senders) for sender in of_receiver]
+        links = [
+            (sender, receiver)
+            for receiver, of_receiver in enumerate(senders)
+            for sender in of_receiver
+        ]
         common = set.intersection(*map(set, links))  # a rank that is an end of all damaged payloads
         sender, receiver = (self.comm.transport.ranks[rank] for rank in links[0])
         more = f", and {len(links) - 1} more" * (len(links) > 1)
@@ -357,8 +431,12 @@ class Verified:
 
 
 def _fold_rows(rows: Array, op: str) -> Array:
-    """Return the fold of the rows, from the first to the last. 16-bit floats are summed in f32 and rounded once."""
-    total = rows[0].astype(np.float32 if rows.itemsize == 2 and rows.dtype.kind not in "iu" else rows.dtype)
+    """Return the fold of the rows, from the first to the last. 16-bit floats are summed in f32 and
+    rounded once.
+    """
+    total = rows[0].astype(
+        np.float32 if rows.itemsize == 2 and rows.dtype.kind not in "iu" else rows.dtype
+    )
     with np.errstate(all="ignore"):
         for row in rows[1:]:
             _FOLDS[op](total, row.astype(total.dtype, copy=False), out=total)

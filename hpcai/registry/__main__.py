@@ -26,12 +26,16 @@ PROGRAM = "hpcai.registry"
 
 
 def _verify(comm: Communicator, args: argparse.Namespace) -> str:
-    version, opened = verified(Registry(args.folder, args.identity), args.version, args.public_key, comm)
+    version, opened = verified(
+        Registry(args.folder, args.identity), args.version, args.public_key, comm
+    )
     return f"{version} is what was {'signed' if args.public_key else 'registered'}: {opened.path}"
 
 
 def _reproduce(comm: Communicator, args: argparse.Namespace) -> str:
-    reproduced = reproduce(Registry(args.folder, args.identity), args.version, comm, args.run_dir, args.others)
+    reproduced = reproduce(
+        Registry(args.folder, args.identity), args.version, comm, args.run_dir, args.others
+    )
     return comm.on_root(lambda: require_same(reproduced))
 
 
@@ -49,8 +53,16 @@ COLLECTIVE_COMMANDS = {
         "train a version again from its card, and compare the parameters",
         {
             "version": {"help": VERSION_HELP},
-            "others": {"nargs": "*", "metavar": "NAME=VALUE", "help": "options that override the card's"},
-            "--run-dir": {"default": "", "type": str, "help": "the folder of the new run (runs/NAME-NUMBER-again)"},
+            "others": {
+                "nargs": "*",
+                "metavar": "NAME=VALUE",
+                "help": "options that override the card's",
+            },
+            "--run-dir": {
+                "default": "",
+                "type": str,
+                "help": "the folder of the new run (runs/NAME-NUMBER-again)",
+            },
         },
     ),
 }
@@ -58,13 +70,19 @@ COLLECTIVE_COMMANDS = {
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command with these arguments (default: those of the command line); return the exit code."""
+    """Run the command with these arguments (default: those of the command line); return the exit
+    code.
+    """
     argv = sys.argv[1:] if arguments is None else arguments
     try:
         args = parser(ROOT_COMMANDS | COLLECTIVE_COMMANDS, __doc__).parse_args(argv)
         if args.command in ROOT_COMMANDS:
             if launch().rank == 0:
-                print(ROOT_COMMANDS[args.command].run(Registry(args.folder or ".", args.identity), args))
+                print(
+                    ROOT_COMMANDS[args.command].run(
+                        Registry(args.folder or ".", args.identity), args
+                    )
+                )
             return 0
         comm = job.init()
     except (HpcaiError, OSError, MemoryError) as error:

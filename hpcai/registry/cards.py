@@ -1,4 +1,6 @@
-"""Model cards, which describe a version and its training: as JSON that follows card.schema.json, and as Markdown for people."""
+"""Model cards, which describe a version and its training: as JSON that follows card.schema.json,
+and as Markdown for people.
+"""
 
 from __future__ import annotations
 
@@ -17,19 +19,26 @@ from hpcai.registry.state import Version
 FILE = "card.json"
 
 _MARKDOWN = re.compile(r"[\\`*|~]|(?<![^\W_])_|_(?![^\W_])|\](?=\()")
-"""Characters to escape in a Markdown cell: underscores not between letters, a bracket before a URL, and the rest anywhere."""
+"""Characters to escape in a Markdown cell: underscores not between letters, a bracket before a URL,
+and the rest anywhere.
+"""
 
 
 def card(name: str, step: int, meta: dict[str, Any], metrics: dict[str, Any]) -> bytes:
     """Return the bytes of card.json for a checkpoint's step and metadata, and evaluation metrics."""
     record = RunMetadata.parse(meta)
     identity = dict(meta["identity"])
-    shapes = [parameter[1] for parameter in (*identity.pop("parameters"), *(meta.get("levels") or []))]
+    shapes = [
+        parameter[1] for parameter in (*identity.pop("parameters"), *(meta.get("levels") or []))
+    ]
     return json.dumps(
         {
             "format": history.FORMAT,
             "name": name,
-            "model": {"parameters": sum(math.prod(shape) for shape in shapes), "identity": identity},
+            "model": {
+                "parameters": sum(math.prod(shape) for shape in shapes),
+                "identity": identity,
+            },
             "step": step,
             "figures": metrics,
             "data": record.data,
@@ -48,7 +57,9 @@ def card(name: str, step: int, meta: dict[str, Any], metrics: dict[str, Any]) ->
 
 def schema() -> dict[str, Any]:
     """Return the published JSON Schema of cards."""
-    card_schema: dict[str, Any] = json.loads(Path(__file__).with_name("card.schema.json").read_bytes())
+    card_schema: dict[str, Any] = json.loads(
+        Path(__file__).with_name("card.schema.json").read_bytes()
+    )
     return card_schema
 
 
@@ -66,26 +77,49 @@ def markdown(version: Version, card: dict[str, Any]) -> str:
             "signed by": version.signed or "nobody",
             "gates passed": ", ".join(version.passed) or "none",
         },
-        "Model": {"kind": card["model"]["identity"]["model"], "parameters": f"{card['model']['parameters']:,}"},
-        "Figures": {name.replace("_", " "): f"{value:.6g}" for name, value in card["figures"].items()},
+        "Model": {
+            "kind": card["model"]["identity"]["model"],
+            "parameters": f"{card['model']['parameters']:,}",
+        },
+        "Figures": {
+            name.replace("_", " "): f"{value:.6g}" for name, value in card["figures"].items()
+        },
         "Training": {
             "steps": f"{card['step']:,}",
-            "ranks": f"{card['ranks']} ({', '.join(f'{axis}={count}' for axis, count in card['mesh'].items())})",
+            "ranks": (
+                f"{card['ranks']} "
+                f"({', '.join(f'{axis}={count}' for axis, count in card['mesh'].items())})"
+            ),
             "login": card["by"] or "unknown",
             "machine": (card["machine"] or {}).get("host", "unknown"),
             "code": f"{code['commit']}{changed}" if code else "unknown",
-            "versions": ", ".join(f"{name} {number}" for name, number in versions.items() if name != "kernels") or "unknown",
+            "versions": ", ".join(
+                f"{name} {number}" for name, number in versions.items() if name != "kernels"
+            )
+            or "unknown",
         },
         "Data": {name: _json_text(value) for name, value in (card["data"] or {}).items()},
-        "Made from": {parent["relation"]: f"{parent['path']} ({parent['digest']})" for parent in card["parents"]},
+        "Made from": {
+            parent["relation"]: f"{parent['path']} ({parent['digest']})"
+            for parent in card["parents"]
+        },
         "Options": {name: _json_text(value) for name, value in options.items() if _is_set(value)},
     }
-    return "\n".join([f"# {version}", *(_table(title, rows) for title, rows in sections.items() if rows)])
+    return "\n".join(
+        [f"# {version}", *(_table(title, rows) for title, rows in sections.items() if rows)]
+    )
 
 
 def _table(title: str, rows: dict[str, str]) -> str:
     head = f"\n## {title}\n" if title else ""
-    return "\n".join([head, "| | |", "|---|---|", *(f"| {_cell(name)} | {_cell(value)} |" for name, value in rows.items())])
+    return "\n".join(
+        [
+            head,
+            "| | |",
+            "|---|---|",
+            *(f"| {_cell(name)} | {_cell(value)} |" for name, value in rows.items()),
+        ]
+    )
 
 
 def _cell(text: str) -> str:

@@ -1,12 +1,16 @@
-"""Operations that change a registry. Each operation checks the whole history and then appends one entry.
+"""Operations that change a registry.
 
-A version's folder has a name that is never reused. The folder is complete and durable before its `register` entry is written, and
-no reader opens it earlier. A killed writer leaves a folder that the history does not list, and `collect` deletes such folders.
-But an unlisted folder may also belong to a running writer. So `collect` first appends an entry that gives the folder up, and only
+Each operation checks the whole history and then appends one entry.
+
+A version's folder has a name that is never reused. The folder is complete and durable before its
+`register` entry is written, and no reader opens it earlier. A killed writer leaves a folder that
+the history does not list, and `collect` deletes such folders. But an unlisted folder may also
+belong to a running writer. So `collect` first appends an entry that gives the folder up, and only
 then deletes it. The running writer reads that entry before it appends its own, and starts again.
 
-A history that has lost its end does not list the newest versions either. So a writer marks its folder as pending until the entry
-is written, and `collect` refuses to run while a complete folder is neither listed nor pending.
+A history that has lost its end does not list the newest versions either. So a writer marks its
+folder as pending until the entry is written, and `collect` refuses to run while a complete folder
+is neither listed nor pending.
 """
 
 from __future__ import annotations
@@ -30,29 +34,42 @@ from hpcai.registry.state import GATES, STAGES, RegisteredModel, State, Version
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,79}")
 
 IN_USE_S = 86400.0
-"""`collect` assumes that a folder is still being written for this many seconds after its last change."""
+"""`collect` assumes that a folder is still being written for this many seconds after its last
+change.
+"""
 
 HOW_TO_PASS = {
-    "evaluation": "train it further, which evaluates it, or give a report: attest NAME/VERSION evaluation REPORT",
+    "evaluation": (
+        "train it further, which evaluates it, or give a report: attest NAME/VERSION evaluation "
+        "REPORT"
+    ),
     "signature": "register it with --key",
     "export": "compare an export with it, and give the report: attest NAME/VERSION export REPORT",
 }
 """Advice on how to pass each gate."""
 
 
-def register(registry: Registry, name: str, checkpoint: str, key: str = "", number: int | None = None) -> Version:
+def register(
+    registry: Registry, name: str, checkpoint: str, key: str = "", number: int | None = None
+) -> Version:
     """Copy a checkpoint into the registry, as the next version of a name.
 
-    Args:   name: letters, digits, dots, dashes and underscores.
-            checkpoint: a run's folder, a folder of checkpoints, or one checkpoint; or a URL of these.
-            key: a file with the private key that signs the version; "": it is not signed.
-            number: the version's number, which must be the next free number; None: the next free number.
+    Args:
+        name: letters, digits, dots, dashes and underscores.
+        checkpoint: a run's folder, a folder of checkpoints, or one checkpoint; or a URL of these.
+        key: a file with the private key that signs the version; "": it is not signed.
+        number: the version's number, which must be the next free number; None: the next free
+            number.
     Returns: the version, a candidate.
     Raises: UsageError, CheckpointError, OSError; the registry is then unchanged.
-    Cost:   reads and writes the checkpoint once. Files that the registry already has are hard-linked and take no more space.
+    Cost: reads and writes the checkpoint once. Files that the registry already has are hard-linked
+        and take no more space.
     """
     if not NAME.fullmatch(name):
-        raise UsageError(f"a model's name has letters, digits, dots, dashes and underscores, 80 at most; got {name[:99]!r}")
+        raise UsageError(
+            "a model's name has letters, digits, dots, dashes and underscores, 80 at most; got "
+            f"{name[:99]!r}"
+        )
     registry.authorize("register", name)
     _next_number(registry.state, name, number)
     if key:
@@ -63,7 +80,9 @@ def register(registry: Registry, name: str, checkpoint: str, key: str = "", numb
     return version
 
 
-def _try_register(registry: Registry, name: str, checkpoint: str, key: str, number: int | None) -> Version | None:
+def _try_register(
+    registry: Registry, name: str, checkpoint: str, key: str, number: int | None
+) -> Version | None:
     """Register a version. Return None if `collect` gave its folder up meanwhile."""
     folder = history.unique_name()
     fields = dict[str, Any]()
@@ -72,7 +91,12 @@ def _try_register(registry: Registry, name: str, checkpoint: str, key: str, numb
     def decide(state: State) -> dict[str, Any]:
         if folder in state.given_up:
             raise UsageError("the folder of the new version was given up")
-        return {"action": "register", "name": name, "version": _next_number(state, name, number), "folder": folder} | fields
+        return {
+            "action": "register",
+            "name": name,
+            "version": _next_number(state, name, number),
+            "folder": folder,
+        } | fields
 
     try:
         path.mkdir()
@@ -104,20 +128,31 @@ def _version_in(registry: Registry, folder: str) -> Version | None:
 
 
 def _next_number(state: State, name: str, requested: int | None) -> int:
-    """Return the number of a model's next version. Raises: UsageError if `requested` is a different number."""
+    """Return the number of a model's next version.
+
+    Raises: UsageError if `requested` is a different number.
+    """
     number = len(state.models[name].versions) + 1 if name in state.models else 1
     if requested not in (None, number):
-        problem = "exists already" if requested is not None and 0 < requested < number else "would leave a gap"
+        problem = (
+            "exists already"
+            if requested is not None and 0 < requested < number
+            else "would leave a gap"
+        )
         raise UsageError(f"{name}/{requested} {problem}: the next version is {name}/{number}")
     return number
 
 
 def promote(registry: Registry, wanted: str, stage: str) -> Version:
-    """Move a version to a stage. In staging and production the version that held the stage is archived.
+    """Move a version to a stage.
 
-    Args:   wanted: NAME/NUMBER, NAME@STAGE, or NAME for the newest version.
+    In staging and production the version that held the stage is archived.
+
+    Args:
+        wanted: NAME/NUMBER, NAME@STAGE, or NAME for the newest version.
     Returns: the version.
-    Raises: UsageError if there is no such version, or it has not passed the gates that the stage requires.
+    Raises: UsageError if there is no such version, or it has not passed the gates that the stage
+        requires.
     """
     _require_one_of("stage", stage, STAGES)
     registry.authorize("promote", wanted)
@@ -126,17 +161,26 @@ def promote(registry: Registry, wanted: str, stage: str) -> Version:
         version = require_present(state.find(wanted))
         if version.stage == stage:
             raise UsageError(f"{version} is in {stage} already")
-        if missing := [gate for gate in state.required.get(stage, ()) if gate not in version.passed]:
+        if missing := [
+            gate for gate in state.required.get(stage, ()) if gate not in version.passed
+        ]:
             raise UsageError(
-                f"{version} cannot go to {stage}, as it has not passed {' and '.join(missing)}; {HOW_TO_PASS[missing[0]]}"
+                f"{version} cannot go to {stage}, as it has not passed {' and '.join(missing)}; "
+                f"{HOW_TO_PASS[missing[0]]}"
             )
-        return {"action": "promote", "name": version.name, "version": version.number, "stage": stage}
+        return {
+            "action": "promote",
+            "name": version.name,
+            "version": version.number,
+            "stage": stage,
+        }
 
     return _commit(registry, decide)
 
 
 def rollback(registry: Registry, name: str) -> Version:
-    """Put the previous production version of a model back into production, and archive the present version.
+    """Put the previous production version of a model back into production, and archive the present
+    version.
 
     Returns: the version that is in production now.
     Raises: UsageError if there is no previous version.
@@ -154,7 +198,9 @@ def rollback(registry: Registry, name: str) -> Version:
 def attest(registry: Registry, wanted: str, gate: str, report: str) -> Version:
     """Record that a version has passed a gate.
 
-    Args:   wanted: as for `promote`. gate: evaluation or export. report: a file as evidence; the history keeps its SHA-256.
+    Args:
+        wanted: as for `promote`. gate: evaluation or export. report: a file as evidence; the
+            history keeps its SHA-256.
     Returns: the version.
     Raises: UsageError, OSError.
     """
@@ -165,19 +211,29 @@ def attest(registry: Registry, wanted: str, gate: str, report: str) -> Version:
     if Path(report).exists() and not Path(report).is_file():
         raise UsageError(f"the report {report} is no file")
     try:
-        evidence = {"report": str(Path(report).absolute()), "sha256": pieces.digest(Path(report).read_bytes())}
+        evidence = {
+            "report": str(Path(report).absolute()),
+            "sha256": pieces.digest(Path(report).read_bytes()),
+        }
     except OSError as error:
         raise UsageError(f"the report {report} cannot be read: {error.strerror or error}") from None
 
     def decide(state: State) -> dict[str, Any]:
         version = require_present(state.find(wanted))
-        return {"action": "pass", "name": version.name, "version": version.number, "gate": gate} | evidence
+        return {
+            "action": "pass",
+            "name": version.name,
+            "version": version.number,
+            "gate": gate,
+        } | evidence
 
     return _commit(registry, decide)
 
 
 def require(registry: Registry, stage: str, gates: Sequence[str]) -> None:
-    """Set the gates that a version must pass to enter a stage. Versions that are already in the stage stay.
+    """Set the gates that a version must pass to enter a stage.
+
+    Versions that are already in the stage stay.
 
     Raises: UsageError.
     """
@@ -190,14 +246,19 @@ def require(registry: Registry, stage: str, gates: Sequence[str]) -> None:
 
 
 def set_policy(registry: Registry, path: str) -> None:
-    """Make the policy in a JSON file the registry's policy. Later changes of the file have no effect until the next call.
+    """Make the policy in a JSON file the registry's policy.
 
-    Raises: UsageError, also for a policy without an admin; AccessDenied unless the user is an admin of the present policy, or
-            of the new policy if that is the first.
+    Later changes of the file have no effect until the next call.
+
+    Raises: UsageError, also for a policy without an admin; AccessDenied unless the user is an admin
+        of the present policy, or of the new policy if that is the first.
     """
     rules = policy.read(path)
     if not any(rules.allows(name, "policy") and user["keys"] for name, user in rules.users.items()):
-        raise UsageError(f"expected an admin with a key in the policy {path}, got none: nobody could change it again")
+        raise UsageError(
+            f"expected an admin with a key in the policy {path}, got none: nobody could change it "
+            "again"
+        )
     registry.authorize("policy", path)
     registry.begin()
     registry.commit(lambda state: {"action": "policy", "users": rules.users})
@@ -206,28 +267,44 @@ def set_policy(registry: Registry, path: str) -> None:
 def collect(registry: Registry, keep: int | None = None, in_use_s: float = IN_USE_S) -> list[str]:
     """Delete the leftovers of killed writers and, with `keep`, old versions.
 
-    Args:   keep: delete each model's archived versions except the newest `keep` and the target of a rollback. None: delete no
-                version.
-            in_use_s: a folder counts as still being written for this many seconds after its last change.
+    Args:
+        keep: delete each model's archived versions except the newest `keep` and the target of a
+            rollback. None: delete no version.
+        in_use_s: a folder counts as still being written for this many seconds after its last
+            change.
     Returns: the names of the versions that were deleted.
-    Raises: CheckpointError if the history is damaged, or lacks a version that was registered; nothing is deleted then.
-            UsageError, OSError.
+    Raises: CheckpointError if the history is damaged, or lacks a version that was registered;
+        nothing is deleted then. UsageError, OSError.
     """
     folder = registry.writable()
     deleted = list[Version]()
-    _require_all_listed(registry)  # first: the record of the decision would take the number of a lost entry
+    # first: the record of the decision would take the number of a lost entry
+    _require_all_listed(registry)
     registry.authorize("gc")
 
     def decide(state: State) -> dict[str, Any]:
-        deleted[:] = [] if keep is None else [version for model in state.models.values() for version in _expired(model, keep)]
-        folders = [*_abandoned(folder / VERSIONS, _known_folders(state), in_use_s), *(version.folder for version in deleted)]
+        deleted[:] = (
+            []
+            if keep is None
+            else [version for model in state.models.values() for version in _expired(model, keep)]
+        )
+        folders = [
+            *_abandoned(folder / VERSIONS, _known_folders(state), in_use_s),
+            *(version.folder for version in deleted),
+        ]
         if not folders:
             raise _NothingToCollect
-        return {"action": "collect", "folders": folders, "versions": [[version.name, version.number] for version in deleted]}
+        return {
+            "action": "collect",
+            "folders": folders,
+            "versions": [[version.name, version.number] for version in deleted],
+        }
 
     with contextlib.suppress(_NothingToCollect):
         registry.commit(decide)
-    for name in registry.state.given_up.intersection(path.name for path in (folder / VERSIONS).glob("*")):
+    for name in registry.state.given_up.intersection(
+        path.name for path in (folder / VERSIONS).glob("*")
+    ):
         shutil.rmtree(folder / VERSIONS / name, ignore_errors=True)
     for name in _abandoned(folder / history.WRITING, set(), IN_USE_S):
         (folder / history.WRITING / name).unlink(missing_ok=True)
@@ -245,30 +322,54 @@ def _known_folders(state: State) -> set[str]:
 def _require_all_listed(registry: Registry) -> None:
     """Raise CheckpointError if the history lacks a version whose writer has finished."""
     versions = registry.writable() / VERSIONS
-    complete = [path for path in versions.glob("*") if os.path.exists(path / copying.MODEL / pieces.FILE)]
+    complete = [
+        path for path in versions.glob("*") if os.path.exists(path / copying.MODEL / pieces.FILE)
+    ]
     finished = {path.name for path in complete if not (path / PENDING).exists()}
-    unlisted = finished - _known_folders(registry.state)  # read last, so that it has the entries of these writers
-    if lost := [name for name in unlisted if history.UNIQUE_NAME.fullmatch(name) and (versions / name).exists()]:
+    # read last, so that it has the entries of these writers
+    unlisted = finished - _known_folders(registry.state)
+    if lost := [
+        name
+        for name in unlisted
+        if history.UNIQUE_NAME.fullmatch(name) and (versions / name).exists()
+    ]:
         raise CheckpointError(
-            f"the history of {registry.name} has lost entries: expected one for the version in {versions / min(lost)}, got "
-            "none; put the log back from a backup, or delete that folder"
+            f"the history of {registry.name} has lost entries: expected one for the version in "
+            f"{versions / min(lost)}, got none; put the log back from a backup, or delete that "
+            "folder"
         )
 
 
 def _expired(model: RegisteredModel, keep: int) -> list[Version]:
-    archived = [version for version in model.versions if version.stage == "archived" and not version.removed]
-    return [version for version in archived[: max(0, len(archived) - keep)] if version is not model.fallback]
+    archived = [
+        version for version in model.versions if version.stage == "archived" and not version.removed
+    ]
+    return [
+        version
+        for version in archived[: max(0, len(archived) - keep)]
+        if version is not model.fallback
+    ]
 
 
 def _abandoned(folder: Path, known: Iterable[str], in_use_s: float) -> list[str]:
-    """Return the names in a folder that writers created, that are not in `known`, and that are unchanged for `in_use_s`."""
+    """Return the names in a folder that writers created, that are not in `known`, and that are
+    unchanged for `in_use_s`.
+    """
     now = time.time()
     names = {path.name for path in folder.glob("*") if history.UNIQUE_NAME.fullmatch(path.name)}
-    return [name for name in sorted(names.difference(known)) if now - _last_modified(folder / name) >= in_use_s]
+    return [
+        name
+        for name in sorted(names.difference(known))
+        if now - _last_modified(folder / name) >= in_use_s
+    ]
 
 
 def _last_modified(path: Path) -> float:
-    within = (f"{folder}/{name}" for folder, folders, files in os.walk(path) for name in (*folders, *files))
+    within = (
+        f"{folder}/{name}"
+        for folder, folders, files in os.walk(path)
+        for name in (*folders, *files)
+    )
     latest = 0.0
     for entry in (str(path), *within):
         with contextlib.suppress(FileNotFoundError):  # it was just removed
@@ -290,4 +391,7 @@ def require_present(version: Version) -> Version:
 
 def _require_one_of(kind: str, word: str, words: Sequence[str]) -> None:
     if word not in words:
-        raise UsageError(f"there is no {kind} {word[:99]!r}{did_you_mean(word, words)}; expected one of {', '.join(words)}")
+        raise UsageError(
+            f"there is no {kind} {word[:99]!r}{did_you_mean(word, words)}; expected one of "
+            f"{', '.join(words)}"
+        )

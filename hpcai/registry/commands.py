@@ -23,8 +23,9 @@ VERSION_HELP = "NAME/NUMBER, NAME@STAGE, or NAME for the newest version"
 class Command(NamedTuple):
     """A subcommand.
 
-    run(target, args) returns the text to print; target is the registry, or the communicator for a collective command. options:
-    argparse's settings by option name; without a type, an option takes a text that is not empty.
+    run(target, args) returns the text to print; target is the registry, or the communicator for a
+    collective command. options: argparse's settings by option name; without a type, an option takes
+    a text that is not empty.
     """
 
     run: Callable[[Any, argparse.Namespace], str]
@@ -36,15 +37,24 @@ def parser(commands: dict[str, Command], description: str | None) -> Parser:
     """Return the parser of the command line."""
     main_parser = _MainParser("hpcai.registry", description)
     text = argument(nonempty)
-    main_parser.add_argument("--folder", help="the registry's folder (required); a URL is read-only")
     main_parser.add_argument(
-        "--identity", type=text, metavar="FILE", help="your private key or token, under a policy (default: $HPCAI_IDENTITY)"
+        "--folder", help="the registry's folder (required); a URL is read-only"
     )
-    subparsers = main_parser.add_subparsers(dest="command", required=True, metavar="COMMAND", parser_class=_SubcommandParser)
+    main_parser.add_argument(
+        "--identity",
+        type=text,
+        metavar="FILE",
+        help="your private key or token, under a policy (default: $HPCAI_IDENTITY)",
+    )
+    subparsers = main_parser.add_subparsers(
+        dest="command", required=True, metavar="COMMAND", parser_class=_SubcommandParser
+    )
     for name, command in commands.items():
         subparser = subparsers.add_parser(name, help=command.help, description=command.help)
         for shared, reader in (("--folder", str), ("--identity", text)):
-            subparser.add_argument(shared, type=reader, default=argparse.SUPPRESS, help=argparse.SUPPRESS)
+            subparser.add_argument(
+                shared, type=reader, default=argparse.SUPPRESS, help=argparse.SUPPRESS
+            )
         for option, settings in command.options.items():
             defaults: dict[str, Any] = {} if "action" in settings else {"type": text}
             subparser.add_argument(option, **defaults | settings)
@@ -52,7 +62,9 @@ def parser(commands: dict[str, Command], description: str | None) -> Parser:
 
 
 class _MainParser(Parser):
-    """The parser of the whole command line. --folder and --identity may come before or after the command."""
+    """The parser of the whole command line. --folder and --identity may come before or after the
+    command.
+    """
 
     def parse_args(self, args=None, namespace=None):
         """Return the values of options. Raises: UsageError, also if there is no folder."""
@@ -73,24 +85,42 @@ def _register(registry: Registry, args: argparse.Namespace) -> str:
     name, slash, number = args.name.partition("/")
     if slash and not (number.isdecimal() and len(number) <= 15 and 0 < int(number) <= MAX_VERSIONS):
         raise UsageError(f"{args.name[:99]}: a version's number is an integer from 1")
-    version = changes.register(registry, name, args.checkpoint, args.key or "", int(number) if slash else None)
+    version = changes.register(
+        registry, name, args.checkpoint, args.key or "", int(number) if slash else None
+    )
     signed = "signed" if version.signed else "not signed"
-    return f"{version} is registered: step {version.step:,}, {_figures(version) or 'not evaluated'}, {signed}"
+    return (
+        f"{version} is registered: step {version.step:,}, {_figures(version) or 'not evaluated'}, "
+        f"{signed}"
+    )
 
 
 def _list(registry: Registry, args: argparse.Namespace) -> str:
     registry.authorize("read", args.name or "")
     selected = [registry.find(args.name)] if args.name else []
-    versions = [version for version in registry.read().live() if not selected or version.name == selected[0].name]
+    versions = [
+        version
+        for version in registry.read().live()
+        if not selected or version.name == selected[0].name
+    ]
     if args.json:
         return json.dumps([_fields(version) for version in versions], indent=1)
     rows = [
-        [str(version), version.stage, f"step {version.step:,}", _figures(version), version.time, version.by]
+        [
+            str(version),
+            version.stage,
+            f"step {version.step:,}",
+            _figures(version),
+            version.time,
+            version.by,
+        ]
         for version in versions
     ]
     rows = [[printable(cell) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows) or "no versions"
+    return (
+        "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows) or "no versions"
+    )
 
 
 def _show(registry: Registry, args: argparse.Namespace) -> str:
@@ -112,7 +142,9 @@ def _fields(version: Version) -> dict[str, Any]:
 
 
 def _figures(version: Version) -> str:
-    return ", ".join(f"{name.replace('_', ' ')} {value:.4g}" for name, value in version.figures.items())
+    return ", ".join(
+        f"{name.replace('_', ' ')} {value:.4g}" for name, value in version.figures.items()
+    )
 
 
 def _promote(registry: Registry, args: argparse.Namespace) -> str:
@@ -125,7 +157,9 @@ def _rollback(registry: Registry, args: argparse.Namespace) -> str:
 
 
 def _attest(registry: Registry, args: argparse.Namespace) -> str:
-    return f"{changes.attest(registry, args.version, args.gate, args.report)} has passed {args.gate}"
+    return (
+        f"{changes.attest(registry, args.version, args.gate, args.report)} has passed {args.gate}"
+    )
 
 
 def _require(registry: Registry, args: argparse.Namespace) -> str:
@@ -135,11 +169,14 @@ def _require(registry: Registry, args: argparse.Namespace) -> str:
 
 def _collect(registry: Registry, args: argparse.Namespace) -> str:
     deleted = changes.collect(registry, args.keep)
-    return f"{counted(len(deleted), 'version')} removed{': ' if deleted else ''}{', '.join(deleted)}"
+    return (
+        f"{counted(len(deleted), 'version')} removed{': ' if deleted else ''}{', '.join(deleted)}"
+    )
 
 
 def _audit(registry: Registry, args: argparse.Namespace) -> str:
-    verifying.verify(registry, args.head)  # first: the record of the decision would extend a truncated history
+    # first: the record of the decision would extend a truncated history
+    verifying.verify(registry, args.head)
     registry.authorize("audit")
     return f"the history is whole: {verifying.head(registry)}"
 
@@ -150,11 +187,15 @@ def _policy(registry: Registry, args: argparse.Namespace) -> str:
         return f"the policy is {args.file} now; each command needs the identity of one of its users"
     registry.authorize("policy")
     present = registry.read().policy
-    return "there is no policy" if present is None else json.dumps({"users": present.users}, indent=1)
+    return (
+        "there is no policy" if present is None else json.dumps({"users": present.users}, indent=1)
+    )
 
 
 def _token(registry: Registry, args: argparse.Namespace) -> str:
-    return "{} holds the token, which is secret; name {} in the policy".format(*keys.make_token(args.name))
+    return "{} holds the token, which is secret; name {} in the policy".format(
+        *keys.make_token(args.name)
+    )
 
 
 _VERSION = {"metavar": "VERSION", "help": VERSION_HELP}
@@ -170,7 +211,9 @@ ROOT_COMMANDS = {
         },
     ),
     "list": Command(
-        _list, "list versions", {"name": {"nargs": "?", "type": str, "help": "only this model (all)"}, "--json": _JSON}
+        _list,
+        "list versions",
+        {"name": {"nargs": "?", "type": str, "help": "only this model (all)"}, "--json": _JSON},
     ),
     "show": Command(_show, "print a version's card", {"version": _VERSION, "--json": _JSON}),
     "path": Command(
@@ -178,12 +221,24 @@ ROOT_COMMANDS = {
         "print the path of a version's checkpoint, for other commands",
         {"version": _VERSION},
     ),
-    "promote": Command(_promote, "put a version into a stage", {"version": _VERSION, "stage": {"help": ", ".join(STAGES)}}),
-    "rollback": Command(_rollback, "return to the version that was in production before", {"name": {"help": "the model's name"}}),
+    "promote": Command(
+        _promote,
+        "put a version into a stage",
+        {"version": _VERSION, "stage": {"help": ", ".join(STAGES)}},
+    ),
+    "rollback": Command(
+        _rollback,
+        "return to the version that was in production before",
+        {"name": {"help": "the model's name"}},
+    ),
     "attest": Command(
         _attest,
         "record that a version has passed a gate",
-        {"version": _VERSION, "gate": {"help": "evaluation or export"}, "report": {"help": "a file as evidence"}},
+        {
+            "version": _VERSION,
+            "gate": {"help": "evaluation or export"},
+            "report": {"help": "a file as evidence"},
+        },
     ),
     "require": Command(
         _require,
@@ -204,9 +259,15 @@ ROOT_COMMANDS = {
         },
     ),
     "policy": Command(
-        _policy, "set who may do what, or print it", {"file": {"nargs": "?", "help": "a JSON file of users, roles and keys"}}
+        _policy,
+        "set who may do what, or print it",
+        {"file": {"nargs": "?", "help": "a JSON file of users, roles and keys"}},
     ),
-    "token": Command(_token, "make a user's token; needs no --folder", {"name": {"help": "writes NAME.token and NAME.pub"}}),
+    "token": Command(
+        _token,
+        "make a user's token; needs no --folder",
+        {"name": {"help": "writes NAME.token and NAME.pub"}},
+    ),
     "audit": Command(
         _audit,
         "check the whole history",
@@ -216,7 +277,10 @@ ROOT_COMMANDS = {
                 "choices": ("verify",),
                 "help": "check each entry against the earlier entries; print the last hash",
             },
-            "--head": {"metavar": "NUMBER:HASH", "help": "an earlier hash, which the history must contain"},
+            "--head": {
+                "metavar": "NUMBER:HASH",
+                "help": "an earlier hash, which the history must contain",
+            },
         },
     ),
 }

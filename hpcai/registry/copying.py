@@ -1,4 +1,6 @@
-"""Copies a checkpoint into a registry, and adds its card, the digests of its pieces and its signature."""
+"""Copies a checkpoint into a registry, and adds its card, the digests of its pieces and its
+signature.
+"""
 
 from __future__ import annotations
 
@@ -34,34 +36,49 @@ class CopiedFile(NamedTuple):
     pieces: list[str]
 
 
-def copy(name: str, checkpoint: str, into: Path, known: Mapping[str, Path], key: str) -> dict[str, Any]:
+def copy(
+    name: str, checkpoint: str, into: Path, known: Mapping[str, Path], key: str
+) -> dict[str, Any]:
     """Write a version's folder `into` durably, and return the fields of its history entry.
 
-    known: the registry's files by SHA-256. key: a file with the private key that signs; "" for no signature.
+    known: the registry's files by SHA-256. key: a file with the private key that signs; "" for no
+    signature.
     Raises: CheckpointError if there is no checkpoint, or it is damaged; OSError.
     """
     source = finding.newest(checkpoint)
     if isinstance(source, PretrainedReader):
-        raise CheckpointError(f"expected a checkpoint, got {source.path} of transformers; convert it with hpcai.export --from hf")
+        raise CheckpointError(
+            f"expected a checkpoint, got {source.path} of transformers; convert it with "
+            "hpcai.export --from hf"
+        )
     if source.described.adapters:
         raise CheckpointError(
-            f"{source.path} has only LoRA adapters, but a version must hold its whole model; merge them with hpcai.export --to "
-            "checkpoint, and give its output"
+            f"{source.path} has only LoRA adapters, but a version must hold its whole model; "
+            "merge them with hpcai.export --to checkpoint, and give its output"
         )
     model = into / MODEL
     model.mkdir(parents=True)
-    origins = dict.fromkeys((MANIFEST, *(shard.file for shard in source.shards)), (source.store, source.name))
+    origins = dict.fromkeys(
+        (MANIFEST, *(shard.file for shard in source.shards)), (source.store, source.name)
+    )
     for path in filter(None, (finding.find_file(source.path, file) for file in BESIDE_WEIGHTS)):
         folder = path.parent.resolve()
         origins[path.name] = LocalStore(folder.parent), folder.name
-    files = {file: _copy_file(*origin, file, model / file, known) for file, origin in origins.items()}
+    files = {
+        file: _copy_file(*origin, file, model / file, known) for file, origin in origins.items()
+    }
     copied = format.open_checkpoint(LocalStore(into), MODEL)
     copied.check()
 
     metrics = _latest_metrics(source)
     card = cards.card(name, copied.step, copied.meta, metrics)
     for file, raw in ((cards.FILE, card), (pieces.FILE, b"")):
-        raw = raw or Pieces(PIECE_BYTES, {path: (entry.size, entry.pieces) for path, entry in files.items()}).written()
+        raw = (
+            raw
+            or Pieces(
+                PIECE_BYTES, {path: (entry.size, entry.pieces) for path, entry in files.items()}
+            ).written()
+        )
         history.write(model / file, raw)
         files[file] = CopiedFile(len(raw), pieces.digest(raw), [pieces.digest(raw)])
     signed = ""
@@ -72,16 +89,27 @@ def copy(name: str, checkpoint: str, into: Path, known: Mapping[str, Path], key:
         history.sync(folder)
     return {
         "digest": files[pieces.FILE].digest,
-        "files": {file: [entry.size, entry.digest] for file, entry in files.items() if file in origins},
+        "files": {
+            file: [entry.size, entry.digest] for file, entry in files.items() if file in origins
+        },
         "step": copied.step,
         "figures": metrics,
         "signed": signed,
-        "passed": [gate for gate, passed in (("evaluation", "test_loss" in metrics), ("signature", signed)) if passed],
+        "passed": [
+            gate
+            for gate, passed in (("evaluation", "test_loss" in metrics), ("signature", signed))
+            if passed
+        ],
     }
 
 
-def _copy_file(store: Readable, folder: str, file: str, target: Path, known: Mapping[str, Path]) -> CopiedFile:
-    """Copy a file and hash the written bytes. If the registry already has the same file, replace the copy by a hard link."""
+def _copy_file(
+    store: Readable, folder: str, file: str, target: Path, known: Mapping[str, Path]
+) -> CopiedFile:
+    """Copy a file and hash the written bytes.
+
+    If the registry already has the same file, replace the copy by a hard link.
+    """
     file_hash = hashlib.sha256()
     digests = list[str]()
     size = 0
@@ -102,7 +130,9 @@ def _copy_file(store: Readable, folder: str, file: str, target: Path, known: Map
 
 
 def _latest_metrics(source: CheckpointReader) -> dict[str, float]:
-    """Return the latest metrics: from the run's summary if it describes this checkpoint's step, else from the last epoch."""
+    """Return the latest metrics: from the run's summary if it describes this checkpoint's step,
+    else from the last epoch.
+    """
     metrics: dict[str, Any] = {}
     if source.kind == "training" and source.record.history:
         metrics = source.record.history[-1]
@@ -111,5 +141,14 @@ def _latest_metrics(source: CheckpointReader) -> dict[str, float]:
             summary = json.loads(path.read_bytes())
             if isinstance(summary, dict) and summary.get("steps") == source.step:
                 metrics = summary
-    names = ("loss", "test_loss", "test_accuracy", "test_mae", "test_rmse", "test_r2", "validation_loss", "validation_accuracy")
+    names = (
+        "loss",
+        "test_loss",
+        "test_accuracy",
+        "test_mae",
+        "test_rmse",
+        "test_r2",
+        "validation_loss",
+        "validation_accuracy",
+    )
     return {name: metrics[name] for name in names if type(metrics.get(name)) in (int, float)}

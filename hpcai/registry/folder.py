@@ -37,10 +37,13 @@ LISTING_S = 5.0
 
 
 class Registry:
-    """A folder of models, which any number of processes on any machines may read and change at once.
+    """A folder of models, which any number of processes on any machines may read and change at
+    once.
 
-    Args:   folder: its path; or a URL that fsspec knows, which is read-only.
-            identity: a file with the user's private key or token, needed if the registry has a policy. Default: $HPCAI_IDENTITY.
+    Args:
+        folder: its path; or a URL that fsspec knows, which is read-only.
+        identity: a file with the user's private key or token, needed if the registry has a policy.
+            Default: $HPCAI_IDENTITY.
     Raises: CheckpointError for a URL that cannot be opened.
 
     >>> import tempfile
@@ -60,22 +63,27 @@ class Registry:
 
     @property
     def state(self) -> State:
-        """The state after all present entries of the history. Cost: lists the log, and reads the new entries.
+        """The state after all present entries of the history.
 
+        Cost: lists the log, and reads the new entries.
         Raises: CheckpointError if the history is damaged or has a gap; OSError.
         """
-        listed = history.highest_number(self._log_names())  # first, so that another writer's new entries are no gap
+        # first, so that another writer's new entries are no gap
+        listed = history.highest_number(self._log_names())
         self._read_new_entries()
         if self.last.number < listed:
             raise CheckpointError(
-                f"the history of {self.name} is damaged: expected all entries up to {history.file_name(listed)}, got no "
-                f"{history.file_name(self.last.number + 1)}; put the folder back from a backup"
+                f"the history of {self.name} is damaged: expected all entries up to "
+                f"{history.file_name(listed)}, got no {history.file_name(self.last.number + 1)}; "
+                "put the folder back from a backup"
             )
         self._listing_due = time.monotonic() + LISTING_S
         return self._state
 
     def poll(self) -> State:
-        """Return `state` for a caller that asks several times a second. A new gap is found within LISTING_S seconds.
+        """Return `state` for a caller that asks several times a second.
+
+        A new gap is found within LISTING_S seconds.
 
         Cost: most calls open one file.
         """
@@ -85,14 +93,18 @@ class Registry:
 
     @property
     def last_policy(self) -> policy.Policy | None:
-        """The policy after the entries that were read so far; None if there is none. It reads nothing."""
+        """The policy after the entries that were read so far; None if there is none.
+
+        It reads nothing.
+        """
         return self._state.policy
 
     def _log_names(self) -> Iterable[str]:
         if self.folder is None:
             return self.store.files(history.LOG)
         try:
-            return os.listdir(self.folder / history.LOG)  # `files` would ask for the size of each entry
+            # `files` would ask for the size of each entry
+            return os.listdir(self.folder / history.LOG)
         except FileNotFoundError:
             return ()
 
@@ -105,27 +117,41 @@ class Registry:
         """Return the current state. Raises: UsageError if there is no registry."""
         current = self.state
         if not self.last.number:
-            raise UsageError(f"there is no registry in {self.name}: it has no history; register makes one")
+            raise UsageError(
+                f"there is no registry in {self.name}: it has no history; register makes one"
+            )
         return current
 
     def find(self, wanted: str) -> Version:
-        """Return the version for NAME/NUMBER, NAME@STAGE, or NAME (the newest). Raises: UsageError if there is none."""
+        """Return the version for NAME/NUMBER, NAME@STAGE, or NAME (the newest).
+
+        Raises: UsageError if there is none.
+        """
         return self.read().find(wanted)
 
     def card(self, version: Version) -> dict[str, Any]:
-        """Return a version's card. Raises: CheckpointError if the card has changed since it was registered."""
+        """Return a version's card.
+
+        Raises: CheckpointError if the card has changed since it was registered.
+        """
         store, name = self.files(version)
         listed, _ = pieces.read(store, name, version.digest)
         try:
-            card: dict[str, Any] = json.loads(pieces.CheckedFiles(store, listed).read(name, cards.FILE))
+            card: dict[str, Any] = json.loads(
+                pieces.CheckedFiles(store, listed).read(name, cards.FILE)
+            )
         except OSError as error:
             reason = error.strerror or error
-            raise CheckpointError(f"{store.path(name)} is incomplete: {cards.FILE} cannot be read ({reason})") from None
+            raise CheckpointError(
+                f"{store.path(name)} is incomplete: {cards.FILE} cannot be read ({reason})"
+            ) from None
         history.require_known(f"{store.path(name)}/{cards.FILE}", card)
         return card
 
     def files(self, version: Version) -> tuple[Readable, str]:
-        """Return the store that holds a version's files, and the name of their folder in that store."""
+        """Return the store that holds a version's files, and the name of their folder in that
+        store.
+        """
         return storage.open_store(f"{self.name}/{VERSIONS}/{version.folder}"), MODEL
 
     def path(self, version: Version) -> str:
@@ -134,32 +160,48 @@ class Registry:
         return store.path(name)
 
     def signature(self, version: Version) -> bytes:
-        """Return the bundle with a version's signature. Raises: CheckpointError if there is none."""
+        """Return the bundle with a version's signature.
+
+        Raises: CheckpointError if there is none.
+        """
         try:
             return storage.open_store(f"{self.name}/{VERSIONS}").read(version.folder, SIGNATURE)
         except FileNotFoundError:
             raise CheckpointError(f"{version} is not signed") from None
 
     def authorize(self, action: str, subject: str = "") -> None:
-        """If there is a policy, decide whether this user may do an action, and record the decision in the history.
+        """If there is a policy, decide whether this user may do an action, and record the decision
+        in the history.
 
-        Args:   action: such as "read" or "promote". subject: the model or version, for the record.
-        Raises: AccessDenied; OSError if the decision cannot be recorded. A URL is read-only and records nothing.
+        Args:
+            action: such as "read" or "promote". subject: the model or version, for the record.
+        Raises: AccessDenied; OSError if the decision cannot be recorded. A URL is read-only and
+            records nothing.
         """
 
         def decide(current: State) -> dict[str, Any]:
             assert current.policy is not None
             allowed = current.policy.allows(self._user(current.policy), action)
-            return {"action": "access", "asked": action, "subject": subject[:200], "allowed": allowed}
+            return {
+                "action": "access",
+                "asked": action,
+                "subject": subject[:200],
+                "allowed": allowed,
+            }
 
         if self.state.policy is None:
             return
-        if not (decide(self._state) if self.folder is None else self.commit(decide).fields)["allowed"]:
+        if not (decide(self._state) if self.folder is None else self.commit(decide).fields)[
+            "allowed"
+        ]:
             assert self._state.policy is not None
             raise self._denial(self._state.policy, action)
 
     def require_role(self, action: str) -> None:
-        """Raise AccessDenied unless `last_policy`, if there is one, lets this user do an action. Nothing is recorded."""
+        """Raise AccessDenied unless `last_policy`, if there is one, lets this user do an action.
+
+        Nothing is recorded.
+        """
         rules = self.last_policy
         if rules is not None and not rules.allows(self._user(rules), action):
             raise self._denial(rules, action)
@@ -170,17 +212,28 @@ class Registry:
     @functools.cached_property
     def _credential(self) -> keys.Credential:
         if keys.TOKEN.fullmatch(self.identity):  # a message must not show it
-            raise UsageError("expected a file as the identity, got a token; give the path of NAME.token")
+            raise UsageError(
+                "expected a file as the identity, got a token; give the path of NAME.token"
+            )
         return keys.Credential(self.identity)
 
     def _denial(self, rules: policy.Policy, action: str) -> AccessDenied:
         if user := self._user(rules):
             return AccessDenied(rules.denial(user, action))
-        got = f"{self.identity}, which belongs to none" if self.identity else "none; give --identity FILE or $HPCAI_IDENTITY"
-        return AccessDenied(f"the policy of {self.name} expected the key or token of one of its users, got {got}")
+        got = (
+            f"{self.identity}, which belongs to none"
+            if self.identity
+            else "none; give --identity FILE or $HPCAI_IDENTITY"
+        )
+        return AccessDenied(
+            f"the policy of {self.name} expected the key or token of one of its users, got {got}"
+        )
 
     def _signed(self, fields: dict[str, Any]) -> dict[str, Any]:
-        """Return the next entry with this user's name and signature, if a policy applies. Raises: AccessDenied."""
+        """Return the next entry with this user's name and signature, if a policy applies.
+
+        Raises: AccessDenied.
+        """
         if (rules := policy.governing(self._state.policy, fields)) is None:
             return fields
         user = self._user(rules)
@@ -191,18 +244,29 @@ class Registry:
         if not user:
             return fields
         named = fields | {"user": user}
-        return named | {"signature": self._credential.sign(policy.signed_bytes(history.linked(self.last, named)))}
+        return named | {
+            "signature": self._credential.sign(
+                policy.signed_bytes(history.linked(self.last, named))
+            )
+        }
 
     def commit(self, decide: Callable[[State], dict[str, Any]]) -> history.HistoryEntry:
-        """Append the entry that `decide` returns for the state. If another writer appends first, `decide` is called again.
+        """Append the entry that `decide` returns for the state.
+
+        If another writer appends first, `decide` is called again.
 
         Raises: AccessDenied if the policy does not let this user write the entry.
         """
         folder = self.writable()
         while True:
             fields = decide(self.state)
-            stamp = {"time": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()), "by": _user_at_host()}
-            if (entry := history.append(folder, self.last, self._signed(stamp | fields))) is not None:
+            stamp = {
+                "time": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
+                "by": _user_at_host(),
+            }
+            if (
+                entry := history.append(folder, self.last, self._signed(stamp | fields))
+            ) is not None:
                 self._add(entry, own=True)
                 return entry
 
@@ -222,14 +286,14 @@ class Registry:
             rules = None if own else policy.governing(self._state.policy, entry.fields)
             if rules is not None and not policy.permits(rules, entry.fields):
                 raise CheckpointError(
-                    f"the history of {self.name} is forged or damaged: no user who may write its entry {entry.number} has signed "
-                    "it; put the folder back from a backup"
+                    f"the history of {self.name} is forged or damaged: no user who may write its "
+                    f"entry {entry.number} has signed it; put the folder back from a backup"
                 )
             state.apply(self._state, entry.number, entry.fields)
         except (LookupError, TypeError, ValueError, AttributeError):
             raise CheckpointError(
-                f"the history of {self.name} is damaged, or of a newer version of hpcai: its entry {entry.number} does not fit "
-                "those before it"
+                f"the history of {self.name} is damaged, or of a newer version of hpcai: its "
+                f"entry {entry.number} does not fit those before it"
             ) from None
         self.last = entry
 

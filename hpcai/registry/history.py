@@ -1,19 +1,23 @@
-"""The history of a registry: an append-only log of numbered entries, each with the hash of the previous entry.
+"""The history of a registry: an append-only log of numbered entries, each with the hash of the
+previous entry.
 
-Entry N is the file log/N.json. A writer reads all earlier entries, decides what to do, writes the whole entry to a private file,
-and gives that file the name N by link(). The file system lets only one link() create the name. The other writers read the new
-entry, decide again, and try the next number. Hence:
+Entry N is the file log/N.json. A writer reads all earlier entries, decides what to do, writes the
+whole entry to a private file, and gives that file the name N by link(). The file system lets only
+one link() create the name. The other writers read the new entry, decide again, and try the next
+number. Hence:
 
 * an entry is complete or absent, whenever a writer is killed;
 * each decision knows all earlier entries, as if the writers had run one after another;
 * some writer always succeeds, and a killed writer leaves no lock behind.
 
-This needs only link() within one file system, which NFS has too. On NFS the reply to link() can get lost, and the retry then
-finds the name taken; the file's link count shows that the first attempt succeeded.
+This needs only link() within one file system, which NFS has too. On NFS the reply to link() can get
+lost, and the retry then finds the name taken; the file's link count shows that the first attempt
+succeeded.
 
-The state is a fold over the entries, so no other file has to change atomically with them. The hash chain makes the history an
-audit log: with a noted last hash you can detect that an earlier entry was changed, removed or inserted. A missing entry is the
-end of the history only if the folder lists no later one.
+The state is a fold over the entries, so no other file has to change atomically with them. The hash
+chain makes the history an audit log: with a noted last hash you can detect that an earlier entry
+was changed, removed or inserted. A missing entry is the end of the history only if the folder lists
+no later one.
 """
 
 from __future__ import annotations
@@ -37,7 +41,10 @@ LOG, WRITING = "log", "writing"
 """The folders of a registry for entries and for incomplete files."""
 
 FORMAT = 1
-"""The format version of entries and of the files that they describe. An entry without a version has this format."""
+"""The format version of entries and of the files that they describe.
+
+An entry without a version has this format.
+"""
 
 LARGEST_BYTES = 1 << 24
 """The limit of an entry's size."""
@@ -78,8 +85,8 @@ def read_next(store: Readable, last: HistoryEntry) -> HistoryEntry | None:
         link, fields = (0, ""), {}
     if link != (number, last.hash):
         raise CheckpointError(
-            f"the history of {store.path(LOG)} is damaged: {file_name(number)} does not continue the entry before it; "
-            "put the folder back from a backup"
+            f"the history of {store.path(LOG)} is damaged: {file_name(number)} does not continue "
+            "the entry before it; put the folder back from a backup"
         )
     require_known(f"{store.path(LOG)}/{file_name(number)}", fields)
     return HistoryEntry(number, hashlib.sha256(raw).hexdigest(), fields)
@@ -91,7 +98,8 @@ def highest_number(names: Iterable[str]) -> int:
     >>> highest_number(["000000000007.json", "000000000002.json", "notes.txt"])
     7
     """
-    entries = (name for name in names if ENTRY_NAME.fullmatch(name))  # unlike filter(), this lets a server's other threads run
+    # unlike filter(), this lets a server's other threads run
+    entries = (name for name in names if ENTRY_NAME.fullmatch(name))
     highest = max(entries, default=file_name(0))
     return int(highest.removesuffix(".json"))
 
@@ -102,14 +110,17 @@ def linked(last: HistoryEntry, fields: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def append(folder: Path, last: HistoryEntry, fields: dict[str, Any]) -> HistoryEntry | None:
-    """Write the entry that follows `last`, durably. Return None, and change nothing, if another writer was faster.
+    """Write the entry that follows `last`, durably.
+
+    Return None, and change nothing, if another writer was faster.
 
     Raises: CheckpointError if `last` is gone, since the new entry would follow a gap; OSError.
     """
     if last.number and not (folder / LOG / file_name(last.number)).exists():
         raise CheckpointError(
-            f"the history of {folder} is truncated: expected {file_name(last.number)}, which this process has read, got no such "
-            "file; put the folder back from a backup, or start the process again"
+            f"the history of {folder} is truncated: expected {file_name(last.number)}, which this "
+            "process has read, got no such file; put the folder back from a backup, or start the "
+            "process again"
         )
     _restore_writing(folder)
     number = last.number + 1
@@ -130,7 +141,10 @@ def append(folder: Path, last: HistoryEntry, fields: dict[str, Any]) -> HistoryE
 
 
 def _restore_writing(folder: Path) -> None:
-    """Make the folder for incomplete files, for all who may write entries. Git, object stores and purges drop empty folders."""
+    """Make the folder for incomplete files, for all who may write entries.
+
+    Git, object stores and purges drop empty folders.
+    """
     if (folder / LOG).is_dir():
         with contextlib.suppress(FileExistsError):
             (folder / WRITING).mkdir()
@@ -141,7 +155,8 @@ def require_known(path: str, fields: Mapping[str, Any]) -> None:
     """Raise CheckpointError for an entry or a card that a newer version has written."""
     if (version := fields.get("format", FORMAT)) != FORMAT:
         raise CheckpointError(
-            f"{path} was written by a newer version of hpcai, with format {schema.describe_json(version)}; update hpcai"
+            f"{path} was written by a newer version of hpcai, with format "
+            f"{schema.describe_json(version)}; update hpcai"
         )
 
 
@@ -151,7 +166,10 @@ def file_name(number: int) -> str:
 
 
 UNIQUE_NAME = re.compile(r"[0-9a-f]{32}")
-"""Matches the names from `unique_name`. Files with other names are not hpcai's, and `collect` leaves them."""
+"""Matches the names from `unique_name`.
+
+Files with other names are not hpcai's, and `collect` leaves them.
+"""
 
 
 def unique_name() -> str:

@@ -1,8 +1,9 @@
 """Checks a version's bytes piece by piece: once by all ranks together, and again at every read.
 
-pieces.json lists the SHA-256 of each piece of all other files. Its own SHA-256 is the version's digest, which the history and the
-signature contain. So trust in either is enough to check any single piece. Ranks can therefore divide the work regardless of file
-sizes, and a reader gets only checked bytes: `CheckedFiles` hashes the very bytes that it returns, so it also detects a file that
+pieces.json lists the SHA-256 of each piece of all other files. Its own SHA-256 is the version's
+digest, which the history and the signature contain. So trust in either is enough to check any
+single piece. Ranks can therefore divide the work regardless of file sizes, and a reader gets only
+checked bytes: `CheckedFiles` hashes the very bytes that it returns, so it also detects a file that
 changed after the first check.
 """
 
@@ -31,7 +32,9 @@ LARGEST_BYTES = 1 << 28
 
 
 class Pieces(NamedTuple):
-    """The length of pieces, and for each file by name its size and the SHA-256 of each of its pieces."""
+    """The length of pieces, and for each file by name its size and the SHA-256 of each of its
+    pieces.
+    """
 
     length: int
     files: dict[str, tuple[int, list[str]]]
@@ -51,14 +54,17 @@ def digest(raw: Any) -> str:
 
 
 def read(store: Readable, name: str, expected_digest: str) -> tuple[Pieces, int]:
-    """Return a version's pieces and the size of pieces.json, whose SHA-256 must be `expected_digest`.
+    """Return a version's pieces and the size of pieces.json, whose SHA-256 must be
+    `expected_digest`.
 
     Raises: CheckpointError.
     """
     try:
         raw = store.read(name, FILE, 0, LARGEST_BYTES)
     except OSError as error:
-        raise CheckpointError(f"{store.path(name)} is incomplete: {FILE} cannot be read ({error.strerror or error})") from None
+        raise CheckpointError(
+            f"{store.path(name)} is incomplete: {FILE} cannot be read ({error.strerror or error})"
+        ) from None
     if digest(raw) != expected_digest:
         raise CheckpointError(f"{store.path(name)} is not what was registered: {FILE} has changed")
     fields = json.loads(raw)
@@ -67,20 +73,35 @@ def read(store: Readable, name: str, expected_digest: str) -> tuple[Pieces, int]
 
 
 def require_files(store: Readable, name: str, expected: Mapping[str, int]) -> None:
-    """Raise CheckpointError unless a version consists of exactly the regular files and sizes in `expected`. Reads no content."""
+    """Raise CheckpointError unless a version consists of exactly the regular files and sizes in
+    `expected`.
+
+    Reads no content.
+    """
     try:
         actual = store.files(name)
     except OSError as error:
-        raise CheckpointError(f"{store.path(name)} cannot be read ({error.strerror or error})") from None
+        raise CheckpointError(
+            f"{store.path(name)} cannot be read ({error.strerror or error})"
+        ) from None
     for file in sorted({*actual, *expected}):
         if actual.get(file) != expected.get(file):
-            problem = "is missing" if file not in actual else "was added" if file not in expected else "has another size"
+            problem = (
+                "is missing"
+                if file not in actual
+                else "was added"
+                if file not in expected
+                else "has another size"
+            )
             problem = "is no regular file" if actual.get(file) == -1 else problem
-            raise CheckpointError(f"{store.path(name)} is not what was registered: {file} {problem}")
+            raise CheckpointError(
+                f"{store.path(name)} is not what was registered: {file} {problem}"
+            )
 
 
 class CheckedFiles:
-    """A readable store of one version's files that compares every piece with its digest before returning any of its bytes.
+    """A readable store of one version's files that compares every piece with its digest before
+    returning any of its bytes.
 
     Raises: OSError from a read, if the bytes differ.
     """
@@ -107,7 +128,11 @@ class CheckedFiles:
             return b""
         parts = [self.piece(name, file, i) for i in range(start // length, -(-stop // length))]
         first = start // length * length
-        return b"".join(parts)[start - first : stop - first] if len(parts) > 1 else parts[0][start - first : stop - first]
+        return (
+            b"".join(parts)[start - first : stop - first]
+            if len(parts) > 1
+            else parts[0][start - first : stop - first]
+        )
 
     def compare(self, name: str, file: str, number: int) -> None:
         """Compare a piece with its digest, without keeping it. Raises: OSError if it differs."""
@@ -119,7 +144,10 @@ class CheckedFiles:
         self._require(file, number, piece_hash.hexdigest())
 
     def piece(self, name: str, file: str, number: int) -> bytes:
-        """Return a checked piece. The last piece is cached, since the next read often needs adjacent bytes."""
+        """Return a checked piece.
+
+        The last piece is cached, since the next read often needs adjacent bytes.
+        """
         if self._last[0] != (name, file, number):
             raw = self.store.read(name, file, *self._span(file, number))
             self._require(file, number, digest(raw))
@@ -132,12 +160,16 @@ class CheckedFiles:
 
     def _require(self, file: str, number: int, actual: str) -> None:
         if actual != self.pieces.files[file][1][number]:
-            raise OSError(f"{file} differs from what was registered, after byte {self._span(file, number)[0]:,}")
+            raise OSError(
+                f"{file} differs from what was registered, after byte "
+                f"{self._span(file, number)[0]:,}"
+            )
 
 
 def check(files: CheckedFiles, name: str, comm: Communicator) -> None:
-    """Read and compare all pieces, each on one rank. Collective. Raises: the same CheckpointError on all ranks.
+    """Read and compare all pieces, each on one rank. Collective.
 
+    Raises: the same CheckpointError on all ranks.
     Cost: each rank reads and hashes 1/size of the bytes.
     """
 
@@ -147,6 +179,8 @@ def check(files: CheckedFiles, name: str, comm: Communicator) -> None:
                 try:
                     files.compare(name, file, number)
                 except OSError as error:
-                    raise CheckpointError(f"{files.path(name)} is not what was registered: {error}") from None
+                    raise CheckpointError(
+                        f"{files.path(name)} is not what was registered: {error}"
+                    ) from None
 
     comm.on_all(compare)

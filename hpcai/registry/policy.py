@@ -1,7 +1,10 @@
-"""A policy: users, their public keys and their roles. An action is denied unless one of the user's roles has it.
+"""A policy: users, their public keys and their roles.
 
-A registry keeps its policy in its history. From then on each entry carries a user's signature, and every reader checks the
-signature and the role. So an entry that somebody writes into the folder by hand is not believed.
+An action is denied unless one of the user's roles has it.
+
+A registry keeps its policy in its history. From then on each entry carries a user's signature, and
+every reader checks the signature and the role. So an entry that somebody writes into the folder by
+hand is not believed.
 """
 
 from __future__ import annotations
@@ -17,7 +20,19 @@ from hpcai.errors import UsageError
 from hpcai.registry.signing import keys
 
 _VIEWER = ("read", "predict")
-ACTIONS = (*_VIEWER, "register", "attest", "promote", "rollback", "gc", "audit", "serve", "metrics", "require", "policy")
+ACTIONS = (
+    *_VIEWER,
+    "register",
+    "attest",
+    "promote",
+    "rollback",
+    "gc",
+    "audit",
+    "serve",
+    "metrics",
+    "require",
+    "policy",
+)
 ROLES = {
     "viewer": _VIEWER,
     "trainer": (*_VIEWER, "register"),
@@ -48,7 +63,9 @@ class Policy:
 
     def allows(self, user: str, action: str) -> bool:
         """Return whether one of the user's roles has the action."""
-        return user in self.users and any(action in ROLES.get(role, ()) for role in self.users[user]["roles"])
+        return user in self.users and any(
+            action in ROLES.get(role, ()) for role in self.users[user]["roles"]
+        )
 
     def denial(self, user: str, action: str) -> str:
         """Return the message for a known user whose roles lack the action."""
@@ -58,7 +75,10 @@ class Policy:
 
 
 def governing(present: Policy | None, entry: Mapping[str, Any]) -> Policy | None:
-    """Return the policy that decides on an entry. The first policy decides on itself, so that its author is one of its admins."""
+    """Return the policy that decides on an entry.
+
+    The first policy decides on itself, so that its author is one of its admins.
+    """
     return Policy(entry["users"]) if present is None and entry["action"] == "policy" else present
 
 
@@ -68,12 +88,21 @@ def action_of(entry: Mapping[str, Any]) -> str:
 
 
 def signed_bytes(entry: Mapping[str, Any]) -> bytes:
-    """Return the bytes that an entry's signature covers. They include its number and the hash of the previous entry."""
-    return b"hpcai history entry\n" + json.dumps({key: entry[key] for key in sorted(entry) if key != "signature"}).encode()
+    """Return the bytes that an entry's signature covers.
+
+    They include its number and the hash of the previous entry.
+    """
+    return (
+        b"hpcai history entry\n"
+        + json.dumps({key: entry[key] for key in sorted(entry) if key != "signature"}).encode()
+    )
 
 
 def permits(policy: Policy, entry: Mapping[str, Any]) -> bool:
-    """Return whether an entry is signed by a user who may write it. Only the denial of an unknown caller has no signature."""
+    """Return whether an entry is signed by a user who may write it.
+
+    Only the denial of an unknown caller has no signature.
+    """
     user = entry.get("user", "")
     if entry["action"] == "access":
         if entry["allowed"] is not policy.allows(user, entry["asked"]):
@@ -88,18 +117,33 @@ def permits(policy: Policy, entry: Mapping[str, Any]) -> bool:
 
 
 def read(path: str) -> Policy:
-    """Return the policy in a JSON file. Names of key files count from the file's folder. Raises: UsageError."""
+    """Return the policy in a JSON file. Names of key files count from the file's folder.
+
+    Raises: UsageError.
+    """
     try:
         if Path(path).stat().st_size > MAX_BYTES or not Path(path).is_file():
             raise UsageError(f"expected a regular file of {MAX_BYTES:,} bytes at most")
         document = json.loads(Path(path).read_bytes(), object_pairs_hook=_without_repeats)
-        if not isinstance(document, dict) or list(document) != ["users"] or not isinstance(document["users"], dict):
+        if (
+            not isinstance(document, dict)
+            or list(document) != ["users"]
+            or not isinstance(document["users"], dict)
+        ):
             raise UsageError(f"expected {FORM}")
-        users = {name: _user(name, fields, Path(path).parent) for name, fields in document["users"].items()}
+        users = {
+            name: _user(name, fields, Path(path).parent)
+            for name, fields in document["users"].items()
+        }
         policy = Policy(users)
         for name, user in users.items():
-            if others := [policy.user_of(key) for key in user["keys"] if policy.user_of(key) != name]:
-                raise UsageError(f"{name} and {others[0]} have the same key; give each user a key or token of their own")
+            if others := [
+                policy.user_of(key) for key in user["keys"] if policy.user_of(key) != name
+            ]:
+                raise UsageError(
+                    f"{name} and {others[0]} have the same key; give each user a key or token of "
+                    "their own"
+                )
     except (UsageError, OSError, ValueError, RecursionError) as error:
         raise UsageError(f"the policy {path} cannot be used: {one_line(error)}") from None
     return policy
@@ -116,15 +160,30 @@ def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 def _user(name: str, fields: Any, folder: Path) -> dict[str, list[str]]:
     if not USER.fullmatch(name):
-        raise UsageError(f"a user's name has letters, digits and _.@-, 80 at most; got {short_repr(name)}")
-    if not isinstance(fields, dict) or sorted(fields) != ["keys", "roles"] or not all(map(_is_texts, fields.values())):
+        raise UsageError(
+            f"a user's name has letters, digits and _.@-, 80 at most; got {short_repr(name)}"
+        )
+    if (
+        not isinstance(fields, dict)
+        or sorted(fields) != ["keys", "roles"]
+        or not all(map(_is_texts, fields.values()))
+    ):
         raise UsageError(f'expected "roles" and "keys" of {name} as lists of texts, as in {FORM}')
     for role in fields["roles"]:
         if role not in ROLES:
-            raise UsageError(f"there is no role {short_repr(role)}{did_you_mean(role, ROLES)}; expected {', '.join(ROLES)}")
+            raise UsageError(
+                f"there is no role {short_repr(role)}{did_you_mean(role, ROLES)}; expected "
+                f"{', '.join(ROLES)}"
+            )
     if any(keys.TOKEN.fullmatch(key) for key in fields["keys"]):
-        raise UsageError(f"expected public keys of {name}, got a token, which is secret; name its file NAME.pub instead")
-    return {"roles": fields["roles"], "keys": [keys.public_text(key, folder) for key in fields["keys"]]}
+        raise UsageError(
+            f"expected public keys of {name}, got a token, which is secret; name its file "
+            "NAME.pub instead"
+        )
+    return {
+        "roles": fields["roles"],
+        "keys": [keys.public_text(key, folder) for key in fields["keys"]],
+    }
 
 
 def _is_texts(value: Any) -> bool:

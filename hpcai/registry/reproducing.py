@@ -1,4 +1,6 @@
-"""Trains a version again from its card, and compares the new parameters with the registered parameters."""
+"""Trains a version again from its card, and compares the new parameters with the registered
+parameters.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,8 @@ FIXED_OPTIONS = {
     "plot": False,
     "sample_bytes": 0,
 }
-"""Options that the new run always has, whatever the card says. They do not affect the parameters."""
+"""Options that the new run always has, whatever the card says. They do not affect the parameters.
+"""
 
 KEEP_ALL = 2**31
 
@@ -41,8 +44,8 @@ KEEP_ALL = 2**31
 class Reproduced(NamedTuple):
     """The result of `reproduce`.
 
-    wanted, found: the SHA-256 of the registered and of the new parameters. differences: descriptions of what else differs between
-    the runs.
+    wanted, found: the SHA-256 of the registered and of the new parameters. differences:
+    descriptions of what else differs between the runs.
     """
 
     version: Version
@@ -52,19 +55,34 @@ class Reproduced(NamedTuple):
 
     @property
     def trained_by(self) -> str:
-        """The version of hpcai that trained, if it is another one. It is no field, since programs unpack four."""
+        """The version of hpcai that trained, if it is another one.
+
+        It is no field, since programs unpack four.
+        """
         prefix = f"hpcai {__version__} (was "
-        return next((text[len(prefix) : -1] for text in self.differences if text.startswith(prefix)), "")
+        return next(
+            (text[len(prefix) : -1] for text in self.differences if text.startswith(prefix)), ""
+        )
 
 
-def reproduce(registry: Registry, wanted: str, comm: Communicator, run_dir: str = "", others: Sequence[str] = ()) -> Reproduced:
-    """Train a version again from its card, on the ranks of `comm`, and compare the parameters. Collective.
+def reproduce(
+    registry: Registry,
+    wanted: str,
+    comm: Communicator,
+    run_dir: str = "",
+    others: Sequence[str] = (),
+) -> Reproduced:
+    """Train a version again from its card, on the ranks of `comm`, and compare the parameters.
 
-    Args:   wanted: NAME/NUMBER, NAME@STAGE, or NAME for the newest version.
-            run_dir: the folder of the new run; "": runs/NAME-NUMBER-again.
-            others: options that override the card's, as NAME=VALUE.
-    Raises: UsageError if the card lacks the options, or needs another number of ranks; and any error of training.
-    Cost:   the training, up to the version's step.
+    Collective.
+
+    Args:
+        wanted: NAME/NUMBER, NAME@STAGE, or NAME for the newest version.
+        run_dir: the folder of the new run; "": runs/NAME-NUMBER-again.
+        others: options that override the card's, as NAME=VALUE.
+    Raises: UsageError if the card lacks the options, or needs another number of ranks; and any
+        error of training.
+    Cost: the training, up to the version's step.
     """
     version, source = verified(registry, wanted, comm=comm)
     card = comm.on_root(lambda: registry.card(version))
@@ -74,7 +92,9 @@ def reproduce(registry: Registry, wanted: str, comm: Communicator, run_dir: str 
     loop.fit(options, comm)
 
     def compare() -> Reproduced:
-        again = finding.newest(str(Path(values["run_dir"]) / "checkpoints" / naming.name_of(version.step)))
+        again = finding.newest(
+            str(Path(values["run_dir"]) / "checkpoints" / naming.name_of(version.step))
+        )
         differences = _differences(card, again.record, _parse_overrides(others))
         return Reproduced(version, _digest(source), _digest(again), differences)
 
@@ -84,22 +104,32 @@ def reproduce(registry: Registry, wanted: str, comm: Communicator, run_dir: str 
 def _parse_overrides(assignments: Sequence[str]) -> dict[str, str]:
     if invalid := next((word for word in assignments if "=" not in word), None):
         raise UsageError(f"options are given as NAME=VALUE, as in seed=1; got {invalid[:99]!r}")
-    return {name.strip("-").replace("-", "_"): value for name, _, value in (word.partition("=") for word in assignments)}
+    return {
+        name.strip("-").replace("-", "_"): value
+        for name, _, value in (word.partition("=") for word in assignments)
+    }
 
 
-def _options(card: Mapping[str, Any], version: Version, ranks: int, overrides: Mapping[str, str]) -> dict[str, Any]:
+def _options(
+    card: Mapping[str, Any], version: Version, ranks: int, overrides: Mapping[str, str]
+) -> dict[str, Any]:
     """Return the options of a run that reaches the version's step with the original learning rates."""
     recorded = card["options"]
     if recorded is None:
         raise UsageError(
-            f"{version} does not say with which options it was trained: it was derived from another model, or by an older hpcai"
+            f"{version} does not say with which options it was trained: it was derived from "
+            "another model, or by an older hpcai"
         )
     if recorded.get("private"):
-        raise UsageError(f"{version} was trained with --private, so it cannot be reproduced: its noise was never stored")
+        raise UsageError(
+            f"{version} was trained with --private, so it cannot be reproduced: its noise was "
+            "never stored"
+        )
     if card["ranks"] != ranks and recorded["compress"] != "reproducible":
         raise UsageError(
-            f"{version} was trained on {counted(card['ranks'], 'rank')}, and sums in another order give other last bits: start "
-            f"this with mpirun -n {card['ranks']}; only runs with --compress reproducible give the same on any number"
+            f"{version} was trained on {counted(card['ranks'], 'rank')}, and sums in another "
+            f"order give other last bits: start this with mpirun -n {card['ranks']}; only runs "
+            "with --compress reproducible give the same on any number"
         )
     options = {**recorded, **FIXED_OPTIONS, **overrides}
     if "run_dir" in overrides:
@@ -107,7 +137,9 @@ def _options(card: Mapping[str, Any], version: Version, ranks: int, overrides: M
     if options["lr_schedule"] == "cosine":  # its rates depend on the length of the run
         return options | {"checkpoint_steps": version.step, "keep_checkpoints": KEEP_ALL}
     if conflict := next((name for name in ("steps", "epochs") if name in overrides), None):
-        raise UsageError(f"{conflict} cannot differ: the new run ends at step {version.step:,}, as {version} did")
+        raise UsageError(
+            f"{conflict} cannot differ: the new run ends at step {version.step:,}, as {version} did"
+        )
     return options | {"steps": version.step, "epochs": None}
 
 
@@ -119,22 +151,41 @@ def _digest(source: CheckpointReader) -> str:
     return hasher.hexdigest()
 
 
-def _differences(card: Mapping[str, Any], record: RunMetadata, overrides: Mapping[str, str]) -> list[str]:
+def _differences(
+    card: Mapping[str, Any], record: RunMetadata, overrides: Mapping[str, str]
+) -> list[str]:
     """Describe how two runs differ, apart from their parameters."""
     differences = [
-        f"--{name.replace('_', '-')} {value} (was {json.dumps(card['options'].get(name))})" for name, value in overrides.items()
+        f"--{name.replace('_', '-')} {value} (was {json.dumps(card['options'].get(name))})"
+        for name, value in overrides.items()
     ]
     if card["data"] and record.data and (change := changed(card["data"], record.data)):
         differences.append(f"the data: {change}")
     for parent in card["parents"]:
-        now = next((other["digest"] for other in record.parents if other["relation"] == parent["relation"]), parent["digest"])
+        now = next(
+            (
+                other["digest"]
+                for other in record.parents
+                if other["relation"] == parent["relation"]
+            ),
+            parent["digest"],
+        )
         if now != parent["digest"]:
             differences.append(f"the checkpoint {parent['path']}, from which it began")
     current = provenance.surroundings()
-    before = {**(card["versions"] or {}), "vector instructions": (card["machine"] or {}).get("lanes")}
+    before = {
+        **(card["versions"] or {}),
+        "vector instructions": (card["machine"] or {}).get("lanes"),
+    }
     now = {**current["versions"], "vector instructions": current["machine"]["lanes"]}
-    differences += [f"{name} {now.get(name, 'none')} (was {before[name]})" for name in before if before[name] != now.get(name)]
-    gpu_before, gpu_now = ((run["machine"] or {}).get("gpu", "none") for run in (card, record.provenance))
+    differences += [
+        f"{name} {now.get(name, 'none')} (was {before[name]})"
+        for name in before
+        if before[name] != now.get(name)
+    ]
+    gpu_before, gpu_now = (
+        (run["machine"] or {}).get("gpu", "none") for run in (card, record.provenance)
+    )
     if gpu_before != gpu_now:
         differences.append(f"the GPU: {gpu_now} (was {gpu_before})")
     if card["code"] and current["code"] != card["code"]:
@@ -148,14 +199,21 @@ def _differences(card: Mapping[str, Any], record: RunMetadata, overrides: Mappin
 
 
 def require_same(reproduced: Reproduced) -> str:
-    """Return a line that confirms equal parameters. Raises: CheckpointError, which lists the differences, if they are unequal."""
+    """Return a line that confirms equal parameters.
+
+    Raises: CheckpointError, which lists the differences, if they are unequal.
+    """
     if reproduced.wanted == reproduced.found:
-        return f"{reproduced.version} is reproduced: its parameters are the same, SHA-256 {reproduced.found}"
+        return (
+            f"{reproduced.version} is reproduced: its parameters are the same, SHA-256 "
+            f"{reproduced.found}"
+        )
     same = "options, data, code and versions are the same"
     why = f"what differs: {', '.join(reproduced.differences)}" if reproduced.differences else same
     if reproduced.trained_by:
         why += (
-            f". It was trained by another version of hpcai, which may round sums differently: expected {reproduced.trained_by}, "
-            f"got {__version__}; reproduce it with hpcai {reproduced.trained_by}"
+            ". It was trained by another version of hpcai, which may round sums differently: "
+            f"expected {reproduced.trained_by}, got {__version__}; reproduce it with hpcai "
+            f"{reproduced.trained_by}"
         )
     raise CheckpointError(f"{reproduced.version} is not reproduced: its parameters differ; {why}")

@@ -1,4 +1,6 @@
-"""Verifies a version before and while it is loaded, and a registry's whole history against a hash noted earlier."""
+"""Verifies a version before and while it is loaded, and a registry's whole history against a hash
+noted earlier.
+"""
 
 from __future__ import annotations
 
@@ -30,13 +32,20 @@ _Result = TypeVar("_Result")
 
 
 def _warning_of_empty_key(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
-    """Warn if a caller passes key="", as from a variable that is not set. It is the released default, so it cannot be refused."""
+    """Warn if a caller passes key="", as from a variable that is not set.
+
+    It is the released default, so it cannot be refused.
+    """
     signature = inspect.signature(function)
 
     @functools.wraps(function)
     def called(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> _Result:
         if signature.bind(*args, **kwargs).arguments.get("key") == "":
-            warnings.warn("key: expected a file, got '', so no signature is checked; pass None if you mean that", stacklevel=2)
+            warnings.warn(
+                "key: expected a file, got '', so no signature is checked; pass None if you mean "
+                "that",
+                stacklevel=2,
+            )
         return function(*args, **kwargs)
 
     return called
@@ -46,16 +55,19 @@ def _warning_of_empty_key(function: Callable[_Arguments, _Result]) -> Callable[_
 def verified(
     registry: Registry, wanted: str, key: str | None = "", comm: Communicator | None = None
 ) -> tuple[Version, CheckpointReader]:
-    """Check all bytes of a version, and return the version and its checkpoint. Later reads of the checkpoint are checked again.
+    """Check all bytes of a version, and return the version and its checkpoint.
 
-    Args:   wanted: NAME/NUMBER, NAME@STAGE, or NAME for the newest version.
-            key: a file with the public key that must have signed the version. Without it, or with None, the files are
-                only compared with the registry's history, which anyone with write access could have changed. Passing "" does
-                the same, with a warning.
-            comm: the ranks that divide the work. Collective. None: this process does all the work.
-    Raises: UsageError if there is no such version or key; CheckpointError if a byte, a file or the signature has changed. All
-            ranks raise the same error.
-    Cost:   each rank reads and hashes 1/size of the bytes.
+    Later reads of the checkpoint are checked again.
+
+    Args:
+        wanted: NAME/NUMBER, NAME@STAGE, or NAME for the newest version.
+        key: a file with the public key that must have signed the version. Without it, or with None,
+            the files are only compared with the registry's history, which anyone with write access
+            could have changed. Passing "" does the same, with a warning.
+        comm: the ranks that divide the work. Collective. None: this process does all the work.
+    Raises: UsageError if there is no such version or key; CheckpointError if a byte, a file or the
+        signature has changed. All ranks raise the same error.
+    Cost: each rank reads and hashes 1/size of the bytes.
     """
     comm = comm or threads.alone()
     version, listed = comm.on_root(lambda: _trusted_pieces(registry, wanted, key))
@@ -66,7 +78,10 @@ def verified(
 
 
 def _trusted_pieces(registry: Registry, reference: str, key: str | None) -> tuple[Version, Pieces]:
-    """Return a version and its pieces, authenticated by the signature or the history. Check its files' names and sizes."""
+    """Return a version and its pieces, authenticated by the signature or the history.
+
+    Check its files' names and sizes.
+    """
     registry.authorize("read", reference)
     version = registry.find(reference)
     if version.removed:
@@ -79,13 +94,19 @@ def _trusted_pieces(registry: Registry, reference: str, key: str | None) -> tupl
             signed = bundle.verify(registry.signature(version), key)
             digest = signed.files[pieces.FILE]
         except KeyError:
-            raise CheckpointError(f"{version} is signed without {pieces.FILE}, so its files cannot be checked") from None
+            raise CheckpointError(
+                f"{version} is signed without {pieces.FILE}, so its files cannot be checked"
+            ) from None
         except CheckpointError as error:
             raise CheckpointError(f"{version} is not taken: {error}") from None
     listed, size = pieces.read(store, name, digest)
     if signed is not None and signed.files.keys() != {pieces.FILE, *listed.files}:
-        raise CheckpointError(f"{version} is not taken: its signature is of other files than {pieces.FILE}")
-    pieces.require_files(store, name, {file: entry[0] for file, entry in listed.files.items()} | {pieces.FILE: size})
+        raise CheckpointError(
+            f"{version} is not taken: its signature is of other files than {pieces.FILE}"
+        )
+    pieces.require_files(
+        store, name, {file: entry[0] for file, entry in listed.files.items()} | {pieces.FILE: size}
+    )
     return version, listed
 
 
@@ -98,8 +119,9 @@ def head(registry: Registry) -> str:
 def verify(registry: Registry, known: str | None = None) -> str:
     """Check that each entry continues the hash chain and applies to the state, and return the head.
 
-    known: an earlier head, which must be part of the history; None: none. Without it a history that was rewritten as a whole
-    goes undetected. Raises: CheckpointError if anything is damaged, missing or changed; UsageError.
+    known: an earlier head, which must be part of the history; None: none. Without it a history that
+    was rewritten as a whole goes undetected.
+    Raises: CheckpointError if anything is damaged, missing or changed; UsageError.
     """
     match = HEAD.fullmatch(known or "")
     if known is not None and match is None:
@@ -107,7 +129,10 @@ def verify(registry: Registry, known: str | None = None) -> str:
     current = head(registry)
     names = registry.store.files(history.LOG)
     if stray := [name for name in names if not history.highest_number([name])]:
-        raise CheckpointError(f"the history of {registry.name} is damaged: expected only entries, got {min(stray)}; remove it")
+        raise CheckpointError(
+            f"the history of {registry.name} is damaged: expected only entries, got {min(stray)}; "
+            "remove it"
+        )
     if match is not None:
         _require_head(registry, int(match[1]), match[2])
     return current
@@ -116,9 +141,14 @@ def verify(registry: Registry, known: str | None = None) -> str:
 def _require_head(registry: Registry, number: int, hash: str) -> None:
     if number > registry.last.number:
         length = counted(registry.last.number, "entry", "entries")
-        raise CheckpointError(f"the history of {registry.name} is truncated: it has {length}, and {number} were known")
+        raise CheckpointError(
+            f"the history of {registry.name} is truncated: it has {length}, and {number} were known"
+        )
     entry = history.START
     while entry.number < number:
         entry = history.read_next(registry.store, entry) or entry
     if entry.hash != hash:
-        raise CheckpointError(f"the history of {registry.name} was rewritten: entry {number} does not have the known hash")
+        raise CheckpointError(
+            f"the history of {registry.name} was rewritten: entry {number} does not have the "
+            "known hash"
+        )

@@ -24,14 +24,26 @@ from hpcai.report.terminal import text
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command with these arguments (default: those of the command line); return the exit code."""
+    """Run the command with these arguments (default: those of the command line); return the exit
+    code.
+    """
     parser = Parser("hpcai.report", __doc__)
-    parser.add_argument("run", nargs="+", type=lambda text: Path(local_path(text)), help="the folder of a run, or of a sweep")
-    parser.add_argument("--text", action="store_true", help="print the report instead of writing a page")
+    parser.add_argument(
+        "run",
+        nargs="+",
+        type=lambda text: Path(local_path(text)),
+        help="the folder of a run, or of a sweep",
+    )
+    parser.add_argument(
+        "--text", action="store_true", help="print the report instead of writing a page"
+    )
     parser.add_argument(
         "--output",
         type=lambda text: Path(local_path(text)),
-        help="the page to write (report.html in the run's folder; for several runs, in the current folder)",
+        help=(
+            "the page to write (report.html in the run's folder; for several runs, in the current "
+            "folder)"
+        ),
     )
     try:
         args = parser.parse_args(arguments)
@@ -54,18 +66,28 @@ def _render(render: Callable[[Sequence[RunRecord]], str], runs: Sequence[RunReco
         return render(runs)
     except (LookupError, TypeError, ValueError, ArithmeticError, AttributeError):
         names = ", ".join(run.name for run in runs[:9])
-        raise DataError(f"the records of {names} are damaged: fields are missing, or of another kind") from None
+        raise DataError(
+            f"the records of {names} are damaged: fields are missing, or of another kind"
+        ) from None
 
 
 def _write(path: Path, content: str) -> None:
-    """Write the page. Raises: UsageError, also for a device or a pipe, which the new file would replace."""
+    """Write the page.
+
+    Raises: UsageError, also for a device or a pipe, which the new file would replace.
+    """
     try:
         if path.exists() and not path.is_file():
-            raise UsageError(f"{path} cannot be written: it is no regular file; give another --output")
+            raise UsageError(
+                f"{path} cannot be written: it is no regular file; give another --output"
+            )
         with files.replacing(path.resolve()) as temporary:  # keeps a symbolic link
-            temporary.write_text(content, encoding="utf-8", errors="replace")  # file names need not be valid text
+            # file names need not be valid text
+            temporary.write_text(content, encoding="utf-8", errors="replace")
     except OSError as error:
-        raise UsageError(f"{path} cannot be written: {error.strerror}; give another --output") from None
+        raise UsageError(
+            f"{path} cannot be written: {error.strerror}; give another --output"
+        ) from None
 
 
 def _print(message: str) -> None:

@@ -1,4 +1,7 @@
-"""SVG charts of curves over steps. The page's style sheet sets the colors, so that they suit light and dark themes."""
+"""SVG charts of curves over steps.
+
+The page's style sheet sets the colors, so that they suit light and dark themes.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,10 @@ WIDTH, HEIGHT, LEFT, RIGHT, TOP, BOTTOM = 480, 230, 52, 10, 10, 24
 """The size of the picture, and the margins around its axes."""
 
 POINTS = 400
-"""The largest number of points of a curve. A longer curve is drawn as the mean and the range of each bin."""
+"""The largest number of points of a curve.
+
+A longer curve is drawn as the mean and the range of each bin.
+"""
 
 DECADE = 10.0
 """Positive values that differ by at least this factor are drawn on a logarithmic axis."""
@@ -25,7 +31,10 @@ COLOURS = 8
 
 
 class Series(NamedTuple):
-    """A curve over steps. marked: draw the points too, if there are few. low, high: the range, where y is a mean of steps."""
+    """A curve over steps.
+
+    marked: draw the points too, if there are few. low, high: the range, where y is a mean of steps.
+    """
 
     name: str
     x: np.ndarray
@@ -48,10 +57,19 @@ class Axis(NamedTuple):
     ticks: Sequence[float]
 
 
-def chart(title: str, curves: Sequence[Series], unit: str = "", from_zero: bool = False, keep_colours: bool = False) -> str:
-    """Return a figure with these curves, empty if there are no points. Values that are not finite leave gaps.
+def chart(
+    title: str,
+    curves: Sequence[Series],
+    unit: str = "",
+    from_zero: bool = False,
+    keep_colours: bool = False,
+) -> str:
+    """Return a figure with these curves, empty if there are no points.
 
-    keep_colours: curves without points keep their colours, and the legend names even a single one that has some.
+    Values that are not finite leave gaps.
+
+    keep_colours: curves without points keep their colours, and the legend names even a single one
+    that has some.
     """
     shown = {i: curve for i, curve in enumerate(curves) if np.isfinite(curve.y).any()}
     if not shown:
@@ -75,7 +93,11 @@ def _colour(index: int) -> str:
 
 def _legend(curves: dict[int, Series]) -> str:
     """Return the legend of curves, given by the indices of their colors."""
-    entries = [f'<span><i class="{_colour(i)}"></i>{escape(curve.name)}</span>' for i, curve in curves.items() if i < COLOURS]
+    entries = [
+        f'<span><i class="{_colour(i)}"></i>{escape(curve.name)}</span>'
+        for i, curve in curves.items()
+        if i < COLOURS
+    ]
     if grey := len(curves) - len(entries):
         entries.append(f'<span><i class="rest"></i>{grey} more</span>')
     return f'<div class="legend">{"".join(entries)}</div>'
@@ -83,7 +105,9 @@ def _legend(curves: dict[int, Series]) -> str:
 
 def _axes(curves: Sequence[Series], from_zero: bool) -> tuple[Axis, Axis]:
     last = max(float(curve.x.max()) for curve in curves)
-    values = np.concatenate([bound[np.isfinite(bound)] for curve in curves for bound in curve.bounds()])
+    values = np.concatenate(
+        [bound[np.isfinite(bound)] for curve in curves for bound in curve.bounds()]
+    )
     low = float(values.min())
     high = float(values.max())
     if max(-low, high) < 1 / LARGEST:
@@ -119,11 +143,15 @@ def round_numbers(low: float, high: float, most: int = 6) -> list[float]:
     ideal = (high - low) / most
     power = 10.0 ** math.floor(math.log10(ideal))
     spacing = next(power * factor for factor in (1, 2, 5, 10) if power * factor >= ideal)
-    return [float(f"{i * spacing:.12g}") for i in range(math.ceil(low / spacing), math.floor(high / spacing) + 1)]
+    return [
+        float(f"{i * spacing:.12g}")
+        for i in range(math.ceil(low / spacing), math.floor(high / spacing) + 1)
+    ]
 
 
 def decades(low: float, high: float) -> list[float]:
-    """Return the powers of ten within the bounds, and also their multiples by 2 and 5 if there are few powers.
+    """Return the powers of ten within the bounds, and also their multiples by 2 and 5 if there are
+    few powers.
 
     >>> decades(0.02, 3)
     [0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0]
@@ -131,7 +159,9 @@ def decades(low: float, high: float) -> list[float]:
     powers = range(math.floor(math.log10(low)), math.ceil(math.log10(high)) + 1)
     factors = (1, 2, 5) if len(powers) <= 4 else (1,)
     stride = 1 if len(powers) <= 12 else 4 * math.ceil(len(powers) / 48)
-    ticks = [float(f"{factor}e{power}") for power in powers if power % stride == 0 for factor in factors]
+    ticks = [
+        float(f"{factor}e{power}") for power in powers if power % stride == 0 for factor in factors
+    ]
     return [value for value in ticks if low <= value <= high]
 
 
@@ -148,10 +178,18 @@ def tick_label(value: float) -> str:
 
 
 def _grid(x: Axis, y: Axis) -> str:
-    lines = "".join(f"M{LEFT} {height:.1f}H{WIDTH - RIGHT}" for height in y.position(np.array(y.ticks)))
-    texts = [f'<text x="{LEFT - 6}" y="{y.position(np.array(tick)):.1f}" class="y">{tick_label(tick)}</text>' for tick in y.ticks]
+    lines = "".join(
+        f"M{LEFT} {height:.1f}H{WIDTH - RIGHT}" for height in y.position(np.array(y.ticks))
+    )
+    texts = [
+        f'<text x="{LEFT - 6}" y="{y.position(np.array(tick)):.1f}" '
+        f'class="y">{tick_label(tick)}</text>'
+        for tick in y.ticks
+    ]
     texts += [
-        f'<text x="{x.position(np.array(tick)):.1f}" y="{HEIGHT - 6}" class="x">{tick_label(tick)}</text>' for tick in x.ticks
+        f'<text x="{x.position(np.array(tick)):.1f}" y="{HEIGHT - 6}" '
+        f'class="x">{tick_label(tick)}</text>'
+        for tick in x.ticks
     ]
     return f'<path class="grid" d="{lines}"/>{"".join(texts)}'
 
@@ -164,15 +202,23 @@ def _draw(curve: Series, x: Axis, y: Axis, colour: str) -> str:
         _, _, low, _ = downsample(curve.x, lows)
         _, _, _, high = downsample(curve.x, highs)
         finite = np.isfinite(low) & np.isfinite(high)
-        outline = np.concatenate([steps[finite], steps[finite][::-1]]), np.concatenate([low[finite], high[finite][::-1]])
-        svg = f'<path class="range {colour}" d="{_path(x.position(outline[0]), y.position(outline[1]))}Z"/>'
+        outline = (
+            np.concatenate([steps[finite], steps[finite][::-1]]),
+            np.concatenate([low[finite], high[finite][::-1]]),
+        )
+        svg = (
+            f'<path class="range {colour}" '
+            f'd="{_path(x.position(outline[0]), y.position(outline[1]))}Z"/>'
+        )
     svg += f'<path class="curve {colour}" d="{_path(x.position(steps), y.position(mean))}"/>'
     if curve.marked and len(curve.x) <= POINTS / 4:
         for step, value in zip(curve.x, curve.y, strict=True):
             if math.isfinite(value):
                 centre = f'cx="{x.position(step):.1f}" cy="{y.position(value):.1f}"'
                 tooltip = f"{escape(curve.name)}, step {step:,.0f}: {value:.4g}"
-                svg += f'<circle class="{colour}" r="2.5" {centre}><title>{tooltip}</title></circle>'
+                svg += (
+                    f'<circle class="{colour}" r="2.5" {centre}><title>{tooltip}</title></circle>'
+                )
     return svg
 
 
@@ -187,8 +233,13 @@ def _path(x: np.ndarray, y: np.ndarray) -> str:
     return "".join(commands)
 
 
-def downsample(x: np.ndarray, y: np.ndarray, most: int = POINTS) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
-    """Return at most `most` bins as x and the mean, minimum and maximum of y. A bin without finite values has NaN."""
+def downsample(
+    x: np.ndarray, y: np.ndarray, most: int = POINTS
+) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
+    """Return at most `most` bins as x and the mean, minimum and maximum of y.
+
+    A bin without finite values has NaN.
+    """
     if len(x) <= most:
         return x, y, y, y
     cuts = np.linspace(0, len(x), most + 1).astype(int)[:-1]
@@ -198,4 +249,9 @@ def downsample(x: np.ndarray, y: np.ndarray, most: int = POINTS) -> tuple[np.nda
     mean = np.add.reduceat(np.where(finite, y, 0.0), cuts) / count
     low = np.minimum.reduceat(np.where(finite, y, np.inf), cuts)
     high = np.maximum.reduceat(np.where(finite, y, -np.inf), cuts)
-    return x[cuts], mean, np.where(np.isfinite(low), low, np.nan), np.where(np.isfinite(high), high, np.nan)
+    return (
+        x[cuts],
+        mean,
+        np.where(np.isfinite(low), low, np.nan),
+        np.where(np.isfinite(high), high, np.nan),
+    )

@@ -1,4 +1,6 @@
-"""The values of one name over the steps of a run, in memory that does not grow with the run's length."""
+"""The values of one name over the steps of a run, in memory that does not grow with the run's
+length.
+"""
 
 from __future__ import annotations
 
@@ -8,14 +10,21 @@ from typing import NamedTuple
 import numpy as np
 
 MAX_BINS = 1 << 15
-"""Up to this many values a curve keeps each. Of more it keeps bins, which are still far narrower than a chart can show."""
+"""Up to this many values a curve keeps each.
+
+Of more it keeps bins, which are still far narrower than a chart can show.
+"""
 
 LARGEST = 1e290
-"""Means and axes treat larger magnitudes as this one, so that a run that diverges overflows no sum."""
+"""Means and axes treat larger magnitudes as this one, so that a run that diverges overflows no sum.
+"""
 
 
 class Bins(NamedTuple):
-    """Runs of consecutive values. step: the first of each. The others describe its finite values; low and high may be NaN."""
+    """Runs of consecutive values.
+
+    step: the first of each. The others describe its finite values; low and high may be NaN.
+    """
 
     step: np.ndarray
     finite: np.ndarray
@@ -49,7 +58,10 @@ class Bins(NamedTuple):
 
 
 class Curve:
-    """A name's values. count: the number of steps that have one. last: the value of the last of them."""
+    """A name's values.
+
+    count: the number of steps that have one. last: the value of the last of them.
+    """
 
     def __init__(self) -> None:
         self.bins = Bins.of(np.empty(0), np.empty(0))
@@ -79,4 +91,8 @@ class Curve:
 
     def extremes(self) -> tuple[float, float] | None:
         """Return the lowest and the highest finite value; None if there is none."""
-        return (float(np.nanmin(self.bins.low)), float(np.nanmax(self.bins.high))) if self.finite else None
+        return (
+            (float(np.nanmin(self.bins.low)), float(np.nanmax(self.bins.high)))
+            if self.finite
+            else None
+        )

@@ -87,12 +87,18 @@ def energy(measured: dict[str, Any]) -> str:
     parts = [f"{name} {joules(value)}" for name, value in measured["joules"].items()]
     text = f"{joules(measured['whole_joules'])} ({', '.join(parts)})"
     if "joules_per_step" in measured:
-        text += f"; {joules(measured['joules_per_step'])} a step, {joules(measured['joules_per_sample'])} a sample"
-    return text + (f"; {measured['grams_co2']:,.3g} g of carbon dioxide" if "grams_co2" in measured else "")
+        text += (
+            f"; {joules(measured['joules_per_step'])} a step, "
+            f"{joules(measured['joules_per_sample'])} a sample"
+        )
+    return text + (
+        f"; {measured['grams_co2']:,.3g} g of carbon dioxide" if "grams_co2" in measured else ""
+    )
 
 
 def comparison(runs: Sequence[RunRecord]) -> tuple[list[list[str]], int]:
-    """Return a table of runs, header first, and its number of text columns (the name, and the options that differ).
+    """Return a table of runs, header first, and its number of text columns (the name, and the
+    options that differ).
 
     Figures that no run has are left out.
     """
@@ -105,7 +111,9 @@ def comparison(runs: Sequence[RunRecord]) -> tuple[list[list[str]], int]:
     for run, result in zip(runs, results, strict=True):
         options = [option(run.options.get(name)) for name in varied]
         logged = map(number, map(run.logged.get, own_names))
-        rows.append([run.name, *options, *logged, *(figure(name, result[name]) for name in columns)])
+        rows.append(
+            [run.name, *options, *logged, *(figure(name, result[name]) for name in columns)]
+        )
     return rows, 1 + len(varied)
 
 

@@ -14,7 +14,15 @@ from hpcai.report.chart import Series, chart
 from hpcai.report.reading import RunRecord
 from hpcai.report.timeline import timeline
 
-HEADLINE = ("test_accuracy", "test_loss", "loss", "steps", "samples_per_s", "steps_per_s", "seconds")
+HEADLINE = (
+    "test_accuracy",
+    "test_loss",
+    "loss",
+    "steps",
+    "samples_per_s",
+    "steps_per_s",
+    "seconds",
+)
 """The figures at the top of the page."""
 
 
@@ -66,7 +74,14 @@ def _logged(run: RunRecord) -> str:
     for name, last in run.logged.items():
         curve = run.curve(name)
         values = (last, *(curve.extremes() or (None, None)))
-        rows.append([name, *map(formatting.number, values), f"{curve.count:,}", f"{curve.count - curve.finite:,}"])
+        rows.append(
+            [
+                name,
+                *map(formatting.number, values),
+                f"{curve.count:,}",
+                f"{curve.count - curve.finite:,}",
+            ]
+        )
     return f"<h2>Logged values</h2>{_table(rows, 1)}" if rows[1:] else ""
 
 
@@ -80,7 +95,10 @@ def _curves(runs: Sequence[RunRecord]) -> Iterable[str]:
         if single:
             losses.append(_of_tests("test", run, "test_loss"))
     yield draw("Loss", losses)
-    yield draw("Test accuracy", [_of_tests("test" if single else run.name, run, "test_accuracy") for run in runs])
+    yield draw(
+        "Test accuracy",
+        [_of_tests("test" if single else run.name, run, "test_accuracy") for run in runs],
+    )
     if not single:
         yield draw("Test loss", [_of_tests(run.name, run, "test_loss") for run in runs])
     for name in figures.own_names(runs):
@@ -91,12 +109,19 @@ def _curves(runs: Sequence[RunRecord]) -> Iterable[str]:
         yield draw("Time of a step", [_of_steps(run.name, run, "step_ms") for run in runs], "ms")
     for title, key, unit in (("Waiting for the latest rank", "waiting_share", "share of the steps' time"),
                              ("Residual of compression", "residual", "norm of the residual")):  # fmt: skip
-        yield draw(title, [_of_events(run.name, run.of("ranks"), key) for run in runs], unit, from_zero=True)
+        yield draw(
+            title,
+            [_of_events(run.name, run.of("ranks"), key) for run in runs],
+            unit,
+            from_zero=True,
+        )
 
 
 def _of_steps(name: str, run: RunRecord, key: str) -> Series:
     bins = run.curve(key).bins
-    return Series(name, bins.step, bins.mean, marked=not run.is_training, low=bins.low, high=bins.high)
+    return Series(
+        name, bins.step, bins.mean, marked=not run.is_training, low=bins.low, high=bins.high
+    )
 
 
 def _of_tests(name: str, run: RunRecord, key: str) -> Series:
@@ -106,19 +131,29 @@ def _of_tests(name: str, run: RunRecord, key: str) -> Series:
 
 def _of_events(name: str, events: Sequence[dict], key: str) -> Series:
     values = [np.nan if event.get(key) is None else event[key] for event in events]
-    return Series(name, np.array([event["step"] for event in events], float), np.array(values, float), marked=True)
+    return Series(
+        name,
+        np.array([event["step"] for event in events], float),
+        np.array(values, float),
+        marked=True,
+    )
 
 
 def _budget(run: RunRecord) -> str:
     spent = figures.budget(run)
     total = sum(spent) or 1.0
     if figures.times_communication(run):
-        names = {0: "computing", 1: "communication, with waiting", 2: "between steps: start, evaluation, checkpoints"}
+        names = {
+            0: "computing",
+            1: "communication, with waiting",
+            2: "between steps: start, evaluation, checkpoints",
+        }
     else:
         names = {0: "steps", 2: "between steps: reports, checkpoints"}
     bars = "".join(f'<i class="c{i}" style="flex:{spent[i] / total:.4f}"></i>' for i in names)
     legend = "".join(
-        f'<span><i class="c{i}"></i>{name}: {formatting.in_two_units(spent[i])} ({spent[i] / total:.0%})</span>'
+        f'<span><i class="c{i}"></i>{name}: {formatting.in_two_units(spent[i])} '
+        f"({spent[i] / total:.0%})</span>"
         for i, name in names.items()
     )
     return f'<div class="budget">{bars}</div><div class="legend">{legend}</div>'
@@ -126,7 +161,9 @@ def _budget(run: RunRecord) -> str:
 
 def _machine(run: RunRecord) -> dict[str, str]:
     begun = (run.of("begin") or [{}])[-1]
-    versions = ", ".join(f"{name} {version}" for name, version in run.summary.get("versions", {}).items())
+    versions = ", ".join(
+        f"{name} {version}" for name, version in run.summary.get("versions", {}).items()
+    )
     facts = {
         "ranks": f"{begun.get('ranks', '')}",
         "machine of rank 0": begun.get("machine", ""),
@@ -142,20 +179,34 @@ def _options(run: RunRecord) -> str:
         return ""
     changed = {name: formatting.option(value) for name, value in figures.changed(run).items()}
     every = {name: formatting.option(value) for name, value in run.options.items()}
-    return f"<h2>Options</h2>{_facts(changed)}<details><summary>All options</summary>{_facts(every)}</details>"
+    return (
+        f"<h2>Options</h2>{_facts(changed)}<details><summary>All "
+        f"options</summary>{_facts(every)}</details>"
+    )
 
 
 def _facts(facts: dict[str, str]) -> str:
-    rows = "".join(f"<tr><th>{escape(name)}</th><td>{escape(value)}</td></tr>" for name, value in facts.items())
+    rows = "".join(
+        f"<tr><th>{escape(name)}</th><td>{escape(value)}</td></tr>" for name, value in facts.items()
+    )
     return f'<div class="scroll"><table class="facts">{rows}</table></div>'
 
 
 def _table(rows: Sequence[Sequence[str]], text_columns: int) -> str:
-    """Return a table whose first row is the header. The first `text_columns` columns hold text, the rest numbers."""
+    """Return a table whose first row is the header.
+
+    The first `text_columns` columns hold text, the rest numbers.
+    """
 
     def row(cells: Sequence[str], tag: str) -> str:
         classes = [" class=n" * (i >= text_columns) for i in range(len(cells))]
-        tags = (f"<{tag}{kind}>{escape(cell)}</{tag}>" for kind, cell in zip(classes, cells, strict=True))
+        tags = (
+            f"<{tag}{kind}>{escape(cell)}</{tag}>"
+            for kind, cell in zip(classes, cells, strict=True)
+        )
         return f"<tr>{''.join(tags)}</tr>"
 
-    return f'<div class="scroll"><table>{row(rows[0], "th")}{"".join(row(cells, "td") for cells in rows[1:])}</table></div>'
+    return (
+        "<div "
+        f'class="scroll"><table>{row(rows[0], "th")}{"".join(row(cells, "td") for cells in rows[1:])}</table></div>'
+    )

@@ -1,4 +1,7 @@
-"""Reads a run's steps, events and summary from its folder. The run may still be running, or may have failed."""
+"""Reads a run's steps, events and summary from its folder.
+
+The run may still be running, or may have failed.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,10 @@ CHUNK_BYTES = 1 << 19
 
 
 class Throughput(NamedTuple):
-    """The samples of the steps that tell their speed. The timed ones are without the very first step, which loads kernels."""
+    """The samples of the steps that tell their speed.
+
+    The timed ones are without the very first step, which loads kernels.
+    """
 
     samples: float = 0.0
     timed_samples: float = 0.0
@@ -42,8 +48,8 @@ class Throughput(NamedTuple):
 class RunRecord(NamedTuple):
     """The records of a run.
 
-    steps: a curve for each field of the metrics. events: as in events.jsonl. summary: empty unless a start of the run has ended
-    successfully.
+    steps: a curve for each field of the metrics. events: as in events.jsonl. summary: empty unless
+    a start of the run has ended successfully.
     """
 
     name: str
@@ -65,23 +71,40 @@ class RunRecord(NamedTuple):
         """The options of the run's last start."""
         begun = self.of("begin")
         options = dict(begun[-1]["options"] if begun else self.summary.get("options", {}))
-        return {RENAMED.get(name, name): value for name, value in options.items()} if is_training(options) else options
+        return (
+            {RENAMED.get(name, name): value for name, value in options.items()}
+            if is_training(options)
+            else options
+        )
 
     @property
     def is_training(self) -> bool:
-        """Whether hpcai.train made the run. If the record of its start is gone, as after logrotate, its steps tell."""
+        """Whether hpcai.train made the run.
+
+        If the record of its start is gone, as after logrotate, its steps tell.
+        """
         if self.options or self.of("begin"):
             return is_training(self.options)
         return "comm_ms" in self.steps
 
     @property
     def logged(self) -> dict[str, float]:
-        """The last value of each name that the run's loop has logged, in its steps or after them. Training logs none."""
+        """The last value of each name that the run's loop has logged, in its steps or after them.
+
+        Training logs none.
+        """
         if self.is_training:
             return {}
-        last = {name: curve.last for name, curve in self.steps.items() if name not in ("step", "step_ms")}
-        final = self.summary.get("metrics", {}) if self.state == "ended" else {}  # else the summary is of an earlier start
-        return last | {name: _number(value, self.summary, f"metrics.{name}") for name, value in final.items()}
+        last = {
+            name: curve.last
+            for name, curve in self.steps.items()
+            if name not in ("step", "step_ms")
+        }
+        # else the summary is of an earlier start
+        final = self.summary.get("metrics", {}) if self.state == "ended" else {}
+        return last | {
+            name: _number(value, self.summary, f"metrics.{name}") for name, value in final.items()
+        }
 
     @property
     def epochs(self) -> list[dict[str, Any]]:
@@ -91,22 +114,40 @@ class RunRecord(NamedTuple):
     @property
     def state(self) -> str:
         """How the run ended: "ended", "failed", or "not ended" (it may still be running)."""
-        last = next((event["kind"] for event in reversed(self.events) if event["kind"] in ("begin", "end", "failure")), "end")
+        last = next(
+            (
+                event["kind"]
+                for event in reversed(self.events)
+                if event["kind"] in ("begin", "end", "failure")
+            ),
+            "end",
+        )
         return {"end": "ended", "failure": "failed"}.get(last, "not ended")
 
 
 def folders(paths: Sequence[Path]) -> list[Path]:
-    """Return the run folders for these paths. A folder that contains runs, such as a sweep's, stands for all its runs.
+    """Return the run folders for these paths.
+
+    A folder that contains runs, such as a sweep's, stands for all its runs.
 
     Raises: DataError for a folder that is no run and contains no runs.
     """
     runs = []
     for folder in paths:
         if not folder.is_dir():
-            raise DataError(f"{folder} {'is no folder' if folder.exists() else 'does not exist'}; give the folder of a run")
-        children = [child for child in sorted(folder.iterdir()) if _is_run(child) and not child.name.startswith("previous-")]
+            raise DataError(
+                f"{folder} {'is no folder' if folder.exists() else 'does not exist'}; give the "
+                "folder of a run"
+            )
+        children = [
+            child
+            for child in sorted(folder.iterdir())
+            if _is_run(child) and not child.name.startswith("previous-")
+        ]
         if not _is_run(folder) and not children:
-            raise DataError(f"{folder} is no run's folder: it has no {METRICS}, nor has a folder in it")
+            raise DataError(
+                f"{folder} is no run's folder: it has no {METRICS}, nor has a folder in it"
+            )
         runs += [folder] if _is_run(folder) else children
     return list(dict.fromkeys(runs))
 
@@ -121,29 +162,46 @@ def read(folder: Path) -> RunRecord:
     events = [event for event in events if {"kind", "at", "step"} <= event.keys()]
     run = RunRecord(str(folder), {}, events, _summary(folder / SUMMARY))
     if newer := [
-        record["format"] for record in (run.summary, *events) if type(record.get("format")) is int and record["format"] > FORMAT
+        record["format"]
+        for record in (run.summary, *events)
+        if type(record.get("format")) is int and record["format"] > FORMAT
     ]:
-        raise DataError(f"{folder} was written by a newer version of hpcai: its files have format {newer[0]}; update hpcai")
+        raise DataError(
+            f"{folder} was written by a newer version of hpcai: its files have format {newer[0]}; "
+            "update hpcai"
+        )
     try:
         last_start = (run.of("begin") or [{}])[-1]
-        metrics = Path(last_start.get("metrics_file") or run.options.get("metrics_file") or folder / METRICS)
+        metrics = Path(
+            last_start.get("metrics_file") or run.options.get("metrics_file") or folder / METRICS
+        )
     except (LookupError, TypeError, ValueError):
         raise DataError(f"{folder} is damaged: its {EVENTS} or {SUMMARY} has no options") from None
     if not metrics.is_file():
-        raise DataError(f"{folder} has no {METRICS}" if metrics.parent == folder else f"{metrics}, the run's metrics, is missing")
+        raise DataError(
+            f"{folder} has no {METRICS}"
+            if metrics.parent == folder
+            else f"{metrics}, the run's metrics, is missing"
+        )
     steps, throughput = _read_metrics(metrics, COLUMNS if run.is_training else None)
     return run._replace(steps=steps, throughput=throughput)
 
 
 def _read_metrics(path: Path, wanted: Sequence[str] | None) -> tuple[dict[str, Curve], Throughput]:
-    """Return the curves of the wanted fields (None: of all), and the throughput. Raises: DataError for a damaged file."""
+    """Return the curves of the wanted fields (None: of all), and the throughput.
+
+    Raises: DataError for a damaged file.
+    """
     curves = defaultdict[str, Curve](Curve)
     totals = np.zeros(len(Throughput._fields))
     lines = 0
     for records in _chunks(path):
         columns = _columns(records, wanted)
         if len(curves.keys() | columns.keys()) > MAX_NAMES:
-            raise DataError(f"expected at most {MAX_NAMES:,} names in {path}, got more; give a name to a quantity, not to a step")
+            raise DataError(
+                f"expected at most {MAX_NAMES:,} names in {path}, got more; give a name to a "
+                "quantity, not to a step"
+            )
         steps = _dense(columns.get("step"), len(records))
         speed = _dense(columns.get("samples_per_s"), len(records))
         step_ms = _dense(columns.get("step_ms"), len(records))
@@ -179,7 +237,12 @@ def _columns(records: Sequence[dict[str, Any]], wanted: Sequence[str] | None) ->
     rows_by_name.pop("not_finite", None)
     columns = {}
     for name, rows in rows_by_name.items():
-        values = [value if type(value := records[row].get(name)) is float else _number(value, records[row], name) for row in rows]
+        values = [
+            value
+            if type(value := records[row].get(name)) is float
+            else _number(value, records[row], name)
+            for row in rows
+        ]
         columns[name] = _Column(np.array(rows), np.array(values, np.float64))
     return columns
 
@@ -193,7 +256,10 @@ def _dense(column: _Column | None, length: int) -> np.ndarray:
 
 
 def _number(value: Any, record: dict[str, Any], path: str) -> float:
-    """Return a value of a record as a number, NaN if it is none. path: its name in the record's "not_finite"."""
+    """Return a value of a record as a number, NaN if it is none.
+
+    path: its name in the record's "not_finite".
+    """
     if isinstance(value, float) or (isinstance(value, int) and abs(value) < 2**63):
         return value
     not_finite = record.get("not_finite")
@@ -212,7 +278,10 @@ def _summary(path: Path) -> dict[str, Any]:
 
 
 def _events(path: Path) -> Iterator[dict[str, Any]]:
-    """Yield the events. Skip a line that a start left incomplete, which is the last one or comes before the next start."""
+    """Yield the events.
+
+    Skip a line that a start left incomplete, which is the last one or comes before the next start.
+    """
     damaged = 0
     with path.open("rb") as file:
         for number, line in enumerate(file, 1):
@@ -229,7 +298,10 @@ def _events(path: Path) -> Iterator[dict[str, Any]]:
 
 
 def _chunks(path: Path) -> Iterator[list[dict[str, Any]]]:
-    """Yield the objects of a JSON Lines file in lists. Skip an incomplete last line, since the run may be writing it."""
+    """Yield the objects of a JSON Lines file in lists.
+
+    Skip an incomplete last line, since the run may be writing it.
+    """
     before = 0
     with path.open("rb") as file:
         is_at_end = False

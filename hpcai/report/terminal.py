@@ -37,16 +37,31 @@ def _single_run(run: RunRecord) -> str:
         rows.append(("speed", sparkline(run.curve("samples_per_s").bins.mean)))
     rows += [(name, _describe_logged(run.curve(name), last)) for name, last in run.logged.items()]
     if figures.times_communication(run):
-        spans = {"computing": spent.computing, "communication": spent.communication, "between steps": spent.between}
+        spans = {
+            "computing": spent.computing,
+            "communication": spent.communication,
+            "between steps": spent.between,
+        }
     else:
         spans = {"steps": spent.computing, "between steps": spent.between}
-    rows.append(("time went to", ", ".join(f"{name} {seconds / total:.0%}" for name, seconds in spans.items())))
-    rows += [(LANES[kind][0], str(len(run.of(kind)))) for kind in ("recovery", "checkpoint") if run.of(kind)]
+    rows.append(
+        (
+            "time went to",
+            ", ".join(f"{name} {seconds / total:.0%}" for name, seconds in spans.items()),
+        )
+    )
+    rows += [
+        (LANES[kind][0], str(len(run.of(kind))))
+        for kind in ("recovery", "checkpoint")
+        if run.of(kind)
+    ]
     rows += [("failure", event["message"]) for event in run.of("failure")[-1:]]
     rows.append(("energy", formatting.energy(figures.energy_of(run))))
     rows = [(printable(name), value) for name, value in rows]
     width = max(len(name) for name, _ in rows)
-    return "\n".join([printable(run.name), *(f"  {name:<{width}}  {printable(value)}" for name, value in rows)])
+    return "\n".join(
+        [printable(run.name), *(f"  {name:<{width}}  {printable(value)}" for name, value in rows)]
+    )
 
 
 def _describe_logged(curve: Curve, last: float) -> str:
@@ -59,7 +74,8 @@ def _describe_logged(curve: Curve, last: float) -> str:
 
 
 def sparkline(values: np.ndarray) -> str:
-    """Return values as a sparkline, scaled from their minimum to their maximum, with a space for each non-finite value.
+    """Return values as a sparkline, scaled from their minimum to their maximum, with a space for
+    each non-finite value.
 
     >>> sparkline(np.array([3.0, 2.0, np.nan, 0.0]))
     '█▆ ▁  3 to 0'
@@ -70,15 +86,25 @@ def sparkline(values: np.ndarray) -> str:
         return "-"
     low = float(finite.min())
     high = float(finite.max())
-    heights = [-1 if not np.isfinite(point) else round((point - low) / ((high - low) or 1.0) * (len(BARS) - 1)) for point in mean]
+    heights = [
+        -1
+        if not np.isfinite(point)
+        else round((point - low) / ((high - low) or 1.0) * (len(BARS) - 1))
+        for point in mean
+    ]
     first = formatting.number(finite[0])
     last = formatting.number(finite[-1])
-    return f"{''.join(' ' if height < 0 else BARS[height] for height in heights)}  {first} to {last}"
+    return (
+        f"{''.join(' ' if height < 0 else BARS[height] for height in heights)}  {first} to {last}"
+    )
 
 
 def _comparison(runs: Sequence[RunRecord]) -> str:
     order, criterion = figures.ranked(runs)
     rows = [[printable(cell) for cell in row] for row in formatting.comparison(order)[0]]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = ["  ".join(f"{cell:<{width}}" for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
+    lines = [
+        "  ".join(f"{cell:<{width}}" for cell, width in zip(row, widths, strict=True)).rstrip()
+        for row in rows
+    ]
     return "\n".join(lines if criterion is None else [*lines, f"sorted by {criterion}"])

@@ -35,17 +35,30 @@ def timeline(run: RunRecord) -> str:
     for i, kind in enumerate(lanes):
         (name, colour), y = LANES[kind], LANE * (i + 0.5)
         events = run.of(kind)
-        drawn.append(f'<path class="grid" d="M{LEFT} {y}H{WIDTH}"/><text x="0" y="{y + 4}">{name}, {len(events):,}</text>')
+        drawn.append(
+            f'<path class="grid" d="M{LEFT} {y}H{WIDTH}"/><text x="0" y="{y + 4}">{name}, '
+            f"{len(events):,}</text>"
+        )
         for event in events[:: -(-len(events) // MAX_MARKS)]:
             x = LEFT + 6 + (event["at"] - begin) / (length or 1.0) * (WIDTH - LEFT - 12)
             drawn.append(
-                f'<circle class="{colour}" cx="{x:.1f}" cy="{y}" r="4"><title>{escape(describe(event, begin))}</title></circle>'
+                f'<circle class="{colour}" cx="{x:.1f}" cy="{y}" '
+                f'r="4"><title>{escape(describe(event, begin))}</title></circle>'
             )
     height = LANE * len(lanes)
-    ends = f'<text x="{LEFT}" y="{height + 12}">0</text><text x="{WIDTH}" y="{height + 12}" text-anchor="end">'
-    picture = f'<svg viewBox="0 0 {WIDTH} {height + 18}" role="img" aria-label="timeline">{"".join(drawn)}{ends}'
+    ends = (
+        f'<text x="{LEFT}" y="{height + 12}">0</text><text x="{WIDTH}" y="{height + 12}" '
+        'text-anchor="end">'
+    )
+    picture = (
+        f'<svg viewBox="0 0 {WIDTH} {height + 18}" role="img" '
+        f'aria-label="timeline">{"".join(drawn)}{ends}'
+    )
     lost = [f"<p>{escape(describe(event, begin))}</p>" for event in run.of("recovery")[-10:]]
-    return f'<div class="scroll timeline">{picture}{formatting.in_two_units(length)}</text></svg></div>{"".join(lost)}'
+    return (
+        '<div class="scroll '
+        f'timeline">{picture}{formatting.in_two_units(length)}</text></svg></div>{"".join(lost)}'
+    )
 
 
 def describe(event: dict[str, Any], begin: float) -> str:
@@ -54,8 +67,13 @@ def describe(event: dict[str, Any], begin: float) -> str:
         "begin": "the run begins" if not event["step"] else "the run goes on",
         "epoch": f"epoch {event.get('epoch')} ends",
         "checkpoint": f"the checkpoint of step {event.get('saved', 0):,} is complete",
-        "recovery": f"{len(event.get('lost', ()))} of {event.get('of')} ranks failed; {event.get('ranks')} went on "
-        f"{event.get('seconds', 0.0):.2g} s later",
+        "recovery": (
+            f"{len(event.get('lost', ()))} of {event.get('of')} ranks failed; {event.get('ranks')} "
+            f"went on {event.get('seconds', 0.0):.2g} s later"
+        ),
         "failure": f"{event.get('error')}: {event.get('message')}",
     }
-    return f"after {formatting.in_two_units(event['at'] - begin)}, step {event['step']:,}: {descriptions[event['kind']]}"
+    return (
+        f"after {formatting.in_two_units(event['at'] - begin)}, step {event['step']:,}: "
+        f"{descriptions[event['kind']]}"
+    )

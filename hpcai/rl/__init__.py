@@ -1,4 +1,6 @@
-"""Reinforcement learning on several ranks: gymnasium's environments and coupled solvers, PPO and evolution strategies."""
+"""Reinforcement learning on several ranks: gymnasium's environments and coupled solvers, PPO and
+evolution strategies.
+"""
 
 from hpcai.rl.agent import Agent
 from hpcai.rl.checkpoints import load

@@ -1,4 +1,7 @@
-"""The state of a learner, and its checkpoints, which have the format of all hpcai's checkpoints. One rank reads and writes."""
+"""The state of a learner, and its checkpoints, which have the format of all hpcai's checkpoints.
+
+One rank reads and writes.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,8 @@ FIXED = "fixed."
 class LearnerState:
     """The state of a training run, the same on all ranks. It does not include episodes under way.
 
-    moments: Adam's, in the agent's layout. updates: of the optimizer. samples: how many the agent's statistics describe.
+    moments: Adam's, in the agent's layout. updates: of the optimizer. samples: how many the agent's
+    statistics describe.
     """
 
     algorithm: str
@@ -47,12 +51,19 @@ class LearnerState:
         fixed = {FIXED + name: array for name, array in agent.fixed_arrays().items()}
         shapes = _shapes(agent) + [[name, [array.size]] for name, array in fixed.items()]
         layout = _layout(shapes)
-        own = {"params": agent.flat} | {f"optimizer.{name}": array for name, array in self.moments.items()}
+        own = {"params": agent.flat} | {
+            f"optimizer.{name}": array for name, array in self.moments.items()
+        }
         arrays = {name: np.pad(array, (0, layout.size - array.size)) for name, array in own.items()}
         views = arena.views(arrays["params"], layout)
         for name, array in fixed.items():
             views[name][...] = array
-        identity = {"model": self.algorithm, "dtype": "f32", "seed": self.seed, "parameters": shapes}
+        identity = {
+            "model": self.algorithm,
+            "dtype": "f32",
+            "seed": self.seed,
+            "parameters": shapes,
+        }
         counters = {
             "steps": agent.steps,
             "updates": self.updates,
@@ -70,13 +81,20 @@ class LearnerState:
         return Capture(Manifest("agent", step, meta, [layout]), runs)
 
     def restore(self, saved: Checkpoint, path: str = "") -> None:
-        """Continue from a snapshot or a checkpoint. Raises: CheckpointError if it belongs to another run."""
+        """Continue from a snapshot or a checkpoint.
+
+        Raises: CheckpointError if it belongs to another run.
+        """
         identity = saved.meta["identity"]
         counters = saved.meta["reinforcement"]
-        for name, theirs, own in (("algorithm", identity["model"], self.algorithm), ("seed", identity["seed"], self.seed)):
+        for name, theirs, own in (
+            ("algorithm", identity["model"], self.algorithm),
+            ("seed", identity["seed"], self.seed),
+        ):
             if theirs != own:
                 raise CheckpointError(
-                    f"expected a checkpoint with the {name} {own}, got {theirs} in {path}; give another run_dir"
+                    f"expected a checkpoint with the {name} {own}, got {theirs} in {path}; give "
+                    "another run_dir"
                 )
         _fill(self.agent, saved, path)
         for name, array in self.moments.items():
@@ -98,27 +116,44 @@ def _kinds(agent: Agent) -> list[str]:
 
 
 def _fill(agent: Agent, saved: Checkpoint, path: str, takes_bounds: bool = False) -> None:
-    """Make the agent that of the checkpoint. takes_bounds: whether its own bounds of actions are only a default."""
+    """Make the agent that of the checkpoint.
+
+    takes_bounds: whether its own bounds of actions are only a default.
+    """
     own = _shapes(agent)
-    theirs = [pair for pair in saved.meta["identity"]["parameters"] if not pair[0].startswith(FIXED)]
+    theirs = [
+        pair for pair in saved.meta["identity"]["parameters"] if not pair[0].startswith(FIXED)
+    ]
     if own != theirs:
-        expected, got = next(pair for pair in zip([*own, "nothing"], [*theirs, "nothing"], strict=False) if pair[0] != pair[1])
+        expected, got = next(
+            pair
+            for pair in zip([*own, "nothing"], [*theirs, "nothing"], strict=False)
+            if pair[0] != pair[1]
+        )
         raise CheckpointError(
-            f"expected a checkpoint with the parameter {expected}, got {got} in {path}; give the networks and spaces of its run"
+            f"expected a checkpoint with the parameter {expected}, got {got} in {path}; give the "
+            "networks and spaces of its run"
         )
     for expected, got in zip(_kinds(agent), saved.meta["reinforcement"]["layers"], strict=True):
         if expected != got:
             raise CheckpointError(
-                f"expected a checkpoint with the {expected}, got the {got} in {path}; give the networks of its run"
+                f"expected a checkpoint with the {expected}, got the {got} in {path}; give the "
+                "networks of its run"
             )
-    if "spaces" in saved.meta["reinforcement"]:  # the first version stored neither these nor fixed arrays
+    if "spaces" in saved.meta["reinforcement"]:
+        # the first version stored neither these nor fixed arrays
         try:
             agent.take_spaces(saved.meta["reinforcement"]["spaces"], takes_bounds)
         except ValueError as error:
-            raise CheckpointError(f"expected the checkpoint's {error}; give the spaces of the run in {path}") from None
+            raise CheckpointError(
+                f"expected the checkpoint's {error}; give the spaces of the run in {path}"
+            ) from None
         agent.take_fixed_arrays(_fixed_arrays(agent, saved, path))
     elif takes_bounds:
-        warning = f"{path} lacks the bounds of actions, so they are -1 and 1; if its run had an action_space, give it again"
+        warning = (
+            f"{path} lacks the bounds of actions, so they are -1 and 1; if its run had an "
+            "action_space, give it again"
+        )
         log.warn(warning)
     agent.flat[...] = saved.arrays["params"][: agent.flat.size]
     agent.steps = saved.meta["reinforcement"]["steps"]
@@ -126,15 +161,21 @@ def _fill(agent: Agent, saved: Checkpoint, path: str, takes_bounds: bool = False
 
 
 def _fixed_arrays(agent: Agent, saved: Checkpoint, path: str) -> dict[str, Array]:
-    """Return the checkpoint's buffers and frozen parameters. Raises: CheckpointError if the agent has others."""
+    """Return the checkpoint's buffers and frozen parameters.
+
+    Raises: CheckpointError if the agent has others.
+    """
     views = arena.views(saved.arrays["params"], _layout(saved.meta["identity"]["parameters"]))
-    arrays = {name.removeprefix(FIXED): view for name, view in views.items() if name.startswith(FIXED)}
+    arrays = {
+        name.removeprefix(FIXED): view for name, view in views.items() if name.startswith(FIXED)
+    }
     expected = {name: array.size for name, array in agent.fixed_arrays().items()}
     got = {name: array.size for name, array in arrays.items()}
     if expected != got:
         raise CheckpointError(
-            f"expected a checkpoint with buffers and frozen parameters of the sizes {short_repr(expected)}, "
-            f"got {short_repr(got)} in {path}; give the networks of its run"
+            "expected a checkpoint with buffers and frozen parameters of the sizes "
+            f"{short_repr(expected)}, got {short_repr(got)} in {path}; give the networks of its "
+            "run"
         )
     return arrays
 
@@ -148,21 +189,30 @@ def read(reader: CheckpointReader) -> tuple[Checkpoint, str]:
 def load(path: str | Path, env: Any, policy: Any = None, value: Any = None) -> Agent:
     """Return the agent of a checkpoint, on this rank only and without MPI.
 
-    Args:   path: a run's folder, or one checkpoint.
-            env: a gymnasium environment or vector environment with the spaces of the run. For a solver without an
-                action_space, the agent keeps the bounds of the run.
-            policy, value: the networks that the run was given, if they were layers, models or modules.
-    Raises: CheckpointError if there is no checkpoint, it is damaged, or it belongs to other networks or spaces; UsageError.
+    Args:
+        path: a run's folder, or one checkpoint.
+        env: a gymnasium environment or vector environment with the spaces of the run. For a solver
+            without an action_space, the agent keeps the bounds of the run.
+        policy, value: the networks that the run was given, if they were layers, models or modules.
+    Raises: CheckpointError if there is no checkpoint, it is damaged, or it belongs to other
+        networks or spaces; UsageError.
     """
     if not hasattr(env, "action_space"):
         raise UsageError(f"env: expected a gymnasium environment, got {type(env).__name__}")
     saved, path = read(finding.newest(str(path)))
 
     def hidden(role: str) -> list[int] | None:
-        widths = [shape[0] for name, shape in saved.meta["identity"]["parameters"] if name.startswith(role) and len(shape) == 1]
+        widths = [
+            shape[0]
+            for name, shape in saved.meta["identity"]["parameters"]
+            if name.startswith(role) and len(shape) == 1
+        ]
         return widths[:-1] if widths else None
 
-    spaces = [getattr(env, f"single_{name}", getattr(env, name)) for name in ("observation_space", "action_space")]
+    spaces = [
+        getattr(env, f"single_{name}", getattr(env, name))
+        for name in ("observation_space", "action_space")
+    ]
     policy = (hidden("policy.") or []) if policy is None else policy
     value = hidden("value.") if value is None else value
     agent = Agent(spaces[0], spaces[1], policy, value, 0)

@@ -24,16 +24,21 @@ MAX_COUNT = 1 << 16
 
 
 class Environments(gymnasium.vector.VectorEnv):
-    """A gymnasium vector environment whose environments are spread over the ranks of a communicator.
+    """A gymnasium vector environment whose environments are spread over the ranks of a
+    communicator.
 
-    `reset` and `step` are collective: all ranks give the actions of all environments, and get all results. Results equal those of
-    gymnasium's SyncVectorEnv on any number of ranks. The step after an episode's end ignores its action and resets the
-    environment. If a solver group fails, its episode is truncated, and `infos["dropped"]` has the reason.
+    `reset` and `step` are collective: all ranks give the actions of all environments, and get all
+    results. Results equal those of gymnasium's SyncVectorEnv on any number of ranks. The step after
+    an episode's end ignores its action and resets the environment. If a solver group fails, its
+    episode is truncated, and `infos["dropped"]` has the reason.
 
-    Args:   source: the name of a registered environment, a function that returns a gymnasium.Env, or a coupling.Channel.
-            count: the number of environments on all ranks together, at least one a rank. A channel has one for each group.
-            comm: the ranks; by default `hpcai.init()`, or the ranks of the channel.
-            options: arguments for gymnasium.make, for the function, or for `SolverEnv`.
+    Args:
+        source: the name of a registered environment, a function that returns a gymnasium.Env, or a
+            coupling.Channel.
+        count: the number of environments on all ranks together, at least one a rank. A channel has
+            one for each group.
+        comm: the ranks; by default `hpcai.init()`, or the ranks of the channel.
+        options: arguments for gymnasium.make, for the function, or for `SolverEnv`.
     Raises: UsageError, on all ranks.
 
     >>> envs = Environments("CartPole-v1", 4)
@@ -41,10 +46,20 @@ class Environments(gymnasium.vector.VectorEnv):
     (4, 4)
     """
 
-    def __init__(self, source: Any, count: int | None = None, comm: Communicator | None = None, **options: Any):
+    def __init__(
+        self,
+        source: Any,
+        count: int | None = None,
+        comm: Communicator | None = None,
+        **options: Any,
+    ):
         self.channel = source if isinstance(source, Channel) else None
-        if self.channel is not None and (count not in (None, self.channel.count) or comm not in (None, self.channel.comm)):
-            raise UsageError("a channel has its own number of groups and its own ranks; leave count and comm out")
+        if self.channel is not None and (
+            count not in (None, self.channel.count) or comm not in (None, self.channel.comm)
+        ):
+            raise UsageError(
+                "a channel has its own number of groups and its own ranks; leave count and comm out"
+            )
         comm = self.channel.comm if self.channel is not None else job.default(comm)
         self.num_envs = self.channel.count if self.channel is not None else count  # type: ignore[assignment]
         self._make = comm.on_all(lambda: _maker(source, self.num_envs, comm.size, options))
@@ -55,12 +70,20 @@ class Environments(gymnasium.vector.VectorEnv):
         kinds = [(self.num_envs, env.observation_space, env.action_space) for env in self.envs]
         reference = comm.broadcast_object(kinds[0])
         if other := votes.first(comm, next((kind for kind in kinds if kind != reference), None)):
-            raise UsageError(f"expected the same count and spaces for all environments and ranks, got {reference} and {other}")
+            raise UsageError(
+                "expected the same count and spaces for all environments and ranks, got "
+                f"{reference} and {other}"
+            )
         self.single_observation_space = first.observation_space
         self.single_action_space = first.action_space
-        self.observation_space = gymnasium.vector.utils.batch_space(first.observation_space, self.num_envs)
+        self.observation_space = gymnasium.vector.utils.batch_space(
+            first.observation_space, self.num_envs
+        )
         self.action_space = gymnasium.vector.utils.batch_space(first.action_space, self.num_envs)
-        self.metadata = {**first.metadata, "autoreset_mode": gymnasium.vector.AutoresetMode.NEXT_STEP}
+        self.metadata = {
+            **first.metadata,
+            "autoreset_mode": gymnasium.vector.AutoresetMode.NEXT_STEP,
+        }
         self.render_mode = first.render_mode
 
     def spread_over(self, comm: Communicator) -> None:
@@ -76,18 +99,29 @@ class Environments(gymnasium.vector.VectorEnv):
 
     # gymnasium's interface.
 
-    def reset(self, *, seed: Any = None, options: dict[str, Any] | None = None) -> tuple[Any, dict[str, Any]]:
+    def reset(
+        self, *, seed: Any = None, options: dict[str, Any] | None = None
+    ) -> tuple[Any, dict[str, Any]]:
         """Begin new episodes, and return all observations and infos. Collective.
 
-        Args:   seed: environment i gets seed + i; or a list with a seed for each environment.
-                options: for each environment's reset; "reset_mask", an array of bool, chooses the environments.
+        Args:
+            seed: environment i gets seed + i; or a list with a seed for each environment.
+            options: for each environment's reset; "reset_mask", an array of bool, chooses the
+                environments.
         """
         self.require_free()
-        seeds = [None if seed is None else int(seed) + i for i in range(self.num_envs)] if np.ndim(seed) == 0 else list(seed)
+        seeds = (
+            [None if seed is None else int(seed) + i for i in range(self.num_envs)]
+            if np.ndim(seed) == 0
+            else list(seed)
+        )
         options = None if options is None else dict(options)
         mask = np.asarray((options or {}).pop("reset_mask", np.ones(self.num_envs, bool)))
         if len(seeds) != self.num_envs or mask.shape != (self.num_envs,):
-            raise UsageError(f"expected seeds and a reset_mask of length {self.num_envs}, got {len(seeds)} and {mask.shape}")
+            raise UsageError(
+                f"expected seeds and a reset_mask of length {self.num_envs}, got {len(seeds)} and "
+                f"{mask.shape}"
+            )
         if self._observations is None and not mask.all():
             raise UsageError("expected a reset of all environments before a reset with reset_mask")
         self.drain()
@@ -98,7 +132,11 @@ class Environments(gymnasium.vector.VectorEnv):
         return observations, infos
 
     def step(self, actions: Any) -> tuple[Any, Array, Array, Array, dict[str, Any]]:
-        """Step all environments, and return observations, rewards, terminations, truncations and infos. Collective."""
+        """Step all environments, and return observations, rewards, terminations, truncations and
+        infos.
+
+        Collective.
+        """
         self.require_free()
         if self._observations is None:
             raise UsageError("expected a call of reset before step")
@@ -107,14 +145,20 @@ class Environments(gymnasium.vector.VectorEnv):
         except (TypeError, KeyError, IndexError):
             each = []
         if len(each) != self.num_envs:
-            raise UsageError(f"expected a batch of {counted(self.num_envs, 'action')}, got {short_repr(actions)}")
+            raise UsageError(
+                f"expected a batch of {counted(self.num_envs, 'action')}, got {short_repr(actions)}"
+            )
         for index, number in enumerate(self.local):
             self.start_step(index, each[number])
         return self._gather_results()
 
     def render(self) -> tuple[Any, ...]:
         """Return the frames of all environments. Collective."""
-        return tuple(frame for part in self.comm.allgather_object([env.render() for env in self.envs]) for frame in part)
+        return tuple(
+            frame
+            for part in self.comm.allgather_object([env.render() for env in self.envs])
+            for frame in part
+        )
 
     def close_extras(self, **options: Any) -> None:
         """Close this rank's environments, and the channel."""
@@ -131,17 +175,30 @@ class Environments(gymnasium.vector.VectorEnv):
         results = dict(pair for part in self.comm.allgather_object(own) for pair in part)
         infos = dict[str, Any]()
         for number in sorted(results):
-            self._observations[number], rewards[number], terminated[number], truncated[number], info = results[number]
+            (
+                self._observations[number],
+                rewards[number],
+                terminated[number],
+                truncated[number],
+                info,
+            ) = results[number]
             infos = self._add_info(infos, info, number)
-        batch: Any = gymnasium.vector.utils.create_empty_array(self.single_observation_space, self.num_envs)
-        batch = gymnasium.vector.utils.concatenate(self.single_observation_space, self._observations, batch)
+        batch: Any = gymnasium.vector.utils.create_empty_array(
+            self.single_observation_space, self.num_envs
+        )
+        batch = gymnasium.vector.utils.concatenate(
+            self.single_observation_space, self._observations, batch
+        )
         return batch, rewards, terminated, truncated, infos
 
-    # This rank's environments, each at its own pace. An index counts from this rank's first environment.
+    # This rank's environments, each at its own pace. An index counts from this rank's first
+    # environment.
 
     @contextlib.contextmanager
     def reserved(self) -> Iterator[None]:
-        """Within this context an algorithm steps the environments, and `reset` and `step` would disturb its episodes."""
+        """Within this context an algorithm steps the environments, and `reset` and `step` would
+        disturb its episodes.
+        """
         self._reserved = True
         self._observations = None
         try:
@@ -152,9 +209,14 @@ class Environments(gymnasium.vector.VectorEnv):
     def require_free(self) -> None:
         """Raise UsageError if the environments are closed or reserved."""
         if self.closed or self._reserved:
-            raise UsageError(f"these environments are {'closed' if self.closed else 'in training'}; make other ones")
+            raise UsageError(
+                f"these environments are {'closed' if self.closed else 'in training'}; make other "
+                "ones"
+            )
 
-    def start_reset(self, index: int, seed: int | None = None, options: dict[str, Any] | None = None) -> None:
+    def start_reset(
+        self, index: int, seed: int | None = None, options: dict[str, Any] | None = None
+    ) -> None:
         """Start a new episode of one of this rank's environments."""
         if self.channel is not None:
             self.envs[index].start_reset(seed, options)
@@ -164,7 +226,9 @@ class Environments(gymnasium.vector.VectorEnv):
             self._finished.append((index, (observation, 0.0, False, False, info)))
 
     def start_step(self, index: int, action: Any) -> None:
-        """Start a step of one of this rank's environments; after an episode's end, start a new episode instead."""
+        """Start a step of one of this rank's environments; after an episode's end, start a new
+        episode instead.
+        """
         if self._ended[index]:
             self.start_reset(index)
         elif self.channel is not None:
@@ -174,7 +238,8 @@ class Environments(gymnasium.vector.VectorEnv):
             self._finished.append((index, self.envs[index].step(action)))
 
     def finished(self, wait: bool = True) -> list[tuple[int, Transition]]:
-        """Return the index and the result of each step that has finished; with `wait` at least one, if a step is under way.
+        """Return the index and the result of each step that has finished; with `wait` at least one,
+        if a step is under way.
 
         A solver's observation is valid until its environment starts again.
         """
@@ -197,29 +262,39 @@ class Environments(gymnasium.vector.VectorEnv):
         return [pair for finished in iter(self.finished, []) for pair in finished]
 
     def gather(self, own: Array) -> Array:
-        """Return the rows of all environments, given a row for each of this rank's environments. Collective."""
+        """Return the rows of all environments, given a row for each of this rank's environments.
+
+        Collective.
+        """
         if self.comm.size == 1:
             return own.copy()
-        padded = np.empty((self.comm.size, -(-self.num_envs // self.comm.size), *own.shape[1:]), own.dtype)
+        padded = np.empty(
+            (self.comm.size, -(-self.num_envs // self.comm.size), *own.shape[1:]), own.dtype
+        )
         padded[self.comm.rank, : len(own)] = own
         self.comm.allgather(padded)
         if self.num_envs % self.comm.size == 0:
             return padded.reshape(self.num_envs, *own.shape[1:])
         chunks = [self.comm.chunk(self.num_envs, rank) for rank in range(self.comm.size)]
-        return np.concatenate([rows[: chunk.stop - chunk.start] for rows, chunk in zip(padded, chunks, strict=True)])
+        return np.concatenate(
+            [rows[: chunk.stop - chunk.start] for rows, chunk in zip(padded, chunks, strict=True)]
+        )
 
 
 def _maker(source: Any, count: Any, ranks: int, options: dict[str, Any]) -> Callable[[int], Any]:
     """Return the function that makes an environment from its number. Raises: UsageError."""
     require(count=(count, integer(1, MAX_COUNT)))
     if count < ranks:
-        raise UsageError(f"expected at least one environment for each of {counted(ranks, 'rank')}, got count={count}")
+        raise UsageError(
+            f"expected at least one environment for each of {counted(ranks, 'rank')}, got "
+            f"count={count}"
+        )
     if isinstance(source, Channel):
         return lambda group: SolverEnv(source, group, **options)
     if not isinstance(source, str) and not callable(source):
         raise UsageError(
-            "expected an environment's name, a function that returns a new gymnasium.Env, or a coupling.Channel, "
-            f"got {short_repr(source)}"
+            "expected an environment's name, a function that returns a new gymnasium.Env, or a "
+            f"coupling.Channel, got {short_repr(source)}"
         )
     function = functools.partial(gymnasium.make, source) if isinstance(source, str) else source
 
@@ -229,7 +304,10 @@ def _maker(source: Any, count: Any, ranks: int, options: dict[str, Any]) -> Call
         except gymnasium.error.Error as error:
             raise UsageError(f"the environment cannot be made: {one_line(error)}") from None
         if not isinstance(env, gymnasium.Env):
-            raise UsageError(f"expected a function that returns a gymnasium.Env, got one that returns {type(env).__name__}")
+            raise UsageError(
+                "expected a function that returns a gymnasium.Env, got one that returns "
+                f"{type(env).__name__}"
+            )
         return env
 
     return make

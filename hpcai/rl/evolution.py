@@ -1,4 +1,6 @@
-"""Evolution strategies: ranks try perturbed policies and exchange only their returns, since seeds determine the perturbations."""
+"""Evolution strategies: ranks try perturbed policies and exchange only their returns, since seeds
+determine the perturbations.
+"""
 
 from __future__ import annotations
 
@@ -36,29 +38,39 @@ def evolution_strategies(
     episode_steps: int = 10_000,
     **options: Any,
 ) -> Agent:
-    """Train a policy without gradients on the ranks of `envs`. Collective. The result has the same bits on any number of ranks
-    and environments.
+    """Train a policy without gradients on the ranks of `envs`.
+
+    Collective. The result has the same bits on any number of ranks and environments.
 
     Args:
-        envs, policy, options: as for `ppo`. The policy takes observations as they are, and always its most likely action.
+        envs, policy, options: as for `ppo`. The policy takes observations as they are, and always
+            its most likely action.
         steps: train until all episodes together have this many steps, in whole generations.
-        population: the episodes of a generation, an even number. A pair has opposite perturbations and the same initial state.
-            A pair with a dropped episode does not count.
+        population: the episodes of a generation, an even number. A pair has opposite perturbations
+            and the same initial state. A pair with a dropped episode does not count.
         sigma: the deviation of the perturbations.
         lr, weight_decay: of AdamW; lr may be a function of the generation.
         episode_steps: an episode is truncated after this many steps.
     Returns: the Agent, on all ranks.
     Raises: as `ppo`.
-    Cost: one all-reduce of 24 bytes an episode for each generation; each rank draws all perturbations.
+    Cost: one all-reduce of 24 bytes an episode for each generation; each rank draws all
+        perturbations.
     Source: Salimans et al., arXiv:1703.03864.
     """
     even = with_description(f"an even number from 2 to {MAX_POPULATION:,}", _read_even)
     checks = {"population": (population, even), "sigma": (sigma, number(above=0)), "lr": (lr, RATE)}
-    checks |= {"weight_decay": (weight_decay, number(0)), "episode_steps": (episode_steps, integer(min=1))}
+    checks |= {
+        "weight_decay": (weight_decay, number(0)),
+        "episode_steps": (episode_steps, integer(min=1)),
+    }
 
     def new_agent(seed: int) -> Agent:
         agent = Agent(envs.single_observation_space, envs.single_action_space, policy, None, seed)
-        require_memory(len(envs.local) * agent.flat.nbytes, "a policy for each environment", "take fewer environments")
+        require_memory(
+            len(envs.local) * agent.flat.nbytes,
+            "a policy for each environment",
+            "take fewer environments",
+        )
         return agent
 
     def generations(state: LearnerState) -> Iterator[loop.IterationReport]:
@@ -79,19 +91,33 @@ def evolution_strategies(
             return seed
 
         while True:
-            results = envs.comm.allreduce(_episodes(agent, envs, policies, perturb, population, episode_steps))
+            results = envs.comm.allreduce(
+                _episodes(agent, envs, policies, perturb, population, episode_steps)
+            )
             if not np.isfinite(results).all():
-                raise NonFiniteError(f"expected finite observations and rewards, got NaN or infinity after step {agent.steps:,}")
+                raise NonFiniteError(
+                    "expected finite observations and rewards, got NaN or infinity after step "
+                    f"{agent.steps:,}"
+                )
             pairs = np.flatnonzero(~results[DROPPED].reshape(-1, 2).any(1))
             if len(pairs):
                 ranks = centred_ranks(results[RETURN].reshape(-1, 2)[pairs].ravel()).reshape(-1, 2)
                 grads = np.zeros_like(agent.flat)
                 for pair, (plus, minus) in zip(pairs.tolist(), ranks.tolist(), strict=True):
                     grads += np.float32((minus - plus) / (2 * len(pairs) * sigma)) * draw(pair)[1]
-                optimizer.update(agent.flat, grads, state.moments, state.updates, rate_at(lr, agent.iterations), 1.0)
+                optimizer.update(
+                    agent.flat,
+                    grads,
+                    state.moments,
+                    state.updates,
+                    rate_at(lr, agent.iterations),
+                    1.0,
+                )
                 state.updates += 1
             returns = results[RETURN][results[DROPPED] == 0].tolist()
-            yield loop.IterationReport(int(results[STEPS].sum()), returns, int(results[DROPPED].sum()), {})
+            yield loop.IterationReport(
+                int(results[STEPS].sum()), returns, int(results[DROPPED].sum()), {}
+            )
 
     return loop.train("evolution_strategies", envs, steps, checks, new_agent, generations, options)
 
@@ -109,7 +135,9 @@ def _episodes(
     population: int,
     episode_steps: int,
 ) -> Array:
-    """Run this rank's members, each on the next free environment. Return the results, (3, population), 0 for other members.
+    """Run this rank's members, each on the next free environment.
+
+    Return the results, (3, population), 0 for other members.
 
     perturb: writes a member's parameters, and returns the seed of its episode.
     """
@@ -138,7 +166,9 @@ def _episodes(
                 results[DROPPED, member] = truncated and isinstance(info.get("dropped"), str)
                 start_next(index)
             else:
-                sample = distribution.sample(policies[index].outputs(row), policies[index].log_std, None)
+                sample = distribution.sample(
+                    policies[index].outputs(row), policies[index].log_std, None
+                )
                 envs.start_step(index, distribution.action(distribution.actions(sample), 0))
     return results
 
@@ -150,6 +180,6 @@ def centred_ranks(values: Array) -> Array:
     [0.25, -0.5, 0.25]
     """
     ordered = np.sort(values)
-    return (np.searchsorted(ordered, values, "left") + np.searchsorted(ordered, values, "right") - 1) / (
-        2 * len(values) - 2
-    ) - 0.5
+    return (
+        np.searchsorted(ordered, values, "left") + np.searchsorted(ordered, values, "right") - 1
+    ) / (2 * len(values) - 2) - 0.5

@@ -1,4 +1,6 @@
-"""The buffers and frozen parameters of a network that is a PyTorch module, as an agent's checkpoint has them: flat, in f32."""
+"""The buffers and frozen parameters of a network that is a PyTorch module, as an agent's checkpoint
+has them: flat, in f32.
+"""
 
 from __future__ import annotations
 
@@ -21,19 +23,32 @@ class FixedArrays:
         from hpcai.torch import module_state
 
         self._access = module_state.access({role: module})
-        tensors = [*module.named_parameters(role), *module.named_buffers(role)]  # a shared tensor has one name here
+        # a shared tensor has one name here
+        tensors = [*module.named_parameters(role), *module.named_buffers(role)]
         self._names = {name for name, _ in tensors}
-        self.left_out = [name.removesuffix(SERIALIZED) for name in self._access.names() if name.endswith(SERIALIZED)]
+        self.left_out = [
+            name.removesuffix(SERIALIZED)
+            for name in self._access.names()
+            if name.endswith(SERIALIZED)
+        ]
 
     def read(self) -> dict[str, Array]:
         """Return copies of the tensors, by name."""
-        return {name: _as_floats(array) for name, array in self._access.read(self._names).items() if array.size}
+        return {
+            name: _as_floats(array)
+            for name, array in self._access.read(self._names).items()
+            if array.size
+        }
 
     def write(self, arrays: Mapping[str, Array]) -> None:
-        """Copy into the module what `read` has returned for a module of the same shapes. Other modules' arrays are ignored."""
+        """Copy into the module what `read` has returned for a module of the same shapes.
+
+        Other modules' arrays are ignored.
+        """
         changed = {}
         for name, present in self._access.read(arrays).items():
-            if not np.array_equal(_as_floats(present), arrays[name]):  # an equal tensor of f64 keeps its precision
+            if not np.array_equal(_as_floats(present), arrays[name]):
+                # an equal tensor of f64 keeps its precision
                 changed[name] = _from_floats(arrays[name], present)
         self._access.write(changed)
 
@@ -43,7 +58,9 @@ def _is_stored_as_bytes(array: Array) -> bool:
 
 
 def _as_floats(array: Array) -> Array:
-    """Return floats in the precision in which an agent computes, and other types byte by byte, which is exact."""
+    """Return floats in the precision in which an agent computes, and other types byte by byte,
+    which is exact.
+    """
     flat = array.reshape(-1)
     return (flat.view(np.uint8) if _is_stored_as_bytes(array) else flat).astype(np.float32)
 

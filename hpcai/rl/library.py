@@ -5,4 +5,6 @@ try:
 except ModuleNotFoundError as error:
     if error.name != "gymnasium":
         raise
-    raise ModuleNotFoundError("hpcai.rl needs the package gymnasium: pip install gymnasium", name="gymnasium") from None
+    raise ModuleNotFoundError(
+        "hpcai.rl needs the package gymnasium: pip install gymnasium", name="gymnasium"
+    ) from None

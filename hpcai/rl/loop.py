@@ -28,18 +28,24 @@ from hpcai.run.run import Run
 from hpcai.run.state import Capture
 
 LAST_EPISODES = 100
-"""The line at the end of a run tells of the last iterations that have at least so many episodes together."""
+"""The line at the end of a run tells of the last iterations that have at least so many episodes
+together.
+"""
 
 
 class LoopOptions(NamedTuple):
     """The options of a run, for all algorithms.
 
     seed: decides initial parameters, episodes and all other random numbers.
-    run_dir: the folder for checkpoints and metrics, or a URL for checkpoints; by default nothing is written.
-    resume: "auto" continues from the newest checkpoint in run_dir, if there is one, with new episodes.
-    checkpoint_every: iterations between checkpoints; the end and the signals USR1, TERM and INT write one too.
+    run_dir: the folder for checkpoints and metrics, or a URL for checkpoints; by default nothing is
+    written.
+    resume: "auto" continues from the newest checkpoint in run_dir, if there is one, with new
+    episodes.
+    checkpoint_every: iterations between checkpoints; the end and the signals USR1, TERM and INT
+    write one too.
     elastic: "shrink" continues without ranks that fail, under mpirun --with-ft ulfm.
-    after_iteration: a function of the Agent, called on all ranks; the run stops if it returns True on any rank.
+    after_iteration: a function of the Agent, called on all ranks; the run stops if it returns True
+    on any rank.
     quiet: print no progress.
     """
 
@@ -53,7 +59,9 @@ class LoopOptions(NamedTuple):
 
 
 class IterationReport(NamedTuple):
-    """An iteration's environment steps, the returns of its episodes, its number of dropped episodes, and further metrics."""
+    """An iteration's environment steps, the returns of its episodes, its number of dropped
+    episodes, and further metrics.
+    """
 
     steps: int
     returns: list[float]
@@ -74,9 +82,15 @@ def train(
     iterations: Iterations,
     keywords: dict[str, Any],
 ) -> Agent:
-    """Check the settings, and run an algorithm to its end. Collective. checks: each setting with its reader."""
+    """Check the settings, and run an algorithm to its end.
+
+    Collective. checks: each setting with its reader.
+    """
     if not isinstance(envs, Environments):
-        raise UsageError(f"expected hpcai.rl.Environments, such as Environments('CartPole-v1', 8), got {short_repr(envs)}")
+        raise UsageError(
+            "expected hpcai.rl.Environments, such as Environments('CartPole-v1', 8), got "
+            f"{short_repr(envs)}"
+        )
     try:
         options = envs.comm.on_all(lambda: _checked(envs, steps, checks, keywords))
         agent = envs.comm.on_all(lambda: new_agent(int(options.seed)))
@@ -84,7 +98,9 @@ def train(
         envs.comm.require_same(**settings, **_networks(agent))
         _take_from_root(envs.comm, agent)
         moments = {name: np.zeros_like(agent.flat) for name in ("mean", "square")}
-        learner = _Learner(LearnerState(algorithm, int(options.seed), agent, moments), envs, iterations)
+        learner = _Learner(
+            LearnerState(algorithm, int(options.seed), agent, moments), envs, iterations
+        )
         with contextlib.ExitStack() as stack:
             stack.enter_context(blas.one_thread())
             for network in agent.networks.values():
@@ -98,7 +114,9 @@ def train(
                 raise
             _finish(agent, envs, options.quiet)
     except HpcaiError as error:
-        error.everywhere = not isinstance(error, (StallError, RankFailed, RanksLost)) and job.has_all(envs.comm)
+        error.everywhere = not isinstance(
+            error, (StallError, RankFailed, RanksLost)
+        ) and job.has_all(envs.comm)
         raise
     return agent
 
@@ -131,7 +149,9 @@ def _run(learner: _Learner, steps: int, options: LoopOptions, settings: dict[str
             learner.state.restore(*resumed)
         elif steps == 0:
             run.saved_step = -1  # the untrained agent gets a checkpoint too
-        run.repeat(iterate, None if agent.steps < steps else run.step, elastic=options.elastic == "shrink")
+        run.repeat(
+            iterate, None if agent.steps < steps else run.step, elastic=options.elastic == "shrink"
+        )
 
 
 class _Learner:
@@ -152,7 +172,11 @@ class _Learner:
         agent = self.state.agent
         agent.steps += report.steps
         mean = float(np.mean(report.returns)) if report.returns else None
-        record = {"iteration": agent.iterations + 1, "steps": agent.steps, "episodes": len(report.returns)}
+        record = {
+            "iteration": agent.iterations + 1,
+            "steps": agent.steps,
+            "episodes": len(report.returns),
+        }
         agent.history.append(record | {"return": mean, "dropped": report.dropped} | report.metrics)
 
         metrics: dict[str, float] = {"env_steps": agent.steps}
@@ -200,33 +224,65 @@ def _result(agent: Agent) -> str:
             total += record["episodes"] * record["return"]
         if episodes >= LAST_EPISODES:
             break
-    text = f"mean return {total / episodes:.4g} of {counted(episodes, 'episode')}" if episodes else "no episode ended"
+    text = (
+        f"mean return {total / episodes:.4g} of {counted(episodes, 'episode')}"
+        if episodes
+        else "no episode ended"
+    )
     if dropped:
         text += f", {dropped} dropped"
     return f"step {agent.steps:,}: {text}"
 
 
-def _checked(envs: Environments, steps: int, checks: dict[str, tuple[Any, Reader]], keywords: dict[str, Any]) -> LoopOptions:
+def _checked(
+    envs: Environments, steps: int, checks: dict[str, tuple[Any, Reader]], keywords: dict[str, Any]
+) -> LoopOptions:
     for name in keywords.keys() - set(LoopOptions._fields):
-        raise UsageError(f"there is no option {name}{did_you_mean(name, [*checks, *LoopOptions._fields])}")
+        raise UsageError(
+            f"there is no option {name}{did_you_mean(name, [*checks, *LoopOptions._fields])}"
+        )
     options = LoopOptions(**keywords)
     require(steps=(steps, integer()), seed=(options.seed, integer(0, 2**64 - 1)), **checks)
-    require(resume=(options.resume, one_of("never", "auto")), elastic=(options.elastic, one_of("never", "shrink")))
+    require(
+        resume=(options.resume, one_of("never", "auto")),
+        elastic=(options.elastic, one_of("never", "shrink")),
+    )
     require(checkpoint_every=(options.checkpoint_every, integer(min=1)))
     if options.after_iteration is not None and not callable(options.after_iteration):
-        raise UsageError(f"after_iteration: expected a function of the agent, got {short_repr(options.after_iteration)}")
-    if not isinstance(options.run_dir, (str, os.PathLike)) and (options.run_dir is not None or options.resume == "auto"):
-        raise UsageError(f"run_dir: expected the folder or URL of the run's checkpoints, got {short_repr(options.run_dir)}")
+        raise UsageError(
+            "after_iteration: expected a function of the agent, got "
+            f"{short_repr(options.after_iteration)}"
+        )
+    if not isinstance(options.run_dir, (str, os.PathLike)) and (
+        options.run_dir is not None or options.resume == "auto"
+    ):
+        raise UsageError(
+            "run_dir: expected the folder or URL of the run's checkpoints, got "
+            f"{short_repr(options.run_dir)}"
+        )
     envs.require_free()
     if options.elastic != "never" and envs.channel is not None:
-        raise UsageError("elastic: solver groups belong to one learner rank and end with it; use run_dir and resume='auto'")
+        raise UsageError(
+            "elastic: solver groups belong to one learner rank and end with it; use run_dir and "
+            "resume='auto'"
+        )
     return options
 
 
-def _settings(algorithm: str, steps: int, checks: dict[str, tuple[Any, Reader]], options: LoopOptions) -> dict[str, Any]:
+def _settings(
+    algorithm: str, steps: int, checks: dict[str, tuple[Any, Reader]], options: LoopOptions
+) -> dict[str, Any]:
     """Return the settings that all ranks must share, as JSON values."""
-    given = {"algorithm": algorithm, "steps": steps} | {name: value for name, (value, _) in checks.items()} | options._asdict()
-    return {name: _as_json(value) for name, value in given.items() if name not in ("after_iteration", "quiet")}
+    given = (
+        {"algorithm": algorithm, "steps": steps}
+        | {name: value for name, (value, _) in checks.items()}
+        | options._asdict()
+    )
+    return {
+        name: _as_json(value)
+        for name, value in given.items()
+        if name not in ("after_iteration", "quiet")
+    }
 
 
 def _as_json(value: Any) -> Any:
@@ -242,26 +298,35 @@ def _networks(agent: Agent) -> dict[str, Any]:
     return {
         "networks": [slot[:2] for slot in agent.layout.slots],
         "layers": [network.kinds for network in agent.networks.values()],
-        "buffers and frozen parameters": {name: array.size for name, array in agent.fixed_arrays().items()},
+        "buffers and frozen parameters": {
+            name: array.size for name, array in agent.fixed_arrays().items()
+        },
     }
 
 
 def _take_from_root(comm: Communicator, agent: Agent) -> None:
-    """Make the agent equal to rank 0's: a module has other initial values on each rank, and a Dict may have another order.
+    """Make the agent equal to rank 0's: a module has other initial values on each rank, and a Dict
+    may have another order.
 
-    Collective. Raises: UsageError if the spaces differ.
+    Collective.
+    Raises: UsageError if the spaces differ.
     """
     comm.broadcast(agent.flat)
     agent.take_fixed_arrays(comm.on_root(agent.fixed_arrays))
     left_out = [name for of_module in agent.fixed for name in of_module.left_out]
     if left_out and comm.rank == 0:
-        log.warn(f"ranks do not share {name_list(left_out)}, and checkpoints lack it; keep such state in dense buffers")
+        log.warn(
+            f"ranks do not share {name_list(left_out)}, and checkpoints lack it; keep such state "
+            "in dense buffers"
+        )
     described = comm.on_root(agent.describe_spaces)
 
     def take_spaces() -> None:
         try:
             agent.take_spaces(described)
         except ValueError as error:
-            raise UsageError(f"expected rank 0's {error} on rank {comm.rank}; give all ranks the same spaces") from None
+            raise UsageError(
+                f"expected rank 0's {error} on rank {comm.rank}; give all ranks the same spaces"
+            ) from None
 
     comm.on_all(take_spaces)

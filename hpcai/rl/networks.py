@@ -1,4 +1,6 @@
-"""The networks of an agent: hpcai's models and PyTorch's modules, on parameters that lie in the agent's flat buffer."""
+"""The networks of an agent: hpcai's models and PyTorch's modules, on parameters that lie in the
+agent's flat buffer.
+"""
 
 from __future__ import annotations
 
@@ -26,10 +28,12 @@ Passes = tuple[Callable[[Array], Array], Callable[[Array], object]]
 
 
 class Network(NamedTuple):
-    """A network's layout, its initial values, and the kinds of its layers, by which a checkpoint recognizes it.
+    """A network's layout, its initial values, and the kinds of its layers, by which a checkpoint
+    recognizes it.
 
-    bind(params, grads): returns the passes on these flat arrays; with grads None only forward may be called. one_thread: a
-    context in which its library sums in a fixed order. store(params): copies trained values into the user's object.
+    bind(params, grads): returns the passes on these flat arrays; with grads None only forward may
+    be called. one_thread: a context in which its library sums in a fixed order. store(params):
+    copies trained values into the user's object.
     """
 
     layout: arena.Layout
@@ -49,7 +53,9 @@ def network(role: str, source: Any, inputs: tuple[int, ...], outputs: int, seed:
         if all(type(part) is int and 0 < part <= MAX_WIDTH for part in source):
             source = _mlp(inputs, source, outputs, 0.01 if role == "policy" else 1.0)
         if all(isinstance(part, Layer) for part in source):
-            source = models.sequential(role, *source, loss=losses.mean_squared_error(), inputs=inputs)
+            source = models.sequential(
+                role, *source, loss=losses.mean_squared_error(), inputs=inputs
+            )
     if is_module(source):
         from hpcai.torch import modules
 
@@ -58,27 +64,42 @@ def network(role: str, source: Any, inputs: tuple[int, ...], outputs: int, seed:
         built = _of_model(source, seed)
     else:
         raise UsageError(
-            f"{role}: expected hidden widths from 1 to {MAX_WIDTH:,} such as (64, 64), a list of hpcai.nn's layers, "
-            f"an nn.Model of such layers or a torch.nn.Module, got {short_repr(source)}"
+            f"{role}: expected hidden widths from 1 to {MAX_WIDTH:,} such as (64, 64), a list of "
+            "hpcai.nn's layers, an nn.Model of such layers or a torch.nn.Module, got "
+            f"{short_repr(source)}"
         )
-    expected = f"{role}: expected a network from {(2, *inputs)} to {(2, outputs)} for 2 observations"
+    expected = (
+        f"{role}: expected a network from {(2, *inputs)} to {(2, outputs)} for 2 observations"
+    )
     try:
-        shape = built.bind(built.initial, np.zeros_like(built.initial))[0](np.zeros((2, *inputs), np.float32)).shape
+        shape = built.bind(built.initial, np.zeros_like(built.initial))[0](
+            np.zeros((2, *inputs), np.float32)
+        ).shape
     except (TypeError, ValueError, RuntimeError) as error:
         raise UsageError(f"{expected}, got the error: {one_line(error)}") from None
     if shape != (2, outputs) or not built.layout.size:
-        raise UsageError(f"{expected}, got {f'outputs of shape {shape}' if built.layout.size else 'no parameters'}")
+        raise UsageError(
+            f"{expected}, got "
+            f"{f'outputs of shape {shape}' if built.layout.size else 'no parameters'}"
+        )
     return built
 
 
-def _mlp(inputs: tuple[int, ...], hidden: Sequence[int], outputs: int, last_gain: float) -> list[Layer]:
-    """Return an MLP with ReLU. A small last layer makes all actions about equally likely at first (arXiv:2006.05990)."""
+def _mlp(
+    inputs: tuple[int, ...], hidden: Sequence[int], outputs: int, last_gain: float
+) -> list[Layer]:
+    """Return an MLP with ReLU.
+
+    A small last layer makes all actions about equally likely at first (arXiv:2006.05990).
+    """
     widths = [prod(inputs), *hidden, outputs]
     parts = [layers.flatten(inputs)] * (len(inputs) != 1)
     for number, (before, after) in enumerate(itertools.pairwise(widths), 1):
         gain = last_gain if number > len(hidden) else 1.0
         weight = Parameter((before, after), gain / sqrt(before), "normal")
-        parts.append(layers.product(f"linear{number}", weight, Parameter((after,), gain / sqrt(before))))
+        parts.append(
+            layers.product(f"linear{number}", weight, Parameter((after,), gain / sqrt(before)))
+        )
         parts += [layers.relu(f"relu{number}")] * (number <= len(hidden))
     return parts
 
@@ -88,16 +109,24 @@ def _of_model(model: models.Model, seed: int) -> Network:
         params = models.per_layer(model, flat)
         caches = models.caches(model)
         grads = [] if flat_grads is None else models.per_layer(model, flat_grads)
-        if flat_grads is None and all(layer.kind in ("linear", "relu") and not layer.transposed for layer in model.layers):
+        if flat_grads is None and all(
+            layer.kind in ("linear", "relu") and not layer.transposed for layer in model.layers
+        ):
             return functools.partial(_mlp_forward, params), lambda dy: None
-        return lambda x: models.forward(model, params, caches, x), lambda dy: models.backward(model, params, grads, caches, dy)
+        return lambda x: models.forward(model, params, caches, x), lambda dy: models.backward(
+            model, params, grads, caches, dy
+        )
 
-    kinds = [layer.name if layer.kind in ("", "fork", "join") else layer.kind for layer in model.layers]
+    kinds = [
+        layer.name if layer.kind in ("", "fork", "join") else layer.kind for layer in model.layers
+    ]
     return Network(model.layout, models.initialise(model, seed), kinds, bind)
 
 
 def _mlp_forward(params: Sequence[Params], x: Array) -> Array:
-    """Apply linear layers and ReLUs without checks and caches, which take most of the time for the few rows of a step."""
+    """Apply linear layers and ReLUs without checks and caches, which take most of the time for the
+    few rows of a step.
+    """
     for arrays in params:
         x = np.dot(x, arrays["weight"]) + arrays["bias"] if arrays else np.maximum(x, 0)
     return x

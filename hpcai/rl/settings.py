@@ -12,7 +12,10 @@ from hpcai.errors import UsageError
 Rate = float | Callable[[int], float]
 """A learning rate, or a function of the iteration, from 0, such as a schedule of hpcai.optim."""
 
-RATE = with_description("a number above 0 or a function of the iteration", lambda lr: callable(lr) or number(above=0)(lr))
+RATE = with_description(
+    "a number above 0 or a function of the iteration",
+    lambda lr: callable(lr) or number(above=0)(lr),
+)
 
 
 def rate_at(lr: Rate, iteration: int) -> float:
@@ -27,4 +30,6 @@ def require_memory(nbytes: int, subject: str, advice: str) -> None:
     if nbytes > (free := memory.available()):
         needs = math.ceil(nbytes / 2**20)
         has = free // 2**20
-        raise UsageError(f"{subject} needs {needs:,} MiB on each rank, but {has:,} MiB are free; {advice}")
+        raise UsageError(
+            f"{subject} needs {needs:,} MiB on each rank, but {has:,} MiB are free; {advice}"
+        )

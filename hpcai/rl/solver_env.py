@@ -20,14 +20,17 @@ MAX_RESETS = 10
 
 
 class SolverEnv(gymnasium.Env):
-    """A solver group as a gymnasium.Env. `Environments(channel)` makes one for each group, and steps them all at once.
+    """A solver group as a gymnasium.Env.
 
-    A single observation or action is an array; several are a dict by name. If the group fails or diverges, the step is truncated,
-    its observation is zero, and `info["dropped"]` has the reason.
+    `Environments(channel)` makes one for each group, and steps them all at once.
 
-    Args:   channel, group: the channel, and one of this rank's groups; by default the first.
-            action_space: a Box with the bounds of the solver's action, a Discrete for one integer, or a Dict of these by name.
-                By default all actions lie between -1 and 1.
+    A single observation or action is an array; several are a dict by name. If the group fails or
+    diverges, the step is truncated, its observation is zero, and `info["dropped"]` has the reason.
+
+    Args:
+        channel, group: the channel, and one of this rank's groups; by default the first.
+        action_space: a Box with the bounds of the solver's action, a Discrete for one integer, or a
+            Dict of these by name. By default all actions lie between -1 and 1.
     Raises: UsageError if the space does not fit the solver's arrays.
     """
 
@@ -35,21 +38,40 @@ class SolverEnv(gymnasium.Env):
         self.channel = channel
         self.group = channel.groups[0] if group is None else group
         if not channel.actions:
-            raise UsageError("expected a solver with an action, got one that declares only observations")
-        self.observation_space = _joined({name: _observed(array) for name, array in channel.observations.items()})
+            raise UsageError(
+                "expected a solver with an action, got one that declares only observations"
+            )
+        self.observation_space = _joined(
+            {name: _observed(array) for name, array in channel.observations.items()}
+        )
         self.has_default_bounds = action_space is None
         if action_space is None:
-            action_space = _joined({name: _default_action(array) for name, array in channel.actions.items()})
+            action_space = _joined(
+                {name: _default_action(array) for name, array in channel.actions.items()}
+            )
         self.action_space = action_space
         self._named = isinstance(action_space, gymnasium.spaces.Dict)
-        parts = dict(action_space.items()) if self._named else {next(iter(channel.actions)): action_space}
-        if parts.keys() != channel.actions.keys() or not all(_fits(parts[name], channel.actions[name]) for name in parts):
+        parts = (
+            dict(action_space.items())
+            if self._named
+            else {next(iter(channel.actions)): action_space}
+        )
+        if parts.keys() != channel.actions.keys() or not all(
+            _fits(parts[name], channel.actions[name]) for name in parts
+        ):
             expected = ", ".join(map(str, channel.actions.values()))
-            raise UsageError(f"action_space: expected a space for the {expected}, got {short_repr(action_space)}")
+            raise UsageError(
+                f"action_space: expected a space for the {expected}, got {short_repr(action_space)}"
+            )
         self._resets = self._drops = 0
 
-    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[Any, dict[str, Any]]:
-        """Begin an episode, and return its first observation and an info. The solver gets a seed drawn from `np_random`."""
+    def reset(
+        self, *, seed: int | None = None, options: dict[str, Any] | None = None
+    ) -> tuple[Any, dict[str, Any]]:
+        """Begin an episode, and return its first observation and an info.
+
+        The solver gets a seed drawn from `np_random`.
+        """
         self.start_reset(seed, options)
         observation, *_, info = self._wait()
         return observation, info
@@ -62,7 +84,9 @@ class SolverEnv(gymnasium.Env):
     def start_reset(self, seed: int | None = None, options: dict[str, Any] | None = None) -> None:
         """Start a reset, and return at once."""
         if options:
-            raise UsageError(f"expected no options for the reset of a solver, got {short_repr(options)}")
+            raise UsageError(
+                f"expected no options for the reset of a solver, got {short_repr(options)}"
+            )
         super().reset(seed=seed)
         self.channel.reset(self.group, int(self.np_random.integers(2**31)))
         self._resets += 1
@@ -79,7 +103,8 @@ class SolverEnv(gymnasium.Env):
     def finish(self) -> Transition | None:
         """Wait for the result of the last start; None if a reset was dropped and has started again.
 
-        The observation is valid until the next start. Raises: NonFiniteError if too many resets or first steps in a row fail.
+        The observation is valid until the next start.
+        Raises: NonFiniteError if too many resets or first steps in a row fail.
         """
         report = self.channel.receive(self.group)
         if report.dropped and self._resets:
@@ -91,20 +116,35 @@ class SolverEnv(gymnasium.Env):
         self._resets = 0
         self._drops = self._drops if was_reset else self._drops + 1 if report.dropped else 0
         if self._drops > MAX_RESETS:
-            raise NonFiniteError(f"{MAX_RESETS} episodes in a row have failed in their first step; {report.dropped}")
+            raise NonFiniteError(
+                f"{MAX_RESETS} episodes in a row have failed in their first step; {report.dropped}"
+            )
         if was_reset and (report.terminated or report.truncated):
-            raise UsageError(f"expected the status RUNNING from solver group {self.group} after a reset, got an episode's end")
-        arrays = report.observations or {name: np.zeros(a.shape, a.dtype) for name, a in self.channel.observations.items()}
+            raise UsageError(
+                f"expected the status RUNNING from solver group {self.group} after a reset, got "
+                "an episode's end"
+            )
+        arrays = report.observations or {
+            name: np.zeros(a.shape, a.dtype) for name, a in self.channel.observations.items()
+        }
         observation = arrays if len(arrays) > 1 else next(iter(arrays.values()))
         info = {"dropped": report.dropped} if report.dropped else {}
-        return observation, 0.0 if was_reset else report.reward, report.terminated, report.truncated, info
+        return (
+            observation,
+            0.0 if was_reset else report.reward,
+            report.terminated,
+            report.truncated,
+            info,
+        )
 
     def _wait(self) -> Transition:
         while (transition := self.finish()) is None:
             pass
         observation = transition[0]
         copied = (
-            {name: array.copy() for name, array in observation.items()} if isinstance(observation, dict) else observation.copy()
+            {name: array.copy() for name, array in observation.items()}
+            if isinstance(observation, dict)
+            else observation.copy()
         )
         return (copied, *transition[1:])
 
@@ -120,7 +160,10 @@ def _observed(array: SolverArray) -> Any:
 
 def _default_action(array: SolverArray) -> Any:
     if array.dtype.kind != "f":
-        raise UsageError(f"expected an action_space for the {array}, such as gymnasium.spaces.Discrete(3), got none")
+        raise UsageError(
+            f"expected an action_space for the {array}, such as gymnasium.spaces.Discrete(3), got "
+            "none"
+        )
     return gymnasium.spaces.Box(-1, 1, array.shape, array.dtype.type)
 
 

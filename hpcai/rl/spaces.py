@@ -1,4 +1,6 @@
-"""gymnasium's spaces as rows of numbers: observations for a network, and a network's outputs as actions."""
+"""gymnasium's spaces as rows of numbers: observations for a network, and a network's outputs as
+actions.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +29,8 @@ def width(space: Any) -> int:
     if isinstance(space, (Dict, Tuple)):
         return sum(width(space[key]) for key in _keys(space))
     raise UsageError(
-        f"expected observations of Box, Discrete, or a Dict or Tuple of these, got {short_repr(space)}; "
-        "wrap the environment in gymnasium.wrappers.FlattenObservation"
+        "expected observations of Box, Discrete, or a Dict or Tuple of these, got "
+        f"{short_repr(space)}; wrap the environment in gymnasium.wrappers.FlattenObservation"
     )
 
 
@@ -42,15 +44,23 @@ def rows(space: Any, observations: Any) -> Array:
 
 
 def is_batch(space: Any, observations: Any) -> bool:
-    """Return whether these are several observations along a first dim. Raises: UsageError for another shape."""
+    """Return whether these are several observations along a first dim.
+
+    Raises: UsageError for another shape.
+    """
     if isinstance(space, (Dict, Tuple)):
         try:
             return all([is_batch(space[key], observations[key]) for key in _keys(space)])  # noqa: C419 (checks all parts)
         except (KeyError, IndexError, TypeError):
-            raise UsageError(f"expected an observation with the parts {_keys(space)}, got {short_repr(observations)}") from None
+            raise UsageError(
+                f"expected an observation with the parts {_keys(space)}, got "
+                f"{short_repr(observations)}"
+            ) from None
     shape = np.shape(observations)
     if space.shape not in (shape, shape[1:]):
-        raise UsageError(f"expected an observation of shape {space.shape} or a batch of them, got shape {shape}")
+        raise UsageError(
+            f"expected an observation of shape {space.shape} or a batch of them, got shape {shape}"
+        )
     return bool(shape != space.shape)
 
 
@@ -59,7 +69,9 @@ def _keys(space: Any) -> list[Any]:
 
 
 class Categorical:
-    """The distribution over a Discrete space: a network's outputs are logits, and a sample is a row with the action's index."""
+    """The distribution over a Discrete space: a network's outputs are logits, and a sample is a row
+    with the action's index.
+    """
 
     def __init__(self, space: Any):
         self.outputs = int(space.n)
@@ -91,8 +103,12 @@ class Categorical:
         chosen = samples[:, 0].astype(np.intp), np.arange(len(samples))
         return logs[chosen], (logs, chosen)
 
-    def gradient(self, saved: Any, weights: Array, entropy_weight: float, d_log_std: Array) -> Array:
-        """Return the gradient for the outputs of the sum over rows of weights * log-probability + entropy_weight * entropy."""
+    def gradient(
+        self, saved: Any, weights: Array, entropy_weight: float, d_log_std: Array
+    ) -> Array:
+        """Return the gradient for the outputs of the sum over rows of weights * log-probability +
+        entropy_weight * entropy.
+        """
         logs, chosen = saved
         probabilities = np.exp(logs)
         gradient = probabilities * -weights
@@ -103,15 +119,23 @@ class Categorical:
 
 
 class Gaussian:
-    """The distribution over a Box or a Dict of Boxes: a network's outputs are means, and the deviations are parameters.
+    """The distribution over a Box or a Dict of Boxes: a network's outputs are means, and the
+    deviations are parameters.
 
-    Samples from -1 to 1 span the bounds of an action, if both are finite. Actions are clipped to their bounds.
+    Samples from -1 to 1 span the bounds of an action, if both are finite. Actions are clipped to
+    their bounds.
     """
 
     def __init__(self, space: Any):
-        self._boxes: dict[Any, Any] = dict(space.items()) if isinstance(space, Dict) else {None: space}
-        self._low = np.concatenate([box.low.ravel() for box in self._boxes.values()]).astype(np.float64)
-        self._high = np.concatenate([box.high.ravel() for box in self._boxes.values()]).astype(np.float64)
+        self._boxes: dict[Any, Any] = (
+            dict(space.items()) if isinstance(space, Dict) else {None: space}
+        )
+        self._low = np.concatenate([box.low.ravel() for box in self._boxes.values()]).astype(
+            np.float64
+        )
+        self._high = np.concatenate([box.high.ravel() for box in self._boxes.values()]).astype(
+            np.float64
+        )
         bounded = np.isfinite(self._low) & np.isfinite(self._high)
         low = np.where(bounded, self._low, -1)
         high = np.where(bounded, self._high, 1)
@@ -129,40 +153,61 @@ class Gaussian:
 
     def actions(self, samples: Array) -> Any:
         """Return samples as a batch of the environment's actions."""
-        values = np.minimum(np.maximum(samples * self._radius + self._centre, self._low), self._high)
+        values = np.minimum(
+            np.maximum(samples * self._radius + self._centre, self._low), self._high
+        )
         actions = {}
         start = 0
         for name, box in self._boxes.items():
-            actions[name] = values[:, start : start + box.low.size].reshape(len(values), *box.shape).astype(box.dtype)
+            actions[name] = (
+                values[:, start : start + box.low.size]
+                .reshape(len(values), *box.shape)
+                .astype(box.dtype)
+            )
             start += box.low.size
         return actions.get(None, actions)
 
     def action(self, actions: Any, row: int) -> Any:
         """Return one action of a batch."""
-        return {name: batch[row] for name, batch in actions.items()} if isinstance(actions, dict) else actions[row]
+        return (
+            {name: batch[row] for name, batch in actions.items()}
+            if isinstance(actions, dict)
+            else actions[row]
+        )
 
     def log_probability(self, outputs: Array, log_std: Array, samples: Array) -> tuple[Array, Any]:
-        """Return the log-probability of each sample up to a constant, and the arrays that `gradient` needs."""
+        """Return the log-probability of each sample up to a constant, and the arrays that
+        `gradient` needs.
+        """
         precision = np.exp(-log_std)
         standard = (samples - outputs) * precision
         return -0.5 * np.square(standard).sum(1) - log_std.sum(), (standard, precision)
 
-    def gradient(self, saved: Any, weights: Array, entropy_weight: float, d_log_std: Array) -> Array:
+    def gradient(
+        self, saved: Any, weights: Array, entropy_weight: float, d_log_std: Array
+    ) -> Array:
         """Return the gradient as `Categorical.gradient` does, and write the gradient for log_std."""
         standard, precision = saved
         weighted = standard * weights[:, None]
-        d_log_std[...] = (weighted * standard).sum(0) - weights.sum() + entropy_weight * len(weights)
+        d_log_std[...] = (
+            (weighted * standard).sum(0) - weights.sum() + entropy_weight * len(weights)
+        )
         return weighted * precision
 
 
 def distribution(space: Any) -> Categorical | Gaussian:
-    """Return the distribution of actions over a space. Raises: UsageError for a space that has none."""
+    """Return the distribution of actions over a space.
+
+    Raises: UsageError for a space that has none.
+    """
     if isinstance(space, Discrete):
         return Categorical(space)
     boxes = list(space.values()) if isinstance(space, Dict) else [space]
-    if boxes and all(isinstance(box, Box) and np.issubdtype(box.low.dtype, np.floating) for box in boxes):
+    if boxes and all(
+        isinstance(box, Box) and np.issubdtype(box.low.dtype, np.floating) for box in boxes
+    ):
         return Gaussian(space)
     raise UsageError(
-        f"expected actions of Discrete, a Box of floats, or a Dict of such Boxes, got {short_repr(space)}; "
-        "convert them with gymnasium.wrappers.TransformAction"
+        "expected actions of Discrete, a Box of floats, or a Dict of such Boxes, got "
+        f"{short_repr(space)}; convert them with gymnasium.wrappers.TransformAction"
     )

@@ -1,4 +1,6 @@
-"""The spaces of an agent as JSON, with all that its actions depend on: the order of parts, shapes, first values and bounds."""
+"""The spaces of an agent as JSON, with all that its actions depend on: the order of parts, shapes,
+first values and bounds.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +16,22 @@ Description = dict[str, Any]
 
 
 def describe(space: Any, with_bounds: bool) -> Description:
-    """Return a space as JSON. with_bounds: for actions, which are scaled to their bounds; observations are not."""
+    """Return a space as JSON.
+
+    with_bounds: for actions, which are scaled to their bounds; observations are not.
+    """
     if isinstance(space, Discrete):
         return {"kind": "Discrete", "n": int(space.n), "start": int(space.start)}
     if isinstance(space, Tuple):
-        return {"kind": "Tuple", "parts": [[str(i), describe(part, with_bounds)] for i, part in enumerate(space)]}
+        return {
+            "kind": "Tuple",
+            "parts": [[str(i), describe(part, with_bounds)] for i, part in enumerate(space)],
+        }
     if isinstance(space, Dict):
-        return {"kind": "Dict", "parts": [[str(key), describe(part, with_bounds)] for key, part in space.items()]}
+        return {
+            "kind": "Dict",
+            "parts": [[str(key), describe(part, with_bounds)] for key, part in space.items()],
+        }
     box = {"kind": "Box", "shape": list(space.shape)}
     if with_bounds:
         box |= {"low": _bounds(space.low), "high": _bounds(space.high)}
@@ -39,9 +50,11 @@ def _numbers(bounds: list[str], space: Any) -> Array:
 
 
 def conformed(space: Any, stored: Description, where: str, takes_bounds: bool = False) -> Any:
-    """Return the space with the stored order of parts and the stored bounds, which may differ from its own by rounding.
+    """Return the space with the stored order of parts and the stored bounds, which may differ from
+    its own by rounding.
 
-    where: names the space in an error. takes_bounds: whether its own bounds may be any, since they are only a default.
+    where: names the space in an error. takes_bounds: whether its own bounds may be any, since they
+    are only a default.
     Raises: ValueError that says how the space differs.
     """
     own = describe(space, with_bounds=False)
@@ -59,10 +72,16 @@ def conformed(space: Any, stored: Description, where: str, takes_bounds: bool = 
     return box
 
 
-def _conformed_parts(space: Any, parts: dict[str, Description], where: str, takes_bounds: bool) -> Any:
-    keys = {str(key): key for key in (space.keys() if isinstance(space, Dict) else range(len(space)))}
+def _conformed_parts(
+    space: Any, parts: dict[str, Description], where: str, takes_bounds: bool
+) -> Any:
+    keys = {
+        str(key): key for key in (space.keys() if isinstance(space, Dict) else range(len(space)))
+    }
     if keys.keys() != parts.keys():
-        raise ValueError(f"{where} with the parts {short_repr(list(parts))}, got {short_repr(list(keys))}")
+        raise ValueError(
+            f"{where} with the parts {short_repr(list(parts))}, got {short_repr(list(keys))}"
+        )
     ordered: dict[Any, Any] = {}
     for name, part in parts.items():
         ordered[keys[name]] = conformed(space[keys[name]], part, f"{where}[{name}]", takes_bounds)

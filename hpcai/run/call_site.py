@@ -1,4 +1,7 @@
-"""Whether a program uses the result of a call. `Run.track` returns restored values that it cannot change in place."""
+"""Whether a program uses the result of a call.
+
+`Run.track` returns restored values that it cannot change in place.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +22,10 @@ def discards_result(caller: FrameType) -> bool:
     True
     False
     """
-    following = (instruction for instruction in dis.get_instructions(caller.f_code) if instruction.offset > caller.f_lasti)
+    following = (
+        instruction
+        for instruction in dis.get_instructions(caller.f_code)
+        if instruction.offset > caller.f_lasti
+    )
     instruction = next(following, None)
     return instruction is not None and instruction.opname == "POP_TOP"

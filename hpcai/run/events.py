@@ -1,4 +1,7 @@
-"""The outputs of a run while it goes on: the metrics file, the progress line and the sinks. Only rank 0 writes and prints."""
+"""The outputs of a run while it goes on: the metrics file, the progress line and the sinks.
+
+Only rank 0 writes and prints.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,9 @@ from hpcai.run.sinks import Sinks
 
 
 class Events:
-    """Every rank reports the same events. Until they are opened, only the last steps are kept, for a rank that becomes rank 0.
+    """Every rank reports the same events.
+
+    Until they are opened, only the last steps are kept, for a rank that becomes rank 0.
 
     line: the progress line; None on other ranks than 0, and in a quiet run.
     """
@@ -30,21 +35,29 @@ class Events:
         self._backlog: deque[dict[str, Any]] = deque(maxlen=KEPT_STEPS)
 
     def open(self, about: dict[str, Any], line: ProgressLine | None, must_write: bool) -> None:
-        """Begin to write, on rank 0. The metrics file loses the lines after about["step"], and gets the kept steps that it lacks.
+        """Begin to write, on rank 0.
 
-        must_write: whether a metrics file that cannot be opened is an OSError; else it is a warning.
+        The metrics file loses the lines after about["step"], and gets the kept steps that it lacks.
+
+        must_write: whether a metrics file that cannot be opened is an OSError; else it is a
+        warning.
         """
         self.is_open = True
         self.line = line
         if self.metrics_path is not None:
-            self._metrics = MetricsFile(self.metrics_path, after_step=about["step"], backlog=self._backlog)
+            self._metrics = MetricsFile(
+                self.metrics_path, after_step=about["step"], backlog=self._backlog
+            )
         self._backlog.clear()
         self._sinks.open(about)
         if self._metrics is not None and must_write:
             self._metrics.open()
 
     def step(self, record: dict[str, Any]) -> None:
-        """Report a step by its line of the metrics, which has its number under "step". The caller leaves the dict unchanged."""
+        """Report a step by its line of the metrics, which has its number under "step".
+
+        The caller leaves the dict unchanged.
+        """
         if not self.is_open:
             self._backlog.append(record)
             return
@@ -91,6 +104,9 @@ class Events:
 
     @contextlib.contextmanager
     def closing(self, step: Callable[[], int]) -> Iterator[None]:
-        """Close when the body ends. If it raises an error, the sinks receive that first. step: returns the steps done."""
+        """Close when the body ends.
+
+        If it raises an error, the sinks receive that first. step: returns the steps done.
+        """
         with contextlib.closing(self), self._sinks.reporting_failure(step):
             yield

@@ -1,4 +1,7 @@
-"""The one short all-reduce that ends a step of `Run.steps`. It sums the votes, the program's requests and the logged values."""
+"""The one short all-reduce that ends a step of `Run.steps`.
+
+It sums the votes, the program's requests and the logged values.
+"""
 
 from __future__ import annotations
 
@@ -23,18 +26,24 @@ RESERVED = ("step", "step_ms", "not_finite")
 """The names that a run itself gives to fields of metrics.jsonl."""
 
 CHECKPOINT, STOP, NEW_NAMES, VALUES = range(signals.COUNT, signals.COUNT + 4)
-"""Positions in the summed array, after the votes. From VALUES on, each name has the sum and the count of its values."""
+"""Positions in the summed array, after the votes.
+
+From VALUES on, each name has the sum and the count of its values.
+"""
 
 
 StepOutcome = tuple[list[float], dict[str, float]]
-"""What all ranks know after a step: the sums of the votes and requests, and the means of the logged values by name.
+"""What all ranks know after a step: the sums of the votes and requests, and the means of the logged
+values by name.
 
 A NamedTuple would add a tenth to the cost of a step.
 """
 
 
 class StepExchange:
-    """Collects this rank's requests and values during a step, and sums them over the ranks at its end."""
+    """Collects this rank's requests and values during a step, and sums them over the ranks at its
+    end.
+    """
 
     def __init__(self, votes: Array):
         self._votes: Any = votes.data
@@ -61,7 +70,10 @@ class StepExchange:
                 own[position + 1] += 1.0
 
     def sum(self, comm: Communicator) -> StepOutcome:
-        """Return the step's outcome, and begin the next step. Collective. Raises: UsageError for too many names."""
+        """Return the step's outcome, and begin the next step. Collective.
+
+        Raises: UsageError for too many names.
+        """
         own = self._own
         own[: signals.COUNT] = self._votes
         while self._requests:
@@ -80,7 +92,9 @@ class StepExchange:
         return sums, means
 
     def _allocate(self) -> None:
-        """Make the summed array, and views of it: their elements are read and written several times as fast as numpy's."""
+        """Make the summed array, and views of it: their elements are read and written several times
+        as fast as numpy's.
+        """
         self._buffer = np.zeros(VALUES + 2 * len(self._positions))
         self._own: Any = self._buffer.data
         self._zeros: Any = np.zeros_like(self._buffer).data
@@ -93,19 +107,30 @@ class StepExchange:
         self._own[NEW_NAMES] = 1.0
 
     def _agree_on_names(self, comm: Communicator) -> dict[str, float]:
-        """Give the names that any rank has logged for the first time their positions, and return their means. Collective."""
+        """Give the names that any rank has logged for the first time their positions, and return
+        their means.
+
+        Collective.
+        """
         own = self._new
         self._new = {}
         names = list(comm.allreduce_object(dict.fromkeys(own), operator.or_))
         if (count := len(self._positions) + len(names)) > MAX_NAMES:
             raise UsageError(
-                f"log expected at most {MAX_NAMES} names in a run, got {count}; give a name to a quantity, not to a step"
+                f"log expected at most {MAX_NAMES} names in a run, got {count}; give a name to a "
+                "quantity, not to a step"
             )
         for name in names:
             self._positions[name] = VALUES + 2 * len(self._positions)
         self._allocate()
-        totals = comm.allreduce(np.array([[sum(own.get(name, ())), len(own.get(name, ()))] for name in names], np.float64))
-        return {name: total / count for name, (total, count) in zip(names, totals.tolist(), strict=True)}
+        totals = comm.allreduce(
+            np.array(
+                [[sum(own.get(name, ())), len(own.get(name, ()))] for name in names], np.float64
+            )
+        )
+        return {
+            name: total / count for name, (total, count) in zip(names, totals.tolist(), strict=True)
+        }
 
 
 def _as_float(name: str, value: Any) -> float:

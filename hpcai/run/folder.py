@@ -1,4 +1,6 @@
-"""A run's folder: where its files and checkpoints lie, which checkpoint it resumes, and where an earlier run's files go."""
+"""A run's folder: where its files and checkpoints lie, which checkpoint it resumes, and where an
+earlier run's files go.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,14 @@ from hpcai.run import lock
 
 T = TypeVar("T")
 
-RUN_FILES = ("checkpoints", "events.jsonl", "metrics.jsonl", "summary.json", "tensorboard", "report.html")
+RUN_FILES = (
+    "checkpoints",
+    "events.jsonl",
+    "metrics.jsonl",
+    "summary.json",
+    "tensorboard",
+    "report.html",
+)
 """The names of the files and folders that every run may have in its folder."""
 
 
@@ -46,20 +55,29 @@ class RunFolder(NamedTuple):
 
     def local_folders(self) -> list[Path]:
         """Return the local folders that the run writes into and locks."""
-        return [folder for folder in (self.path, storage.local(self.location)) if folder is not None]
+        return [
+            folder for folder in (self.path, storage.local(self.location)) if folder is not None
+        ]
 
     def open_store(self) -> Store:
-        """Return the store of the run's checkpoints. Raises: CheckpointError for a URL that cannot be used."""
+        """Return the store of the run's checkpoints.
+
+        Raises: CheckpointError for a URL that cannot be used.
+        """
         return storage.open_store(self.location)
 
     def resumed(self) -> tuple[Store, str]:
-        """Return the store that `resume` names, and the name of the checkpoint in it; "" means any checkpoint."""
+        """Return the store that `resume` names, and the name of the checkpoint in it; "" means any
+        checkpoint.
+        """
         if self.resume in ("auto", "never"):
             return self.open_store(), ""
         return finding.resolve(self.resume)
 
     def newest(self) -> CheckpointReader | None:
-        """Open the checkpoint that the run resumes, on one rank; None if there is none with a readable manifest."""
+        """Open the checkpoint that the run resumes, on one rank; None if there is none with a
+        readable manifest.
+        """
         if self.resume == "never":
             return None
         try:
@@ -68,7 +86,9 @@ class RunFolder(NamedTuple):
             return None
 
     def prepare(self, comm: Communicator) -> Store:
-        """Check that checkpoints can be written, remove incomplete ones, and return the store. Collective.
+        """Check that checkpoints can be written, remove incomplete ones, and return the store.
+
+        Collective.
 
         Raises: CheckpointError or OSError, on all ranks.
         """
@@ -80,7 +100,8 @@ class RunFolder(NamedTuple):
                 store.discard()
             except OSError as error:
                 raise CheckpointError(
-                    f"checkpoints cannot be written to {self.checkpoint_dir or self.run_dir}: {error}"
+                    f"checkpoints cannot be written to {self.checkpoint_dir or self.run_dir}: "
+                    f"{error}"
                 ) from None
 
         comm.on_root(self.require_checkpoint)
@@ -91,20 +112,24 @@ class RunFolder(NamedTuple):
         """Raise CheckpointError if `resume` is a path without a checkpoint."""
         store, name = (None, "") if self.resume in ("auto", "never") else self.resumed()
         if store is not None and name and (problem := finding.why_absent(store, name)):
-            raise CheckpointError(f"--resume {self.resume} {problem}; {finding.ADVICE}, or give --resume never to start afresh")
+            raise CheckpointError(
+                f"--resume {self.resume} {problem}; {finding.ADVICE}, or give --resume never to "
+                "start afresh"
+            )
 
     def require_free(self) -> None:
         """Raise CheckpointError if a fresh run would mix its checkpoints with those of another run."""
         if self.checkpoint_dir and self.open_store().names():
             raise CheckpointError(
-                f"{self.checkpoint_dir} has checkpoints of an earlier run; continue that run with --resume auto, "
-                "or give another --checkpoint-dir"
+                f"{self.checkpoint_dir} has checkpoints of an earlier run; continue that run with "
+                "--resume auto, or give another --checkpoint-dir"
             )
 
     def read(self, comm: Communicator, read: Callable[[CheckpointReader], T]) -> T | None:
         """Return `read` of the checkpoint to resume; None if there is none. Collective.
 
-        If `read` raises BrokenCheckpoint on any rank, the checkpoint before is tried, after a warning.
+        If `read` raises BrokenCheckpoint on any rank, the checkpoint before is tried, after a
+        warning.
         Raises: CheckpointError, on all ranks, if no candidate can be read.
         """
         if self.resume == "never":
@@ -115,10 +140,15 @@ class RunFolder(NamedTuple):
         except NewerCheckpoint as error:
             raise CheckpointError(f"{error}, or give an older checkpoint with --resume") from None
         except BrokenCheckpoint as error:
-            raise CheckpointError(f"{error}; give another one with --resume, or start afresh with --resume never") from None
+            raise CheckpointError(
+                f"{error}; give another one with --resume, or start afresh with --resume never"
+            ) from None
 
     def set_aside(self, names: Iterable[str] = RUN_FILES) -> bool:
-        """Move an earlier run's files of these names to previous-N; return whether there were any. On rank 0."""
+        """Move an earlier run's files of these names to previous-N; return whether there were any.
+
+        On rank 0.
+        """
         if self.path is not None:
             return _set_aside(self.path, names)
         store = self.open_store()
@@ -127,9 +157,13 @@ class RunFolder(NamedTuple):
         return bool(checkpoints)
 
     def announce_aside(self, resume: str = "--resume auto") -> None:
-        """Print that `set_aside` has moved files. resume: how the user would have continued the earlier run."""
+        """Print that `set_aside` has moved files.
+
+        resume: how the user would have continued the earlier run.
+        """
         notice = (
-            f"files of an earlier run in {self.run_dir} were moved to its previous-N folders; take {resume} to continue a run"
+            f"files of an earlier run in {self.run_dir} were moved to its previous-N folders; take "
+            f"{resume} to continue a run"
         )
         log.notice(notice)
 
@@ -137,17 +171,23 @@ class RunFolder(NamedTuple):
 def leave_branch(store: Store, step: int) -> None:
     """Set aside all checkpoints after `step`, the step from which a run continues. On rank 0.
 
-    These checkpoints are broken or belong to a branch that the run abandons, and the next resume would use them.
+    These checkpoints are broken or belong to a branch that the run abandons, and the next resume
+    would use them.
     """
     later = [name for name in store.names() if naming.step_of(name) > step]
     if later:
         aside = store.set_aside(later)
-        checkpoints = f"{counted(len(later), 'later checkpoint')} {'was' if len(later) == 1 else 'were'}"
+        checkpoints = (
+            f"{counted(len(later), 'later checkpoint')} {'was' if len(later) == 1 else 'were'}"
+        )
         log.warn(f"the run continues after step {step:,}; {checkpoints} moved to {aside}")
 
 
 def _set_aside(folder: Path, names: Iterable[str]) -> bool:
-    """Move the named files except locks; return whether there were any. A link's target stays on its file system."""
+    """Move the named files except locks; return whether there were any.
+
+    A link's target stays on its file system.
+    """
     present = [folder / name for name in names if (folder / name).exists()]
     present = [path for path in present if not path.is_dir() or _has_files(path)]
     old = folder / naming.next_previous(path.name for path in folder.iterdir())
@@ -160,14 +200,17 @@ def _set_aside(folder: Path, names: Iterable[str]) -> bool:
             path.rename(old / path.name)
             continue
         (old / path.name).mkdir()
-        for child in sorted(path.iterdir(), reverse=True):  # the newest first, as in LocalStore.set_aside
+        # the newest first, as in LocalStore.set_aside
+        for child in sorted(path.iterdir(), reverse=True):
             if child.name != lock.NAME:
                 child.rename(old / path.name / child.name)
     return bool(present)
 
 
 def _has_files(folder: Path) -> bool:
-    """Return whether a folder has files other than a lock; for a link, whether its target has a checkpoint."""
+    """Return whether a folder has files other than a lock; for a link, whether its target has a
+    checkpoint.
+    """
     if folder.is_symlink():
         return bool(LocalStore(folder).names())
     return any(child.name != lock.NAME for child in folder.iterdir())

@@ -1,9 +1,12 @@
-"""A lock that allows one run at a time in a folder. The lock is released if its holder dies, also on NFS, and names its holder.
+"""A lock that allows one run at a time in a folder.
 
-The lock is a record lock (fcntl) on the file .lock. That file is deleted only if the run wrote nothing else into the folder, as
-when the run was refused; a run that has locked the deleted file notices this and tries again. A record lock belongs to a process
-and a file, whatever the folder is called. *Any* close of that file in the process releases the lock, so this module never opens a
-held file a second time. URLs are not locked.
+The lock is released if its holder dies, also on NFS, and names its holder.
+
+The lock is a record lock (fcntl) on the file .lock. That file is deleted only if the run wrote
+nothing else into the folder, as when the run was refused; a run that has locked the deleted file
+notices this and tries again. A record lock belongs to a process and a file, whatever the folder is
+called. *Any* close of that file in the process releases the lock, so this module never opens a held
+file a second time. URLs are not locked.
 """
 
 from __future__ import annotations
@@ -30,8 +33,10 @@ from hpcai.errors import FolderTaken, UsageError
 NAME = ".lock"
 
 PATIENCE_S, PATIENCE_IN_JOB_S = 5.0, 150.0
-"""How long a run waits for a folder, since an earlier run may still be writing its last checkpoint. A batch job waits longer:
-nobody watches it, and an NFS server releases the lock of a lost node only after 90 s.
+"""How long a run waits for a folder, since an earlier run may still be writing its last checkpoint.
+
+A batch job waits longer: nobody watches it, and an NFS server releases the lock of a lost node only
+after 90 s.
 """
 
 ANNOUNCE_AFTER_S = 1.0
@@ -54,7 +59,10 @@ _guard = threading.Lock()
 
 
 class Locks:
-    """The locks of one run, taken by its rank 0. token: identifies the run, so that its ranks recognize each other's locks."""
+    """The locks of one run, taken by its rank 0.
+
+    token: identifies the run, so that its ranks recognize each other's locks.
+    """
 
     def __init__(self, folders: Sequence[Path], token: str = ""):
         self.folders = folders
@@ -63,7 +71,11 @@ class Locks:
         self._released = False
 
     def take(self, patience_s: float | None = None) -> None:
-        """Take all locks. Raises: FolderTaken after `patience_s` seconds; OSError or UsageError if no lock is possible."""
+        """Take all locks.
+
+        Raises: FolderTaken after `patience_s` seconds; OSError or UsageError if no lock is
+            possible.
+        """
         began = time.monotonic()
         announced = False
         patience_s = patience() if patience_s is None else patience_s
@@ -77,8 +89,10 @@ class Locks:
             time.sleep(PAUSE_S)
 
     def take_over(self) -> None:
-        """Take the locks after the run's former rank 0 has failed. A file server may still hold the lock of a lost node: then a
-        thread keeps trying. If no lock is possible, the run continues with a warning.
+        """Take the locks after the run's former rank 0 has failed.
+
+        A file server may still hold the lock of a lost node: then a thread keeps trying. If no lock
+        is possible, the run continues with a warning.
 
         Raises: FolderTaken if another run has taken a lock; the new rank 0 then ends this run.
         """
@@ -89,7 +103,10 @@ class Locks:
                 raise
             threading.Thread(target=self._go_on_trying, daemon=True, name="hpcai lock").start()
         except (OSError, UsageError) as error:
-            _warn(f"this run continues without its lock; make sure that no other run uses its folder: {one_line(error)}")
+            _warn(
+                "this run continues without its lock; make sure that no other run uses its "
+                f"folder: {one_line(error)}"
+            )
 
     def close(self) -> None:
         """Release all held locks. May be called again."""
@@ -134,8 +151,8 @@ class Locks:
             return f"{folder} was removed"
         except PermissionError:
             raise UsageError(
-                f"{path} belongs to another user, or may not be written to; make {folder} and all in it yours, as by chown and "
-                "chmod, or give another --run-dir"
+                f"{path} belongs to another user, or may not be written to; make {folder} and all "
+                "in it yours, as by chown and chmod, or give another --run-dir"
             ) from None
         try:
             fcntl.lockf(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -148,10 +165,14 @@ class Locks:
             if error.errno not in NO_LOCKS:
                 os.close(handle)
                 raise
-            _warn(f"{folder} cannot be locked ({error.strerror or error}): make sure that no other run uses it")
+            _warn(
+                f"{folder} cannot be locked ({error.strerror or error}): make sure that no other "
+                "run uses it"
+            )
         key = _key(os.fstat(handle))
         _held[key] = _HeldFile(handle, os.getpid())
-        if not _still_names(path, key):  # the file was deleted meanwhile, so this lock has no effect
+        if not _still_names(path, key):
+            # the file was deleted meanwhile, so this lock has no effect
             self._locked[key] = []  # a file that is there now belongs to another run
             return f"{path} was replaced"
         self._locked[key] = [path, *created]
@@ -160,19 +181,30 @@ class Locks:
 
 
 def _make(folder: Path) -> list[Path]:
-    """Create a run's folder; return the folders that were created, innermost first. Raises: UsageError."""
+    """Create a run's folder; return the folders that were created, innermost first.
+
+    Raises: UsageError.
+    """
     created = [path for path in (folder, *folder.parents) if not path.exists()]
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except FileExistsError:
-        raise UsageError(f"{folder} is a file, but a folder is needed; give another --run-dir or --checkpoint-dir") from None
+        raise UsageError(
+            f"{folder} is a file, but a folder is needed; give another --run-dir or "
+            "--checkpoint-dir"
+        ) from None
     except OSError as error:
-        raise UsageError(f"{folder} cannot be written to: {error.strerror}; give another --run-dir or --checkpoint-dir") from None
+        raise UsageError(
+            f"{folder} cannot be written to: {error.strerror}; give another --run-dir or "
+            "--checkpoint-dir"
+        ) from None
     return created
 
 
 def _remove_unused(created: list[Path]) -> None:
-    """Delete the lock file, created[0], if its folder has nothing else; then delete the folders that were created for it."""
+    """Delete the lock file, created[0], if its folder has nothing else; then delete the folders
+    that were created for it.
+    """
     with contextlib.suppress(OSError):
         if os.listdir(created[0].parent) == [NAME]:
             created[0].unlink()
@@ -182,12 +214,17 @@ def _remove_unused(created: list[Path]) -> None:
 
 def patience() -> float:
     """Return how many seconds a run waits for a folder here."""
-    return PATIENCE_IN_JOB_S if "SLURM_JOB_ID" in os.environ or "PBS_JOBID" in os.environ else PATIENCE_S
+    return (
+        PATIENCE_IN_JOB_S
+        if "SLURM_JOB_ID" in os.environ or "PBS_JOBID" in os.environ
+        else PATIENCE_S
+    )
 
 
 def token_of(folder: Path) -> str:
-    """Return the token of the run that holds the folder or held it last; empty if none can be read. A process that holds the
-    folder must not call this.
+    """Return the token of the run that holds the folder or held it last; empty if none can be read.
+
+    A process that holds the folder must not call this.
     """
     try:
         handle = _open(folder / NAME, os.O_RDONLY)
@@ -209,7 +246,9 @@ def describe_holder(text: bytes) -> str:
     if not holder:
         return "its lock file names no process"
     job = f", job {holder['job']}" if holder.get("job") else ""
-    description = f"process {holder.get('pid')} on {holder.get('host')}{job}, since {holder.get('since')}"
+    description = (
+        f"process {holder.get('pid')} on {holder.get('host')}{job}, since {holder.get('since')}"
+    )
     return "".join(character if character.isprintable() else "?" for character in description)[:300]
 
 
@@ -221,16 +260,27 @@ def _open(path: Path, access: int = os.O_RDWR | os.O_CREAT) -> int:
     handle = os.open(path, access | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666)
     if not stat.S_ISREG(os.fstat(handle).st_mode):
         os.close(handle)
-        raise UsageError(f"{path} must be a regular file to serve as a lock; remove it or give another --run-dir")
+        raise UsageError(
+            f"{path} must be a regular file to serve as a lock; remove it or give another --run-dir"
+        )
     return handle
 
 
 def _write(handle: int, token: str) -> None:
     """Write the identity of the lock's holder into the file, for other runs to read."""
-    job = os.environ.get("SLURM_ARRAY_JOB_ID") or os.environ.get("SLURM_JOB_ID") or os.environ.get("PBS_JOBID", "")
+    job = (
+        os.environ.get("SLURM_ARRAY_JOB_ID")
+        or os.environ.get("SLURM_JOB_ID")
+        or os.environ.get("PBS_JOBID", "")
+    )
     task = os.environ.get("SLURM_ARRAY_TASK_ID", "")
     since = datetime.now(UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
-    holder = {"host": socket.gethostname(), "pid": os.getpid(), "job": f"{job}_{task}" if task else job, "since": since}
+    holder = {
+        "host": socket.gethostname(),
+        "pid": os.getpid(),
+        "job": f"{job}_{task}" if task else job,
+        "since": since,
+    }
     text = strict_json.dumps(holder | {"token": token}).encode() + b"\n"
     with contextlib.suppress(OSError):  # on a full disk the lock still holds
         os.pwrite(handle, text, 0)

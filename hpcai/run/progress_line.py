@@ -26,9 +26,12 @@ MAX_VALUES = 4
 
 
 class ProgressLine:
-    """The progress of a run on stderr. On a terminal one line is redrawn; elsewhere a plain line is added every ten seconds.
+    """The progress of a run on stderr.
 
-    steps: of the whole run; None if that is unknown. steps_per_epoch: 0 without epochs. done: the steps before this start.
+    On a terminal one line is redrawn; elsewhere a plain line is added every ten seconds.
+
+    steps: of the whole run; None if that is unknown. steps_per_epoch: 0 without epochs. done: the
+    steps before this start.
     """
 
     def __init__(self, steps: int | None, steps_per_epoch: int, done: int, unit: str):
@@ -42,9 +45,13 @@ class ProgressLine:
         self._first: tuple[int, float] | None = None
 
     def show(self, step: int, values: Mapping[str, float], rate: Callable[[], float]) -> None:
-        """Show the progress after step number `step` (from 1), if the next update is due. rate: returns the units per second."""
+        """Show the progress after step number `step` (from 1), if the next update is due.
+
+        rate: returns the units per second.
+        """
         now = perf_counter()
-        if self._first is None:  # the first step compiles or loads kernels, so its time does not predict the others
+        if self._first is None:
+            # the first step compiles or loads kernels, so its time does not predict the others
             self._first = step, now
         if now - self.drawn < (LINE_S if self.terminal is None else REDRAW_S):
             return
@@ -52,7 +59,9 @@ class ProgressLine:
         if self.terminal is None:
             self._write(GAP.join(parts))
         else:
-            self._write(fit_line(parts, step / self.steps if self.steps else None, columns(self.terminal)))
+            self._write(
+                fit_line(parts, step / self.steps if self.steps else None, columns(self.terminal))
+            )
         self.drawn = now
 
     def print(self, text: str) -> None:
@@ -73,9 +82,16 @@ class ProgressLine:
             epoch = min(self.epochs, (step - 1) // self.steps_per_epoch + 1)
             parts.append(f"epoch {_padded_count(epoch, self.epochs)}")
         parts.append(f"step {_padded_count(step, self.steps)}" if self.steps else f"step {step:,}")
-        parts += [f"{name} {_number(value)}" for name, value in itertools.islice(values.items(), MAX_VALUES)]
+        parts += [
+            f"{name} {_number(value)}"
+            for name, value in itertools.islice(values.items(), MAX_VALUES)
+        ]
         if self.steps:
-            left = "--:--" if step == first else duration((now - began) / (step - first) * (self.steps - step))
+            left = (
+                "--:--"
+                if step == first
+                else duration((now - began) / (step - first) * (self.steps - step))
+            )
             parts.append(f"{left} left")
         parts.append(f"{rate:,.0f} {self.unit}/s" if rate >= 10 else f"{rate:.2g} {self.unit}/s")
         return parts
@@ -92,8 +108,8 @@ class ProgressLine:
 
 
 def fit_line(parts: Sequence[str], done: float | None, width: int) -> str:
-    """Return one line of less than `width` columns: as many of the first parts as fit, and before them a bar of the fraction
-    `done`, if it fits.
+    """Return one line of less than `width` columns: as many of the first parts as fit, and before
+    them a bar of the fraction `done`, if it fits.
 
     >>> fit_line(["epoch 1/2", "step 25/100", "loss 0.5"], 0.25, 45)
     '[##......]  epoch 1/2  step 25/100  loss 0.5'
@@ -113,11 +129,12 @@ def fit_line(parts: Sequence[str], done: float | None, width: int) -> str:
 
 
 def terminal() -> int | str | None:
-    """Return the terminal, as a descriptor or a path, on which a user watches the progress line; None if there is none.
+    """Return the terminal, as a descriptor or a path, on which a user watches the progress line;
+    None if there is none.
 
-    Under a launcher a rank's own stderr is misleading: it may be a pipe although a user watches, or a terminal made by the
-    launcher although the output goes to a file. So this function looks at the launcher's stderr. Nobody watches a batch job, and
-    a dumb terminal cannot redraw a line.
+    Under a launcher a rank's own stderr is misleading: it may be a pipe although a user watches, or
+    a terminal made by the launcher although the output goes to a file. So this function looks at
+    the launcher's stderr. Nobody watches a batch job, and a dumb terminal cannot redraw a line.
     """
     in_slurm_batch = "SLURM_JOB_ID" in os.environ and "SLURM_PTY_PORT" not in os.environ
     in_pbs_batch = os.environ.get("PBS_ENVIRONMENT") == "PBS_BATCH"
@@ -147,7 +164,8 @@ def columns(terminal: int | str) -> int:
 
 
 def _launcher_pid() -> int:
-    """Return the process id of this rank's topmost ancestor that is a launcher; 0 if the launcher runs on another node.
+    """Return the process id of this rank's topmost ancestor that is a launcher; 0 if the launcher
+    runs on another node.
 
     The launcher's helper processes on this node may be between the launcher and the ranks.
     """
@@ -155,7 +173,11 @@ def _launcher_pid() -> int:
     pid = os.getppid()
     while pid > 1:
         name = Path(f"/proc/{pid}/comm").read_text().strip()
-        launcher = pid if name.startswith(("mpirun", "mpiexec", "prterun", "orterun", "srun")) else launcher
+        launcher = (
+            pid
+            if name.startswith(("mpirun", "mpiexec", "prterun", "orterun", "srun"))
+            else launcher
+        )
         pid = int(Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[1])
     return launcher
 

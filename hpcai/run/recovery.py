@@ -18,7 +18,10 @@ T = TypeVar("T")
 
 
 def survive(membership: Membership, work: Callable[[], T], recover: Callable[[], None]) -> T:
-    """Return the result of `work`. Whenever a rank fails in it, call `recover` and then `work` again."""
+    """Return the result of `work`.
+
+    Whenever a rank fails in it, call `recover` and then `work` again.
+    """
     while True:
         try:
             return work()
@@ -52,8 +55,9 @@ class Regrouped(NamedTuple):
 class StepRecovery:
     """Takes the survivors of a failure to the end of the last step that any of them has seen end.
 
-    A step ends with a sum over all ranks. So if one rank has seen the end of a step, all ranks have finished its function, and
-    their present state is the one after that step. A rank that has begun the next step returns to the copy that it made before.
+    A step ends with a sum over all ranks. So if one rank has seen the end of a step, all ranks have
+    finished its function, and their present state is the one after that step. A rank that has begun
+    the next step returns to the copy that it made before.
     """
 
     def __init__(self, comm: Communicator, state: RecoverableState):
@@ -81,9 +85,12 @@ class StepRecovery:
             self._remembered = step
 
     def regroup(self, former: Communicator, step: int, outcome: StepOutcome | None) -> Regrouped:
-        """Find the surviving ranks, and give them the state. step, outcome: the last step that this rank has seen end.
+        """Find the surviving ranks, and give them the state.
 
-        Raises, on all survivors: RanksLost if state was lost; StallError if a step stalls twice although no rank has failed.
+        step, outcome: the last step that this rank has seen end.
+
+        Raises, on all survivors: RanksLost if state was lost; StallError if a step stalls twice
+        although no rank has failed.
         """
         membership = self.membership
 
@@ -115,7 +122,10 @@ class StepRecovery:
 
     def _require_first_stall(self, step: int) -> None:
         if self._stalled_after == step:
-            raise StallError(f"ranks stalled twice after step {step:,} although none has failed; see HPCAI_TIMEOUT")
+            raise StallError(
+                f"ranks stalled twice after step {step:,} although none has failed; see "
+                "HPCAI_TIMEOUT"
+            )
         self._stalled_after = step
 
 

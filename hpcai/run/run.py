@@ -54,23 +54,27 @@ _FLAG = re.compile(
 
 
 class Run:
-    """A long job around a loop of your own: checkpoints that resume on any number of ranks, pre-emption, and metrics.
+    """A long job around a loop of your own: checkpoints that resume on any number of ranks,
+    pre-emption, and metrics.
 
     A context manager. All ranks enter it, and make the same calls of `track`, `steps` and `repeat`.
 
-    Args:   run_dir: the folder of checkpoints, metrics.jsonl, events.jsonl and summary.json; one run at a time may use it.
-                A URL gets only the checkpoints. None: nothing is written, and signals keep their meaning.
-            comm: the ranks, as for `hpcai.fit`; by default those of `hpcai.init()`.
-            resume: "auto" continues from the newest intact checkpoint, if there is one; "never" moves an earlier run's files
-                to previous-N; or the path or URL of a checkpoint.
-            checkpoint_steps, checkpoint_minutes: the longest distance between checkpoints; None: no limit. The end of the
-                steps and a signal write one too.
-            checkpoint_dir: a folder or URL for the checkpoints, in place of run_dir/checkpoints.
-            keep_checkpoints: how many of the newest checkpoints stay.
-            signals: those on which the run writes a checkpoint and ends with exit code 85. Ctrl-C does so with code 130.
-            metrics_file, metrics_textfile, metrics_port, tensorboard, sinks: as for `hpcai.fit`.
-            quiet: print no progress.
-            as_command: errors name these settings as flags, such as --run-dir.
+    Args:
+        run_dir: the folder of checkpoints, metrics.jsonl, events.jsonl and summary.json; one run at
+            a time may use it. A URL gets only the checkpoints. None: nothing is written, and
+            signals keep their meaning.
+        comm: the ranks, as for `hpcai.fit`; by default those of `hpcai.init()`.
+        resume: "auto" continues from the newest intact checkpoint, if there is one; "never" moves
+            an earlier run's files to previous-N; or the path or URL of a checkpoint.
+        checkpoint_steps, checkpoint_minutes: the longest distance between checkpoints; None: no
+            limit. The end of the steps and a signal write one too.
+        checkpoint_dir: a folder or URL for the checkpoints, in place of run_dir/checkpoints.
+        keep_checkpoints: how many of the newest checkpoints stay.
+        signals: those on which the run writes a checkpoint and ends with exit code 85. Ctrl-C does
+            so with code 130.
+        metrics_file, metrics_textfile, metrics_port, tensorboard, sinks: as for `hpcai.fit`.
+        quiet: print no progress.
+        as_command: errors name these settings as flags, such as --run-dir.
     Raises: UsageError; on entering, FolderTaken and CheckpointError, on all ranks.
 
     >>> import numpy as np, tempfile
@@ -110,15 +114,21 @@ class Run:
         """The number of steps that are done, in earlier starts too."""
         self._as_command = as_command
         with self._errors_of_all_ranks():
-            monitoring = Monitoring(metrics_file, metrics_textfile, metrics_port, tensorboard, sinks, quiet)
-            given = RunSettings(checkpoint_steps, checkpoint_minutes, keep_checkpoints, signals, monitoring)
+            monitoring = Monitoring(
+                metrics_file, metrics_textfile, metrics_port, tensorboard, sinks, quiet
+            )
+            given = RunSettings(
+                checkpoint_steps, checkpoint_minutes, keep_checkpoints, signals, monitoring
+            )
             self.settings = settings.checked(given)
             self.folder = settings.folder_of(run_dir, checkpoint_dir, resume)
         self.path = None if self.folder is None else self.folder.path
 
         self.votes = no_votes()
         self.locks = Locks([] if self.folder is None else self.folder.local_folders())
-        self.events = Events(monitoring.metrics_path(self.path), Sinks(self.path, monitoring, lambda: self.comm))
+        self.events = Events(
+            monitoring.metrics_path(self.path), Sinks(self.path, monitoring, lambda: self.comm)
+        )
         self.saver: Saver | None = None
         self.saved_step = 0
         self.recoveries: list[dict[str, Any]] = []
@@ -147,7 +157,10 @@ class Run:
     def __enter__(self) -> Run:
         with contextlib.ExitStack() as stack, self._errors_of_all_ranks():
             if self._was_entered:
-                raise UsageError("expected a new Run, got one that was entered before; a new Run resumes from its checkpoint")
+                raise UsageError(
+                    "expected a new Run, got one that was entered before; a new Run resumes from "
+                    "its checkpoint"
+                )
             self._was_entered = True
             stack.callback(self.locks.close)
             places = {} if self.folder is None else self.folder._asdict()
@@ -155,13 +168,23 @@ class Run:
             if self.folder is not None:
                 stack.enter_context(signals.recording(self.settings.signals))
                 self.locks.token = self.comm.on_root(self._lock, slow=True)
-                self.saver = Saver(self.comm, self.folder.prepare(self.comm), self.settings.keep_checkpoints, self.votes)
+                self.saver = Saver(
+                    self.comm,
+                    self.folder.prepare(self.comm),
+                    self.settings.keep_checkpoints,
+                    self.votes,
+                )
             self.comm.on_root(partial(self.settings.monitoring.require_possible, self.path))
             stack.enter_context(self.events.closing(lambda: self.step))
             self._stack = stack.pop_all()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         stack = self._stack
         self._stack = None
         assert stack is not None
@@ -170,7 +193,12 @@ class Run:
         if error is not None:
             if self.saver is not None:
                 self.saver.abandon()
-                if isinstance(error, SystemExit) and not error.code and self._log is not None and not self._is_advanced:
+                if (
+                    isinstance(error, SystemExit)
+                    and not error.code
+                    and self._log is not None
+                    and not self._is_advanced
+                ):
                     self._warn_of_unsaved_steps(self._reported_step)
             stack.__exit__(kind, error, trace)
             return
@@ -183,18 +211,22 @@ class Run:
                 signals.pass_on(self.votes, self.settings.signals)
 
     def track(self, **state: Any) -> Any:
-        """Name state that checkpoints hold, and restore it if the run resumes. Collective for a new name.
+        """Name state that checkpoints hold, and restore it if the run resumes.
 
-        Call it before the steps. A loop that makes new values in place of changing them, as with JAX, calls it again in every
-        step with the new values; that costs nothing.
+        Collective for a new name.
 
-        Args:   state: by name: arrays of numpy, cupy, PyTorch or JAX; nests of dicts, lists and tuples with arrays, numbers
-                and texts; a GradientReducer; a loader; objects with `state_dict` and `load_state_dict`. State must be equal on
-                all ranks, unless it is wrapped in `hpcai.sharded` or `hpcai.per_rank`.
-        Returns: the value; for several names, a tuple of their values. What can be changed is restored in place, and returned
-            itself.
-        Raises: UsageError (state that cannot be saved, or differs between ranks), CheckpointError (the checkpoint has other
-            names or shapes), on all ranks.
+        Call it before the steps. A loop that makes new values in place of changing them, as with
+        JAX, calls it again in every step with the new values; that costs nothing.
+
+        Args:
+            state: by name: arrays of numpy, cupy, PyTorch or JAX; nests of dicts, lists and tuples
+                with arrays, numbers and texts; a GradientReducer; a loader; objects with
+                `state_dict` and `load_state_dict`. State must be equal on all ranks, unless it is
+                wrapped in `hpcai.sharded` or `hpcai.per_rank`.
+        Returns: the value; for several names, a tuple of their values. What can be changed is
+            restored in place, and returned itself.
+        Raises: UsageError (state that cannot be saved, or differs between ranks), CheckpointError
+            (the checkpoint has other names or shapes), on all ranks.
         """
         tracked = self._tracked
         if self._log is not None and state and state.keys() <= tracked.values.keys():
@@ -215,12 +247,15 @@ class Run:
     def steps(self, total: int | None = None) -> Iterator[int]:
         """Yield the numbers of the steps that are left, from `step` up to total - 1. Collective.
 
-        Between two steps the ranks agree on signals, write checkpoints in the background and report the logged values. After
-        the last step a checkpoint is complete. A step that is left by `break` does not count; see `request_stop`.
+        Between two steps the ranks agree on signals, write checkpoints in the background and report
+        the logged values. After the last step a checkpoint is complete. A step that is left by
+        `break` does not count; see `request_stop`.
 
-        Args:   total: the steps of the whole run; None: until `request_stop`.
-        Raises: Preempted after a signal, with which a program ends with exit code 85; UsageError, CheckpointError; on all ranks.
-        Cost:   one short all-reduce in each step.
+        Args:
+            total: the steps of the whole run; None: until `request_stop`.
+        Raises: Preempted after a signal, with which a program ends with exit code 85; UsageError,
+            CheckpointError; on all ranks.
+        Cost: one short all-reduce in each step.
         """
         with self._errors_of_all_ranks():
             self._begin_steps("steps", total)
@@ -229,20 +264,30 @@ class Run:
         self._loop = self._steps_with_signals(total, self._loader_positions())
         return self._loop
 
-    def repeat(self, step: StepFunction, total: int | None = None, *, elastic: bool | None = None) -> None:
-        """Call step(number, comm) as in a loop over `steps`, and go on without ranks that fail. Collective.
+    def repeat(
+        self, step: StepFunction, total: int | None = None, *, elastic: bool | None = None
+    ) -> None:
+        """Call step(number, comm) as in a loop over `steps`, and go on without ranks that fail.
 
-        After a failure the tracked state is that of the end of a step, reducers and loaders work on the ranks that are left, and
-        the function gets their communicator. It reads state that it replaces by `run[name]`.
+        Collective.
 
-        Args:   elastic: True requires mpirun --with-ft ulfm; False ends the job at a failure; None survives where that is
-                possible.
-        Raises: as `steps`; RanksLost, with exit code 85, if the failed ranks had the only copy of some state.
-        Cost:   where it survives failures, a copy of the tracked state in each step.
+        After a failure the tracked state is that of the end of a step, reducers and loaders work on
+        the ranks that are left, and the function gets their communicator. It reads state that it
+        replaces by `run[name]`.
+
+        Args:
+            elastic: True requires mpirun --with-ft ulfm; False ends the job at a failure; None
+                survives where that is possible.
+        Raises: as `steps`; RanksLost, with exit code 85, if the failed ranks had the only copy of
+            some state.
+        Cost: where it survives failures, a copy of the tracked state in each step.
         """
         with self._errors_of_all_ranks():
             if not callable(step):
-                raise UsageError(f"repeat expected a function of the step's number and a communicator, got {short_repr(step)}")
+                raise UsageError(
+                    "repeat expected a function of the step's number and a communicator, got "
+                    f"{short_repr(step)}"
+                )
             survives = self._survives(elastic)
             self._begin_steps("repeat", total)
         with self.voting():
@@ -253,12 +298,15 @@ class Run:
                     step(number, self.comm)
 
     def log(self, **values: Any) -> None:
-        """Report numbers of this step, such as its loss. Not collective: each name gets its mean over all ranks that log it.
+        """Report numbers of this step, such as its loss.
 
-        They appear in the progress line, metrics.jsonl, the report, TensorBoard and Prometheus. Numbers that are logged after the
-        last step appear in summary.json.
+        Not collective: each name gets its mean over all ranks that log it.
 
-        Args:   values: by name: numbers, or arrays of one element.
+        They appear in the progress line, metrics.jsonl, the report, TensorBoard and Prometheus.
+        Numbers that are logged after the last step appear in summary.json.
+
+        Args:
+            values: by name: numbers, or arrays of one element.
         Raises: UsageError.
         """
         if self._stack is None:
@@ -266,7 +314,10 @@ class Run:
         self._exchange.log(values)
 
     def print(self, *values: object) -> None:
-        """Print values as a line on rank 0's stdout, without disturbing the progress line. Other ranks print nothing."""
+        """Print values as a line on rank 0's stdout, without disturbing the progress line.
+
+        Other ranks print nothing.
+        """
         if self.comm.rank == 0:
             self.events.erase_line()
             with unfailing("stdout"):
@@ -277,14 +328,26 @@ class Run:
         self._exchange.request(exchange.CHECKPOINT)
 
     def request_stop(self) -> None:
-        """End this call of `steps` or `repeat` after this step, with a checkpoint. Any rank may call it."""
+        """End this call of `steps` or `repeat` after this step, with a checkpoint.
+
+        Any rank may call it.
+        """
         self._exchange.request(exchange.STOP)
 
-    # For clients with a `state`, votes or reports of their own. docs/notes/training.md describes them.
+    # For clients with a `state`, votes or reports of their own. docs/notes/training.md describes
+    # them.
 
     def resume(self, read: Callable[[CheckpointReader], T]) -> T | None:
-        """Return `read` of the checkpoint to resume, and continue after its step; None if there is none. See RunFolder.read."""
-        found = None if self.folder is None else self.folder.read(self.comm, lambda reader: (reader.step, read(reader)))
+        """Return `read` of the checkpoint to resume, and continue after its step; None if there is
+        none.
+
+        See RunFolder.read.
+        """
+        found = (
+            None
+            if self.folder is None
+            else self.folder.read(self.comm, lambda reader: (reader.step, read(reader)))
+        )
         if found is None:
             return None
         self._has_resumed = True
@@ -292,7 +355,10 @@ class Run:
         return found[1]
 
     def open_events(self, remark: str = "") -> None:
-        """Open metrics, progress line and sinks. Call it on rank 0. remark: ends the line that tells of a resume."""
+        """Open metrics, progress line and sinks.
+
+        Call it on rank 0. remark: ends the line that tells of a resume.
+        """
         self._open_events(must_write=True)
         if self.events.line is not None and self.step:
             total = self.events.line.steps
@@ -301,13 +367,21 @@ class Run:
 
     def _open_events(self, must_write: bool) -> None:
         line = None if self.settings.monitoring.quiet else self.new_line(self.step)
-        about = {"step": self.step, "ranks": self.comm.size, "machine": machine(), "mpi": self.comm.transport.describe()}
+        about = {
+            "step": self.step,
+            "ranks": self.comm.size,
+            "machine": machine(),
+            "mpi": self.comm.transport.describe(),
+        }
         if self.settings.monitoring.metrics_file is not None and "metrics_file" not in self.options:
             about["metrics_file"] = os.path.abspath(self.settings.monitoring.metrics_file)
         self.events.open(about | {"options": self.options}, line, must_write)
 
     def prepare_checkpoints(self, count: int) -> None:
-        """Before the first step, check that `count` checkpoints of the state fit into the store. Collective."""
+        """Before the first step, check that `count` checkpoints of the state fit into the store.
+
+        Collective.
+        """
         if self.saver is not None:
             self.saver.require_possible(self._saved_state(), self.step, count)
 
@@ -326,8 +400,9 @@ class Run:
             yield
 
     def remaining_steps(self, total: int | None) -> Iterator[int]:
-        """Yield `step` until it is `total` or the last one was concluded. The run ends each step for which the client has not
-        called `advance`.
+        """Yield `step` until it is `total` or the last one was concluded.
+
+        The run ends each step for which the client has not called `advance`.
         """
         end = math.inf if total is None else total
         while self.step < end and not self._is_concluded:
@@ -349,15 +424,22 @@ class Run:
         self._is_advanced = True
 
     def process_votes(self) -> None:
-        """Carry on with a checkpoint that is under way, as far as the last step's votes allow. Collective."""
+        """Carry on with a checkpoint that is under way, as far as the last step's votes allow.
+
+        Collective.
+        """
         if self.saver is not None and self.saver.under_way:
             self.saver.process_votes(self._summed_votes)
         self._report_checkpoint()
 
     def conclude_step(self, checkpoint: bool, last: bool) -> None:
-        """Begin a checkpoint if one is due, and complete it at the end or after a signal. A second call does nothing. Collective.
+        """Begin a checkpoint if one is due, and complete it at the end or after a signal. A second
+        call does nothing.
 
-        Raises: Preempted if a signal asked for it; CheckpointError if the last checkpoint cannot be written.
+        Collective.
+
+        Raises: Preempted if a signal asked for it; CheckpointError if the last checkpoint cannot be
+            written.
         """
         leave = None if last else signals.check(self._summed_votes, self.step)
         self._is_concluded = last
@@ -372,7 +454,8 @@ class Run:
             self.saver.close()
             self._report_checkpoint()
         if leave is not None:
-            if self.saver.finish():  # the failed write was reported already; older checkpoints remain
+            if self.saver.finish():
+                # the failed write was reported already; older checkpoints remain
                 leave = signals.check(self._summed_votes, self.step, written=False) or leave
             self._report_checkpoint()
             leave.run_rank = self.comm.rank
@@ -381,16 +464,24 @@ class Run:
 
     @contextlib.contextmanager
     def joining(self, token: str, step: int) -> Iterator[Run]:
-        """Take the place of `with run` on a rank that joins running ranks. token: that of their locks."""
+        """Take the place of `with run` on a rank that joins running ranks.
+
+        token: that of their locks.
+        """
         assert self.folder is not None
         self.locks.token = token
         self.step = self.saved_step = self._reported_step = step
-        self.saver = Saver(self.comm, self.folder.open_store(), self.settings.keep_checkpoints, self.votes)
+        self.saver = Saver(
+            self.comm, self.folder.open_store(), self.settings.keep_checkpoints, self.votes
+        )
         with contextlib.closing(self.locks), self.events.closing(lambda: self.step):
             yield self
 
     def switch_to(self, comm: Communicator, step: int) -> None:
-        """Continue among other ranks. A new rank 0 takes over locks, files and messages, and writes the missing metrics."""
+        """Continue among other ranks.
+
+        A new rank 0 takes over locks, files and messages, and writes the missing metrics.
+        """
         self.comm = comm
         self.step = step
         self.saved_step = 0  # all write a checkpoint that is due now, unless it exists
@@ -405,8 +496,19 @@ class Run:
         self.events.flush()
 
     def note_recovery(self, lost: list[int], before: int, seconds: float) -> None:
-        """Record a recovery. lost: the failed ranks; before: the number of ranks with them; seconds: until the rest went on."""
-        record = {"step": self.step, "lost": lost, "of": before, "ranks": self.comm.size, "seconds": seconds, "at": time()}
+        """Record a recovery.
+
+        lost: the failed ranks; before: the number of ranks with them; seconds: until the rest went
+        on.
+        """
+        record = {
+            "step": self.step,
+            "lost": lost,
+            "of": before,
+            "ranks": self.comm.size,
+            "seconds": seconds,
+            "at": time(),
+        }
         self.recoveries.append(record)
         self.events.emit("recovery", self.step, record)
 
@@ -414,14 +516,20 @@ class Run:
         """Print a line about the last recovery."""
         record = self.recoveries[-1]
         failed = (
-            f"{name_ranks(record['lost'])} of {record['of']} failed" if record["lost"] else "some ranks stalled, but none failed"
+            f"{name_ranks(record['lost'])} of {record['of']} failed"
+            if record["lost"]
+            else "some ranks stalled, but none failed"
         )
         left = "1 goes" if self.comm.size == 1 else f"{self.comm.size} go"
-        self.events.say(f"{failed}; {left} on after step {self.step:,}, {1e3 * record['seconds']:.0f} ms later{remark}")
+        self.events.say(
+            f"{failed}; {left} on after step {self.step:,}, {1e3 * record['seconds']:.0f} ms "
+            f"later{remark}"
+        )
 
     @cached_property
     def _tracked(self) -> TrackedState:
-        from hpcai.run.tracked.state import TrackedState  # 40 modules, which clients with a state of their own do not need
+        # 40 modules, which clients with a state of their own do not need
+        from hpcai.run.tracked.state import TrackedState
 
         return TrackedState(self.comm, self.resume)
 
@@ -437,7 +545,9 @@ class Run:
 
     def _meet(self, call: str, **values: Any) -> None:
         """Raise UsageError unless all ranks make this call, with these values. Collective."""
-        self.comm.require_same("all ranks must use a run in the same way", **{"the run's next call": call}, **values)
+        self.comm.require_same(
+            "all ranks must use a run in the same way", **{"the run's next call": call}, **values
+        )
 
     def _track_before_steps(self, state: dict[str, Any], caller: FrameType) -> None:
         tracked = self._tracked
@@ -446,10 +556,13 @@ class Run:
             if self._stack is None:
                 raise _outside("track")
             if not state:
-                raise UsageError("track expected state by name, as in run.track(params=params), got none")
+                raise UsageError(
+                    "track expected state by name, as in run.track(params=params), got none"
+                )
             if new and self._log is not None:
                 raise UsageError(
-                    f"track expected all names before the first step, got {name_list(list(new))} in step {self.step:,}"
+                    f"track expected all names before the first step, got {name_list(list(new))} "
+                    f"in step {self.step:,}"
                 )
             if new:
                 self._meet(f"track({', '.join(sorted(new))})")
@@ -460,12 +573,14 @@ class Run:
                 tracked.replace(name, state[name])
 
     def _require_read(self, state: dict[str, Any]) -> None:
-        """Raise UsageError if a new value replaces a restored one that the program has never taken: it has begun anew."""
+        """Raise UsageError if a new value replaces a restored one that the program has never taken:
+        it has begun anew.
+        """
         with self._errors_of_all_ranks():
             if name := min(self._unread & state.keys(), default=""):
                 raise UsageError(
-                    f"{name} cannot be restored in place, and the program did not take its restored value; "
-                    f"before the steps, write {name} = run.track({name}={name})"
+                    f"{name} cannot be restored in place, and the program did not take its "
+                    f"restored value; before the steps, write {name} = run.track({name}={name})"
                 )
 
     def _begin_steps(self, call: str, total: int | None) -> None:
@@ -477,13 +592,14 @@ class Run:
             require(total=(total, integer()))
         if not self._is_advanced:
             raise UsageError(
-                f"{call} expected the steps before to have ended, got a call within a step, or after a break from step "
-                f"{self.step:,}; run.request_stop() ends a loop early"
+                f"{call} expected the steps before to have ended, got a call within a step, or "
+                f"after a break from step {self.step:,}; run.request_stop() ends a loop early"
             )
         if total is not None and self._total is not None and total <= min(self._total, self.step):
             raise UsageError(
-                f"{call} expected the steps of the whole run, more than the {self._total:,} of the call before, got {total:,}; "
-                "for epochs write run.steps((epoch + 1) * steps_per_epoch)"
+                f"{call} expected the steps of the whole run, more than the {self._total:,} of "
+                f"the call before, got {total:,}; for epochs write run.steps((epoch + 1) * "
+                "steps_per_epoch)"
             )
         self._total = total
         self.new_line = partial(ProgressLine, total, 0, unit="steps")
@@ -514,13 +630,20 @@ class Run:
                 self.folder.announce_aside("--resume auto" if self._as_command else "resume='auto'")
         self.open_events()
 
-    def _steps_with_signals(self, total: int | None, positions: dict[str, Any]) -> Generator[int, None, None]:
+    def _steps_with_signals(
+        self, total: int | None, positions: dict[str, Any]
+    ) -> Generator[int, None, None]:
         """positions: of the tracked loaders when the program called `steps`."""
         with self._errors_of_all_ranks():
-            if moved := [name for name, position in self._loader_positions().items() if position != positions[name]]:
+            if moved := [
+                name
+                for name, position in self._loader_positions().items()
+                if position != positions[name]
+            ]:
                 raise UsageError(
-                    f"{moved[0]}: expected a batch to be taken within its step, got one before it, which a resume would skip; "
-                    f"write zip(run.steps(...), {moved[0]}.endless()), in this order"
+                    f"{moved[0]}: expected a batch to be taken within its step, got one before "
+                    "it, which a resume would skip; write zip(run.steps(...), "
+                    f"{moved[0]}.endless()), in this order"
                 )
         with self.voting():
             yield from self._own_steps(total)
@@ -530,7 +653,8 @@ class Run:
         assert self._log is not None
         self._next_due = 0
         with self._errors_of_all_ranks():
-            if self._outcome is not None:  # a failure may have interrupted the work after the last step
+            if self._outcome is not None:
+                # a failure may have interrupted the work after the last step
                 self._conclude_own_step(math.inf if total is None else total)
             elif total is not None and self.step >= total:
                 self.conclude_step(checkpoint=True, last=True)
@@ -548,7 +672,9 @@ class Run:
         self._log.end_step(self.step, means)
 
     def _conclude_own_step(self, total: float) -> None:
-        """Do the work that is due after a step, and note the next step after which some is due without a vote."""
+        """Do the work that is due after a step, and note the next step after which some is due
+        without a vote.
+        """
         assert self._log is not None
         sums = self._summed_votes
         every = self.settings.checkpoint_steps
@@ -571,7 +697,10 @@ class Run:
             self.events.emit("checkpoint", self.step, {"saved": self._reported_step})
 
     def _survives(self, elastic: bool | None) -> bool:
-        """Return whether `repeat` continues without failed ranks. Collective. Raises: UsageError if it must and cannot."""
+        """Return whether `repeat` continues without failed ranks. Collective.
+
+        Raises: UsageError if it must and cannot.
+        """
         self._meet("repeat", elastic=elastic)
         if elastic is not None and not elastic:
             return False
@@ -628,12 +757,16 @@ class Run:
 
     def _warn_of_unsaved_steps(self, saved_step: int) -> None:
         self.events.warn(
-            f"the loop was left in step {self.step:,}, which has no checkpoint, so a resume continues after step "
-            f"{saved_step:,}; run.request_stop() ends the steps with a checkpoint"
+            f"the loop was left in step {self.step:,}, which has no checkpoint, so a resume "
+            f"continues after step {saved_step:,}; run.request_stop() ends the steps with a "
+            "checkpoint"
         )
 
     def _meet_at_end(self) -> None:
-        """Wait for all ranks. After the last checkpoint some may work on for any time, as when only rank 0 evaluates."""
+        """Wait for all ranks.
+
+        After the last checkpoint some may work on for any time, as when only rank 0 evaluates.
+        """
         timeout_s = self.comm.transport.timeout_s
         if self._is_concluded and not job.survives_failures():
             self.comm.limit_waits(timeouts.ENDLESS_S)
@@ -645,7 +778,9 @@ class Run:
     def _write_summary(self, log: StepLog) -> None:
         self.events.close_metrics()
         path = None if self.path is None else self.path / "summary.json"
-        summary = log.summary(self.step, self.comm, {} if path is None else step_log.read_summary(path))
+        summary = log.summary(
+            self.step, self.comm, {} if path is None else step_log.read_summary(path)
+        )
         summary["options"] = self.options
         if self.recoveries:
             summary["recoveries"] = self.recoveries
@@ -655,11 +790,15 @@ class Run:
 
     @contextlib.contextmanager
     def _errors_of_all_ranks(self) -> Iterator[None]:
-        """Mark the errors of the body as raised by all ranks, so that a program ends with one line, and spell their settings."""
+        """Mark the errors of the body as raised by all ranks, so that a program ends with one line,
+        and spell their settings.
+        """
         try:
             yield
         except HpcaiError as error:
-            error.everywhere = not isinstance(error, (StallError, RankFailed)) and job.has_all(self.comm)
+            error.everywhere = not isinstance(error, (StallError, RankFailed)) and job.has_all(
+                self.comm
+            )
             if not self._as_command and error.args:
                 error.args = (_FLAG.sub(_as_keyword, str(error.args[0])), *error.args[1:])
             raise
@@ -671,4 +810,7 @@ def _as_keyword(flag: re.Match[str]) -> str:
 
 
 def _outside(call: str) -> UsageError:
-    return UsageError(f"{call} expected a run that is open, got one outside its block; write `with hpcai.Run(...) as run:`")
+    return UsageError(
+        f"{call} expected a run that is open, got one outside its block; write `with "
+        "hpcai.Run(...) as run:`"
+    )

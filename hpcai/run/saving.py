@@ -1,8 +1,10 @@
-"""Asynchronous checkpoints: each rank copies its arrays, a thread on each node writes the node's shard, and training continues.
+"""Asynchronous checkpoints: each rank copies its arrays, a thread on each node writes the node's
+shard, and training continues.
 
-The votes of a step tell all ranks when every shard is written. Rank 0 then gathers the shards' entries for the manifest, and its
-thread commits the checkpoint. At most one checkpoint is in progress. The threads make no collective calls and hold neither
-state nor communicator, so that both are freed after a failure.
+The votes of a step tell all ranks when every shard is written. Rank 0 then gathers the shards'
+entries for the manifest, and its thread commits the checkpoint. At most one checkpoint is in
+progress. The threads make no collective calls and hold neither state nor communicator, so that both
+are freed after a failure.
 """
 
 from __future__ import annotations
@@ -52,7 +54,9 @@ class _HostCopier:
 
 
 class _RunRetention(Retention):
-    """Also keeps the newest checkpoint of tracked state without a NaN, so that a run that diverges does not remove them all."""
+    """Also keeps the newest checkpoint of tracked state without a NaN, so that a run that diverges
+    does not remove them all.
+    """
 
     _has_nan = False
 
@@ -63,7 +67,9 @@ class _RunRetention(Retention):
 
     def _superseded(self, spared: set[str]) -> list[str]:
         if self._has_nan:
-            complete = [name for name in self.store.names() if name not in spared and self.has(name)]
+            complete = [
+                name for name in self.store.names() if name not in spared and self.has(name)
+            ]
             without_nan = [name for name in complete if self._is_without_nan(name)]
             spared = spared.union(without_nan[-1:])
         return super()._superseded(spared)
@@ -116,7 +122,10 @@ class Saver:
         return not (self._copying is None and self._writing is None and self._committing is None)
 
     def require_possible(self, state: RunState, step: int, count: int) -> None:
-        """Raise CheckpointError, on all ranks, unless a checkpoint of the present state can be written. Collective.
+        """Raise CheckpointError, on all ranks, unless a checkpoint of the present state can be
+        written.
+
+        Collective.
 
         count: for how many checkpoints the store must have room.
         """
@@ -125,9 +134,12 @@ class Saver:
         self._writer.require_possible(capture.manifest, count)
 
     def save(self, state: RunState, step: int) -> None:
-        """Copy this rank's state and start to write it. Collective. Waits for a checkpoint that is still under way.
+        """Copy this rank's state and start to write it.
 
-        After a recovery, a checkpoint of this step that is already complete is not written again: its contents are the same.
+        Collective. Waits for a checkpoint that is still under way.
+
+        After a recovery, a checkpoint of this step that is already complete is not written again:
+        its contents are the same.
         """
         self.finish()
         if not self._has_begun and self._begin(naming.name_of(step)):
@@ -145,7 +157,9 @@ class Saver:
             self._write(copier.waiter())
 
     def process_votes(self, votes: Sequence[float] | Array) -> None:
-        """Process a step's votes. If all ranks have finished writing, the checkpoint is committed. Later votes tell that the
+        """Process a step's votes.
+
+        If all ranks have finished writing, the checkpoint is committed. Later votes tell that the
         commit is done; a failed commit is reported by `finish`. Collective.
         """
         all_are_done = votes[signals.WRITTEN] + votes[signals.FAILED] == self.comm.size
@@ -160,7 +174,10 @@ class Saver:
             self.durable = self._manifest.step
 
     def finish(self) -> str:
-        """Wait until a checkpoint under way is durable. Return the reason on all ranks if that failed, else "". Collective."""
+        """Wait until a checkpoint under way is durable.
+
+        Return the reason on all ranks if that failed, else "". Collective.
+        """
         if self._copying is not None:
             _all_done(self.comm, [self._copying])
             self._write_copies()
@@ -186,7 +203,11 @@ class Saver:
             raise CheckpointError(self._failure)
 
     def abandon(self) -> None:
-        """Wait a moment for this rank's thread, so that it does not write into a folder that the next run has. Not collective."""
+        """Wait a moment for this rank's thread, so that it does not write into a folder that the
+        next run has.
+
+        Not collective.
+        """
         for task in (self._writing, self._committing):
             if task is not None:
                 task.ends_within(ABANDON_S)
@@ -198,13 +219,20 @@ class Saver:
         """
         fresh = Saver(comm, self.store, self.retention.keep, self._votes)
         fresh._writer.retention = self.retention
-        tasks = (*(self._before or []), self._copying, self._writing, self._committing, self._tidying)
+        tasks = (
+            *(self._before or []),
+            self._copying,
+            self._writing,
+            self._committing,
+            self._tidying,
+        )
         fresh._before = [task for task in tasks if task is not None]
         return fresh
 
     def _begin(self, name: str) -> bool:
-        """Prepare the first checkpoint: remove incomplete files, also of failed ranks. Return, on all ranks, whether this
-        checkpoint already exists after a recovery. Collective.
+        """Prepare the first checkpoint: remove incomplete files, also of failed ranks.
+
+        Return, on all ranks, whether this checkpoint already exists after a recovery. Collective.
         """
         _all_done(self.comm, self._before or [])  # threads of the former saver may still be writing
         self._has_begun = True
@@ -218,30 +246,42 @@ class Saver:
             attempt(retention.scan)
             return recovered and retention.has(name)
 
-        task = self._tidying = self._thread.begin(WriteTask(tidied)) if self.comm.rank == 0 else WriteTask.none()
+        task = self._tidying = (
+            self._thread.begin(WriteTask(tidied)) if self.comm.rank == 0 else WriteTask.none()
+        )
         _all_done(self.comm, [task])
         self._tidying = None
         return bool(self.comm.on_root(lambda: task.result))
 
     def _prepare(self, capture: Capture) -> Copier:
-        """Let the writer have memory for the captured runs, and return what copies them. Collective."""
+        """Let the writer have memory for the captured runs, and return what copies them.
+
+        Collective.
+        """
         copier = capture.copier or _HostCopier()
         self._writer.prepare(capture.runs, capture.layout)
         copier.pin(self._writer.memory)
         if self._votes_on_copies is None:
-            # A node's shard is written only after all its GPUs have copied, which a step's votes tell without a wait.
-            self._votes_on_copies = self.comm.layout.largest > 1 and any_true(self.comm, copier.is_asynchronous)
+            # A node's shard is written only after all its GPUs have copied, which a step's votes
+            # tell without a wait.
+            self._votes_on_copies = self.comm.layout.largest > 1 and any_true(
+                self.comm, copier.is_asynchronous
+            )
         return copier
 
     def _begin_task(self, work: Callable[[], Any]) -> WriteTask:
         """Let the thread do this rank's part of the checkpoint, and then cast this rank's vote."""
         self._votes[signals.CHECKPOINT_VOTES] = 0
-        return self._thread.begin(WriteTask(work, functools.partial(_vote, self._votes, signals.WRITTEN)))
+        return self._thread.begin(
+            WriteTask(work, functools.partial(_vote, self._votes, signals.WRITTEN))
+        )
 
     def _write(self, copied: Callable[[], None]) -> None:
         """Let the thread write this rank's file, if it has one, once `copied` has returned."""
         name = naming.name_of(self._manifest.step)
-        self._writing = self._begin_task(functools.partial(_write, self.store, name, self._writer.image, self._is_sparse, copied))
+        self._writing = self._begin_task(
+            functools.partial(_write, self.store, name, self._writer.image, self._is_sparse, copied)
+        )
 
     def _write_copies(self) -> None:
         """Begin to write, after all ranks' GPUs have copied."""
@@ -251,8 +291,9 @@ class Saver:
         self._write(functools.partial(_raise_if, failure))
 
     def _commit(self) -> None:
-        """Gather the entries of all shards after the threads have written. Rank 0's thread then commits the checkpoint, or
-        removes it after a failure. Collective.
+        """Gather the entries of all shards after the threads have written.
+
+        Rank 0's thread then commits the checkpoint, or removes it after a failure. Collective.
         """
         assert self._writing is not None
         failure = self._writing.wait()
@@ -267,11 +308,18 @@ class Saver:
 
 def _all_done(comm: Communicator, tasks: Sequence[WriteTask]) -> None:
     """Wait for all ranks' threads, however slow the disk is. Collective."""
-    patience.wait(comm, lambda seconds: all(task.ends_within(seconds) for task in tasks), NOT_ON_DISK)
+    patience.wait(
+        comm, lambda seconds: all(task.ends_within(seconds) for task in tasks), NOT_ON_DISK
+    )
 
 
-def _write(store: Store, name: str, image: ShardImage | None, is_sparse: bool, copied: Callable[[], None]) -> Shard | None:
-    """Write a shard once its arrays are copied, and return its entry for the manifest. Runs in the rank's thread."""
+def _write(
+    store: Store, name: str, image: ShardImage | None, is_sparse: bool, copied: Callable[[], None]
+) -> Shard | None:
+    """Write a shard once its arrays are copied, and return its entry for the manifest.
+
+    Runs in the rank's thread.
+    """
     copied()
     if image is None:
         return None

@@ -29,20 +29,30 @@ class RunSettings(NamedTuple):
 
     def shared(self) -> dict[str, Any]:
         """Return the settings that must be equal on all ranks."""
-        return {"checkpoint_steps": self.checkpoint_steps, "keep_checkpoints": self.keep_checkpoints, "signals": self.signals}
+        return {
+            "checkpoint_steps": self.checkpoint_steps,
+            "keep_checkpoints": self.keep_checkpoints,
+            "signals": self.signals,
+        }
 
 
 def folder_of(run_dir: Any, checkpoint_dir: Any, resume: Any) -> RunFolder | None:
     """Return the run's places; None for a run that writes nothing. Raises: UsageError."""
     if not _is_place(resume):
-        raise UsageError(f"resume: expected 'auto', 'never' or the path of a checkpoint, got {short_repr(resume)}")
+        raise UsageError(
+            "resume: expected 'auto', 'never' or the path of a checkpoint, got "
+            f"{short_repr(resume)}"
+        )
     if run_dir is None and checkpoint_dir is None and resume in ("auto", "never"):
         return None
     if not _is_place(run_dir):
         raise UsageError(f"run_dir: expected a folder or a URL, got {short_repr(run_dir)}")
     _require_place_or_none("checkpoint_dir", checkpoint_dir)
     if naming.NAMED.fullmatch(naming.split(str(run_dir))[1]):
-        raise UsageError(f"run_dir: expected the folder above checkpoints/step-N, got {run_dir}; `resume` takes a checkpoint")
+        raise UsageError(
+            f"run_dir: expected the folder above checkpoints/step-N, got {run_dir}; `resume` "
+            "takes a checkpoint"
+        )
     return RunFolder(os.fspath(run_dir), checkpoint_dir, os.fspath(resume))
 
 
@@ -58,10 +68,18 @@ def checked(settings: RunSettings) -> RunSettings:
 
 
 def _check_monitoring(monitoring: Monitoring) -> None:
-    require(tensorboard=(monitoring.tensorboard, one_of(False, True)), quiet=(monitoring.quiet, one_of(False, True)))
+    require(
+        tensorboard=(monitoring.tensorboard, one_of(False, True)),
+        quiet=(monitoring.quiet, one_of(False, True)),
+    )
     _require_place_or_none("metrics_file", monitoring.metrics_file)
-    if monitoring.textfile is not None and not (_is_place(monitoring.textfile) and str(monitoring.textfile).endswith(".prom")):
-        raise UsageError(f"metrics_textfile: expected a path that ends in .prom, got {short_repr(monitoring.textfile)}")
+    if monitoring.textfile is not None and not (
+        _is_place(monitoring.textfile) and str(monitoring.textfile).endswith(".prom")
+    ):
+        raise UsageError(
+            "metrics_textfile: expected a path that ends in .prom, got "
+            f"{short_repr(monitoring.textfile)}"
+        )
     if monitoring.port is not None:
         address(monitoring.port)
     require_sinks(monitoring.sinks)
@@ -79,7 +97,14 @@ def _is_place(value: Any) -> bool:
 def _signal_names(signals: Any) -> tuple[str, ...]:
     """Return the names without SIG of signals that are given by name or as members of `signal`."""
     if isinstance(signals, (list, tuple)):
-        names = tuple(str(getattr(member, "name", member)).upper().removeprefix("SIG") for member in signals)
-        if all(f"SIG{name}" in signal.Signals.__members__ and name not in UNCATCHABLE for name in names):
+        names = tuple(
+            str(getattr(member, "name", member)).upper().removeprefix("SIG") for member in signals
+        )
+        if all(
+            f"SIG{name}" in signal.Signals.__members__ and name not in UNCATCHABLE for name in names
+        ):
             return names
-    raise UsageError(f"signals: expected a list of signals that a program can catch, as in ['USR1'], got {short_repr(signals)}")
+    raise UsageError(
+        "signals: expected a list of signals that a program can catch, as in ['USR1'], got "
+        f"{short_repr(signals)}"
+    )

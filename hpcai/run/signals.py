@@ -1,11 +1,13 @@
-"""Signals that ask a run to leave, and the votes by which all ranks decide together at the end of a step.
+"""Signals that ask a run to leave, and the votes by which all ranks decide together at the end of a
+step.
 
-A scheduler sends USR1 or TERM some time before it takes the nodes away. The run then writes a checkpoint and ends with exit code
-85, which asks for a restart of the job. The first Ctrl-C does the same without a restart; a second Ctrl-C leaves at once.
+A scheduler sends USR1 or TERM some time before it takes the nodes away. The run then writes a
+checkpoint and ends with exit code 85, which asks for a restart of the job. The first Ctrl-C does
+the same without a restart; a second Ctrl-C leaves at once.
 
-Votes need no extra message: they are summed with the loss. Each rank sets its votes before a step, and finds the sums in the
-step's report. So all ranks learn in the same step that a rank received a signal, or that all have written their shards of a
-checkpoint.
+Votes need no extra message: they are summed with the loss. Each rank sets its votes before a step,
+and finds the sums in the step's report. So all ranks learn in the same step that a rank received a
+signal, or that all have written their shards of a checkpoint.
 """
 
 from __future__ import annotations
@@ -37,8 +39,10 @@ _recorders = list[Sequence[str]]()
 
 @contextlib.contextmanager
 def recording(names: Sequence[str]) -> Iterator[None]:
-    """Record the named signals for `voting`. This context encloses the whole run, since a start may take minutes. Without it TERM
-    would end the process, and MPICH, which has a handler of its own, would swallow USR1.
+    """Record the named signals for `voting`.
+
+    This context encloses the whole run, since a start may take minutes. Without it TERM would end
+    the process, and MPICH, which has a handler of its own, would swallow USR1.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -57,8 +61,9 @@ def recording(names: Sequence[str]) -> Iterator[None]:
 
 @contextlib.contextmanager
 def voting(votes: Array, names: Sequence[str], speaks: bool) -> Iterator[None]:
-    """Within this context each of the named signals, and Ctrl-C, casts this rank's vote to leave. speaks: whether Ctrl-C prints a
-    line on stderr. Signals that were recorded before count too.
+    """Within this context each of the named signals, and Ctrl-C, casts this rank's vote to leave.
+
+    speaks: whether Ctrl-C prints a line on stderr. Signals that were recorded before count too.
     """
 
     def leave(number: int, frame: object) -> None:
@@ -69,7 +74,11 @@ def voting(votes: Array, names: Sequence[str], speaks: bool) -> Iterator[None]:
             raise KeyboardInterrupt
         votes[INTERRUPT] = 1
         if speaks:
-            print("hpcai: leaving after this step; Ctrl-C again leaves at once", file=sys.stderr, flush=True)
+            print(
+                "hpcai: leaving after this step; Ctrl-C again leaves at once",
+                file=sys.stderr,
+                flush=True,
+            )
 
     with handling(dict.fromkeys(_numbers(names), leave) | {signal.SIGINT: interrupt}):
         if _recorders and _early:
@@ -78,7 +87,9 @@ def voting(votes: Array, names: Sequence[str], speaks: bool) -> Iterator[None]:
 
 
 def pass_on(votes: Array, names: Sequence[str]) -> None:
-    """At the end of a run that has not left, keep its signals for the next run of this process, as in a sweep."""
+    """At the end of a run that has not left, keep its signals for the next run of this process, as
+    in a sweep.
+    """
     if threading.current_thread() is threading.main_thread() and (votes[LEAVE] or _early):
         _unanswered.update(_numbers(names))
 
@@ -88,26 +99,35 @@ def _numbers(names: Sequence[str]) -> list[int]:
 
 
 def check(votes: Sequence[float] | Array, step: int, written: bool = True) -> Preempted | None:
-    """Return how the run ends after `step`, by the sums of all ranks' votes; None if it continues. written: whether the
-    checkpoint of this step was written.
+    """Return how the run ends after `step`, by the sums of all ranks' votes; None if it continues.
+
+    written: whether the checkpoint of this step was written.
     """
     if not (votes[LEAVE] or votes[INTERRUPT]):
         return None
-    how = "with a checkpoint" if written else "without a checkpoint of it, which could not be written"
+    how = (
+        "with a checkpoint" if written else "without a checkpoint of it, which could not be written"
+    )
     if votes[INTERRUPT]:
         return Preempted(
-            f"interrupted: left after step {step:,} {how}; --resume auto continues from the last checkpoint", INTERRUPTED
+            f"interrupted: left after step {step:,} {how}; --resume auto continues from the last "
+            "checkpoint",
+            INTERRUPTED,
         )
     return Preempted(
-        f"asked to leave: left after step {step:,} {how}; exit code {REQUEUE} asks for a restart with --resume auto", REQUEUE
+        f"asked to leave: left after step {step:,} {how}; exit code {REQUEUE} asks for a restart "
+        "with --resume auto",
+        REQUEUE,
     )
 
 
 COUNT = 6
 LEAVE, INTERRUPT, WRITTEN, FAILED, COMMITTED, COMPARE = range(COUNT)
-"""Positions in the array of votes. LEAVE, INTERRUPT: a signal, or Ctrl-C, asked this rank to leave. WRITTEN: this rank's shard of
-the checkpoint is on disk. FAILED: it could not be written. COMMITTED: rank 0 has committed the checkpoint. COMPARE: rank
-0 asks all ranks for their metrics (see train/reporting/rank_stats.py).
+"""Positions in the array of votes.
+
+LEAVE, INTERRUPT: a signal, or Ctrl-C, asked this rank to leave. WRITTEN: this rank's shard of the
+checkpoint is on disk. FAILED: it could not be written. COMMITTED: rank 0 has committed the
+checkpoint. COMPARE: rank 0 asks all ranks for their metrics (see train/reporting/rank_stats.py).
 """
 
 CHECKPOINT_VOTES = [WRITTEN, FAILED, COMMITTED]

@@ -1,4 +1,6 @@
-"""The sinks that receive a run's events on rank 0: the program's own sinks, and the built-in sinks that its settings select."""
+"""The sinks that receive a run's events on rank 0: the program's own sinks, and the built-in sinks
+that its settings select.
+"""
 
 from __future__ import annotations
 
@@ -46,16 +48,27 @@ class Monitoring(NamedTuple):
 
     def require_packages(self) -> None:
         """Raise UsageError if a package that a sink needs is not installed."""
-        if (self.textfile is not None or self.port is not None) and find_spec("prometheus_client") is None:
-            raise UsageError("--metrics-textfile and --metrics-port needs prometheus_client: pip install prometheus_client")
+        if (self.textfile is not None or self.port is not None) and find_spec(
+            "prometheus_client"
+        ) is None:
+            raise UsageError(
+                "--metrics-textfile and --metrics-port needs prometheus_client: pip install "
+                "prometheus_client"
+            )
         if self.tensorboard and find_spec("tensorboardX") is None:
             raise UsageError("--tensorboard needs tensorboardX: pip install tensorboardX")
 
     def require_possible(self, folder: Path | None) -> None:
-        """Raise UsageError for a sink that cannot work, or a file that cannot be written. Call it on rank 0."""
+        """Raise UsageError for a sink that cannot work, or a file that cannot be written.
+
+        Call it on rank 0.
+        """
         self.require_packages()
         if self.tensorboard and folder is None:
-            raise UsageError("--tensorboard expected a local folder as --run-dir, got none; give a URL as --checkpoint-dir")
+            raise UsageError(
+                "--tensorboard expected a local folder as --run-dir, got none; give a URL as "
+                "--checkpoint-dir"
+            )
         if self.port is not None:
             from hpcai.monitor.exposition import require_free
 
@@ -70,14 +83,18 @@ def address(port: int | str) -> tuple[str, int]:
     """Return host and port of PORT or HOST:PORT. Raises: UsageError."""
     host, _, number = str(port).rpartition(":")
     if not (number.isascii() and number.isdigit() and len(number) <= 5 and int(number) < 1 << 16):
-        raise UsageError(f"--metrics-port: expected a port from 0 to 65535, or HOST:PORT, got {short_repr(port)}")
+        raise UsageError(
+            f"--metrics-port: expected a port from 0 to 65535, or HOST:PORT, got {short_repr(port)}"
+        )
     return host.strip("[]") or LOOPBACK, int(number)
 
 
 class Sinks:
     """The sinks of a run. They are created and opened on whichever rank is rank 0."""
 
-    def __init__(self, folder: Path | None, monitoring: Monitoring, comm: Callable[[], Communicator]):
+    def __init__(
+        self, folder: Path | None, monitoring: Monitoring, comm: Callable[[], Communicator]
+    ):
         """comm: returns the communicator of the ranks that currently train."""
         self._folder = folder
         self._monitoring = monitoring
@@ -105,13 +122,18 @@ class Sinks:
 
     @contextlib.contextmanager
     def reporting_failure(self, step: Callable[[], int]) -> Iterator[None]:
-        """Send a "failure" event if the body raises an error. step: returns the number of steps done."""
+        """Send a "failure" event if the body raises an error.
+
+        step: returns the number of steps done.
+        """
         try:
             yield
         except Preempted:
             raise
         except Exception as error:
-            failure = Event("failure", step(), {"error": type(error).__name__, "message": one_line(error)})
+            failure = Event(
+                "failure", step(), {"error": type(error).__name__, "message": one_line(error)}
+            )
             for sink in self._open:
                 with contextlib.suppress(Exception):  # a sink that caused the error may fail again
                     sink.event(failure._replace(values=dict(failure.values)))
@@ -133,7 +155,14 @@ class Sinks:
 
             textfile = None if monitoring.textfile is None else Path(monitoring.textfile)
             served = None if monitoring.port is None else address(monitoring.port)
-            sinks.append(Prometheus(os.path.abspath(folder or "."), textfile, served, lambda: current_wait(self._comm())))
+            sinks.append(
+                Prometheus(
+                    os.path.abspath(folder or "."),
+                    textfile,
+                    served,
+                    lambda: current_wait(self._comm()),
+                )
+            )
         if monitoring.tensorboard and folder is not None:
             from hpcai.monitor.tensorboard import TensorBoard
 
@@ -142,12 +171,22 @@ class Sinks:
 
 
 def current_wait(comm: Communicator) -> Wait:
-    """Return this rank's longest current wait on any communicator of the job. May be called on any thread."""
+    """Return this rank's longest current wait on any communicator of the job.
+
+    May be called on any thread.
+    """
     calls = [(member.waiting_since, member) for member in _family(comm)]
-    since, blocked = min(((since, member) for since, member in calls if since), key=lambda call: call[0], default=(0.0, None))
+    since, blocked = min(
+        ((since, member) for since, member in calls if since),
+        key=lambda call: call[0],
+        default=(0.0, None),
+    )
     if blocked is None:
         return Wait(0.0, ())
-    return Wait(time.monotonic() - since, [blocked.transport.ranks[rank] for rank in blocked.missing() or ()])
+    return Wait(
+        time.monotonic() - since,
+        [blocked.transport.ranks[rank] for rank in blocked.missing() or ()],
+    )
 
 
 def _family(comm: Communicator) -> list[Communicator]:

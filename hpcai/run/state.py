@@ -1,4 +1,7 @@
-"""What a run needs to know of its state. tracked/ implements it for `Run.track`, and so do clients with a format of their own."""
+"""What a run needs to know of its state.
+
+tracked/ implements it for `Run.track`, and so do clients with a format of their own.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,10 @@ class RunState(Protocol):
     """State that a run saves."""
 
     def capture(self, step: int) -> Capture:
-        """Return this rank's part of the checkpoint after `step` steps. Collective. Raises: on all ranks or on none."""
+        """Return this rank's part of the checkpoint after `step` steps. Collective.
+
+        Raises: on all ranks or on none.
+        """
 
 
 @runtime_checkable
@@ -63,8 +69,10 @@ class RecoverableState(RunState, Protocol):
     def recover(self, comm: Communicator, survivors: Sequence[int]) -> None:
         """Return to the remembered state, on other ranks. Collective over `comm`.
 
-        If another rank fails meanwhile, the call is made again with fewer ranks, so it must leave the copy as it is.
+        If another rank fails meanwhile, the call is made again with fewer ranks, so it must leave
+        the copy as it is.
 
-        Args:   survivors: for each rank of `comm`, the rank that it had when it remembered.
+        Args:
+            survivors: for each rank of `comm`, the rank that it had when it remembered.
         Raises: RanksLost, on all ranks, if the failed ranks had the only copy of some state.
         """

@@ -1,4 +1,6 @@
-"""The reports of a loop that logs by `Run.log`: a line of metrics for each step, the progress line, and the summary."""
+"""The reports of a loop that logs by `Run.log`: a line of metrics for each step, the progress line,
+and the summary.
+"""
 
 from __future__ import annotations
 
@@ -51,12 +53,23 @@ class StepLog:
             self._show_at = now + REDRAW_S
 
     def summary(self, step: int, comm: Communicator, earlier: dict[str, Any]) -> dict[str, Any]:
-        """Return the content of summary.json. earlier: the summary of the start before, which stands if no step was left."""
-        if not self._steps and earlier.get("steps") == step and isinstance(earlier.get("metrics"), dict):
+        """Return the content of summary.json.
+
+        earlier: the summary of the start before, which stands if no step was left.
+        """
+        if (
+            not self._steps
+            and earlier.get("steps") == step
+            and isinstance(earlier.get("metrics"), dict)
+        ):
             return earlier | {"metrics": earlier["metrics"] | self.latest}
         return {
             "ranks": comm.size,
-            "versions": {"hpcai": __version__, "python": platform.python_version(), "numpy": np.__version__},
+            "versions": {
+                "hpcai": __version__,
+                "python": platform.python_version(),
+                "numpy": np.__version__,
+            },
             "mpi": comm.transport.describe(),
             "steps": step,
             "metrics": self.latest,

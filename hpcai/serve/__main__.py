@@ -19,18 +19,26 @@ from hpcai.serve import settings
 
 
 def main(arguments: Sequence[str] | None = None, comm: Any = None) -> int:
-    """Run the command with these arguments (default: the command line's) on `comm`, as for `fit`; return the exit code."""
-    return run_main("hpcai.serve", arguments, _serve, lambda _: settings.parser().print_help(), comm=comm)
+    """Run the command with these arguments (default: the command line's) on `comm`, as for `fit`;
+    return the exit code.
+    """
+    return run_main(
+        "hpcai.serve", arguments, _serve, lambda _: settings.parser().print_help(), comm=comm
+    )
 
 
 def _serve(comm: Communicator, arguments: Sequence[str]) -> None:
     options = comm.on_root(lambda: settings.read(arguments))
-    if missing := [name for name in ("fastapi", "uvicorn", "prometheus_client") if find_spec(name) is None]:
+    if missing := [
+        name for name in ("fastapi", "uvicorn", "prometheus_client") if find_spec(name) is None
+    ]:
         raise UsageError(f"the server needs {', '.join(missing)}: pip install {' '.join(missing)}")
     from hpcai.serve import loading, server
 
     if options.registry:
-        server.serve(comm, options, *loading.registry_source(options, comm.rank), loading.REGISTRY_POLL_S)
+        server.serve(
+            comm, options, *loading.registry_source(options, comm.rank), loading.REGISTRY_POLL_S
+        )
     else:
         load = partial(loading.load, name=options.name, **options.speed)
         server.serve(comm, options, partial(loading.newest, options.checkpoint), load)

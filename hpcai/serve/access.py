@@ -1,7 +1,9 @@
-"""Decides by a policy which client may make which request, and counts every decision in the audit log.
+"""Decides by a policy which client may make which request, and counts every decision in the audit
+log.
 
-An entry of the log costs an fsync, so the decisions of AUDIT_S seconds share one entry. While the policy cannot be read or the
-log cannot be written, the server denies all requests. So it does while its registry would not let it start.
+An entry of the log costs an fsync, so the decisions of AUDIT_S seconds share one entry. While the
+policy cannot be read or the log cannot be written, the server denies all requests. So it does while
+its registry would not let it start.
 """
 
 from __future__ import annotations
@@ -28,7 +30,8 @@ POLICY_S, AUDIT_S = 1.0, 5.0
 class ClientAccess:
     """The access of clients.
 
-    read_policy(): returns the present policy, or None to admit everybody; raises an error while the server must not answer.
+    read_policy(): returns the present policy, or None to admit everybody; raises an error while the
+    server must not answer.
     audit: takes the decisions; None if there is no policy.
     """
 
@@ -59,7 +62,13 @@ class ClientAccess:
 
     def check(self, token: bytes, method: str, path: str) -> None:
         """Raise HttpError unless the token's user may make this request."""
-        action = "metrics" if path == "/metrics" else "read" if method in ("GET", "OPTIONS") else "predict"
+        action = (
+            "metrics"
+            if path == "/metrics"
+            else "read"
+            if method in ("GET", "OPTIONS")
+            else "predict"
+        )
         present = self._policy
         problem = self._problem
         if present is None:
@@ -71,7 +80,10 @@ class ClientAccess:
         with self._lock:
             self._counts[user, action, allowed] += 1
         if not user:
-            raise HttpError(401, "this server needs the token of a user of its policy: Authorization: Bearer TOKEN")
+            raise HttpError(
+                401,
+                "this server needs the token of a user of its policy: Authorization: Bearer TOKEN",
+            )
         if problem:
             raise unavailable(problem)
         if not allowed:
@@ -96,7 +108,9 @@ class ClientAccess:
             except AccessDenied as error:
                 self._problem = f"the server's registry no longer admits it: {one_line(error)}"
             except Exception as error:  # whatever it is, no request may pass
-                self._problem = f"the server cannot read its policy or write its audit log: {one_line(error)}"
+                self._problem = (
+                    f"the server cannot read its policy or write its audit log: {one_line(error)}"
+                )
 
     def _write(self) -> None:
         with self._lock:
@@ -112,9 +126,11 @@ class ClientAccess:
 
 
 def of_settings(settings: Settings) -> ClientAccess | None:
-    """Return the clients' access by --policy, else by the registry's policy; None without both --policy and --registry.
+    """Return the clients' access by --policy, else by the registry's policy; None without both
+    --policy and --registry.
 
-    Raises: AccessDenied if the registry's policy does not let this server serve; UsageError, CheckpointError, OSError.
+    Raises: AccessDenied if the registry's policy does not let this server serve; UsageError,
+        CheckpointError, OSError.
     """
     registry = Registry(settings.registry, settings.identity) if settings.registry else None
     if not settings.policy:
@@ -123,7 +139,9 @@ def of_settings(settings: Settings) -> ClientAccess | None:
         if registry.state.policy is None:
             return ClientAccess(functools.partial(_require_no_policy, registry), None)
     if settings.key_file:
-        raise UsageError("expected --key-file or a policy, got both; under a policy clients send their tokens")
+        raise UsageError(
+            "expected --key-file or a policy, got both; under a policy clients send their tokens"
+        )
     if not settings.audit:
         raise UsageError("a server with a policy records its decisions; give --audit DIR")
     audit = Registry(settings.audit, settings.identity)
@@ -133,7 +151,10 @@ def of_settings(settings: Settings) -> ClientAccess | None:
 
 
 def _clients_policy(registry: Registry | None, path: str) -> Policy | None:
-    """Return the policy in a file, else the registry's. Raises: AccessDenied if the registry does not let this server serve."""
+    """Return the policy in a file, else the registry's.
+
+    Raises: AccessDenied if the registry does not let this server serve.
+    """
     if registry is None:
         return policy.read(path)
     present = registry.poll().policy
@@ -142,8 +163,14 @@ def _clients_policy(registry: Registry | None, path: str) -> Policy | None:
 
 
 def _require_no_policy(registry: Registry) -> None:
-    """Raise AccessDenied once the registry has a policy, since this server admits clients without one."""
-    with contextlib.suppress(OSError):  # a server without a policy outlasts an outage of the file system
+    """Raise AccessDenied once the registry has a policy, since this server admits clients without
+    one.
+    """
+    # a server without a policy outlasts an outage of the file system
+    with contextlib.suppress(OSError):
         registry.poll()
     if registry.last_policy is not None:
-        raise AccessDenied(f"expected no policy in {registry.name}, got one; restart the server with --identity and --audit")
+        raise AccessDenied(
+            f"expected no policy in {registry.name}, got one; restart the server with --identity "
+            "and --audit"
+        )

@@ -72,12 +72,18 @@ class ChatMessage(BaseModel):
         for part in value:
             kind = part.get("type") if isinstance(part, dict) else type(part).__name__
             if kind != "text" or not isinstance(part.get("text"), str):
-                raise ValueError(f'expected parts such as {{"type": "text", "text": "..."}}, got one of type {str(kind)[:40]}')
+                raise ValueError(
+                    'expected parts such as {"type": "text", "text": "..."}, got one of type '
+                    f"{str(kind)[:40]}"
+                )
         return "\n".join(part["text"] for part in value)
 
 
 class JsonSchema(BaseModel):
-    """The schema of an answer. It is always enforced, whatever `strict` says. By default it allows any object."""
+    """The schema of an answer.
+
+    It is always enforced, whatever `strict` says. By default it allows any object.
+    """
 
     model_config = ConfigDict(strict=True)
     definition: dict[str, Any] = Field(ANY_OBJECT, alias="schema")
@@ -92,10 +98,15 @@ class ResponseFormat(BaseModel):
 
 
 class ChatRequest(GenerationFields):
-    """A request for the next message. chat_template_kwargs is vLLM's. The fields after it do not change an answer."""
+    """A request for the next message.
+
+    chat_template_kwargs is vLLM's. The fields after it do not change an answer.
+    """
 
     unsupported: ClassVar = UNSUPPORTED_FIELDS
-    messages: Annotated[list[ChatMessage], Field(fail_fast=True, min_length=1, max_length=MAX_MESSAGES)]
+    messages: Annotated[
+        list[ChatMessage], Field(fail_fast=True, min_length=1, max_length=MAX_MESSAGES)
+    ]
     max_tokens: Annotated[int, Field(ge=1)] | None = None
     max_completion_tokens: Annotated[int, Field(ge=1)] | None = None
     logprobs: bool | None = False
@@ -111,7 +122,10 @@ class ChatRequest(GenerationFields):
 
 
 def tokenize(model: LanguageModel, body: ChatRequest) -> TokenizedRequest:
-    """Render, tokenize and check a request. This may take long, and may run on any thread. Raises: HttpError."""
+    """Render, tokenize and check a request. This may take long, and may run on any thread.
+
+    Raises: HttpError.
+    """
     if body.top_logprobs and not body.logprobs:
         raise HttpError(400, "top_logprobs: needs logprobs: true", "top_logprobs")
     schema = _schema(body)
@@ -123,33 +137,52 @@ def tokenize(model: LanguageModel, body: ChatRequest) -> TokenizedRequest:
         problem, field = (f" and {limit} {max_tokens}", limit) if fitting > 0 else ("", "messages")
         advice = f"at most {fitting} new tokens fit" if fitting > 0 else "shorten the conversation"
         raise context_exceeded(
-            f"messages of {len(prompt)} tokens{problem} exceed this model's context of {model.context}; {advice}", field
+            f"messages of {len(prompt)} tokens{problem} exceed this model's context of "
+            f"{model.context}; {advice}",
+            field,
         )
     assert model.template is not None
-    fields: dict[str, Any] = {name: getattr(body, name) for name in GenerationFields.model_fields} | {
+    fields: dict[str, Any] = {
+        name: getattr(body, name) for name in GenerationFields.model_fields
+    } | {
         "prompt": [*prompt],
         "max_tokens": max_tokens,
         "logprobs": body.top_logprobs,
         "skip_special_tokens": body.skip_special_tokens is not False,
-        "stop_token_ids": [*(body.stop_token_ids or ()), *(() if body.ignore_eos else model.template.end_tokens(model.tokens))],
+        "stop_token_ids": [
+            *(body.stop_token_ids or ()),
+            *(() if body.ignore_eos else model.template.end_tokens(model.tokens)),
+        ],
     }
     tokenized = texts.tokenize(model, CompletionRequest.model_construct(**fields))
     if schema:
-        tokenized = tokenized._replace(requests=[request._replace(json_schema=schema) for request in tokenized.requests])
-    return tokenized._replace(prompts=[()] * len(tokenized.prompts))  # an answer is a text of its own, with no blank before it
+        tokenized = tokenized._replace(
+            requests=[request._replace(json_schema=schema) for request in tokenized.requests]
+        )
+    # an answer is a text of its own, with no blank before it
+    return tokenized._replace(prompts=[()] * len(tokenized.prompts))
 
 
 def _prompt(model: LanguageModel, body: ChatRequest) -> tuple[int, ...]:
     if model.template is None:
-        raise HttpError(400, f"{model.name} has no chat template; ask /v1/completions, by which it continues a text", "model")
+        raise HttpError(
+            400,
+            f"{model.name} has no chat template; ask /v1/completions, by which it continues a text",
+            "model",
+        )
     for index, message in enumerate(body.messages):
         if name := next((name for name, value in (message.model_extra or {}).items() if value), ""):
-            raise HttpError(400, f"messages[{index}].{name[:80]}: is not supported here; leave it out", "messages")
+            raise HttpError(
+                400,
+                f"messages[{index}].{name[:80]}: is not supported here; leave it out",
+                "messages",
+            )
     variables = body.chat_template_kwargs or {}
     if name := next((name for name in RESERVED_VARIABLES if name in variables), ""):
         raise HttpError(400, f"chat_template_kwargs: {name} cannot be set", "chat_template_kwargs")
     messages = [
-        message.model_dump(include=set(ChatMessage.model_fields)) | ({"role": "system"} if message.role == "developer" else {})
+        message.model_dump(include=set(ChatMessage.model_fields))
+        | ({"role": "system"} if message.role == "developer" else {})
         for message in body.messages
     ]
     template = model.template._replace(origin="the chat template")  # without its path
@@ -158,22 +191,38 @@ def _prompt(model: LanguageModel, body: ChatRequest) -> tuple[int, ...]:
         return template.prompt(tokens, messages, **variables)
     except UsageError as error:
         if sum(len(message.content) for message in body.messages) > MAX_CHARACTERS:
-            raise context_exceeded(f"messages: {one_line(error)}; shorten the conversation", "messages") from None
+            raise context_exceeded(
+                f"messages: {one_line(error)}; shorten the conversation", "messages"
+            ) from None
         raise HttpError(400, f"messages: {one_line(error)}", "messages") from None
 
 
 def _schema(body: ChatRequest) -> str:
-    """Return the JSON schema of the answer as a text; empty for a free answer. Raises: HttpError."""
+    """Return the JSON schema of the answer as a text; empty for a free answer.
+
+    Raises: HttpError.
+    """
     form = body.response_format
     if form is None or form.type == "text":
         return ""
     if (form.type == "json_schema") != (form.json_schema is not None):
-        raise HttpError(400, "response_format: the type json_schema and the field json_schema go together", "response_format")
+        raise HttpError(
+            400,
+            "response_format: the type json_schema and the field json_schema go together",
+            "response_format",
+        )
     if body.ignore_eos:
-        raise HttpError(400, "ignore_eos: an answer in JSON ends with its last bracket; leave it out", "ignore_eos")
+        raise HttpError(
+            400,
+            "ignore_eos: an answer in JSON ends with its last bracket; leave it out",
+            "ignore_eos",
+        )
     schema = json.dumps(ANY_OBJECT if form.json_schema is None else form.json_schema.definition)
     if len(schema) > MAX_SCHEMA_CHARACTERS:
-        problem = f"expected a schema of at most {MAX_SCHEMA_CHARACTERS:,} characters, got {len(schema):,}"
+        problem = (
+            f"expected a schema of at most {MAX_SCHEMA_CHARACTERS:,} characters, got "
+            f"{len(schema):,}"
+        )
         raise HttpError(400, f"response_format: {problem}", "response_format")
     return schema
 
@@ -183,7 +232,12 @@ class ChatReply:
 
     def __init__(self, model: str, body: ChatRequest):
         kind = "chat.completion.chunk" if body.stream else "chat.completion"
-        self._head = {"id": f"chatcmpl-{secrets.token_hex(12)}", "object": kind, "created": int(time.time()), "model": model}
+        self._head = {
+            "id": f"chatcmpl-{secrets.token_hex(12)}",
+            "object": kind,
+            "created": int(time.time()),
+            "model": model,
+        }
         self._stream = body.stream
         self._begun = set[int]()
         self.with_logprobs = bool(body.logprobs)
@@ -195,12 +249,18 @@ class ChatReply:
     def events(self, chunk: CompletionChunk) -> list[dict[str, Any]]:
         """Return the events of a stream for its next chunk.
 
-        A text begins with an event that has only the role: OpenAI's client counts the logprobs of a first event twice.
+        A text begins with an event that has only the role: OpenAI's client counts the logprobs of a
+        first event twice.
         """
         if chunk.choice in self._begun:
             return [self.format([chunk])]
         self._begun.add(chunk.choice)
-        opening = {"index": chunk.choice, "delta": {"role": "assistant", "content": ""}, "logprobs": None, "finish_reason": None}
+        opening = {
+            "index": chunk.choice,
+            "delta": {"role": "assistant", "content": ""},
+            "logprobs": None,
+            "finish_reason": None,
+        }
         return [self._head | {"choices": [opening]}, self.format([chunk])]
 
     def _choice(self, chunk: CompletionChunk) -> dict[str, Any]:

@@ -40,13 +40,16 @@ UNSUPPORTED_FIELDS: dict[str, tuple[Any, ...]] = {
     "typical_p": (1,),
     "use_beam_search": (False,),
 }
-"""Fields of OpenAI, vLLM and other servers that are not implemented, each with the values that turn it off. null turns off any
-field.
+"""Fields of OpenAI, vLLM and other servers that are not implemented, each with the values that turn
+it off.
+
+null turns off any field.
 """
 
 Seed = Annotated[int, Field(ge=-(2**63), lt=2**63)]
 
-# Validation of a list stops at its first error: a long list could have millions, which would take memory and time.
+# Validation of a list stops at its first error: a long list could have millions, which would take
+# memory and time.
 Prompt = Annotated[list[int], Field(fail_fast=True)]
 Texts = Annotated[list[str], Field(fail_fast=True, max_length=MAX_CHOICES)]
 Prompts = Annotated[list[Prompt], Field(fail_fast=True, max_length=MAX_CHOICES)]
@@ -62,7 +65,9 @@ class StreamOptions(BaseModel):
 
 
 class GenerationFields(BaseModel):
-    """The fields that completions and chats share. `parse_as` checks the extra fields, since pydantic would list every one.
+    """The fields that completions and chats share.
+
+    `parse_as` checks the extra fields, since pydantic would list every one.
 
     ignore_eos, stop_token_ids and skip_special_tokens are vLLM's.
     """
@@ -81,13 +86,18 @@ class GenerationFields(BaseModel):
     user: str | None = None
     request_id: str | None = None
     ignore_eos: bool | None = False
-    stop_token_ids: Annotated[list[int], Field(fail_fast=True, max_length=MAX_CHOICES)] | None = None
+    stop_token_ids: Annotated[list[int], Field(fail_fast=True, max_length=MAX_CHOICES)] | None = (
+        None
+    )
     skip_special_tokens: bool | None = None
 
     @field_validator("stream_options")
     @classmethod
     def _known(cls, value: Any) -> Any:
-        if value is not None and (wrong := _unsupported(value.model_extra, UNSUPPORTED_FIELDS)) is not None:
+        if (
+            value is not None
+            and (wrong := _unsupported(value.model_extra, UNSUPPORTED_FIELDS)) is not None
+        ):
             raise ValueError(f"has no field {wrong[:80]!r}")
         return value
 
@@ -111,7 +121,10 @@ class CompletionRequest(GenerationFields):
 
 Fields = TypeVar("Fields", bound=GenerationFields)
 
-PROMPT_ERROR = f"expected a text, a list of texts, a list of tokens, or a list of lists of tokens; {MAX_CHOICES} texts at most"
+PROMPT_ERROR = (
+    "expected a text, a list of texts, a list of tokens, or a list of lists of tokens; "
+    f"{MAX_CHOICES} texts at most"
+)
 
 
 def parse_request(raw: bytes) -> CompletionRequest:
@@ -124,13 +137,19 @@ def parse_as(kind: type[Fields], raw: bytes) -> Fields:
     try:
         body = parsing.parse_body(kind, raw)
     except ValidationError as error:
-        raise _invalid(error.errors(include_url=False, include_input=False, include_context=False)[0]) from None
+        raise _invalid(
+            error.errors(include_url=False, include_input=False, include_context=False)[0]
+        ) from None
     name = _unsupported(body.model_extra, kind.unsupported)
     if name is None:
         return body
     if name in kind.unsupported:
-        raise HttpError(400, f"{name}: is not supported here; leave it out", name, code="unsupported_parameter")
-    raise HttpError(400, f"{name[:80]}: there is no such field here", name[:80], code="unknown_parameter")
+        raise HttpError(
+            400, f"{name}: is not supported here; leave it out", name, code="unsupported_parameter"
+        )
+    raise HttpError(
+        400, f"{name[:80]}: there is no such field here", name[:80], code="unknown_parameter"
+    )
 
 
 def _invalid(error: Mapping[str, Any]) -> HttpError:
@@ -143,11 +162,20 @@ def _invalid(error: Mapping[str, Any]) -> HttpError:
     if field == "prompt" and not is_missing:
         problem = PROMPT_ERROR
     if field in ("messages", "response_format"):  # they have fields of their own
-        place += "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in error["loc"][1:])
-    return HttpError(400, f"{place}: {problem}", field, code="missing_required_parameter" if is_missing else "invalid_value")
+        place += "".join(
+            f"[{key}]" if isinstance(key, int) else f".{key}" for key in error["loc"][1:]
+        )
+    return HttpError(
+        400,
+        f"{place}: {problem}",
+        field,
+        code="missing_required_parameter" if is_missing else "invalid_value",
+    )
 
 
-def _unsupported(extra: dict[str, Any] | None, neutral: Mapping[str, tuple[Any, ...]]) -> str | None:
+def _unsupported(
+    extra: dict[str, Any] | None, neutral: Mapping[str, tuple[Any, ...]]
+) -> str | None:
     """Return the name of the first unsupported or unknown field."""
     for name, value in (extra or {}).items():
         if value is not None and value not in neutral.get(name, ()):
@@ -163,13 +191,21 @@ class SeededPrompt(NamedTuple):
 
 
 def choices(body: CompletionRequest) -> list[SeededPrompt]:
-    """Return the texts that the request asks for, in the order of their answers: `n` for each prompt, each with its own seed."""
-    several = isinstance(body.prompt, list) and not (body.prompt and isinstance(body.prompt[0], int))
+    """Return the texts that the request asks for, in the order of their answers: `n` for each
+    prompt, each with its own seed.
+    """
+    several = isinstance(body.prompt, list) and not (
+        body.prompt and isinstance(body.prompt[0], int)
+    )
     prompts: Any = body.prompt if several else [body.prompt]
     seed = secrets.randbits(62) if body.seed is None else body.seed
     count = body.n or 1
     if not 1 <= len(prompts) * count <= MAX_CHOICES:
-        raise HttpError(400, f"prompt: expected 1 to {MAX_CHOICES} texts in all, got {len(prompts) * count}", "prompt")
+        raise HttpError(
+            400,
+            f"prompt: expected 1 to {MAX_CHOICES} texts in all, got {len(prompts) * count}",
+            "prompt",
+        )
     return [SeededPrompt(prompt, (seed + i) % 2**63) for prompt in prompts for i in range(count)]
 
 
@@ -181,9 +217,9 @@ def stops(body: CompletionRequest) -> list[str]:
 class CompletionChunk(NamedTuple):
     """A piece of the text with the index `choice`.
 
-    tokens, logprobs, offsets: its tokens as strings, their log probabilities, and their offsets in the whole text. ended: the
-    finish reason; empty if more follows. likeliest: for each token, the likeliest tokens at its place with their log
-    probabilities; empty unless requested.
+    tokens, logprobs, offsets: its tokens as strings, their log probabilities, and their offsets in
+    the whole text. ended: the finish reason; empty if more follows. likeliest: for each token, the
+    likeliest tokens at its place with their log probabilities; empty unless requested.
     """
 
     choice: int
@@ -195,7 +231,9 @@ class CompletionChunk(NamedTuple):
     likeliest: Sequence[Sequence[tuple[str, float]]] = ()
 
 
-def response(name: str, model: str, chunks: Sequence[CompletionChunk], with_logprobs: bool) -> dict[str, Any]:
+def response(
+    name: str, model: str, chunks: Sequence[CompletionChunk], with_logprobs: bool
+) -> dict[str, Any]:
     """Return a response, or an event of a stream, in OpenAI's format."""
     return {
         "id": name,
@@ -232,13 +270,20 @@ class CompletionReply:
 
 
 def _logprobs(chunk: CompletionChunk) -> dict[str, Any]:
-    lists = {"tokens": [*chunk.tokens], "token_logprobs": [*chunk.logprobs], "text_offset": [*chunk.offsets]}
+    lists = {
+        "tokens": [*chunk.tokens],
+        "token_logprobs": [*chunk.logprobs],
+        "text_offset": [*chunk.offsets],
+    }
     likeliest = [_by_text(pairs) for pairs in chunk.likeliest]
     return lists | {"top_logprobs": likeliest or None}
 
 
 def _by_text(likeliest: Sequence[tuple[str, float]]) -> dict[str, float]:
-    """Return the log probability of each text. Of several tokens with the same text the likeliest counts."""
+    """Return the log probability of each text.
+
+    Of several tokens with the same text the likeliest counts.
+    """
     logprobs = dict[str, float]()
     for text, logprob in likeliest:
         logprobs.setdefault(text, logprob)
@@ -257,6 +302,10 @@ def usage(prompt_tokens: int, completion_tokens: int) -> dict[str, int]:
 def join_chunks(chunks: Sequence[CompletionChunk]) -> CompletionChunk:
     """Join the chunks of one choice."""
     names = ("tokens", "logprobs", "offsets", "likeliest")
-    tokens, logprobs, offsets, likeliest = ([entry for chunk in chunks for entry in getattr(chunk, name)] for name in names)
+    tokens, logprobs, offsets, likeliest = (
+        [entry for chunk in chunks for entry in getattr(chunk, name)] for name in names
+    )
     text = "".join(chunk.text for chunk in chunks)
-    return CompletionChunk(chunks[0].choice, text, tokens, logprobs, offsets, chunks[-1].ended, likeliest or ())
+    return CompletionChunk(
+        chunks[0].choice, text, tokens, logprobs, offsets, chunks[-1].ended, likeliest or ()
+    )

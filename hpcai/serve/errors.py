@@ -5,16 +5,27 @@ from __future__ import annotations
 import numpy as np
 
 MAX_CONTAINERS = 250_000
-"""The most lists and objects in a request's JSON. An empty one is two characters, but takes a hundred times that in memory."""
+"""The most lists and objects in a request's JSON.
+
+An empty one is two characters, but takes a hundred times that in memory.
+"""
 
 
 class HttpError(Exception):
     """A request that is refused.
 
-    status: the HTTP status. param: the name of the invalid field. retry_s: for Retry-After. code: OpenAI's name for the error.
+    status: the HTTP status. param: the name of the invalid field. retry_s: for Retry-After. code:
+    OpenAI's name for the error.
     """
 
-    def __init__(self, status: int, message: str, param: str | None = None, retry_s: int = 0, code: str | None = None):
+    def __init__(
+        self,
+        status: int,
+        message: str,
+        param: str | None = None,
+        retry_s: int = 0,
+        code: str | None = None,
+    ):
         super().__init__(message)
         self.status = status
         self.param = param
@@ -23,7 +34,10 @@ class HttpError(Exception):
 
 
 def context_exceeded(message: str, param: str) -> HttpError:
-    """Return the error for a text that does not fit into the model's context. By its code clients know to shorten the text."""
+    """Return the error for a text that does not fit into the model's context.
+
+    By its code clients know to shorten the text.
+    """
     return HttpError(400, message, param, code="context_length_exceeded")
 
 
@@ -33,10 +47,21 @@ def unavailable(reason: str) -> HttpError:
 
 
 def check_json_size(raw: bytes) -> None:
-    """Raise HttpError if a JSON text has too many lists and objects. Brackets in strings do not count."""
+    """Raise HttpError if a JSON text has too many lists and objects.
+
+    Brackets in strings do not count.
+    """
     if raw.count(b"[") + raw.count(b"{") <= MAX_CONTAINERS:
         return
     characters = np.frombuffer(raw.replace(rb"\\", b"").replace(rb"\"", b""), np.uint8)
-    in_string = np.cumsum(characters == ord('"'), dtype=np.uint8) % 2 == 1  # after an odd number of quotes
-    if np.count_nonzero(((characters == ord("[")) | (characters == ord("{"))) & ~in_string) > MAX_CONTAINERS:
-        raise HttpError(400, f"the body has more than {MAX_CONTAINERS:,} lists and objects; long data is sent as one flat list")
+    # after an odd number of quotes
+    in_string = np.cumsum(characters == ord('"'), dtype=np.uint8) % 2 == 1
+    if (
+        np.count_nonzero(((characters == ord("[")) | (characters == ord("{"))) & ~in_string)
+        > MAX_CONTAINERS
+    ):
+        raise HttpError(
+            400,
+            f"the body has more than {MAX_CONTAINERS:,} lists and objects; long data is sent as "
+            "one flat list",
+        )

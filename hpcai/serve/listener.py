@@ -19,19 +19,26 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from hpcai.errors import UsageError
 
 BACKLOG, ACCEPT_BATCH = 2048, 8
-"""The connections that may wait to be accepted, and how many are accepted before open connections are served again."""
+"""The connections that may wait to be accepted, and how many are accepted before open connections
+are served again.
+"""
 
 HEADER_TIMEOUT_S = 10.0
 """How long the header of a request may take to arrive."""
 
 SPARE_FILES = 4 * ACCEPT_BATCH
-"""File descriptors that connections may not use up: they are for checkpoints, and for connections that were just accepted."""
+"""File descriptors that connections may not use up: they are for checkpoints, and for connections
+that were just accepted.
+"""
 
 QUIET_S = 60.0
 """How long the log suppresses a repeated message."""
 
 NO_PASSWORD = " "
-"""The password that is tried if none is given. Without a password OpenSSL would prompt on the terminal."""
+"""The password that is tried if none is given.
+
+Without a password OpenSSL would prompt on the terminal.
+"""
 
 FLUSH_S = 0.5
 """How long open connections may take to end after the computation has ended."""
@@ -40,24 +47,33 @@ FLUSH_S = 0.5
 def bind(host: str, port: int) -> socket.socket:
     """Bind the port; nobody can connect before `Listener.start`. Raises: UsageError."""
     try:
-        family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
+        family, _, _, _, address = socket.getaddrinfo(
+            host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        )[0]
         with contextlib.ExitStack() as on_error:
             # With this protocol asyncio turns Nagle's algorithm off.
-            sock = on_error.enter_context(socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP))
+            sock = on_error.enter_context(
+                socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+            )
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             sock.bind(address)
             on_error.pop_all()
         return sock
     except OSError as error:
         taken = error.errno == errno.EADDRINUSE
-        advice = "another program listens there; choose another --port, or 0 for any" if taken else f"{error.strerror}"
+        advice = (
+            "another program listens there; choose another --port, or 0 for any"
+            if taken
+            else f"{error.strerror}"
+        )
         raise UsageError(f"cannot listen on {host} port {port}: {advice}") from None
 
 
 class Connection(H11Protocol):
     """A client's connection. It is closed if a header takes longer than HEADER_TIMEOUT_S.
 
-    If too many connections are open, those that have waited longest for a request are closed, so that other clients are served.
+    If too many connections are open, those that have waited longest for a request are closed, so
+    that other clients are served.
     """
 
     _header_timer: asyncio.TimerHandle | None = None
@@ -79,8 +95,11 @@ class Connection(H11Protocol):
                 for other in self.connections
                 if isinstance(other, Connection) and (other.awaits_header or other.cycle.more_body)
             ]
-            others = sorted((other for other in waiting if other is not self), key=lambda victim: victim.since)
-            for other in others[:2] or [self]:  # two for each new connection, so that their number falls
+            others = sorted(
+                (other for other in waiting if other is not self), key=lambda victim: victim.since
+            )
+            # two for each new connection, so that their number falls
+            for other in others[:2] or [self]:
                 self.connections.discard(other)
                 other.transport.abort()
 
@@ -105,7 +124,9 @@ class Connection(H11Protocol):
 
 
 class RepeatFilter(logging.Filter):
-    """Keeps clients from filling the log: passes each message once in QUIET_S, and no message about disconnected clients."""
+    """Keeps clients from filling the log: passes each message once in QUIET_S, and no message about
+    disconnected clients.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -115,7 +136,10 @@ class RepeatFilter(logging.Filter):
         """Return whether to log a record. An OSError is logged without its traceback."""
         message = str(record.msg).partition("\n")[0]
         now = time.monotonic()
-        if message.startswith("socket.send() raised") or now - self._last.get(message, -QUIET_S) < QUIET_S:
+        if (
+            message.startswith("socket.send() raised")
+            or now - self._last.get(message, -QUIET_S) < QUIET_S
+        ):
             return False
         self._last[message] = now
         if record.exc_info and isinstance(record.exc_info[1], OSError):
@@ -126,16 +150,26 @@ class RepeatFilter(logging.Filter):
 
 
 def _descriptor_limit() -> float:
-    """Return the file descriptor above which only SPARE_FILES are left. (A new file gets the lowest free descriptor.)"""
+    """Return the file descriptor above which only SPARE_FILES are left. (A new file gets the lowest
+    free descriptor.)
+    """
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return float("inf") if limit == resource.RLIM_INFINITY else limit - SPARE_FILES
 
 
 class Listener:
-    """The HTTP server. tls: uvicorn's options that begin with ssl_. on_failure: called if it crashes. Raises: UsageError."""
+    """The HTTP server.
 
-    def __init__(self, app: Any, host: str, port: int, tls: dict[str, Any], on_failure: Callable[[str], None]):
-        options: dict[str, Any] = tls | {"ssl_keyfile_password": tls.get("ssl_keyfile_password") or NO_PASSWORD}
+    tls: uvicorn's options that begin with ssl_. on_failure: called if it crashes.
+    Raises: UsageError.
+    """
+
+    def __init__(
+        self, app: Any, host: str, port: int, tls: dict[str, Any], on_failure: Callable[[str], None]
+    ):
+        options: dict[str, Any] = tls | {
+            "ssl_keyfile_password": tls.get("ssl_keyfile_password") or NO_PASSWORD
+        }
         config = uvicorn.Config(
             app, http=Connection, log_config=None, access_log=False, lifespan="off", ws="none", server_header=False,
             backlog=ACCEPT_BATCH, timeout_graceful_shutdown=1, **options,
@@ -143,8 +177,14 @@ class Listener:
         try:
             config.load()
         except OSError as error:  # includes ssl.SSLError
-            advice = "" if tls.get("ssl_keyfile_password") else "; a key with a password needs --ssl-keyfile-password"
-            raise UsageError(f"--ssl-certfile and --ssl-keyfile cannot be used: {error}{advice}") from None
+            advice = (
+                ""
+                if tls.get("ssl_keyfile_password")
+                else "; a key with a password needs --ssl-keyfile-password"
+            )
+            raise UsageError(
+                f"--ssl-certfile and --ssl-keyfile cannot be used: {error}{advice}"
+            ) from None
         self.on_failure = on_failure
         self.server = uvicorn.Server(config)
         self.socket = bind(host, port)
@@ -160,7 +200,8 @@ class Listener:
         self.thread.start()
         while not self.server.started and self.thread.is_alive():
             time.sleep(0.005)
-        self.socket.listen(BACKLOG)  # asyncio uses its backlog also as the number to accept at a time
+        # asyncio uses its backlog also as the number to accept at a time
+        self.socket.listen(BACKLOG)
 
     def _run(self) -> None:
         try:

@@ -1,4 +1,6 @@
-"""Loads a checkpoint, or a version of a registry, for the server: its engine, and the model as clients see it."""
+"""Loads a checkpoint, or a version of a registry, for the server: its engine, and the model as
+clients see it.
+"""
 
 from __future__ import annotations
 
@@ -31,51 +33,80 @@ from hpcai.serve.settings import Settings
 from hpcai.serve.texts import LanguageModel
 
 REGISTRY_POLL_S = 0.25
-"""The interval at which a registry is checked for a promotion or a rollback. Most checks open one file."""
+"""The interval at which a registry is checked for a promotion or a rollback.
+
+Most checks open one file.
+"""
 
 
 def newest(path: str) -> str:
-    """Return the path of the checkpoint; for a run's folder, of the newest complete one. Raises: CheckpointError."""
+    """Return the path of the checkpoint; for a run's folder, of the newest complete one.
+
+    Raises: CheckpointError.
+    """
     return path if hub.folder_of(path) else finding.newest(path).path
 
 
 def load(
-    path: str, mesh: Mesh, name: str = "", source: CheckpointReader | None = None, version: str = "", **speed: Any
+    path: str,
+    mesh: Mesh,
+    name: str = "",
+    source: CheckpointReader | None = None,
+    version: str = "",
+    **speed: Any,
 ) -> ServedModel:
     """Load a checkpoint for serving. Collective over the mesh, which has one replica.
 
-    name: of the model, for clients; by default that on the hub, or of the run's folder. source: the checkpoint, if it is open
-    already. version: for clients; by default the checkpoint's step. speed: the Engine's `quantize` and `speculate`.
+    name: of the model, for clients; by default that on the hub, or of the run's folder. source: the
+    checkpoint, if it is open already. version: for clients; by default the checkpoint's step.
+    speed: the Engine's `quantize` and `speculate`.
     Raises: CheckpointError; UsageError for a model that cannot be served, or not on this mesh.
     """
-    restored = with_sparse_kernels(restore(source or path, mesh, quantize=speed.get("quantize", "")))
+    restored = with_sparse_kernels(
+        restore(source or path, mesh, quantize=speed.get("quantize", ""))
+    )
     name, *aliases = [name] if name else _names_of(path)
     version = version or _version_of(path)
     if restored.inputs.features:
-        raise UsageError(f"{path} has a model of sparse rows, which is not served; use python -m hpcai.predict")
+        raise UsageError(
+            f"{path} has a model of sparse rows, which is not served; use python -m hpcai.predict"
+        )
     if restored.inputs.context:
         engine = Engine(restored, **speed)
-        _warm_up(engine, GenerationRequest((0,), min(2, engine.context), temperature=1.0, top_p=0.5))
-        tokenizer = (
-            tokens.load_bundled_tokenizer(source, engine.vocabulary) if source else tokens.load_tokenizer(path, engine.vocabulary)
+        _warm_up(
+            engine, GenerationRequest((0,), min(2, engine.context), temperature=1.0, top_p=0.5)
         )
-        template = mesh.world.on_root(lambda: tokens.load_bundled_template(source) if source else chat.find(path))
+        tokenizer = (
+            tokens.load_bundled_tokenizer(source, engine.vocabulary)
+            if source
+            else tokens.load_tokenizer(path, engine.vocabulary)
+        )
+        template = mesh.world.on_root(
+            lambda: tokens.load_bundled_template(source) if source else chat.find(path)
+        )
         end_tokens = (template and template.end_tokens(tokenizer)) or restored.inputs.eos_token_ids
         engine.grammars = JsonGrammars(tokenizer.source, engine.vocabulary, end_tokens)
         if template is not None:  # only chats ask for JSON
             engine.grammars.warm_up()
-        about = LanguageModel(name, version, tokenizer, engine.context, _engine_request, template, aliases)
+        about = LanguageModel(
+            name, version, tokenizer, engine.context, _engine_request, template, aliases
+        )
         return ServedModel(engine, about, (engine.context, engine.vocabulary))
     if option := next((option for option, value in speed.items() if value), ""):
         raise UsageError(
-            f"--{option}: expected a language model, got the model {restored.described.name} in {path}; leave it out"
+            f"--{option}: expected a language model, got the model {restored.described.name} in "
+            f"{path}; leave it out"
         )
     rows = RowEngine(partial(_compute_outputs, restored))
     _warm_up(rows, np.zeros((1, *restored.inputs.shape)))
     read, inputs = columns.input_reader(restored.encoding)
     classes = scores.class_names(restored) or ()
     unseen = partial(columns.unseen_categories, restored.encoding)
-    return ServedModel(rows, RowModel(name, version, read, inputs, _output_metadata(restored), classes, unseen), inputs)
+    return ServedModel(
+        rows,
+        RowModel(name, version, read, inputs, _output_metadata(restored), classes, unseen),
+        inputs,
+    )
 
 
 def _warm_up(engine: Any, request: Any) -> None:
@@ -91,7 +122,9 @@ def _version_of(path: str) -> str:
 
 
 def _names_of(path: str) -> list[str]:
-    """Return the default name of a model, and then its aliases: on the hub OWNER/MODEL, also with its revision, and MODEL."""
+    """Return the default name of a model, and then its aliases: on the hub OWNER/MODEL, also with
+    its revision, and MODEL.
+    """
     if hub.is_name(path):
         return [path.partition("@")[0], path, _folder_name(path)]
     return [_folder_name(path)]
@@ -99,12 +132,20 @@ def _names_of(path: str) -> list[str]:
 
 def _folder_name(path: str) -> str:
     """Return the name of the run's folder, reduced to characters that are safe in a URL."""
-    parts = [part for part in Path(path).absolute().parts if part != "checkpoints" and not naming.NAMED.fullmatch(part)]
+    parts = [
+        part
+        for part in Path(path).absolute().parts
+        if part != "checkpoints" and not naming.NAMED.fullmatch(part)
+    ]
     return re.sub(r"[^A-Za-z0-9._-]", "-", parts[-1]).strip("-.") or "model"
 
 
-def _engine_request(prompt: Sequence[int], max_tokens: int, body: CompletionRequest, seed: int) -> GenerationRequest:
-    temperature, top_p = (1.0 if setting is None else setting for setting in (body.temperature, body.top_p))
+def _engine_request(
+    prompt: Sequence[int], max_tokens: int, body: CompletionRequest, seed: int
+) -> GenerationRequest:
+    temperature, top_p = (
+        1.0 if setting is None else setting for setting in (body.temperature, body.top_p)
+    )
     stop = tuple((token,) for token in body.stop_token_ids or ())
     return GenerationRequest(
         tuple(prompt),
@@ -124,11 +165,16 @@ def _output_metadata(restored: Restored) -> list[dict[str, Any]]:
     targets = restored.inputs.targets
     if not classes:
         return [tensor_metadata("quantity", "FP64", -1, *[targets] * (targets > 1))]
-    return [tensor_metadata("label", "BYTES", -1), tensor_metadata("probabilities", "FP32", -1, classes)]
+    return [
+        tensor_metadata("label", "BYTES", -1),
+        tensor_metadata("probabilities", "FP32", -1, classes),
+    ]
 
 
 def _compute_outputs(restored: Restored, x: Array) -> Mapping[str, Array]:
-    """Return the label of each row and the probabilities of all labels, or the regression target in the data's unit."""
+    """Return the label of each row and the probabilities of all labels, or the regression target in
+    the data's unit.
+    """
     y = scores.scores(restored, x)
     predicted = scores.predictions(restored, y)
     if not restored.encoding["classes"]:
@@ -136,16 +182,23 @@ def _compute_outputs(restored: Restored, x: Array) -> Mapping[str, Array]:
     if predicted.dtype == bool:  # a label is spelled as in the model's list of classes
         predicted = np.array(scores.class_names(restored))[y.argmax(1)]
     p = np.exp(y - y.max(1, keepdims=True))
-    return {"label": predicted.astype(str).astype(object), "probabilities": (p / p.sum(1, keepdims=True)).astype(np.float32)}
+    return {
+        "label": predicted.astype(str).astype(object),
+        "probabilities": (p / p.sum(1, keepdims=True)).astype(np.float32),
+    }
 
 
-def registry_source(settings: Settings, rank: int = 0) -> tuple[Callable[[], str], Callable[[str, Mesh], ServedModel]]:
-    """Return two functions for server.serve: one finds the version to serve, as NAME/NUMBER; the other verifies and loads it.
+def registry_source(
+    settings: Settings, rank: int = 0
+) -> tuple[Callable[[], str], Callable[[str, Mesh], ServedModel]]:
+    """Return two functions for server.serve: one finds the version to serve, as NAME/NUMBER; the
+    other verifies and loads it.
 
     rank: among all ranks of the server; only rank 0 writes the audit log.
     """
     audit = Registry(settings.audit, settings.identity) if settings.audit and rank == 0 else None
-    followed, loaded = (Registry(settings.registry, settings.identity) for _ in range(2))  # each is used by one thread
+    # each is used by one thread
+    followed, loaded = (Registry(settings.registry, settings.identity) for _ in range(2))
 
     def find_version() -> str:
         state = followed.poll() if followed.last.number else followed.read()
@@ -154,7 +207,14 @@ def registry_source(settings: Settings, rank: int = 0) -> tuple[Callable[[], str
     def load_version(reference: str, mesh: Mesh) -> ServedModel:
         try:
             version, opened = verified(loaded, reference, settings.public_key or None, mesh.world)
-            served = load(reference, mesh, settings.name or version.name, opened, str(version.number), **settings.speed)
+            served = load(
+                reference,
+                mesh,
+                settings.name or version.name,
+                opened,
+                str(version.number),
+                **settings.speed,
+            )
         except HpcaiError as error:
             _audit(audit, reference, one_line(error))
             raise
@@ -165,7 +225,8 @@ def registry_source(settings: Settings, rank: int = 0) -> tuple[Callable[[], str
 
 
 def _audit(audit: Registry | None, version: str, refused: str) -> None:
-    """Record in a folder's history that the server serves a version, or why it has refused the version.
+    """Record in a folder's history that the server serves a version, or why it has refused the
+    version.
 
     Raises: OSError. The version is then not served, since no history would account for its answers.
     """

@@ -1,4 +1,6 @@
-"""The serving loop of all ranks: receive rank 0's commands, apply them, compute one step, and return the outputs to rank 0."""
+"""The serving loop of all ranks: receive rank 0's commands, apply them, compute one step, and
+return the outputs to rank 0.
+"""
 
 from __future__ import annotations
 
@@ -50,8 +52,8 @@ class ServingEngine(Protocol):
 class ServedModel(NamedTuple):
     """A loaded checkpoint.
 
-    about: the LanguageModel or RowModel for the routes. signature: the form of its requests; a newer checkpoint must have the
-    same.
+    about: the LanguageModel or RowModel for the routes. signature: the form of its requests; a
+    newer checkpoint must have the same.
     """
 
     engine: ServingEngine
@@ -97,11 +99,13 @@ def run(
     signal_count: Callable[[], int],
     grace_s: float,
 ) -> None:
-    """Serve until a rank gets a signal, and then until all requests have ended, `grace_s` is over or a second signal comes.
+    """Serve until a rank gets a signal, and then until all requests have ended, `grace_s` is over
+    or a second signal comes.
+
     Collective.
 
-    mesh: of all ranks; each replica answers its own requests. load(path): returns a newer version. signal_count(): returns the
-    number of signals that this rank has received.
+    mesh: of all ranks; each replica answers its own requests. load(path): returns a newer version.
+    signal_count(): returns the number of signals that this rank has received.
     """
     comm = mesh.world
     versions = [first]
@@ -131,13 +135,25 @@ def run(
 
 
 def _next_commands(mailbox: Mailbox | NullMailbox, idle: bool, expired: bool) -> Commands:
-    """Return the next commands. Once the mailbox is closed, that is `end` if no request is left or time has expired."""
+    """Return the next commands.
+
+    Once the mailbox is closed, that is `end` if no request is left or time has expired.
+    """
     commands = mailbox.take(HEARTBEAT_S if idle and not mailbox.closing else 0.0)
-    return Commands(end=True) if expired or (mailbox.closing and idle and not commands.submit) else commands
+    return (
+        Commands(end=True)
+        if expired or (mailbox.closing and idle and not commands.submit)
+        else commands
+    )
 
 
-def _apply_commands(commands: Commands, versions: Sequence[ServedModel], replica: int) -> list[Rejection]:
-    """Submit and cancel this replica's requests, and return the rejections. The newest version gets new requests."""
+def _apply_commands(
+    commands: Commands, versions: Sequence[ServedModel], replica: int
+) -> list[Rejection]:
+    """Submit and cancel this replica's requests, and return the rejections.
+
+    The newest version gets new requests.
+    """
     rejections = list[Rejection]()
     for id, target, request in commands.submit:
         if target == replica:
@@ -151,19 +167,36 @@ def _apply_commands(commands: Commands, versions: Sequence[ServedModel], replica
     return rejections
 
 
-def _step(mesh: Mesh, versions: Sequence[ServedModel], rejections: Sequence[Rejection]) -> list[EngineOutput]:
+def _step(
+    mesh: Mesh, versions: Sequence[ServedModel], rejections: Sequence[Rejection]
+) -> list[EngineOutput]:
     """Compute a step on each replica, and return the outputs of all replicas."""
     outputs: list[EngineOutput] = [
         *rejections,
-        *(output for version in versions if version.engine.busy for output in version.engine.step()),
+        *(
+            output
+            for version in versions
+            if version.engine.busy
+            for output in version.engine.step()
+        ),
     ]
-    return outputs if mesh.dp.size == 1 else list(itertools.chain(*mesh.dp.allgather_object(outputs)))
+    return (
+        outputs if mesh.dp.size == 1 else list(itertools.chain(*mesh.dp.allgather_object(outputs)))
+    )
 
 
 def _load_newer(
-    comm: Communicator, versions: list[ServedModel], load: Callable[[str], ServedModel], path: str, mailbox: Mailbox | NullMailbox
+    comm: Communicator,
+    versions: list[ServedModel],
+    load: Callable[[str], ServedModel],
+    path: str,
+    mailbox: Mailbox | NullMailbox,
 ) -> list[ServedModel]:
-    """Load a checkpoint and return the versions with it in front; unchanged if any rank could not load it. Collective."""
+    """Load a checkpoint and return the versions with it in front; unchanged if any rank could not
+    load it.
+
+    Collective.
+    """
     problem = ""
     try:
         loaded = load(path)

@@ -1,4 +1,5 @@
-"""The mailbox between two threads of rank 0: the HTTP thread, and the thread that computes with the other ranks.
+"""The mailbox between two threads of rank 0: the HTTP thread, and the thread that computes with the
+other ranks.
 
 The HTTP event loop never waits for the computing thread, so it answers even while a rank is frozen.
 """
@@ -33,7 +34,10 @@ class EngineOutput(Protocol):
 
 
 class Ticket:
-    """The engine requests of one HTTP request, and the queue of their outputs. pending: each open request's replica."""
+    """The engine requests of one HTTP request, and the queue of their outputs.
+
+    pending: each open request's replica.
+    """
 
     def __init__(self, ids: Sequence[int], replicas: Sequence[int]):
         self.ids = tuple(ids)
@@ -42,7 +46,10 @@ class Ticket:
         self.timer: asyncio.TimerHandle | None = None
 
     async def next_output(self) -> tuple[int, Any]:
-        """Return the index of a request and its next output. Raises: HttpError if no output will come."""
+        """Return the index of a request and its next output.
+
+        Raises: HttpError if no output will come.
+        """
         output = await self.outputs.get()
         if isinstance(output, Exception):
             raise output
@@ -52,10 +59,11 @@ class Ticket:
 class Mailbox:
     """Passes requests to the computing thread and outputs back.
 
-    max_requests: how many requests may be open at once. stall_s: if the ranks have not synchronized for this long, the server is
-    not ready. limit_s: how long a response may take. replicas: of the model; they share the requests. model: the LanguageModel or
-    RowModel that is served. pages: of the KV cache, used and free. rejected_path: the last checkpoint if the ranks could not load
-    it; else empty. access_problem(): returns why all clients are denied now, or nothing.
+    max_requests: how many requests may be open at once. stall_s: if the ranks have not synchronized
+    for this long, the server is not ready. limit_s: how long a response may take. replicas: of the
+    model; they share the requests. model: the LanguageModel or RowModel that is served. pages: of
+    the KV cache, used and free. rejected_path: the last checkpoint if the ranks could not load it;
+    else empty. access_problem(): returns why all clients are denied now, or nothing.
     """
 
     def __init__(self, max_requests: int, stall_s: float, limit_s: float, replicas: int = 1):
@@ -86,22 +94,33 @@ class Mailbox:
         if self.failure or self.closing:
             return self.failure or "the server is ending"
         if self.access_problem():
-            return "the server denies all requests; a request with a valid key or token gets the reason"
+            return (
+                "the server denies all requests; a request with a valid key or token gets the "
+                "reason"
+            )
         late_s = time.monotonic() - self._deadline
         return f"the ranks did not all answer within {self.stall_s:g} s" if late_s > 0 else ""
 
     def submit(self, requests: Sequence[Any]) -> Ticket:
-        """Open all requests or none. Raises: HttpError if the server is not ready or has too many open requests."""
+        """Open all requests or none.
+
+        Raises: HttpError if the server is not ready or has too many open requests.
+        """
         with self._changed:
             if reason := self.why_not_ready():
                 raise unavailable(reason)
             if len(requests) > self.max_requests:
                 raise HttpError(
-                    400, f"one request asks for {len(requests)} texts, and {self.max_requests} is the most; ask for fewer at once"
+                    400,
+                    f"one request asks for {len(requests)} texts, and {self.max_requests} is the "
+                    "most; ask for fewer at once",
                 )
             if len(self.open) + len(requests) > self.max_requests:
                 raise HttpError(
-                    429, f"{len(self.open)} requests are open, and {self.max_requests} is the most; try again", retry_s=1
+                    429,
+                    f"{len(self.open)} requests are open, and {self.max_requests} is the most; "
+                    "try again",
+                    retry_s=1,
                 )
             self._loop = asyncio.get_running_loop()
             replicas = [self._least_loaded() for _ in requests]
@@ -119,7 +138,10 @@ class Mailbox:
         return replica
 
     def cancel(self, ticket: Ticket, error: Exception | None = None) -> None:
-        """Cancel a ticket's unfinished requests. `error` is raised in the task that waits for the next output."""
+        """Cancel a ticket's unfinished requests.
+
+        `error` is raised in the task that waits for the next output.
+        """
         self._cancel_all(ticket.pending)
         if error is not None:
             ticket.outputs.put_nowait(error)
@@ -157,7 +179,10 @@ class Mailbox:
     # For the computing thread, and any other.
 
     def take(self, wait_s: float) -> Commands:
-        """Return the next commands, which are empty if none came within `wait_s`. Raises: HpcaiError after `abandon`."""
+        """Return the next commands, which are empty if none came within `wait_s`.
+
+        Raises: HpcaiError after `abandon`.
+        """
         with self._changed:
             if wait_s and not (self._submit or self._cancel or self._offered or self._abandoned):
                 self._changed.wait(wait_s)
@@ -181,7 +206,8 @@ class Mailbox:
             self._changed.notify()
 
     def beat(self, more_s: float = 0.0) -> None:
-        """Record that all ranks have synchronized, and expect them again within `stall_s` plus `more_s`.
+        """Record that all ranks have synchronized, and expect them again within `stall_s` plus
+        `more_s`.
 
         A rank that froze right after it synchronized is missed one heartbeat later.
         """

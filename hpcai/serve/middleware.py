@@ -1,4 +1,6 @@
-"""Checks every request before it reaches its route (key, size, encoding, time to arrive), and counts it."""
+"""Checks every request before it reaches its route (key, size, encoding, time to arrive), and
+counts it.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,9 @@ PUBLIC_PATHS = ("/", "/v2/health/live", "/v2/health/ready")
 """Paths that need no key."""
 
 BODY_TIMEOUT_S, DRAIN_S = 30.0, 10.0
-"""How long a body may take to arrive; how long the rest of a refused body is read, so that its client receives the error."""
+"""How long a body may take to arrive; how long the rest of a refused body is read, so that its
+client receives the error.
+"""
 
 ENCODINGS = ("gzip", "deflate")
 """The supported values of Content-Encoding, besides identity."""
@@ -34,7 +38,9 @@ Authorize = Callable[[bytes, str, str], None]
 def read_keys(path: str) -> list[bytes]:
     """Return the keys in a file, one a line. Raises: UsageError."""
     try:
-        keys = [line.strip().encode() for line in Path(path).read_text().splitlines() if line.strip()]
+        keys = [
+            line.strip().encode() for line in Path(path).read_text().splitlines() if line.strip()
+        ]
     except (OSError, UnicodeDecodeError) as error:
         raise UsageError(f"--key-file {path} cannot be read: {error}") from None
     if not keys:
@@ -46,7 +52,9 @@ def error_response(path: str, error: HttpError) -> tuple[int, dict[str, str], by
     """Return status, headers and body of an error, in the format of the path's protocol."""
     body: dict[str, Any] = {"error": str(error)}
     if path.startswith("/v1/"):
-        kind = ERROR_TYPES.get(error.status, "server_error" if error.status >= 500 else "invalid_request_error")
+        kind = ERROR_TYPES.get(
+            error.status, "server_error" if error.status >= 500 else "invalid_request_error"
+        )
         code = error.code or ERROR_CODES.get(error.status)
         body = {"error": {"message": str(error), "type": kind, "param": error.param, "code": code}}
     headers = {"retry-after": str(error.retry_s)} if error.retry_s else {}
@@ -56,8 +64,10 @@ def error_response(path: str, error: HttpError) -> tuple[int, dict[str, str], by
 
 
 class RequestGate:
-    """ASGI middleware. keys: the accepted API keys; empty if none is needed. count(route, status, seconds): called for every
-    request. authorize: a policy's check, if there is a policy.
+    """ASGI middleware.
+
+    keys: the accepted API keys; empty if none is needed. count(route, status, seconds): called for
+    every request. authorize: a policy's check, if there is a policy.
     """
 
     def __init__(
@@ -76,7 +86,8 @@ class RequestGate:
 
     async def __call__(self, scope: dict[str, Any], receive: Any, send: Any) -> None:
         """Answer a request."""
-        began, status = time.perf_counter(), 499  # 499 is the usual status for a client that has disconnected
+        # 499 is the usual status for a client that has disconnected
+        began, status = time.perf_counter(), 499
         if scope["method"] == "HEAD":  # uvicorn then sends only the header
             scope = scope | {"method": "GET"}
 
@@ -111,13 +122,18 @@ class RequestGate:
     def _check(self, headers: dict[bytes, bytes], method: str, path: str) -> None:
         scheme, _, token = headers.get(b"authorization", b"").strip().partition(b" ")
         token = token.strip() if scheme.lower() == b"bearer" else b""
-        matches = [hmac.compare_digest(token, key) for key in self.keys]  # all keys, so that timing reveals nothing
+        # all keys, so that timing reveals nothing
+        matches = [hmac.compare_digest(token, key) for key in self.keys]
         if self.keys and path not in PUBLIC_PATHS and not any(matches):
             raise HttpError(401, "this server needs a key: Authorization: Bearer KEY")
         if self.authorize is not None and path not in PUBLIC_PATHS:
             self.authorize(token, method, path)
         if (encoding := _encoding(headers)) not in ("", *ENCODINGS):
-            raise HttpError(415, f"the body has Content-Encoding {encoding[:40]!r}; expected {' or '.join(ENCODINGS)}, or none")
+            raise HttpError(
+                415,
+                f"the body has Content-Encoding {encoding[:40]!r}; expected "
+                f"{' or '.join(ENCODINGS)}, or none",
+            )
         length = headers.get(b"content-length", b"0")
         if length.isdigit() and int(length) > self.max_bytes:
             raise _too_long(self.max_bytes)
@@ -135,7 +151,8 @@ def _encoding(headers: dict[bytes, bytes]) -> str:
 
 def _decompress(raw: bytes, max_bytes: int) -> bytes:
     """Return the decompressed body. Raises: HttpError if it is too long or damaged."""
-    stream = zlib.decompressobj(zlib.MAX_WBITS | 32)  # gzip or deflate, whichever its first bytes say
+    # gzip or deflate, whichever its first bytes say
+    stream = zlib.decompressobj(zlib.MAX_WBITS | 32)
     try:
         body = stream.decompress(raw, max_bytes + 1)
     except zlib.error as error:
@@ -143,7 +160,10 @@ def _decompress(raw: bytes, max_bytes: int) -> bytes:
     if len(body) > max_bytes:
         raise _too_long(max_bytes)
     if not stream.eof or stream.unused_data:
-        raise HttpError(400, f"the compressed body {'goes on behind its end' if stream.eof else 'is not complete'}")
+        raise HttpError(
+            400,
+            f"the compressed body {'goes on behind its end' if stream.eof else 'is not complete'}",
+        )
     return body
 
 
@@ -165,7 +185,9 @@ async def _read_body(receive: Any, max_bytes: int) -> bytes:
 
 
 async def _send_error(path: str, error: HttpError, receive: Any, send: Any) -> None:
-    """Send an error, then discard the rest of the body for a while, since a client that is still sending does not read."""
+    """Send an error, then discard the rest of the body for a while, since a client that is still
+    sending does not read.
+    """
     status, headers, body = error_response(path, error)
     headers |= {"content-length": str(len(body)), "connection": "close"}
     pairs = [(name.encode(), value.encode()) for name, value in headers.items()]

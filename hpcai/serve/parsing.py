@@ -1,4 +1,6 @@
-"""Parses JSON bodies so that other threads keep running: pydantic's own parser holds the GIL until it is done."""
+"""Parses JSON bodies so that other threads keep running: pydantic's own parser holds the GIL until
+it is done.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,8 @@ def parse_body(kind: type[Body], raw: bytes) -> Body:
     return kind.model_validate(content)
 
 
-# Python switches threads only in Python code, so the parser calls these functions instead of the built-in types.
+# Python switches threads only in Python code, so the parser calls these functions instead of the
+# built-in types.
 
 
 def _integer(text: str) -> int:

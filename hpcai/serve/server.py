@@ -30,7 +30,10 @@ RETRY_S = 10.0
 """The delay before the first retry of a checkpoint that could not be loaded."""
 
 SWITCH_INTERVAL_S = 0.0002
-"""How long one of rank 0's threads may hold the GIL. With Python's default of 5 ms, tokens would wait."""
+"""How long one of rank 0's threads may hold the GIL.
+
+With Python's default of 5 ms, tokens would wait.
+"""
 
 SIGNAL_DEBOUNCE_S = 1.0
 """A signal counts as a second one if it comes this long after the last."""
@@ -50,8 +53,9 @@ def serve(
 ) -> None:
     """Answer requests until a signal ends the server. Collective.
 
-    newest(): returns the path of the checkpoint to serve; called every `poll_s` seconds. load(path, mesh): loads the checkpoint
-    on the ranks of one replica; collective over them. Raises: HpcaiError.
+    newest(): returns the path of the checkpoint to serve; called every `poll_s` seconds. load(path,
+    mesh): loads the checkpoint on the ranks of one replica; collective over them.
+    Raises: HpcaiError.
     """
     with contextlib.ExitStack() as at_end:
         _serve(comm, settings, newest, load, poll_s, at_end)
@@ -86,7 +90,12 @@ def _serve(
         mailbox.beat()  # all ranks have just loaded the checkpoint together
         http.start()
         _log(f"{first.about.name} ({path}) on {http.url}, {counted(comm.size, 'rank')}")
-        threading.Thread(target=_watch_checkpoints, args=(mailbox, newest, path, poll_s), daemon=True, name="hpcai newer").start()
+        threading.Thread(
+            target=_watch_checkpoints,
+            args=(mailbox, newest, path, poll_s),
+            daemon=True,
+            name="hpcai newer",
+        ).start()
         try:
             with _restart_on_lost_rank():
                 loop.run(mesh, first, load_newer, mailbox, signal_count, settings.grace_s)
@@ -99,35 +108,55 @@ def _serve(
         _log("ended, as it was asked to")
 
 
-def _open_http(settings: Settings, replicas: int, at_end: contextlib.ExitStack) -> tuple[Mailbox, listener.Listener]:
-    """Bind the port and check keys, policy and certificates. This is quick, so it comes before the checkpoint is read."""
+def _open_http(
+    settings: Settings, replicas: int, at_end: contextlib.ExitStack
+) -> tuple[Mailbox, listener.Listener]:
+    """Bind the port and check keys, policy and certificates.
+
+    This is quick, so it comes before the checkpoint is read.
+    """
     if identity.encrypts() and not settings.ssl_certfile and settings.host not in LOCAL_HOSTS:
-        raise identity.refusal(f"HTTP on --host {settings.host}", "give --ssl-certfile, or listen on 127.0.0.1")
+        raise identity.refusal(
+            f"HTTP on --host {settings.host}", "give --ssl-certfile, or listen on 127.0.0.1"
+        )
     mailbox = Mailbox(settings.most_requests, settings.stall_s, settings.answer_s, replicas)
     keys = middleware.read_keys(settings.key_file) if settings.key_file else []
-    tls = {name: value or None for name, value in settings._asdict().items() if name.startswith("ssl_")}
+    tls = {
+        name: value or None for name, value in settings._asdict().items() if name.startswith("ssl_")
+    }
     if (clients := access.of_settings(settings)) is not None:
         at_end.callback(clients.close)
         mailbox.access_problem = clients.problem
     is_open = not keys and not (clients and clients.has_policy)
     if is_open and settings.host not in LOCAL_HOSTS:
         log.warn(
-            f"everyone who reaches --host {settings.host} can use the model; give --key-file FILE or a --policy", "hpcai.serve"
+            f"everyone who reaches --host {settings.host} can use the model; give --key-file FILE "
+            "or a --policy",
+            "hpcai.serve",
         )
-    app = web.app(mailbox, keys, settings.most_mib << 20, settings.most_answer_mib << 20, clients.check if clients else None)
+    app = web.app(
+        mailbox,
+        keys,
+        settings.most_mib << 20,
+        settings.most_answer_mib << 20,
+        clients.check if clients else None,
+    )
     return mailbox, listener.Listener(app, settings.host, settings.port, tls, mailbox.abandon)
 
 
-def _watch_checkpoints(mailbox: Mailbox, newest: Callable[[], str], path: str, poll_s: float) -> None:
+def _watch_checkpoints(
+    mailbox: Mailbox, newest: Callable[[], str], path: str, poll_s: float
+) -> None:
     """Offer each newer checkpoint to the ranks.
 
-    A rejected checkpoint is offered again, after twice the delay each time: other nodes may not see its files yet, or a file
-    server may be down.
+    A rejected checkpoint is offered again, after twice the delay each time: other nodes may not see
+    its files yet, or a file server may be down.
     """
     due = pause_s = 0.0
     while True:
         time.sleep(poll_s)
-        with contextlib.suppress(HpcaiError, OSError):  # for example while a run removes old checkpoints
+        # for example while a run removes old checkpoints
+        with contextlib.suppress(HpcaiError, OSError):
             latest, now = newest(), time.monotonic()
             if latest == path and (mailbox.rejected_path != path or now < due):
                 continue
@@ -150,7 +179,8 @@ def _restart_on_lost_rank() -> Iterator[None]:
 def _count_signals() -> Iterator[Callable[[], int]]:
     """Count TERM, USR1 and Ctrl-C within this context, and yield a function that returns the count.
 
-    Signals within SIGNAL_DEBOUNCE_S count once: a terminal sends Ctrl-C to all processes, and the launcher forwards it too.
+    Signals within SIGNAL_DEBOUNCE_S count once: a terminal sends Ctrl-C to all processes, and the
+    launcher forwards it too.
     """
     count = 0
     last = float("-inf")

@@ -1,6 +1,8 @@
-"""Requests and answers of the Open Inference Protocol v2: arrays as JSON, or as bytes behind it (the binary tensor extension).
+"""Requests and answers of the Open Inference Protocol v2: arrays as JSON, or as bytes behind it
+(the binary tensor extension).
 
-Source: github.com/kserve/open-inference-protocol, and protocol/extension_binary_data.md of triton-inference-server/server.
+Source: github.com/kserve/open-inference-protocol, and protocol/extension_binary_data.md of
+    triton-inference-server/server.
 """
 
 from __future__ import annotations
@@ -26,7 +28,11 @@ JSON_LENGTH_HEADER = "Inference-Header-Content-Length"
 
 DATATYPES = {
     "BOOL": np.bool_,
-    **{f"{sign}INT{bits}": np.dtype(f"{sign}int{bits}".lower()).type for sign in ("", "U") for bits in (8, 16, 32, 64)},
+    **{
+        f"{sign}INT{bits}": np.dtype(f"{sign}int{bits}".lower()).type
+        for sign in ("", "U")
+        for bits in (8, 16, 32, 64)
+    },
     **{f"FP{bits}": np.dtype(f"float{bits}").type for bits in (16, 32, 64)},
 }
 """All datatypes but BYTES, whose elements are texts."""
@@ -35,12 +41,24 @@ MAX_DIMS, MAX_TENSORS = 32, 10_000
 """The most dimensions of an array, and the most arrays in a request."""
 
 JSON_CHUNK = 1 << 14
-"""The number of elements that are converted from or to JSON at a time. Other threads can run in between."""
+"""The number of elements that are converted from or to JSON at a time.
+
+Other threads can run in between.
+"""
 
 
 def _require_scalars(parameters: dict[str, Any]) -> dict[str, Any]:
-    """Raise ValueError for the first parameter that is not a scalar. (pydantic would list every one, once for each type.)"""
-    if wrong := next((name for name, parameter in parameters.items() if not isinstance(parameter, str | int | float)), None):
+    """Raise ValueError for the first parameter that is not a scalar. (pydantic would list every
+    one, once for each type.)
+    """
+    if wrong := next(
+        (
+            name
+            for name, parameter in parameters.items()
+            if not isinstance(parameter, str | int | float)
+        ),
+        None,
+    ):
         raise ValueError(f"{wrong[:80]!r}: expected a text, a number, true or false")
     return parameters
 
@@ -81,8 +99,8 @@ class InferenceBody(BaseModel):
 class InferenceRequest(NamedTuple):
     """A parsed request.
 
-    id: the client's name for it. inputs: arrays by name. outputs: for each requested array, whether to send it as bytes; if
-    empty, all arrays are sent, as bytes if `binary`.
+    id: the client's name for it. inputs: arrays by name. outputs: for each requested array, whether
+    to send it as bytes; if empty, all arrays are sent, as bytes if `binary`.
     """
 
     id: str | None
@@ -94,8 +112,14 @@ class InferenceRequest(NamedTuple):
 
 def parse_request(raw: bytes, json_bytes: str | None) -> InferenceRequest:
     """Return the request in a body; json_bytes: the value of that header. Raises: Refused."""
-    if json_bytes is not None and not (re.fullmatch("[0-9]{1,18}", json_bytes) and int(json_bytes) <= len(raw)):
-        raise HttpError(400, f"{JSON_LENGTH_HEADER}: expected the length of the body's JSON part, got {json_bytes[:40]!r}")
+    if json_bytes is not None and not (
+        re.fullmatch("[0-9]{1,18}", json_bytes) and int(json_bytes) <= len(raw)
+    ):
+        raise HttpError(
+            400,
+            f"{JSON_LENGTH_HEADER}: expected the length of the body's JSON part, got "
+            f"{json_bytes[:40]!r}",
+        )
     cut = len(raw) if json_bytes is None else int(json_bytes)
     try:
         body = parsing.parse_body(InferenceBody, raw[:cut])
@@ -112,12 +136,21 @@ def parse_request(raw: bytes, json_bytes: str | None) -> InferenceRequest:
         if size is None:
             inputs[tensor.name] = _from_json(tensor)
         elif type(size) is not int or not 0 <= size <= len(raw) - offset:
-            raise HttpError(400, f"{tensor.name}: binary_data_size is {size}, but {len(raw) - offset} bytes are left")
+            raise HttpError(
+                400,
+                f"{tensor.name}: binary_data_size is {size}, but {len(raw) - offset} bytes are "
+                "left",
+            )
         else:
-            inputs[tensor.name], offset = _from_bytes(tensor, raw[offset : offset + size]), offset + size
+            inputs[tensor.name], offset = (
+                _from_bytes(tensor, raw[offset : offset + size]),
+                offset + size,
+            )
     parameters = dict(body.parameters)
     binary = bool(parameters.pop("binary_data_output", False))
-    outputs = {output.name: bool(output.parameters.get("binary_data", binary)) for output in body.outputs}
+    outputs = {
+        output.name: bool(output.parameters.get("binary_data", binary)) for output in body.outputs
+    }
     return InferenceRequest(body.id, inputs, parameters, outputs, binary)
 
 
@@ -127,11 +160,16 @@ def _from_json(tensor: InputTensor) -> Array:
     try:
         return _array(_flatten(tensor.data), tensor).reshape(tensor.shape)
     except (ValueError, OverflowError):
-        raise HttpError(400, f"{tensor.name}: data is not an array of {tensor.datatype} of shape {tensor.shape}") from None
+        raise HttpError(
+            400, f"{tensor.name}: data is not an array of {tensor.datatype} of shape {tensor.shape}"
+        ) from None
 
 
 def _flatten(data: list[Any]) -> list[Any]:
-    """Return the elements of nested lists, row by row. Raises: ValueError if the lists are no array."""
+    """Return the elements of nested lists, row by row.
+
+    Raises: ValueError if the lists are no array.
+    """
     for _ in range(MAX_DIMS):
         lengths = {len(element) if isinstance(element, list) else None for element in data}
         if lengths <= {None}:
@@ -169,9 +207,15 @@ def _from_bytes(tensor: InputTensor, raw: bytes) -> Array:
             array = np.frombuffer(raw, np.dtype(_dtype(tensor)).newbyteorder("<"))
         return array.reshape(tensor.shape)
     except (ValueError, struct.error):
-        size = "" if tensor.datatype == "BYTES" else f"{math.prod(tensor.shape) * np.dtype(_dtype(tensor)).itemsize} bytes for "
+        size = (
+            ""
+            if tensor.datatype == "BYTES"
+            else f"{math.prod(tensor.shape) * np.dtype(_dtype(tensor)).itemsize} bytes for "
+        )
         raise HttpError(
-            400, f"{tensor.name}: expected {size}{tensor.datatype} of shape {tensor.shape}, got {len(raw)} bytes"
+            400,
+            f"{tensor.name}: expected {size}{tensor.datatype} of shape {tensor.shape}, got "
+            f"{len(raw)} bytes",
         ) from None
 
 
@@ -190,7 +234,9 @@ def _decode_strings(raw: bytes) -> Sequence[str]:
 def _dtype(tensor: InputTensor) -> Any:
     if tensor.datatype not in DATATYPES:
         raise HttpError(
-            400, f"{tensor.name}: datatype is {tensor.datatype[:40]!r}; expected one of {', '.join(DATATYPES)}, BYTES"
+            400,
+            f"{tensor.name}: datatype is {tensor.datatype[:40]!r}; expected one of "
+            f"{', '.join(DATATYPES)}, BYTES",
         )
     return DATATYPES[tensor.datatype]
 
@@ -200,8 +246,11 @@ def datatype(x: Array) -> str:
     return next((name for name, kind in DATATYPES.items() if x.dtype == kind), "BYTES")
 
 
-def check_outputs(request: InferenceRequest, metadata: Sequence[Mapping[str, Any]], rows: int, max_bytes: int) -> None:
-    """Raise HttpError for an unknown output, or if the response's arrays would be larger than `max_bytes`.
+def check_outputs(
+    request: InferenceRequest, metadata: Sequence[Mapping[str, Any]], rows: int, max_bytes: int
+) -> None:
+    """Raise HttpError for an unknown output, or if the response's arrays would be larger than
+    `max_bytes`.
 
     metadata: of the model's outputs, which have a row for each of the request's rows.
     """
@@ -210,41 +259,74 @@ def check_outputs(request: InferenceRequest, metadata: Sequence[Mapping[str, Any
         raise HttpError(400, f"there is no output {unknown[:80]!r}, but {', '.join(names)}")
     requested = [output for output in metadata if output["name"] in (request.outputs or names)]
     size = rows * sum(
-        math.prod(output["shape"][1:]) * np.dtype(DATATYPES.get(output["datatype"], object)).itemsize for output in requested
+        math.prod(output["shape"][1:])
+        * np.dtype(DATATYPES.get(output["datatype"], object)).itemsize
+        for output in requested
     )
     if size > max_bytes:
-        problem = f"{counted(rows, 'row')} make an answer of {size:,} bytes, and {max_bytes:,} is the most"
-        raise HttpError(413, f"{problem}; ask for fewer rows at once, or name the outputs that you need")
+        problem = (
+            f"{counted(rows, 'row')} make an answer of {size:,} bytes, and {max_bytes:,} is the "
+            "most"
+        )
+        raise HttpError(
+            413, f"{problem}; ask for fewer rows at once, or name the outputs that you need"
+        )
 
 
 def response(
-    model: str, version: str, request: InferenceRequest, outputs: Mapping[str, Array], parameters: Mapping[str, str] | None = None
+    model: str,
+    version: str,
+    request: InferenceRequest,
+    outputs: Mapping[str, Array],
+    parameters: Mapping[str, str] | None = None,
 ) -> tuple[bytes, int | None]:
-    """Return the body of a response and, if binary arrays follow, the length of its JSON part. Raises: HttpError."""
+    """Return the body of a response and, if binary arrays follow, the length of its JSON part.
+
+    Raises: HttpError.
+    """
     chunks, length = response_chunks(model, version, request, outputs, parameters)
     return b"".join(chunks), length
 
 
 def response_chunks(
-    model: str, version: str, request: InferenceRequest, outputs: Mapping[str, Array], parameters: Mapping[str, str] | None = None
+    model: str,
+    version: str,
+    request: InferenceRequest,
+    outputs: Mapping[str, Array],
+    parameters: Mapping[str, str] | None = None,
 ) -> tuple[Iterator[bytes], int | None]:
-    """Return the same as `response`, but the body as chunks that are produced on demand. Raises: HttpError."""
+    """Return the same as `response`, but the body as chunks that are produced on demand.
+
+    Raises: HttpError.
+    """
     requested = request.outputs or dict.fromkeys(outputs, request.binary)
-    if any(x.dtype.kind == "f" and not np.isfinite(x).all() for x in outputs.values()):  # a label would be arbitrary
-        raise HttpError(400, "the model has no answer to these rows: its scores are not finite. Are their numbers far too large?")
+    if any(x.dtype.kind == "f" and not np.isfinite(x).all() for x in outputs.values()):
+        # a label would be arbitrary
+        raise HttpError(
+            400,
+            "the model has no answer to these rows: its scores are not finite. Are their numbers "
+            "far too large?",
+        )
     body: dict[str, Any] = {"model_name": model, "model_version": version}
     body |= {"id": request.id} if request.id is not None else {}
     body |= {"parameters": parameters} if parameters else {}
     binary_parts = {name: _to_bytes(outputs[name]) for name, binary in requested.items() if binary}
-    head = _json_chunks(body, {name: outputs[name] for name in requested}, {name: len(raw) for name, raw in binary_parts.items()})
+    head = _json_chunks(
+        body,
+        {name: outputs[name] for name in requested},
+        {name: len(raw) for name, raw in binary_parts.items()},
+    )
     if not binary_parts:
         return head, None
     json_part = b"".join(head)
     return iter([json_part, *binary_parts.values()]), len(json_part)
 
 
-def _json_chunks(body: Mapping[str, Any], outputs: Mapping[str, Array], binary: Mapping[str, int]) -> Iterator[bytes]:
-    """Yield the JSON part of a response in chunks: a list of all elements would take many times an array's memory.
+def _json_chunks(
+    body: Mapping[str, Any], outputs: Mapping[str, Array], binary: Mapping[str, int]
+) -> Iterator[bytes]:
+    """Yield the JSON part of a response in chunks: a list of all elements would take many times an
+    array's memory.
 
     binary: the sizes of the arrays that follow as bytes.
     """
@@ -266,4 +348,6 @@ def _json_chunks(body: Mapping[str, Any], outputs: Mapping[str, Array], binary: 
 def _to_bytes(x: Array) -> bytes:
     if x.dtype != object:
         return np.ascontiguousarray(x).astype(x.dtype.newbyteorder("<")).tobytes()
-    return b"".join(struct.pack("<I", len(text)) + text for text in (element.encode() for element in x.flat))
+    return b"".join(
+        struct.pack("<I", len(text)) + text for text in (element.encode() for element in x.flat)
+    )

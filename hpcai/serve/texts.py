@@ -1,4 +1,6 @@
-"""Converts a client's request for texts into the engine's requests for tokens, and the engine's tokens into text."""
+"""Converts a client's request for texts into the engine's requests for tokens, and the engine's
+tokens into text.
+"""
 
 from __future__ import annotations
 
@@ -20,14 +22,18 @@ CHARACTERS_PER_TOKEN = 6
 """More than ordinary text has on average, so a prompt that fits is usually tokenized only once."""
 
 CUT_TOKENS = 1024
-"""A bound on how many more tokens a text's beginning has than the whole text. Only the words at the cut are split otherwise."""
+"""A bound on how many more tokens a text's beginning has than the whole text.
+
+Only the words at the cut are split otherwise.
+"""
 
 
 class LanguageModel(NamedTuple):
     """A language model as the HTTP routes see it.
 
-    context: the most tokens of a prompt and its output. make_request(prompt, max_tokens, body, seed): returns a request for the
-    engine. template: None for a model that cannot chat. aliases: other names to which it answers.
+    context: the most tokens of a prompt and its output. make_request(prompt, max_tokens, body,
+    seed): returns a request for the engine. template: None for a model that cannot chat. aliases:
+    other names to which it answers.
     """
 
     name: str
@@ -40,7 +46,9 @@ class LanguageModel(NamedTuple):
 
 
 class Generation(NamedTuple):
-    """A submitted request: its ticket, a detokenizer for each text, and the number of tokens in its prompts."""
+    """A submitted request: its ticket, a detokenizer for each text, and the number of tokens in its
+    prompts.
+    """
 
     ticket: Ticket
     detokenizers: list[_Detokenizer]
@@ -50,8 +58,10 @@ class Generation(NamedTuple):
 class TokenizedRequest(NamedTuple):
     """A request that is ready for the engine.
 
-    requests: one for each text. prompts: for each text the tokens that it continues; none in a chat. stops: the stop sequences.
-    prompt_tokens: the number of tokens in the requests' prompts. hidden: the tokens that the texts leave out.
+    requests: one for each text. prompts: for each text the tokens that it continues; none in a
+    chat. stops: the stop sequences.
+    prompt_tokens: the number of tokens in the requests' prompts. hidden: the tokens that the texts
+    leave out.
     """
 
     requests: list[Any]
@@ -62,7 +72,10 @@ class TokenizedRequest(NamedTuple):
 
 
 def tokenize(model: LanguageModel, body: CompletionRequest) -> TokenizedRequest:
-    """Tokenize and check a request. This may take long, and may run on any thread. Raises: HttpError."""
+    """Tokenize and check a request. This may take long, and may run on any thread.
+
+    Raises: HttpError.
+    """
     choices = completions.choices(body)
     per_prompt = body.n or 1
     prompts = [_prompt_tokens(model, choice.prompt, body) for choice in choices[::per_prompt]]
@@ -86,15 +99,21 @@ def submit(mailbox: Mailbox, model: LanguageModel, tokenized: TokenizedRequest) 
     ticket = mailbox.submit(tokenized.requests)
     return Generation(
         ticket,
-        [_Detokenizer(model.tokens, prompt, tokenized.stops, tokenized.hidden) for prompt in tokenized.prompts],
+        [
+            _Detokenizer(model.tokens, prompt, tokenized.stops, tokenized.hidden)
+            for prompt in tokenized.prompts
+        ],
         tokenized.prompt_tokens,
     )
 
 
 def encode_prompt(model: LanguageModel, field: str, text: str) -> tuple[int, ...]:
-    """Return the tokens of a text. A long text is tried in growing beginnings, so a refusal costs in proportion to the context.
+    """Return the tokens of a text.
 
-    field: of the request, for the error. Raises: HttpError if a beginning is already too long; UsageError.
+    A long text is tried in growing beginnings, so a refusal costs in proportion to the context.
+
+    field: of the request, for the error.
+    Raises: HttpError if a beginning is already too long; UsageError.
     """
     limit = model.context + CUT_TOKENS
     length = CHARACTERS_PER_TOKEN * limit
@@ -102,12 +121,16 @@ def encode_prompt(model: LanguageModel, field: str, text: str) -> tuple[int, ...
         count = len(model.tokens.encode(text[:length]))
         if count > limit:
             problem = f"the first {length:,} of {len(text):,} characters are {count:,} tokens"
-            raise context_exceeded(f"{field}: {problem}, which exceed this model's context of {model.context}", field)
+            raise context_exceeded(
+                f"{field}: {problem}, which exceed this model's context of {model.context}", field
+            )
         length *= 2
     return model.tokens.encode(text)
 
 
-def _prompt_tokens(model: LanguageModel, prompt: str | Sequence[int], body: CompletionRequest) -> tuple[int, ...]:
+def _prompt_tokens(
+    model: LanguageModel, prompt: str | Sequence[int], body: CompletionRequest
+) -> tuple[int, ...]:
     """Return the tokens of a prompt, after which `max_tokens` must fit. Raises: HttpError."""
     if isinstance(prompt, str):
         begin = () if body.add_special_tokens is False else model.tokens.begin
@@ -120,15 +143,23 @@ def _prompt_tokens(model: LanguageModel, prompt: str | Sequence[int], body: Comp
     room = _room(model, prompt)
     max_tokens = body.max_tokens or 1
     if room < max_tokens:
-        problem = f"a prompt of {len(prompt)} tokens and max_tokens {max_tokens} exceed this model's context of {model.context}"
+        problem = (
+            f"a prompt of {len(prompt)} tokens and max_tokens {max_tokens} exceed this model's "
+            f"context of {model.context}"
+        )
         raise context_exceeded(problem, "max_tokens" if room > 0 else "prompt")
     if wrong := next((token for token in prompt if not 0 <= token < model.tokens.size), None):
-        raise HttpError(400, f"prompt: token {wrong} is not between 0 and {model.tokens.size - 1}", "prompt")
+        raise HttpError(
+            400, f"prompt: token {wrong} is not between 0 and {model.tokens.size - 1}", "prompt"
+        )
     return tuple(prompt)
 
 
 def _room(model: LanguageModel, prompt: Sequence[int]) -> int:
-    """Return how many tokens fit after a prompt. The last token is not read again, and needs no position."""
+    """Return how many tokens fit after a prompt.
+
+    The last token is not read again, and needs no position.
+    """
     return model.context + 1 - len(prompt)
 
 
@@ -150,7 +181,9 @@ async def stream_chunks(mailbox: Mailbox, generation: Generation) -> AsyncIterat
 class _Detokenizer:
     """Converts the tokens of one text to characters, up to a stop sequence."""
 
-    def __init__(self, tokens: Tokens, prompt: Sequence[int], stops: Sequence[str], hidden: frozenset[int]):
+    def __init__(
+        self, tokens: Tokens, prompt: Sequence[int], stops: Sequence[str], hidden: frozenset[int]
+    ):
         self._tokens = tokens
         self._hidden = hidden
         self._decoder = tokens.decoder(prompt)
@@ -164,7 +197,8 @@ class _Detokenizer:
         self.count += 1
         start = self._length
         ended = output.ended
-        if ended == "stop" or output.token in self._hidden:  # a token that ends the text is no part of it
+        if ended == "stop" or output.token in self._hidden:
+            # a token that ends the text is no part of it
             decoded = self._tokens.decode([output.token])
             text = ""
         else:
@@ -180,7 +214,15 @@ class _Detokenizer:
         likeliest = [(self._text_of(token), logprob) for token, logprob in output.likeliest]
         if likeliest and output.token not in self._hidden:
             self._previous = (*self._previous, output.token)[-PROMPT_TAIL:]
-        return CompletionChunk(index, text, [decoded], [output.logprob], [start], ended, [likeliest] if likeliest else ())
+        return CompletionChunk(
+            index,
+            text,
+            [decoded],
+            [output.logprob],
+            [start],
+            ended,
+            [likeliest] if likeliest else (),
+        )
 
     def _text_of(self, token: int) -> str:
         """Return the text that a token would have at this place, with its leading blank."""

@@ -26,7 +26,12 @@ from hpcai.monitor.exposition import CONTENT_TYPE, Exposition
 from hpcai.monitor.metrics import SERVING
 from hpcai.serve import chat, completions, middleware, tensors, texts
 from hpcai.serve.chat import ChatReply, ChatRequest
-from hpcai.serve.completions import CompletionChunk, CompletionReply, CompletionRequest, GenerationFields
+from hpcai.serve.completions import (
+    CompletionChunk,
+    CompletionReply,
+    CompletionRequest,
+    GenerationFields,
+)
 from hpcai.serve.errors import HttpError, unavailable
 from hpcai.serve.mailbox import Mailbox, Ticket
 from hpcai.serve.settings import NAME_IN_PATH
@@ -41,7 +46,9 @@ IGNORED_PARAMETERS = ("priority", "timeout")
 """Parameters of Triton's clients for queues that this server does not have."""
 
 LARGE_BODY_BYTES = 1 << 16
-"""Bodies of this size or more are read on a thread of their own, so that other requests are answered meanwhile."""
+"""Bodies of this size or more are read on a thread of their own, so that other requests are
+answered meanwhile.
+"""
 
 LARGE_ANSWER_LOGPROBS = 1 << 10
 """An answer with more log probabilities is formatted on that thread too."""
@@ -78,7 +85,10 @@ class ServerMetrics:
             exposition.of(name).set_function(gauge)
 
     def count(self, route: Any, status: int, seconds: float) -> None:
-        """Count a request. Requests without a route share one label, so that clients cannot create new labels."""
+        """Count a request.
+
+        Requests without a route share one label, so that clients cannot create new labels.
+        """
         name = getattr(route, "path_format", "none")
         self._exposition.of("hpcai_requests_total", name, str(status)).inc()
         self._exposition.of("hpcai_request_seconds", name).observe(seconds)
@@ -89,8 +99,10 @@ class ServerMetrics:
 
 
 class Routes:
-    """The route handlers. mailbox: takes their requests, and has the served model. max_response_bytes: the limit for a response's
-    arrays.
+    """The route handlers.
+
+    mailbox: takes their requests, and has the served model. max_response_bytes: the limit for a
+    response's arrays.
     """
 
     def __init__(self, mailbox: Mailbox, max_response_bytes: int):
@@ -144,9 +156,17 @@ class Routes:
         model = self.mailbox.model
         aliases = model.aliases if isinstance(model, LanguageModel) else ()
         if name != model.name and name not in aliases:
-            raise HttpError(404, f"there is no model {name[:80]!r} here, but {model.name}", "model", code="model_not_found")
+            raise HttpError(
+                404,
+                f"there is no model {name[:80]!r} here, but {model.name}",
+                "model",
+                code="model_not_found",
+            )
         if version not in (None, model.version):
-            raise HttpError(404, f"there is no version {version[:80]!r} of {model.name} here, but {model.version}")
+            raise HttpError(
+                404,
+                f"there is no version {version[:80]!r} of {model.name} here, but {model.version}",
+            )
         return model
 
     async def _offload(self, is_large: bool, function: Callable[..., Any], *arguments: Any) -> Any:
@@ -155,18 +175,29 @@ class Routes:
             return function(*arguments)
         return await asyncio.get_running_loop().run_in_executor(self._large, function, *arguments)
 
-    async def _tokenize(self, body_bytes: int, function: Callable[..., Any], *arguments: Any) -> Any:
-        """Call a function that tokenizes a body of this size on another thread. Small bodies do not wait for large ones."""
+    async def _tokenize(
+        self, body_bytes: int, function: Callable[..., Any], *arguments: Any
+    ) -> Any:
+        """Call a function that tokenizes a body of this size on another thread.
+
+        Small bodies do not wait for large ones.
+        """
         executor = self._small if body_bytes < LARGE_BODY_BYTES else self._large
         return await asyncio.get_running_loop().run_in_executor(executor, function, *arguments)
 
     def _language_model(self, name: str) -> LanguageModel:
         model = self._find_model(name)
         if not isinstance(model, LanguageModel):
-            raise HttpError(400, f"{model.name} is no language model; ask /v2/models/{model.name}/infer", "model")
+            raise HttpError(
+                400,
+                f"{model.name} is no language model; ask /v2/models/{model.name}/infer",
+                "model",
+            )
         return model
 
-    def _read_completion(self, raw: bytes) -> tuple[LanguageModel, CompletionRequest, TokenizedRequest]:
+    def _read_completion(
+        self, raw: bytes
+    ) -> tuple[LanguageModel, CompletionRequest, TokenizedRequest]:
         body = completions.parse_request(raw)
         model = self._language_model(body.model)
         return model, body, texts.tokenize(model, body)
@@ -180,28 +211,44 @@ class Routes:
         """Generate texts that continue prompts."""
         raw = await request.body()
         model, body, tokenized = await self._tokenize(len(raw), self._read_completion, raw)
-        return await self._respond(request, body, texts.submit(self.mailbox, model, tokenized), CompletionReply(body.model, body))
+        return await self._respond(
+            request,
+            body,
+            texts.submit(self.mailbox, model, tokenized),
+            CompletionReply(body.model, body),
+        )
 
     async def chat(self, request: Request) -> Response:
         """Generate the next message of a conversation."""
         raw = await request.body()
         model, body, tokenized = await self._tokenize(len(raw), self._read_chat, raw)
-        return await self._respond(request, body, texts.submit(self.mailbox, model, tokenized), ChatReply(body.model, body))
+        return await self._respond(
+            request, body, texts.submit(self.mailbox, model, tokenized), ChatReply(body.model, body)
+        )
 
     async def _respond(
-        self, request: Request, body: GenerationFields, generation: Generation, reply: CompletionReply | ChatReply
+        self,
+        request: Request,
+        body: GenerationFields,
+        generation: Generation,
+        reply: CompletionReply | ChatReply,
     ) -> Response:
         self.metrics.prompt_tokens.inc(generation.prompt_tokens)
         if body.stream:
             events = self._events(request, body, generation, reply)
-            first = await anext(events)  # an error before the first event still gets its HTTP status
+            # an error before the first event still gets its HTTP status
+            first = await anext(events)
             return StreamingResponse(_prepend(first, events), media_type="text/event-stream")
         choices = await self._collect(request, generation)
         logprobs = sum(1 + sum(map(len, chunk.likeliest)) for chunks in choices for chunk in chunks)
-        content = await self._offload(logprobs > LARGE_ANSWER_LOGPROBS, _whole_answer, reply, choices, self._usage(generation))
+        content = await self._offload(
+            logprobs > LARGE_ANSWER_LOGPROBS, _whole_answer, reply, choices, self._usage(generation)
+        )
         return Response(content, media_type="application/json")
 
-    async def _collect(self, request: Request, generation: Generation) -> list[list[CompletionChunk]]:
+    async def _collect(
+        self, request: Request, generation: Generation
+    ) -> list[list[CompletionChunk]]:
         """Return all chunks of each text."""
         by_choice = [list[CompletionChunk]() for _ in generation.detokenizers]
         with self._cancel_on_disconnect(request, generation.ticket):
@@ -219,9 +266,14 @@ class Routes:
             yield chunk
 
     async def _events(
-        self, request: Request, body: GenerationFields, generation: Generation, reply: CompletionReply | ChatReply
+        self,
+        request: Request,
+        body: GenerationFields,
+        generation: Generation,
+        reply: CompletionReply | ChatReply,
     ) -> AsyncIterator[str]:
-        """Yield server-sent events: chunks of texts as they come, the usage if requested, and then the end or an error.
+        """Yield server-sent events: chunks of texts as they come, the usage if requested, and then
+        the end or an error.
 
         Raises: HttpError, before the first chunk.
         """
@@ -230,7 +282,8 @@ class Routes:
         try:
             with self._cancel_on_disconnect(request, generation.ticket):
                 async for chunk in self._chunks(generation):
-                    if chunk.text or chunk.ended or reply.with_logprobs:  # some tokens have no text yet
+                    if chunk.text or chunk.ended or reply.with_logprobs:
+                        # some tokens have no text yet
                         begun = True
                         yield "".join(map(_event, reply.events(chunk)))
             if with_usage:
@@ -242,7 +295,10 @@ class Routes:
             yield f"data: {middleware.error_response('/v1/', error)[2].decode()}\n\n"
 
     def _usage(self, generation: Generation) -> dict[str, int]:
-        return completions.usage(generation.prompt_tokens, sum(detokenizer.count for detokenizer in generation.detokenizers))
+        return completions.usage(
+            generation.prompt_tokens,
+            sum(detokenizer.count for detokenizer in generation.detokenizers),
+        )
 
     @contextlib.contextmanager
     def _cancel_on_disconnect(self, request: Request, ticket: Ticket) -> Iterator[None]:
@@ -269,8 +325,18 @@ class Routes:
     async def about(self, name: str, version: str | None = None) -> Any:
         """Describe the model, with the arrays that it takes and gives."""
         model = self._find_model(name, version)
-        inputs, outputs = (TEXT_INPUTS, TEXT_OUTPUTS) if isinstance(model, LanguageModel) else (model.inputs, model.outputs)
-        metadata = {"name": name, "versions": [model.version], "platform": "hpcai", "inputs": inputs, "outputs": outputs}
+        inputs, outputs = (
+            (TEXT_INPUTS, TEXT_OUTPUTS)
+            if isinstance(model, LanguageModel)
+            else (model.inputs, model.outputs)
+        )
+        metadata = {
+            "name": name,
+            "versions": [model.version],
+            "platform": "hpcai",
+            "inputs": inputs,
+            "outputs": outputs,
+        }
         classes = () if isinstance(model, LanguageModel) else model.classes
         return metadata | ({"properties": {"classes": json.dumps([*classes])}} if classes else {})
 
@@ -283,7 +349,9 @@ class Routes:
         """Compute outputs from inputs."""
         raw = await request.body()
         is_large = len(raw) >= LARGE_BODY_BYTES
-        parsed = await self._offload(is_large, tensors.parse_request, raw, request.headers.get(tensors.JSON_LENGTH_HEADER))
+        parsed = await self._offload(
+            is_large, tensors.parse_request, raw, request.headers.get(tensors.JSON_LENGTH_HEADER)
+        )
         model = self._find_model(name, version)
         if isinstance(model, LanguageModel):
             tokenized = await self._tokenize(len(raw), _read_prompts, model, parsed)
@@ -295,18 +363,29 @@ class Routes:
             tensors.check_outputs(parsed, model.outputs, len(rows), self.max_response_bytes)
             outputs = await self._infer_rows(request, rows, parsed.outputs)
         is_long = sum(x.size for x in outputs.values()) > tensors.JSON_CHUNK
-        chunks, length = await self._offload(is_long, tensors.response_chunks, name, model.version, parsed, outputs, remarks)
+        chunks, length = await self._offload(
+            is_long, tensors.response_chunks, name, model.version, parsed, outputs, remarks
+        )
         kind = "application/json" if length is None else "application/octet-stream"
         headers = {} if length is None else {tensors.JSON_LENGTH_HEADER: str(length)}
         if is_long:
-            return StreamingResponse(chunks, media_type=kind, headers=headers)  # it produces the chunks on other threads
+            # it produces the chunks on other threads
+            return StreamingResponse(chunks, media_type=kind, headers=headers)
         return Response(b"".join(chunks), media_type=kind, headers=headers)
 
-    async def _infer_texts(self, request: Request, model: LanguageModel, tokenized: TokenizedRequest) -> dict[str, Any]:
+    async def _infer_texts(
+        self, request: Request, model: LanguageModel, tokenized: TokenizedRequest
+    ) -> dict[str, Any]:
         choices = await self._collect(request, texts.submit(self.mailbox, model, tokenized))
-        return {"text_output": np.array(["".join(chunk.text for chunk in chunks) for chunks in choices], object)}
+        return {
+            "text_output": np.array(
+                ["".join(chunk.text for chunk in chunks) for chunks in choices], object
+            )
+        }
 
-    async def _infer_rows(self, request: Request, rows: Array, outputs: Collection[str]) -> dict[str, Any]:
+    async def _infer_rows(
+        self, request: Request, rows: Array, outputs: Collection[str]
+    ) -> dict[str, Any]:
         ticket = self.mailbox.submit([RowRequest(rows, [*outputs])])
         with self._cancel_on_disconnect(request, ticket):
             _, output = await ticket.next_output()
@@ -315,12 +394,19 @@ class Routes:
         return output.outputs
 
 
-def _whole_answer(reply: CompletionReply | ChatReply, choices: list[list[CompletionChunk]], usage: dict[str, int]) -> bytes:
-    """Return the JSON of an answer that is not streamed. It is encoded one text at a time, since encoding holds the GIL."""
+def _whole_answer(
+    reply: CompletionReply | ChatReply, choices: list[list[CompletionChunk]], usage: dict[str, int]
+) -> bytes:
+    """Return the JSON of an answer that is not streamed.
+
+    It is encoded one text at a time, since encoding holds the GIL.
+    """
     encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
     head = reply.format([]) | {"usage": usage}
     del head["choices"]
-    encoded = [encode(reply.format([completions.join_chunks(chunks)])["choices"][0]) for chunks in choices]
+    encoded = [
+        encode(reply.format([completions.join_chunks(chunks)])["choices"][0]) for chunks in choices
+    ]
     return f'{encode(head)[:-1]},"choices":[{",".join(encoded)}]}}'.encode()
 
 
@@ -328,13 +414,19 @@ def _read_prompts(model: LanguageModel, request: tensors.InferenceRequest) -> To
     prompts = request.inputs.get("text_input")
     if prompts is None or prompts.dtype != object or len(request.inputs) > 1:
         raise HttpError(400, "expected one input, text_input, of BYTES")
-    fields = {name: value for name, value in request.parameters.items() if name not in IGNORED_PARAMETERS}
-    body = completions.parse_request(json.dumps({**fields, "model": model.name, "prompt": [*prompts.flat]}).encode())
+    fields = {
+        name: value for name, value in request.parameters.items() if name not in IGNORED_PARAMETERS
+    }
+    body = completions.parse_request(
+        json.dumps({**fields, "model": model.name, "prompt": [*prompts.flat]}).encode()
+    )
     return texts.tokenize(model, body)
 
 
 def _read_rows(model: RowModel, request: tensors.InferenceRequest) -> tuple[Array, dict[str, str]]:
-    """Return the rows, and the response's parameters: a warning if there are categories that the training data did not have."""
+    """Return the rows, and the response's parameters: a warning if there are categories that the
+    training data did not have.
+    """
     try:
         rows = model.read(request.inputs)
     except DataError as error:
@@ -360,14 +452,23 @@ async def _handle_http_error(request: Request, error: Exception) -> Response:
 
 
 async def _handle_no_route(request: Request, error: Exception) -> Response:
-    """Handle FastAPI's own errors: unknown paths and methods. The header Allow lists a path's methods."""
+    """Handle FastAPI's own errors: unknown paths and methods.
+
+    The header Allow lists a path's methods.
+    """
     status = getattr(error, "status_code", 404)
     path = request.url.path
     methods = (getattr(error, "headers", None) or {}).get("Allow", "")
-    allow = {"Allow": f"{methods}{', HEAD' if methods == 'GET' else ''}, OPTIONS"} if methods else {}
+    allow = (
+        {"Allow": f"{methods}{', HEAD' if methods == 'GET' else ''}, OPTIONS"} if methods else {}
+    )
     if request.method == "OPTIONS" and allow:
         return Response(status_code=204, headers=allow)
-    hint = f"; of OpenAI's API there are {OPENAI_ROUTES}" if path.startswith("/v1/") and status == 404 else ""
+    hint = (
+        f"; of OpenAI's API there are {OPENAI_ROUTES}"
+        if path.startswith("/v1/") and status == 404
+        else ""
+    )
     message = f"{request.method} {path[:200]}: {getattr(error, 'detail', error)}{hint}"
     response = await _handle_http_error(request, HttpError(status, message))
     response.headers.update(allow)
@@ -376,7 +477,9 @@ async def _handle_no_route(request: Request, error: Exception) -> Response:
 
 async def _handle_crash(request: Request, error: Exception) -> Response:
     """Handle an unexpected exception. The log has the traceback."""
-    return await _handle_http_error(request, HttpError(500, f"the server failed: {type(error).__name__}: {one_line(error)}"))
+    return await _handle_http_error(
+        request, HttpError(500, f"the server failed: {type(error).__name__}: {one_line(error)}")
+    )
 
 
 def app(
@@ -403,7 +506,10 @@ def app(
     api.get("/v2/", include_in_schema=False)(routes.server)
     api.get("/v2/health/live")(routes.live)
     api.get("/v2/health/ready")(routes.ready)
-    for path in ("/v2/models/{name:hpcai_model}", "/v2/models/{name:hpcai_model}/versions/{version}"):
+    for path in (
+        "/v2/models/{name:hpcai_model}",
+        "/v2/models/{name:hpcai_model}/versions/{version}",
+    ):
         api.get(path)(routes.about)
         api.get(f"{path}/ready")(routes.model_ready)
         api.post(f"{path}/infer")(routes.infer)

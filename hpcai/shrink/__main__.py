@@ -1,9 +1,11 @@
-"""`hpcai shrink`: makes a checkpoint's model smaller, and reports its size and quality after each method.
+"""`hpcai shrink`: makes a checkpoint's model smaller, and reports its size and quality after each
+method.
 
     mpirun -n 4 hpcai shrink runs/digits --prune 0.5 --data digits --output runs/smaller
 
-Methods are applied in the order in which they are given. The result is a run's folder with a checkpoint, for `hpcai.predict`,
-`hpcai.serve`, `hpcai.export`, and `hpcai.train --weights`, which trains it further.
+Methods are applied in the order in which they are given. The result is a run's folder with a
+checkpoint, for `hpcai.predict`, `hpcai.serve`, `hpcai.export`, and `hpcai.train --weights`, which
+trains it further.
 """
 
 from __future__ import annotations
@@ -28,7 +30,9 @@ WIDTH = 15
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command with these arguments (default: those of the command line); return the exit code."""
+    """Run the command with these arguments (default: those of the command line); return the exit
+    code.
+    """
     return run_main(PROGRAM, arguments, _run, lambda argv: _parser().print_help())
 
 
@@ -57,10 +61,19 @@ def _run(comm: Communicator, argv: Sequence[str]) -> None:
 def _line(stage: Stage) -> str:
     """Return the lines about a stage: its size, the model's metrics, and the method's notes."""
     name = stage.name or "checkpoint"
-    lines = [f"{stage.parameters:,} parameters, {stage.stored:,} bytes", *_figures(stage.figures), *stage.said]
+    lines = [
+        f"{stage.parameters:,} parameters, {stage.stored:,} bytes",
+        *_figures(stage.figures),
+        *stage.said,
+    ]
     heading = [f"  {name}"] if len(name) > WIDTH else []  # such as a teacher's path
     names = ["" if heading else name, *[""] * (len(lines) - 1)]
-    return "\n".join([*heading, *(f"  {label:<{WIDTH}} {line}" for label, line in zip(names, lines, strict=True))])
+    return "\n".join(
+        [
+            *heading,
+            *(f"  {label:<{WIDTH}} {line}" for label, line in zip(names, lines, strict=True)),
+        ]
+    )
 
 
 def _figures(figures: dict[str, Any]) -> list[str]:
@@ -76,23 +89,42 @@ def _figures(figures: dict[str, Any]) -> list[str]:
 class _Method(argparse.Action):
     """Adds a method and its value to the list of methods, in the order of the command line."""
 
-    def __call__(self, parser: Any, args: argparse.Namespace, value: Any, option: str | None = None) -> None:
+    def __call__(
+        self, parser: Any, args: argparse.Namespace, value: Any, option: str | None = None
+    ) -> None:
         args.methods = [*args.methods, (self.dest, value)]
 
 
 def _parser() -> Parser:
     parser = Parser(PROGRAM, __doc__)
     parser.add_encrypt()
-    parser.add_argument("checkpoint", help="a run's folder, a folder of checkpoints, or one checkpoint (step-N); or a URL")
-    parser.add_argument("--output", type=local_path, required=True, help="the run's folder to write, which must not exist")
     parser.add_argument(
-        "--data", default="", help="the data, as for hpcai.train: to evaluate the model, and for methods that learn"
+        "checkpoint",
+        help="a run's folder, a folder of checkpoints, or one checkpoint (step-N); or a URL",
+    )
+    parser.add_argument(
+        "--output",
+        type=local_path,
+        required=True,
+        help="the run's folder to write, which must not exist",
+    )
+    parser.add_argument(
+        "--data",
+        default="",
+        help="the data, as for hpcai.train: to evaluate the model, and for methods that learn",
     )
     parser.add_argument("--data-dir", help="the folder of data files")
     parser.set_defaults(methods=[])
     for name, method in METHODS.items():
         flag = f"--{name.replace('_', '-')}"
-        parser.add_argument(flag, dest=name, action=_Method, metavar=method.form, help=method.about, default=argparse.SUPPRESS)
+        parser.add_argument(
+            flag,
+            dest=name,
+            action=_Method,
+            metavar=method.form,
+            help=method.about,
+            default=argparse.SUPPRESS,
+        )
     for name, option in OPTIONS.items():
         about = option.about + help_suffix(option.read, option.default)
         parser.add_argument(f"--{name.replace('_', '-')}", metavar="X", help=about)

@@ -23,7 +23,8 @@ RUN_OPTIONS = ("batch", "seed", "dtype", "validation")
 """Options that are copied from the model's original run, so that training sees the same rows."""
 
 DATA_OPTIONS = (*TABLE_OPTIONS, "task")
-"""Options that define how the data are read. The checkpoint has their values from the original run."""
+"""Options that define how the data are read. The checkpoint has their values from the original run.
+"""
 
 
 def distilled(model: Shrunken, teacher: str, setting: ShrinkContext) -> Shrunken:
@@ -35,16 +36,27 @@ def distilled(model: Shrunken, teacher: str, setting: ShrinkContext) -> Shrunken
         raise UsageError("--teacher trains the model; give --data, as in training")
     described = model.described
     if not described.is_builtin:
-        raise UsageError(f"{model.path} has a model of your own; train it with hpcai.train --weights and --teacher")
+        raise UsageError(
+            f"{model.path} has a model of your own; train it with hpcai.train --weights and "
+            "--teacher"
+        )
     origin = model.parents[0]["path"] if model.parents else model.path
     original = setting.comm.on_all(lambda: finding.newest(origin))
-    legacy = {"label_column": model.identity.get("label"), "ignore_columns": model.identity.get("ignore")}  # of an older version
+    # of an older version
+    legacy = {
+        "label_column": model.identity.get("label"),
+        "ignore_columns": model.identity.get("ignore"),
+    }
     recorded: dict[str, Any] = original.record.options or legacy
     tokenizer = finding.find_file(original.path, text.FILE)
     options = {name: recorded[name] for name in DATA_OPTIONS if recorded.get(name)}
     options |= {name: model.identity.get(name) for name in (*RUN_OPTIONS, *described.spec.settings)}
     options |= {"tokenizer": str(tokenizer)} if tokenizer else {}
-    silence = contextlib.redirect_stdout(io.StringIO()) if setting.comm.rank == 0 else contextlib.nullcontext()
+    silence = (
+        contextlib.redirect_stdout(io.StringIO())
+        if setting.comm.rank == 0
+        else contextlib.nullcontext()
+    )
     with silence, _without_requeue():
         trained = fit(
             described.name,
@@ -65,24 +77,38 @@ def distilled(model: Shrunken, teacher: str, setting: ShrinkContext) -> Shrunken
         )
     learned = setting.comm.on_all(lambda: weights.read(trained.checkpoint, older.completed))
     setting.comm.on_root(lambda: shutil.rmtree(setting.scratch))
-    note = f"{counted(setting.options['finetune'], 'epoch')}, training loss {trained.history[-1]['loss']:.4f}"
-    return model._replace(arrays=learned.arrays, notes=(note,), parents=(*model.parents, learned.parents[-1]))
+    note = (
+        f"{counted(setting.options['finetune'], 'epoch')}, training loss "
+        f"{trained.history[-1]['loss']:.4f}"
+    )
+    return model._replace(
+        arrays=learned.arrays, notes=(note,), parents=(*model.parents, learned.parents[-1])
+    )
 
 
 def _pruned(model: Shrunken, patterns: Sequence[str]) -> tuple[str, ...]:
-    """Return the arrays whose zeros are kept: the arrays of --prune-arrays, and the arrays that are pruned by default."""
-    return (*patterns, *pruning.prunable({name: array.shape for name, array in model.arrays.items()}))
+    """Return the arrays whose zeros are kept: the arrays of --prune-arrays, and the arrays that are
+    pruned by default.
+    """
+    return (
+        *patterns,
+        *pruning.prunable({name: array.shape for name, array in model.arrays.items()}),
+    )
 
 
 @contextlib.contextmanager
 def _without_requeue() -> Iterator[None]:
-    """If a signal stops the run in this context, report that nothing was kept, and do not ask for a requeue."""
+    """If a signal stops the run in this context, report that nothing was kept, and do not ask for a
+    requeue.
+    """
     try:
         yield
     except Preempted as stop:
         code = 128 + signal.SIGTERM if stop.exit_code == REQUEUE else stop.exit_code
         error = Preempted(
-            "stopped by a signal while the model learned; nothing was kept, so start again from the beginning", code
+            "stopped by a signal while the model learned; nothing was kept, so start again from "
+            "the beginning",
+            code,
         )
         error.everywhere = stop.everywhere
         raise error from None

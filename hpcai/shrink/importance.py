@@ -1,6 +1,8 @@
-"""Scores the importance of a model's units, from their weights or on training samples, and hooks that observe layers' inputs.
+"""Scores the importance of a model's units, from their weights or on training samples, and hooks
+that observe layers' inputs.
 
-Sums over samples are added batch by batch, in the same order on any number of ranks, so the same units are removed everywhere.
+Sums over samples are added batch by batch, in the same order on any number of ranks, so the same
+units are removed everywhere.
 """
 
 from __future__ import annotations
@@ -31,26 +33,37 @@ def importance(model: Shrunken, groups: Sequence[UnitGroup], setting: ShrinkCont
 
 def _magnitude(model: Shrunken, group: UnitGroup) -> Array:
     """Return the sum of squares of each unit's weights. Source: Li et al., arXiv:1608.08710."""
-    arrays = [(axis, model.arrays[axis.name].astype(np.float64)) for axis in (*group.incoming, group.outgoing)]
-    return np.sum([(axis.view(array, group.size) ** 2).sum((0, 2)) for axis, array in arrays], axis=0)
+    arrays = [
+        (axis, model.arrays[axis.name].astype(np.float64))
+        for axis in (*group.incoming, group.outgoing)
+    ]
+    return np.sum(
+        [(axis.view(array, group.size) ** 2).sum((0, 2)) for axis, array in arrays], axis=0
+    )
 
 
 Measure = Callable[[Restored, Array, Array, Sequence[UnitGroup]], list[Array]]
 
 
-def _on_samples(model: Shrunken, groups: Sequence[UnitGroup], setting: ShrinkContext, measure: Measure) -> list[Array]:
+def _on_samples(
+    model: Shrunken, groups: Sequence[UnitGroup], setting: ShrinkContext, measure: Measure
+) -> list[Array]:
     """Return the sums of `measure` over batches of samples. Collective. Raises: NonFiniteError."""
     network = restored(model, setting)
     with blas.one_thread():
         local = [
-            measure(network, x, target, groups) for x, target in _labelled(samples(network, setting, *sample_counts(network)))
+            measure(network, x, target, groups)
+            for x, target in _labelled(samples(network, setting, *sample_counts(network)))
         ]
     all_parts = setting.comm.allgather_object(local)
     longest = max(map(len, all_parts))
     in_order = [batches[i] for i in range(longest) for batches in all_parts if i < len(batches)]
     sums = [np.sum([batch[k] for batch in in_order], axis=0) for k in range(len(groups))]
     if not all(np.isfinite(total).all() for total in sums):
-        raise NonFiniteError("the model computes NaN or infinity on samples of --data, so they do not tell what is important")
+        raise NonFiniteError(
+            "the model computes NaN or infinity on samples of --data, so they do not tell what is "
+            "important"
+        )
     return sums
 
 
@@ -58,12 +71,16 @@ def _labelled(parts: Iterable[tuple[Array, Array | None]]) -> Iterator[tuple[Arr
     """Yield the parts. Raises: UsageError if they have no labels."""
     for x, target in parts:
         if target is None:
-            raise UsageError("--importance is measured on samples with labels, which the data lack; take --importance magnitude")
+            raise UsageError(
+                "--importance is measured on samples with labels, which the data lack; take "
+                "--importance magnitude"
+            )
         yield x, target
 
 
 def _taylor(network: Restored, x: Array, target: Array, groups: Sequence[UnitGroup]) -> list[Array]:
-    """Return for each unit the square of the loss's first-order change if the unit's weights were 0.
+    """Return for each unit the square of the loss's first-order change if the unit's weights were
+    0.
 
     Source: Molchanov et al., arXiv:1906.10771.
     """
@@ -75,15 +92,26 @@ def _taylor(network: Restored, x: Array, target: Array, groups: Sequence[UnitGro
     model.loss.evaluate(dy, y, target, 1.0)
     models.backward(model, network.params, models.per_layer(model, grads), caches, dy)
     weights = {
-        f"{layer.name}.{key}": w for layer, params in zip(model.layers, network.params, strict=True) for key, w in params.items()
+        f"{layer.name}.{key}": w
+        for layer, params in zip(model.layers, network.params, strict=True)
+        for key, w in params.items()
     }
     slopes = arena.views(grads, model.layout)
-    products = [[axis.view(weights[axis.name] * slopes[axis.name], group.size) for axis in group.incoming] for group in groups]
-    return [np.sum([part.sum((0, 2), dtype=np.float64) for part in unit_products], axis=0) ** 2 for unit_products in products]
+    products = [
+        [axis.view(weights[axis.name] * slopes[axis.name], group.size) for axis in group.incoming]
+        for group in groups
+    ]
+    return [
+        np.sum([part.sum((0, 2), dtype=np.float64) for part in unit_products], axis=0) ** 2
+        for unit_products in products
+    ]
 
 
-def _activation(network: Restored, x: Array, target: Array, groups: Sequence[UnitGroup]) -> list[Array]:
-    """Return the variance over samples of each unit's contribution to the next layer; a bias can replace the constant part.
+def _activation(
+    network: Restored, x: Array, target: Array, groups: Sequence[UnitGroup]
+) -> list[Array]:
+    """Return the variance over samples of each unit's contribution to the next layer; a bias can
+    replace the constant part.
 
     Source: An et al., arXiv:2312.11983.
     """
@@ -97,7 +125,9 @@ def _activation(network: Restored, x: Array, target: Array, groups: Sequence[Uni
             weight = network.params[i]["weight"].astype(np.float64)
             inputs = x.reshape(-1, x.shape[-1]).var(0, dtype=np.float64)
             rows = np.tile(inputs, len(weight) // len(inputs)) * (weight**2).sum(1)
-            scores[k] = rows.reshape(-1, groups[k].size, groups[k].outgoing.after // weight.shape[1]).sum((0, 2))
+            scores[k] = rows.reshape(
+                -1, groups[k].size, groups[k].outgoing.after // weight.shape[1]
+            ).sum((0, 2))
         x = models.forward(model, network.params, caches, x, slice(i, i + 1))
     return scores
 
@@ -121,6 +151,8 @@ def with_input_hook(model: Restored, layers: Collection[str], hook: InputHook) -
 def _hooked_multiply(layer: Layer, weight: Array, hook: InputHook) -> Multiply:
     def multiply(x: Array, bias: Array | None) -> Array:
         hook(layer.name, x)
-        return multiplied(x, weight, weight.shape[0 if layer.transposed else 1], layer.transposed, bias)
+        return multiplied(
+            x, weight, weight.shape[0 if layer.transposed else 1], layer.transposed, bias
+        )
 
     return multiply

@@ -1,4 +1,7 @@
-"""The table of methods that make a model smaller. The command's options and their checks come from METHODS."""
+"""The table of methods that make a model smaller.
+
+The command's options and their checks come from METHODS.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,10 @@ from hpcai.train.options.readers import choice, fraction_or_pattern, names
 
 
 class Option(NamedTuple):
-    """An option of a method. read: parses its value or raises ValueError; the docstring of `read` describes valid values."""
+    """An option of a method.
+
+    read: parses its value or raises ValueError; the docstring of `read` describes valid values.
+    """
 
     default: Any
     read: Reader
@@ -25,7 +31,11 @@ class Option(NamedTuple):
 
 
 class Method(NamedTuple):
-    """A row of METHODS. read: parses the method's value. form: that value's metavar in --help. options: the method's options."""
+    """A row of METHODS.
+
+    read: parses the method's value. form: that value's metavar in --help. options: the method's
+    options.
+    """
 
     about: str
     shrink: Shrink
@@ -43,17 +53,27 @@ def group(value: Any) -> int:
 
 METHODS = {
     "prune": Method(
-        "set this fraction of the weights to 0, smallest first; 2:4 keeps 2 of every 4 inputs of an output",
+        "set this fraction of the weights to 0, smallest first; 2:4 keeps 2 of every 4 inputs of "
+        "an output",
         pruned,
         fraction_or_pattern,
         "FRACTION|N:M",
         {
-            "prune_ranking": Option("global", choice("global", "layer"), "rank all weights together, or those of each array"),
-            "prune_arrays": Option((), names, "arrays to prune, A,B,..., with * for any letters (all matrices but embeddings)"),
+            "prune_ranking": Option(
+                "global",
+                choice("global", "layer"),
+                "rank all weights together, or those of each array",
+            ),
+            "prune_arrays": Option(
+                (),
+                names,
+                "arrays to prune, A,B,..., with * for any letters (all matrices but embeddings)",
+            ),
         },
     ),
     "structured": Method(
-        "remove this fraction of the hidden units, channels and attention heads of each layer: a smaller dense model",
+        "remove this fraction of the hidden units, channels and attention heads of each layer: a "
+        "smaller dense model",
         structured,
         number(above=0, below=1),
         "FRACTION",
@@ -61,22 +81,38 @@ METHODS = {
             "importance": Option(
                 "magnitude",
                 choice("magnitude", "taylor", "activation"),
-                "rank units by their weights, by the change of the loss, or by their contribution to the next layer",
+                "rank units by their weights, by the change of the loss, or by their contribution "
+                "to the next layer",
             ),
-            "remove": Option("units", choice("units", "blocks"), "remove units of each layer, or whole blocks of a gpt"),
-            "structured_layers": Option((), names, "layers that lose units, A,B,..., with * for any letters (all)"),
-            "multiple_of": Option(1, integer(1, 1 << 16), "leave a multiple of this many units and heads, as tp=N needs"),
+            "remove": Option(
+                "units",
+                choice("units", "blocks"),
+                "remove units of each layer, or whole blocks of a gpt",
+            ),
+            "structured_layers": Option(
+                (), names, "layers that lose units, A,B,..., with * for any letters (all)"
+            ),
+            "multiple_of": Option(
+                1,
+                integer(1, 1 << 16),
+                "leave a multiple of this many units and heads, as tp=N needs",
+            ),
         },
     ),
     "teacher": Method(
-        "fine-tune on the probabilities of this checkpoint's model, such as the original model (distillation)",
+        "fine-tune on the probabilities of this checkpoint's model, such as the original model "
+        "(distillation)",
         distilled,
         str,
         "CHECKPOINT",
         {
             "finetune": Option(5, integer(min=1), "epochs of the training with --teacher"),
             "temperature": Option(1.0, number(above=0, max=1000), "divide all scores by this"),
-            "teacher_weight": Option(0.5, number(min=0, max=1), "the teacher's weight in the loss; the labels have the rest"),
+            "teacher_weight": Option(
+                0.5,
+                number(min=0, max=1),
+                "the teacher's weight in the loss; the labels have the rest",
+            ),
         },
     ),
     "quantize": Method(
@@ -86,9 +122,13 @@ METHODS = {
         "int8|int4",
         {
             "calibration": Option(
-                None, choice("min-max", "percentile", "mse"), "how to find the range of activations; as in training, else mse"
+                None,
+                choice("min-max", "percentile", "mse"),
+                "how to find the range of activations; as in training, else mse",
             ),
-            "group": Option(None, group, "how many int4 weights share a scale; as in training, else 64"),
+            "group": Option(
+                None, group, "how many int4 weights share a scale; as in training, else 64"
+            ),
         },
     ),
 }
@@ -99,8 +139,13 @@ OPTIONS = {name: option for method in METHODS.values() for name, option in metho
 
 
 def read(name: str, reader: Reader, value: Any) -> Any:
-    """Parse the value of --NAME, given as text or as a Python value. Raises: UsageError, which describes valid values."""
+    """Parse the value of --NAME, given as text or as a Python value.
+
+    Raises: UsageError, which describes valid values.
+    """
     try:
         return reader(value if isinstance(value, (list, tuple)) else str(value))
     except ValueError:
-        raise UsageError(f"--{name.replace('_', '-')}: expected {reader.__doc__}, got {short_repr(value)}") from None
+        raise UsageError(
+            f"--{name.replace('_', '-')}: expected {reader.__doc__}, got {short_repr(value)}"
+        ) from None

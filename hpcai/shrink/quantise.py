@@ -1,7 +1,7 @@
 """Post-training quantization of weights and activations to int8, or of weights to int4.
 
-Activations are calibrated with histograms over some training samples. Each rank counts different samples, and the summed
-histograms do not depend on the number of ranks.
+Activations are calibrated with histograms over some training samples. Each rank counts different
+samples, and the summed histograms do not depend on the number of ranks.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ CLIP_FRACTIONS = np.arange(100, 19, -1) / 100
 def quantized(model: Shrunken, form: str, setting: ShrinkContext) -> Shrunken:
     """Return the model quantized to int8, or with int4 weights (see nn.quantised). Collective.
 
-    A model that was trained with --quantize keeps the scales of its training, unless the options override them.
+    A model that was trained with --quantize keeps the scales of its training, unless the options
+    override them.
     """
     network = restored(model, setting)
     trained = model.described.trained_quantized
@@ -51,7 +52,9 @@ def quantized(model: Shrunken, form: str, setting: ShrinkContext) -> Shrunken:
         levels, arrays[f"{name}.scale"] = quantised.rounded(rows, *spec, narrows=not as_trained)
         arrays[name] = levels.reshape(model.arrays[name].shape)
     arrays |= {f"{name}.inputs": rounding for name, rounding in inputs.items()}
-    identity = model.identity | {"quantized": form, "dtype": "f32"} | ({"group": group} if group else {})
+    identity = (
+        model.identity | {"quantized": form, "dtype": "f32"} | ({"group": group} if group else {})
+    )
     note = f"{form} in {counted(len(matrices), 'matrix', 'matrices')}, {description}"
     return model._replace(arrays=arrays, identity=identity, notes=(note,))
 
@@ -59,16 +62,29 @@ def quantized(model: Shrunken, form: str, setting: ShrinkContext) -> Shrunken:
 def _inputs(
     network: Restored, matrices: dict[str, Layer], model: Shrunken, setting: ShrinkContext
 ) -> tuple[dict[str, Array], str]:
-    """Return [scale, zero] for the input of each matrix by name, and a note on their origin. Collective. Raises: UsageError."""
+    """Return [scale, zero] for the input of each matrix by name, and a note on their origin.
+
+    Collective.
+    Raises: UsageError.
+    """
     method = setting.options["calibration"]
     if model.ranges and not method:
-        roundings = {name: scale_and_zero(-below, above) for name, (below, above) in model.ranges.items()}
-        return {name: np.array(rounding, np.float32) for name, rounding in roundings.items()}, "inputs as trained"
+        roundings = {
+            name: scale_and_zero(-below, above) for name, (below, above) in model.ranges.items()
+        }
+        return {
+            name: np.array(rounding, np.float32) for name, rounding in roundings.items()
+        }, "inputs as trained"
     return _calibrated(network, matrices, method or "mse", setting), f"inputs by {method or 'mse'}"
 
 
-def _calibrated(model: Restored, matrices: dict[str, Layer], method: str, setting: ShrinkContext) -> dict[str, Array]:
-    """Return [scale, zero] for the input of each matrix by name, from training samples. Collective. Raises: UsageError."""
+def _calibrated(
+    model: Restored, matrices: dict[str, Layer], method: str, setting: ShrinkContext
+) -> dict[str, Array]:
+    """Return [scale, zero] for the input of each matrix by name, from training samples. Collective.
+
+    Raises: UsageError.
+    """
     names = {layer.name: name for name, layer in matrices.items()}
     histograms = {name: np.zeros(1 << 16, np.int64) for name in matrices}
 
@@ -81,7 +97,10 @@ def _calibrated(model: Restored, matrices: dict[str, Layer], method: str, settin
     context = model.encoding["context"]
     for x, target in samples(model, setting, max(1, BYTES // context) if context else SAMPLES):
         hooked.predictor.forward([(x, target)])
-    return {name: _rounding(name, setting.comm.allreduce(counts), method) for name, counts in histograms.items()}
+    return {
+        name: _rounding(name, setting.comm.allreduce(counts), method)
+        for name, counts in histograms.items()
+    }
 
 
 def _rounding(name: str, counts: Array, method: str) -> Array:
@@ -89,7 +108,9 @@ def _rounding(name: str, counts: Array, method: str) -> Array:
     values = (np.arange(1 << 16, dtype=np.uint32) << 16).view(np.float32)[counts > 0]
     counts = counts[counts > 0]
     if not len(values) or not np.isfinite(values).all():
-        raise NonFiniteError(f"{name} multiplies NaN or infinity on samples of --data, so it is not quantized")
+        raise NonFiniteError(
+            f"{name} multiplies NaN or infinity on samples of --data, so it is not quantized"
+        )
     order = np.argsort(values)
     values = values[order].astype(np.float64)
     counts = counts[order]
@@ -100,7 +121,8 @@ def _rounding(name: str, counts: Array, method: str) -> Array:
         high = values[np.searchsorted(upto, 1 - CUT)]
     if method == "mse":
         errors = [
-            counts @ (values - _round_trip(values, *scale_and_zero(low * fraction, high * fraction))) ** 2
+            counts
+            @ (values - _round_trip(values, *scale_and_zero(low * fraction, high * fraction))) ** 2
             for fraction in CLIP_FRACTIONS
         ]
         low, high = (bound * CLIP_FRACTIONS[np.argmin(errors)] for bound in (low, high))

@@ -1,7 +1,9 @@
-"""After units are removed, refit the next layer by least squares on the remaining units, without training.
+"""After units are removed, refit the next layer by least squares on the remaining units, without
+training.
 
-A unit's output can be predicted from the outputs of the other units. So the next layer can largely make up for the removed units:
-its new weights bring its outputs on training samples as close as possible to the former outputs.
+A unit's output can be predicted from the outputs of the other units. So the next layer can largely
+make up for the removed units: its new weights bring its outputs on training samples as close as
+possible to the former outputs.
 """
 
 from __future__ import annotations
@@ -20,13 +22,18 @@ from hpcai.shrink.shrunken import ShrinkContext, Shrunken, restored, sample_coun
 from hpcai.shrink.units import UnitGroup
 
 MAX_ROWS = 4096
-"""The largest number of input rows of a layer that are used from each batch. Images have a row for each pixel."""
+"""The largest number of input rows of a layer that are used from each batch.
+
+Images have a row for each pixel.
+"""
 
 MAX_INPUTS = 8192
 """Layers with more inputs are not refitted: their covariance would take gigabytes."""
 
 RIDGE = 0.01
-"""The penalty on changing weights, relative to the inputs' mean variance. It preserves weights that the samples do not determine.
+"""The penalty on changing weights, relative to the inputs' mean variance.
+
+It preserves weights that the samples do not determine.
 """
 
 
@@ -52,27 +59,39 @@ class InputMoments:
         return mean, self.products / self.count - np.outer(mean, mean)
 
 
-def refitted(model: Shrunken, groups: Sequence[UnitGroup], kept: Sequence[Array], setting: ShrinkContext) -> Shrunken:
-    """Return the model with its layers of up to MAX_INPUTS inputs refitted to read only the `kept` units. Collective.
+def refitted(
+    model: Shrunken, groups: Sequence[UnitGroup], kept: Sequence[Array], setting: ShrinkContext
+) -> Shrunken:
+    """Return the model with its layers of up to MAX_INPUTS inputs refitted to read only the `kept`
+    units.
 
-    kept: the indices of the remaining units of each group. The ranks divide the layers and all use the same samples, so the
-    result does not depend on the number of ranks. Raises: UsageError, DataError, NonFiniteError. Source: He et al.,
-    arXiv:1707.06168.
+    Collective.
+
+    kept: the indices of the remaining units of each group. The ranks divide the layers and all use
+    the same samples, so the result does not depend on the number of ranks.
+    Raises: UsageError, DataError, NonFiniteError.
+    Source: He et al., arXiv:1707.06168.
     """
     comm = setting.comm
     network = restored(model, setting)
     arrays = dict(model.arrays)
-    fitting = [i for i, group in enumerate(groups) if len(arrays[group.outgoing.name]) <= MAX_INPUTS]
+    fitting = [
+        i for i, group in enumerate(groups) if len(arrays[group.outgoing.name]) <= MAX_INPUTS
+    ]
     local = fitting[comm.rank :: comm.size]
 
     def work() -> None:
-        moments = _moments(network, [groups[i].reader for i in local], setting._replace(comm=threads.alone()))
+        moments = _moments(
+            network, [groups[i].reader for i in local], setting._replace(comm=threads.alone())
+        )
         for i in local:
             weight = groups[i].outgoing.name
             bias = f"{groups[i].reader}.bias"
             remaining = _rows(groups[i], kept[i], arrays[weight])
             statistics = moments[groups[i].reader].mean_and_covariance()
-            arrays[weight], arrays[bias] = refit(arrays[weight], arrays[bias], remaining, *statistics)
+            arrays[weight], arrays[bias] = refit(
+                arrays[weight], arrays[bias], remaining, *statistics
+            )
 
     with blas.one_thread():
         comm.on_all(work)
@@ -82,7 +101,9 @@ def refitted(model: Shrunken, groups: Sequence[UnitGroup], kept: Sequence[Array]
     return model._replace(arrays=arrays)
 
 
-def _moments(model: Restored, layers: Sequence[str], setting: ShrinkContext) -> dict[str, InputMoments]:
+def _moments(
+    model: Restored, layers: Sequence[str], setting: ShrinkContext
+) -> dict[str, InputMoments]:
     """Return the moments of the inputs of these layers by name. Raises: UsageError, DataError."""
     moments = {name: InputMoments() for name in layers}
     hooked = with_input_hook(model, moments, lambda name, x: moments[name].add(x))
@@ -98,14 +119,20 @@ def _rows(group: UnitGroup, kept: Array, weight: Array) -> Array:
     return np.flatnonzero(mask.reshape(-1, mask.shape[-1])[:, 0])
 
 
-def refit(weight: Array, bias: Array, remaining: Array, mean: Array, covariance: Array) -> tuple[Array, Array]:
-    """Return a layer's weight, (n, outputs), and bias, (outputs,), refitted to use only the `remaining` inputs.
+def refit(
+    weight: Array, bias: Array, remaining: Array, mean: Array, covariance: Array
+) -> tuple[Array, Array]:
+    """Return a layer's weight, (n, outputs), and bias, (outputs,), refitted to use only the
+    `remaining` inputs.
 
-    mean, covariance: of the layer's inputs. The fit minimises the mean squared change of the outputs, plus RIDGE times the
-    squared change of the weights. Weights that are 0 stay 0. Raises: NonFiniteError.
+    mean, covariance: of the layer's inputs. The fit minimises the mean squared change of the
+    outputs, plus RIDGE times the squared change of the weights. Weights that are 0 stay 0.
+    Raises: NonFiniteError.
     """
     if not np.isfinite(covariance).all():
-        raise NonFiniteError("the model computes NaN or infinity on samples of --data, so units are not removed")
+        raise NonFiniteError(
+            "the model computes NaN or infinity on samples of --data, so units are not removed"
+        )
     before = weight.astype(np.float64)
     after = np.zeros(weight.shape)
     removed = np.setdiff1d(np.arange(len(weight)), remaining)

@@ -1,4 +1,6 @@
-"""The model that shrinking methods pass on to each other, and the context and samples that they may use."""
+"""The model that shrinking methods pass on to each other, and the context and samples that they may
+use.
+"""
 
 from __future__ import annotations
 
@@ -17,15 +19,18 @@ from hpcai.inference.rows import RowSelection, open_on_all
 from hpcai.parallel import mesh as meshes
 
 SAMPLES, TOKENS = 1024, 1 << 16
-"""The number of samples on which units are ranked and layers are refitted; for text, the approximate number of tokens."""
+"""The number of samples on which units are ranked and layers are refitted; for text, the
+approximate number of tokens.
+"""
 
 
 class Shrunken(NamedTuple):
     """A model between two methods.
 
-    arrays, identity, inputs, encoding: see checkpoint.weights.Weights. path: a checkpoint with the same model. notes: lines about
-    the last method. parents: other models than the original from which it has learned. ranges: how far the input of each matrix
-    reaches below and above 0, by the matrix's name, from training with --quantize int8; else empty.
+    arrays, identity, inputs, encoding: see checkpoint.weights.Weights. path: a checkpoint with the
+    same model. notes: lines about the last method. parents: other models than the original from
+    which it has learned. ranges: how far the input of each matrix reaches below and above 0, by the
+    matrix's name, from training with --quantize int8; else empty.
     """
 
     arrays: dict[str, Array]
@@ -46,8 +51,9 @@ class Shrunken(NamedTuple):
 class ShrinkContext(NamedTuple):
     """The context of a method.
 
-    comm: all ranks. data: as training's --data; empty if there are no data. folder: of data files. options: the values of all
-    methods' options by name. scratch: a folder for temporary files, which may not exist yet.
+    comm: all ranks. data: as training's --data; empty if there are no data. folder: of data files.
+    options: the values of all methods' options by name. scratch: a folder for temporary files,
+    which may not exist yet.
     """
 
     comm: Communicator
@@ -61,7 +67,10 @@ def require_finite(arrays: Mapping[str, Array], path: str) -> None:
     """Raise NonFiniteError for a model with NaN or infinity."""
     for name, array in arrays.items():
         if not np.isfinite(array).all():
-            raise NonFiniteError(f"{path} has NaN or infinity in {name}, so it is not made smaller; take an earlier checkpoint")
+            raise NonFiniteError(
+                f"{path} has NaN or infinity in {name}, so it is not made smaller; take an "
+                "earlier checkpoint"
+            )
 
 
 def restored(model: Shrunken, setting: ShrinkContext) -> Restored:
@@ -75,29 +84,39 @@ def sample_counts(model: Restored) -> tuple[int, int]:
     return (max(1, TOKENS // context), max(1, 2048 // context)) if context else (SAMPLES, 64)
 
 
-def samples(model: Restored, setting: ShrinkContext, limit: int, batch_size: int = 64) -> Iterator[tuple[Array, Array | None]]:
-    """Yield this rank's batches of the first `limit` training samples, as pairs (x, target) that the model takes.
+def samples(
+    model: Restored, setting: ShrinkContext, limit: int, batch_size: int = 64
+) -> Iterator[tuple[Array, Array | None]]:
+    """Yield this rank's batches of the first `limit` training samples, as pairs (x, target) that
+    the model takes.
 
-    The batches do not depend on the number of ranks. Raises: UsageError without data; DataError, also if there are no training
-    rows.
+    The batches do not depend on the number of ranks.
+    Raises: UsageError without data; DataError, also if there are no training rows.
     """
     if not setting.data:
         raise UsageError("this method measures the model on samples; give --data, as in training")
-    source = open_on_all(setting.comm, setting.data, model, RowSelection("train", True, setting.folder))
+    source = open_on_all(
+        setting.comm, setting.data, model, RowSelection("train", True, setting.folder)
+    )
     number = 0
     remaining = limit
     for read in source.parts():
         part = read()
         for begin in range(0, min(part.rows, remaining), batch_size):
             if number % setting.comm.size == setting.comm.rank:
-                x, target = part.take(np.arange(begin, min(begin + batch_size, part.rows, remaining)))
+                x, target = part.take(
+                    np.arange(begin, min(begin + batch_size, part.rows, remaining))
+                )
                 yield (x.astype(model.dtype, copy=False) if x.dtype.kind == "f" else x), target
             number += 1
         remaining -= part.rows
         if remaining <= 0:
             return
     if remaining == limit:
-        raise DataError(f"{setting.data} has no training rows, from which this method learns; give the data of the training")
+        raise DataError(
+            f"{setting.data} has no training rows, from which this method learns; give the data "
+            "of the training"
+        )
 
 
 Shrink = Callable[[Shrunken, Any, ShrinkContext], Shrunken]

@@ -1,4 +1,6 @@
-"""Structured pruning: removes the least important units or blocks, which leaves a smaller and faster dense model."""
+"""Structured pruning: removes the least important units or blocks, which leaves a smaller and
+faster dense model.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +23,9 @@ from hpcai.shrink.units import UnitGroup, blocks, matching, units
 def structured(model: Shrunken, fraction: float, setting: ShrinkContext) -> Shrunken:
     """Return the model without that fraction of each layer's units, or of a gpt's blocks.
 
-    Without data, the result computes as if the removed units or blocks had the output 0. With data, the layers that read removed
-    units are refitted to give nearly their former outputs. Raises: UsageError.
+    Without data, the result computes as if the removed units or blocks had the output 0. With data,
+    the layers that read removed units are refitted to give nearly their former outputs.
+    Raises: UsageError.
     """
     groups = units(model)
     if setting.options["remove"] == "blocks":
@@ -31,8 +34,13 @@ def structured(model: Shrunken, fraction: float, setting: ShrinkContext) -> Shru
     multiple = setting.options["multiple_of"]
     _require_multiples(groups, multiple)
     scores = importance(model, groups, setting)
-    kept = [np.sort(np.argsort(-score, kind="stable")[: _remaining(len(score), fraction, multiple)]) for score in scores]
-    return without_units(refitted(model, groups, kept, setting) if setting.data else model, groups, kept)
+    kept = [
+        np.sort(np.argsort(-score, kind="stable")[: _remaining(len(score), fraction, multiple)])
+        for score in scores
+    ]
+    return without_units(
+        refitted(model, groups, kept, setting) if setting.data else model, groups, kept
+    )
 
 
 def without_units(model: Shrunken, groups: list[UnitGroup], kept: list[Array]) -> Shrunken:
@@ -40,9 +48,15 @@ def without_units(model: Shrunken, groups: list[UnitGroup], kept: list[Array]) -
     arrays = dict(model.arrays)
     for group, indices in zip(groups, kept, strict=True):
         for axis in (*group.incoming, group.outgoing):
-            arrays[axis.name] = np.ascontiguousarray(axis.view(arrays[axis.name], group.size)[:, indices])
+            arrays[axis.name] = np.ascontiguousarray(
+                axis.view(arrays[axis.name], group.size)[:, indices]
+            )
     return _rebuild(
-        model, arrays, _resized(model, {group.kind: len(indices) for group, indices in zip(groups, kept, strict=True)})
+        model,
+        arrays,
+        _resized(
+            model, {group.kind: len(indices) for group, indices in zip(groups, kept, strict=True)}
+        ),
     )
 
 
@@ -60,15 +74,21 @@ def _require_multiples(groups: list[UnitGroup], multiple: int) -> None:
     smallest = min(groups, key=lambda group: group.size)
     if smallest.size < multiple:
         raise UsageError(
-            f"--multiple-of {multiple}: {smallest.name} has {counted(smallest.size, 'unit')}, so no multiple of {multiple} "
-            f"can be left; take {smallest.size} or a divisor of it, or name larger layers by --structured-layers"
+            f"--multiple-of {multiple}: {smallest.name} has {counted(smallest.size, 'unit')}, so "
+            f"no multiple of {multiple} can be left; take {smallest.size} or a divisor of it, or "
+            "name larger layers by --structured-layers"
         )
 
 
-def _without_blocks(model: Shrunken, fraction: float, groups: list[UnitGroup], scores: list[Array]) -> Shrunken:
+def _without_blocks(
+    model: Shrunken, fraction: float, groups: list[UnitGroup], scores: list[Array]
+) -> Shrunken:
     """Return the model without the blocks whose units are the least important together."""
     if not model.described.is_language:
-        raise UsageError(f"--remove blocks is for gpts, which have blocks; {model.path} has model {model.described.name}")
+        raise UsageError(
+            f"--remove blocks is for gpts, which have blocks; {model.path} has model "
+            f"{model.described.name}"
+        )
     names = blocks(model.arrays)
     total = dict.fromkeys(names, 0.0)
     for group, score in zip(groups, scores, strict=True):
@@ -82,12 +102,17 @@ def _without_blocks(model: Shrunken, fraction: float, groups: list[UnitGroup], s
         if block in renamed or block not in names
     }
     shrunk = _rebuild(model, arrays, model.identity | {"layers": len(best)})
-    return shrunk._replace(notes=(*shrunk.notes, f"gone: {', '.join(name for name in names if name not in renamed)}"))
+    return shrunk._replace(
+        notes=(*shrunk.notes, f"gone: {', '.join(name for name in names if name not in renamed)}")
+    )
 
 
 def _resized(model: Shrunken, sizes: dict[tuple[str, int | None], int]) -> dict[str, Any]:
     """Return the options that build the model with these numbers of units."""
-    identity = {name: [*value] if isinstance(value, list) else value for name, value in model.identity.items()}
+    identity = {
+        name: [*value] if isinstance(value, list) else value
+        for name, value in model.identity.items()
+    }
     for (name, i), size in sizes.items():
         if i is None:
             identity[name] = size
@@ -105,19 +130,35 @@ def _rebuild(model: Shrunken, arrays: dict[str, Array], identity: dict[str, Any]
     """
     parameters = models.parameters(StoredModel.parse(identity, model.inputs).build())
     shapes = {name: parameter.whole or parameter.shape for name, parameter in parameters.items()}
-    if wrong := next((name for name, shape in shapes.items() if arrays[name].size != np.prod(shape)), None):
-        raise UsageError(f"all blocks of a gpt have equally many units, but {wrong} would differ; name layers as in */hidden")
-    before, after = (sum(array.size for array in named.values()) for named in (model.arrays, arrays))
+    if wrong := next(
+        (name for name, shape in shapes.items() if arrays[name].size != np.prod(shape)), None
+    ):
+        raise UsageError(
+            f"all blocks of a gpt have equally many units, but {wrong} would differ; name layers "
+            "as in */hidden"
+        )
+    before, after = (
+        sum(array.size for array in named.values()) for named in (model.arrays, arrays)
+    )
     if before == after:
-        raise UsageError("--structured would remove nothing; take a larger fraction, or a smaller --multiple-of")
-    note = f"{after:,} of {before:,} parameters are left, in smaller matrices: {_command_line(_options(identity))}"
+        raise UsageError(
+            "--structured would remove nothing; take a larger fraction, or a smaller --multiple-of"
+        )
+    note = (
+        f"{after:,} of {before:,} parameters are left, in smaller matrices: "
+        f"{_command_line(_options(identity))}"
+    )
     arrays = {name: arrays[name].reshape(shape) for name, shape in shapes.items()}
     return model._replace(arrays=arrays, identity=identity, notes=(note,))
 
 
 def sizes_of(identity: dict[str, Any]) -> dict[str, Any]:
     """Return the values of the options that set the model's numbers of units and blocks."""
-    return {name: identity[name] for name in table.MODELS[identity["model"]].sizes if identity.get(name) is not None}
+    return {
+        name: identity[name]
+        for name in table.MODELS[identity["model"]].sizes
+        if identity.get(name) is not None
+    }
 
 
 def _options(identity: dict[str, Any]) -> dict[str, Any]:
@@ -128,11 +169,18 @@ def _options(identity: dict[str, Any]) -> dict[str, Any]:
         return sizes
     return (
         {"model": name}
-        | {option: identity[option] for option in ("width", "context") if option in table.MODELS[name].options}
+        | {
+            option: identity[option]
+            for option in ("width", "context")
+            if option in table.MODELS[name].options
+        }
         | sizes
     )
 
 
 def _command_line(sizes: dict[str, Any]) -> str:
-    texts = {name: ",".join(map(str, value)) if isinstance(value, list) else value for name, value in sizes.items()}
+    texts = {
+        name: ",".join(map(str, value)) if isinstance(value, list) else value
+        for name, value in sizes.items()
+    }
     return " ".join(f"--{name.replace('_', '-')} {text}" for name, text in texts.items())

@@ -19,7 +19,10 @@ def main(words: Sequence[str]) -> int:
     parser.add_argument(
         "--nodes",
         type=arguments.integer_argument(1, 10**6),
-        help="outside Slurm and PBS: the number of nodes. After -- follows a command that starts one process on each",
+        help=(
+            "outside Slurm and PBS: the number of nodes. After -- follows a command that starts "
+            "one process on each"
+        ),
     )
     dashes = words.index("--") if "--" in words else len(words)
     command = words[dashes + 1 :]
@@ -27,9 +30,13 @@ def main(words: Sequence[str]) -> int:
         options = parser.parse_args(words[:dashes])
         if bool(options.nodes) != bool(command):
             raise UsageError("expected both --nodes and a command after --, or neither")
-        print(job.stage(options.folder, job.NodeLauncher(command, options.nodes) if command else None))
+        print(
+            job.stage(options.folder, job.NodeLauncher(command, options.nodes) if command else None)
+        )
     except HpcaiError as error:
-        print(f"hpcai.stage: error: the environment is not staged: {one_line(error)}", file=sys.stderr)
+        print(
+            f"hpcai.stage: error: the environment is not staged: {one_line(error)}", file=sys.stderr
+        )
         return error.exit_code
     return 0
 

@@ -28,12 +28,16 @@ WRITE_BYTES = 4 << 20
 
 
 def find_or_pack(installation: Installation, listed: list[StagedFile]) -> Path:
-    """Return the archive of these entries. Raises: OSError; DataError if the environment changes while it is packed."""
+    """Return the archive of these entries.
+
+    Raises: OSError; DataError if the environment changes while it is packed.
+    """
     key = contents.fingerprint(listed)
     folder = files.cache_folder().absolute() / "environments"
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     path = folder / f"{key}.tar"
-    with node_disk.locked(folder / "lock", PACK_WAIT_S):  # without a lock, two jobs only do the same work
+    # without a lock, two jobs only do the same work
+    with node_disk.locked(folder / "lock", PACK_WAIT_S):
         if path.exists():
             os.utime(path)
             return path
@@ -53,8 +57,15 @@ def _remove_old(folder: Path) -> None:
 
 
 def _pack(listed: list[StagedFile], path: Path) -> None:
-    sizes = {entry.name: entry.size if entry.source or entry.text else None for entry in listed if not entry.is_bytecode}
-    with open(path, "wb", buffering=WRITE_BYTES) as file, tarfile.open(fileobj=file, mode="w") as archive:
+    sizes = {
+        entry.name: entry.size if entry.source or entry.text else None
+        for entry in listed
+        if not entry.is_bytecode
+    }
+    with (
+        open(path, "wb", buffering=WRITE_BYTES) as file,
+        tarfile.open(fileobj=file, mode="w") as archive,
+    ):
         for entry in (*listed, StagedFile(SIZES, text=json.dumps(sizes))):
             _add(archive, entry)
 
@@ -68,7 +79,8 @@ def _add(archive: tarfile.TarFile, entry: StagedFile) -> None:
             status = os.fstat(file.fileno())
             member.size = status.st_size
             member.mode = 0o600 | status.st_mode & 0o100
-            member.mtime = int(status.st_mtime)  # bytecode is valid only beside a source of the same time
+            # bytecode is valid only beside a source of the same time
+            member.mtime = int(status.st_mtime)
             archive.addfile(member, file)
     elif entry.text:
         member.size = len(entry.text)

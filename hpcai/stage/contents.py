@@ -1,7 +1,8 @@
-"""What is staged: the environment (env/), the standard library (python/), and hpcai if it lies elsewhere (checkout/).
+"""What is staged: the environment (env/), the standard library (python/), and hpcai if it lies
+elsewhere (checkout/).
 
-Each part keeps its inner layout, since libraries find each other by relative paths. What ranks do not need at their start becomes
-a link to the original.
+Each part keeps its inner layout, since libraries find each other by relative paths. What ranks do
+not need at their start becomes a link to the original.
 """
 
 from __future__ import annotations
@@ -53,17 +54,28 @@ class Installation(NamedTuple):
 
 
 def this_installation() -> Installation:
-    """Return the folders of the running Python. Raises: UsageError if it is not one that can be staged."""
+    """Return the folders of the running Python.
+
+    Raises: UsageError if it is not one that can be staged.
+    """
     if any(name in os.environ for name in CONTAINER_VARIABLES):
-        raise UsageError("expected a Python outside a container, since an image is one file already; unset HPCAI_STAGE")
+        raise UsageError(
+            "expected a Python outside a container, since an image is one file already; unset "
+            "HPCAI_STAGE"
+        )
     if STAGED_MODULE in sys.modules:
         raise UsageError(f"expected the original environment, got its staged copy {sys.prefix}")
     prefix = Path(sys.prefix)
     if not ((prefix / "pyvenv.cfg").exists() or (prefix / "conda-meta").exists()):
-        raise UsageError(f"expected a virtual environment or one of conda, got {prefix}; make one with python -m venv")
+        raise UsageError(
+            f"expected a virtual environment or one of conda, got {prefix}; make one with python "
+            "-m venv"
+        )
     site_packages = Path(sysconfig.get_path("purelib"))
     if not site_packages.resolve().is_relative_to(prefix.resolve()):
-        raise UsageError(f"expected the packages within {prefix}, got a link to {site_packages.resolve()}")
+        raise UsageError(
+            f"expected the packages within {prefix}, got a link to {site_packages.resolve()}"
+        )
     return Installation(
         prefix=prefix,
         site_packages=site_packages,
@@ -96,13 +108,20 @@ def entries(installation: Installation) -> list[StagedFile]:
 
     site_packages = f"env/{installation.site_packages.relative_to(prefix)}"
     first_line = f"import {STAGED_MODULE}; {STAGED_MODULE}.activate({moved!a}, {checkout!a})\n"
-    found += _tree(Path(__file__).with_name("startup.py"), f"{site_packages}/{STAGED_MODULE}.py", top=prefix)
-    found.append(StagedFile(f"{site_packages}/00-hpcai-staged.pth", text=first_line, size=len(first_line)))
+    found += _tree(
+        Path(__file__).with_name("startup.py"), f"{site_packages}/{STAGED_MODULE}.py", top=prefix
+    )
+    found.append(
+        StagedFile(f"{site_packages}/00-hpcai-staged.pth", text=first_line, size=len(first_line))
+    )
     return found
 
 
 def fingerprint(listed: list[StagedFile]) -> str:
-    """Return a name for this state of an environment. It changes when a file is added, removed or written to."""
+    """Return a name for this state of an environment.
+
+    It changes when a file is added, removed or written to.
+    """
     stable = [entry for entry in listed if not entry.is_bytecode]
     return hashlib.sha256(ascii(stable).encode()).hexdigest()[:20]
 
@@ -113,7 +132,8 @@ def disk_bytes(listed: list[StagedFile]) -> int:
 
 
 def _standard_library(stdlib: Path, name: str) -> Iterator[StagedFile]:
-    for neighbor in sorted(stdlib.parent.iterdir()):  # conda's modules load libssl and others from there
+    # conda's modules load libssl and others from there
+    for neighbor in sorted(stdlib.parent.iterdir()):
         if neighbor != stdlib:
             yield StagedFile(f"{os.path.dirname(name)}/{neighbor.name}", link=str(neighbor))
     for path in sorted(stdlib.iterdir()):
@@ -133,14 +153,19 @@ def _checkout(package: Path, name: str) -> Iterator[StagedFile]:
 
 
 def _tree(path: Path, name: str, top: Path) -> Iterator[StagedFile]:
-    """Yield a file, or a folder with all that is in it. A link stays within the copy if its target is below `top`."""
+    """Yield a file, or a folder with all that is in it.
+
+    A link stays within the copy if its target is below `top`.
+    """
     status = path.lstat()
     if stat.S_ISLNK(status.st_mode) and path.suffix in (".py", ".pyc") and path.exists():
         status = path.stat()  # a view of Spack has a link for each file
     if stat.S_ISLNK(status.st_mode):
         target = os.path.normpath(path.parent / os.readlink(path))
         is_inside = Path(target).is_relative_to(top)
-        yield StagedFile(name, link=os.path.relpath(target, path.parent) if is_inside else os.path.realpath(path))
+        yield StagedFile(
+            name, link=os.path.relpath(target, path.parent) if is_inside else os.path.realpath(path)
+        )
     elif stat.S_ISREG(status.st_mode):
         yield StagedFile(name, source=str(path), size=status.st_size, changed_ns=status.st_ctime_ns)
     elif stat.S_ISDIR(status.st_mode):

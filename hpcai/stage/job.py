@@ -16,7 +16,13 @@ from hpcai.errors import HpcaiError, LaunchError, UsageError
 from hpcai.stage import archive, contents, node
 from hpcai.stage.node import NodeAnswer, NodeRequest
 
-SLURM_GPU_VARIABLES = ("SLURM_GPU", "SLURM_TRES_", "SLURM_CPUS_PER_GPU", "SLURM_MEM_PER_GPU", "SLURM_NTASKS_PER_GPU")
+SLURM_GPU_VARIABLES = (
+    "SLURM_GPU",
+    "SLURM_TRES_",
+    "SLURM_CPUS_PER_GPU",
+    "SLURM_MEM_PER_GPU",
+    "SLURM_NTASKS_PER_GPU",
+)
 """How the variables begin by which a step would ask for the job's GPUs."""
 
 
@@ -31,9 +37,21 @@ class NodeLauncher(NamedTuple):
 def detect_launcher(environment: Mapping[str, str] = os.environ) -> NodeLauncher:
     """Return the launcher of a job of Slurm or PBS; outside a job, one that runs on this machine."""
     if "FLUX_URI" in environment:
-        raise UsageError("expected a job of Slurm or PBS, got one of Flux; add --nodes N -- flux exec -r all")
+        raise UsageError(
+            "expected a job of Slurm or PBS, got one of Flux; add --nodes N -- flux exec -r all"
+        )
     if count := environment.get("SLURM_JOB_NUM_NODES"):
-        srun = ["srun", "--overlap", "--mpi=none", "--gres=none", "-N", count, "-n", count, "--ntasks-per-node=1"]
+        srun = [
+            "srun",
+            "--overlap",
+            "--mpi=none",
+            "--gres=none",
+            "-N",
+            count,
+            "-n",
+            count,
+            "--ntasks-per-node=1",
+        ]
         return NodeLauncher(srun, int(count), has_sbcast=True)
     if node_file := environment.get("PBS_NODEFILE"):
         nodes = len(set(Path(node_file).read_text().split()))
@@ -41,18 +59,23 @@ def detect_launcher(environment: Mapping[str, str] = os.environ) -> NodeLauncher
             version = _run(["mpiexec", "--version"]).stdout
             is_open_mpi = "Open MPI" in version or "OpenRTE" in version
             placement = ["--map-by", "ppr:1:node"] if is_open_mpi else ["-ppn", "1"]
-            # PALS copies the program to the nodes. A copy of Python would be outside its environment; one of env does no harm.
+            # PALS copies the program to the nodes. A copy of Python would be outside its
+            # environment; one of env does no harm.
             return NodeLauncher(["mpiexec", "-n", str(nodes), *placement, "env"], nodes)
     return NodeLauncher()
 
 
 def stage(disk: Path, launcher: NodeLauncher | None = None) -> str:
-    """Copy this Python's environment to a folder on each node's own disk, and return the path of the copy's Python.
+    """Copy this Python's environment to a folder on each node's own disk, and return the path of
+    the copy's Python.
 
-    Nodes that have the copy from an earlier job keep it. Raises: HpcaiError if any node lacks it in the end.
+    Nodes that have the copy from an earlier job keep it.
+    Raises: HpcaiError if any node lacks it in the end.
     """
     if not disk.is_absolute():
-        raise UsageError(f"expected an absolute path on the nodes' own disks, such as /tmp, got {str(disk)!r}")
+        raise UsageError(
+            f"expected an absolute path on the nodes' own disks, such as /tmp, got {str(disk)!r}"
+        )
     try:
         return _stage(disk, contents.this_installation(), launcher or detect_launcher())
     except (OSError, subprocess.TimeoutExpired) as error:
@@ -68,7 +91,8 @@ def _stage(disk: Path, installation: contents.Installation, launcher: NodeLaunch
         request = request._replace(archive=str(archive.find_or_pack(installation, listed)))
         if launcher.has_sbcast:
             request = request._replace(broadcast=str(folder / f"{os.urandom(8).hex()}.tar"))
-            with contextlib.suppress(FileNotFoundError):  # a node that sbcast does not reach reads the archive itself
+            # a node that sbcast does not reach reads the archive itself
+            with contextlib.suppress(FileNotFoundError):
                 _run(["sbcast", request.archive, request.broadcast])
         _ask_nodes(launcher, request)
     return str(folder / request.key / contents.PYTHON)
@@ -91,7 +115,17 @@ def _ask_nodes(launcher: NodeLauncher, request: NodeRequest) -> list[NodeAnswer]
 
 
 def _run(command: Sequence[str]) -> subprocess.CompletedProcess[str]:
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(SLURM_GPU_VARIABLES)}
+    environment = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith(SLURM_GPU_VARIABLES)
+    }
     return subprocess.run(
-        command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", timeout=node.WAIT_S
+        command,
+        env=environment,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        errors="replace",
+        timeout=node.WAIT_S,
     )

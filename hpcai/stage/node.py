@@ -1,7 +1,8 @@
-"""The work of one node: `python -m hpcai.stage.node REQUEST` checks or unpacks the copy, and prints an answer.
+"""The work of one node: `python -m hpcai.stage.node REQUEST` checks or unpacks the copy, and prints
+an answer.
 
-A copy has its fingerprint as its name, and gets that name only when it is complete. So jobs that share a node share a copy, and a
-changed environment never alters the copy of a running job.
+A copy has its fingerprint as its name, and gets that name only when it is complete. So jobs that
+share a node share a copy, and a changed environment never alters the copy of a running job.
 """
 
 from __future__ import annotations
@@ -28,11 +29,16 @@ WAIT_S = 1800.0
 """The time limit of each part of staging."""
 
 GRACE_S = 3600
-"""A copy that no process uses is kept for this long after its last staging: the job's ranks may not have started yet."""
+"""A copy that no process uses is kept for this long after its last staging: the job's ranks may not
+have started yet.
+"""
 
 
 class NodeRequest(NamedTuple):
-    """What a job asks of each node. Without `archive` the node only looks for the copy, and makes room for it."""
+    """What a job asks of each node.
+
+    Without `archive` the node only looks for the copy, and makes room for it.
+    """
 
     disk: str
     key: str
@@ -87,7 +93,9 @@ def _prepare_folder(disk: Path) -> Path:
         raise OSError(f"expected a disk of the node, but {disk} is on a shared file system")
     node_disk.private_folder(disk)
     if os.statvfs(disk).f_flag & os.ST_NOEXEC:
-        raise OSError(f"expected a disk from which libraries can be loaded, but {disk} is mounted noexec")
+        raise OSError(
+            f"expected a disk from which libraries can be loaded, but {disk} is mounted noexec"
+        )
     folder = copies_folder(disk)
     folder.mkdir(exist_ok=True)
     return folder
@@ -106,13 +114,19 @@ def _is_complete(copy: Path) -> bool:
 
 
 def _remove_unused(folder: Path) -> None:
-    """Remove copies that no job needs, and what killed jobs have left. The caller holds the folder's lock."""
+    """Remove copies that no job needs, and what killed jobs have left.
+
+    The caller holds the folder's lock.
+    """
     for path in folder.iterdir():
-        with contextlib.suppress(FileNotFoundError):  # another job removes its broadcast archive without the lock
+        # another job removes its broadcast archive without the lock
+        with contextlib.suppress(FileNotFoundError):
             is_old = time.time() - path.stat().st_mtime > GRACE_S
             if path.suffix == ".tar" and is_old:
                 path.unlink()
-            elif path.is_dir() and (path.suffix == ".unfinished" or (is_old and not _is_in_use(path))):
+            elif path.is_dir() and (
+                path.suffix == ".unfinished" or (is_old and not _is_in_use(path))
+            ):
                 shutil.rmtree(path)
 
 
@@ -129,22 +143,33 @@ def _is_in_use(copy: Path) -> bool:
 
 
 def _sources(request: NodeRequest, folder: Path) -> list[str]:
-    """Return the archives to try, the nearest first. Raises: OSError if the disk has no room for the copy."""
+    """Return the archives to try, the nearest first.
+
+    Raises: OSError if the disk has no room for the copy.
+    """
     if request.broadcast and shutil.disk_usage(folder).free < request.disk_bytes:
         Path(request.broadcast).unlink(missing_ok=True)
     free = shutil.disk_usage(folder).free
     if free < request.disk_bytes:
-        raise OSError(f"expected {request.disk_bytes >> 20:,} MiB free in {request.disk}, got {free >> 20:,} MiB")
+        raise OSError(
+            f"expected {request.disk_bytes >> 20:,} MiB free in {request.disk}, got "
+            f"{free >> 20:,} MiB"
+        )
     return [source for source in (request.broadcast, request.archive) if source]
 
 
 def _unpack(sources: list[str], copy: Path) -> None:
-    """Make the copy from the first archive that gives all its files. Raises: OSError, and leaves nothing behind."""
+    """Make the copy from the first archive that gives all its files.
+
+    Raises: OSError, and leaves nothing behind.
+    """
     unfinished = copy.with_suffix(".unfinished")
     for source in sources:
         unfinished.mkdir()
         try:
-            tar = subprocess.run(["tar", "-xf", source, "--no-same-owner", "-C", unfinished], capture_output=True)
+            tar = subprocess.run(
+                ["tar", "-xf", source, "--no-same-owner", "-C", unfinished], capture_output=True
+            )
             if tar.returncode == 0 and _is_complete(unfinished):
                 shutil.rmtree(copy, ignore_errors=True)
                 unfinished.rename(copy)
@@ -152,7 +177,9 @@ def _unpack(sources: list[str], copy: Path) -> None:
         finally:
             shutil.rmtree(unfinished, ignore_errors=True)
     reason = tar.stderr.decode(errors="replace").partition("\n")[0] or "files are missing"
-    raise OSError(f"{source} could not be unpacked ({reason}); if that archive is damaged, remove it")
+    raise OSError(
+        f"{source} could not be unpacked ({reason}); if that archive is damaged, remove it"
+    )
 
 
 if __name__ == "__main__":

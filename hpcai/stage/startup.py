@@ -1,6 +1,7 @@
 """The first module that Python imports in a staged environment, under the name _hpcai_staged.
 
-What it imports before sys.path is changed still comes from the shared file system, so only built-in modules are at its top.
+What it imports before sys.path is changed still comes from the shared file system, so only built-in
+modules are at its top.
 """
 
 import os
@@ -10,7 +11,9 @@ ROOT = os.path.dirname(sys.prefix)
 
 
 class StagedCheckout:
-    """Finds the copy of a checkout's hpcai, even if the current folder or PYTHONPATH leads to the checkout itself."""
+    """Finds the copy of a checkout's hpcai, even if the current folder or PYTHONPATH leads to the
+    checkout itself.
+    """
 
     def __init__(self, folder: str):
         self.folder = folder
@@ -28,9 +31,12 @@ def activate(moved: dict[str, str], checkout: str | None) -> None:
     """Import from the copy, and keep it from being removed while this process lives.
 
     moved: entries of sys.path, each with the name of its copy.
-    checkout: the name of the folder with the copy of hpcai, if hpcai is not installed in the environment.
+    checkout: the name of the folder with the copy of hpcai, if hpcai is not installed in the
+    environment.
     """
-    sys.path[:] = [os.path.join(ROOT, moved[entry]) if entry in moved else entry for entry in sys.path]
+    sys.path[:] = [
+        os.path.join(ROOT, moved[entry]) if entry in moved else entry for entry in sys.path
+    ]
     if checkout:
         sys.meta_path.insert(0, StagedCheckout(os.path.join(ROOT, checkout)))  # type: ignore[arg-type]
 

@@ -1,5 +1,8 @@
-"""Strategies: how replicas of one model agree. A strategy can wrap another; strategy.py has the protocol.
+"""Strategies: how replicas of one model agree.
 
-A new strategy is a file here and a row in named.py, where `remark` and `extra_arrays` describe it too. A strategy that makes its
-own steps implements `Strategy.run`, as decentralised/push_sum.py does.
+A strategy can wrap another; strategy.py has the protocol.
+
+A new strategy is a file here and a row in named.py, where `remark` and `extra_arrays` describe it
+too. A strategy that makes its own steps implements `Strategy.run`, as decentralised/push_sum.py
+does.
 """

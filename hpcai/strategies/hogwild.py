@@ -1,7 +1,8 @@
 """Hogwild!: the ranks of a node change the same parameters at once, without locks.
 
-It is for models of sparse samples, whose steps touch few parameters. Ranks make an SGD step for each sample of a batch. A rank
-claims a chunk of samples at a time, so that a fast rank makes more steps than a slow one.
+It is for models of sparse samples, whose steps touch few parameters. Ranks make an SGD step for
+each sample of a batch. A rank claims a chunk of samples at a time, so that a fast rank makes more
+steps than a slow one.
 Source: Recht et al., arXiv:1106.5730.
 """
 
@@ -29,43 +30,62 @@ from hpcai.strategies.strategy import Setup, State, Strategy, Trainer, Wrapped, 
 from hpcai.strategies.sync_points import LocalSums, run_to_sync_point
 
 MIN_CHUNK, MAX_CHUNK, MAX_CLAIMED, CHUNKS_PER_RANK = 64, 2048, 16384, 32
-"""The least and the most samples that a rank claims at a time; the most that all ranks claim together; and about how many chunks
-each rank claims between two sync points.
+"""The least and the most samples that a rank claims at a time; the most that all ranks claim
+together; and about how many chunks each rank claims between two sync points.
 """
 
 
 def shared_arrays(comm: Communicator, shape: tuple[int, ...], dtype: Any) -> list[Array]:
-    """Return one array for each rank, which all ranks can write. Collective. Raises: UsageError if ranks share no memory."""
+    """Return one array for each rank, which all ranks can write. Collective.
+
+    Raises: UsageError if ranks share no memory.
+    """
     return _parts(comm, comm.symmetric_empty(shape, dtype))
 
 
 def _parts(comm: Communicator, own: Array) -> list[Array]:
-    """Return all ranks' parts of a symmetric array. Raises: UsageError, on all ranks, if it is not in shared memory."""
+    """Return all ranks' parts of a symmetric array.
+
+    Raises: UsageError, on all ranks, if it is not in shared memory.
+    """
     parts = [own] if comm.size == 1 else comm.parts(own)
     if parts is None:
         raise UsageError(
-            f"--strategy hogwild {_why_unshared(comm, own.nbytes)}, or take ps:async, in which ranks of several nodes exchange "
-            "the parameters that their samples change"
+            f"--strategy hogwild {_why_unshared(comm, own.nbytes)}, or take ps:async, in which "
+            "ranks of several nodes exchange the parameters that their samples change"
         )
     return parts
 
 
 def _why_unshared(comm: Communicator, nbytes: int) -> str:
     if comm.shares_memory:
-        return f"needs {nbytes / 1e6:,.1f} MB more of shared memory for each rank, which has run out: start fewer ranks"
+        return (
+            f"needs {nbytes / 1e6:,.1f} MB more of shared memory for each rank, which has run out: "
+            "start fewer ranks"
+        )
     if not native.is_native():
-        return "is for ranks that share memory, which needs the C++ kernels: install hpcai where there is a C++17 compiler"
+        return (
+            "is for ranks that share memory, which needs the C++ kernels: install hpcai where "
+            "there is a C++17 compiler"
+        )
     return "is for ranks that share memory: start them on one node"
 
 
 class EpochOrders:
-    """The orders of rows in this epoch and the next. One rank draws an order for all, which takes as long as many steps."""
+    """The orders of rows in this epoch and the next.
+
+    One rank draws an order for all, which takes as long as many steps.
+    """
 
     def __init__(self, comm: Communicator, samples: int, draw: Callable[[int], Array]):
         """Collective. draw(epoch): returns an order, (samples,) i64."""
         self.comm = comm
         self._draw = draw
-        self.drawn = [order for part in shared_arrays(comm, (2 if comm.size == 1 else 1, samples), np.int64) for order in part]
+        self.drawn = [
+            order
+            for part in shared_arrays(comm, (2 if comm.size == 1 else 1, samples), np.int64)
+            for order in part
+        ]
         self.known = [-1] * len(self.drawn)
 
     def of(self, epoch: int) -> Array:
@@ -76,8 +96,9 @@ class EpochOrders:
         return self.drawn[epoch % len(self.drawn)]
 
     def draw(self, epoch: int) -> None:
-        """Draw the order of an epoch, if it is this rank's turn. All ranks call this, and see the order after the next
-        collective.
+        """Draw the order of an epoch, if it is this rank's turn.
+
+        All ranks call this, and see the order after the next collective.
         """
         self.known[epoch % len(self.known)] = epoch
         if self.comm.rank == epoch % self.comm.size:
@@ -88,8 +109,9 @@ class EpochOrders:
 class Hogwild(Wrapped):
     """The state of `hogwild`. All ranks use the first rank's parameters.
 
-    shared: (PLACES, columns), holds the parameters of frequent features while ranks make steps; taken: (1,) i64, the number of
-    samples that ranks have claimed. For both see ops/reference/sparse.py.
+    shared: (PLACES, columns), holds the parameters of frequent features while ranks make steps;
+    taken: (1,) i64, the number of samples that ranks have claimed. For both see
+    ops/reference/sparse.py.
     """
 
     shared: Array
@@ -103,8 +125,14 @@ class Hogwild(Wrapped):
         return self.orders
 
     def copy_to_shared(self, features: Array) -> None:
-        """Copy the bias and the parameters of these features to `shared`. features: (PLACES,), -1 for an unused slot."""
-        (params,), slots = (layer for layer in self.buffers.weights if layer), np.flatnonzero(features >= 0)
+        """Copy the bias and the parameters of these features to `shared`.
+
+        features: (PLACES,), -1 for an unused slot.
+        """
+        (params,), slots = (
+            (layer for layer in self.buffers.weights if layer),
+            np.flatnonzero(features >= 0),
+        )
         self.shared[:] = 0
         self.shared[0, 0] = params["bias"][0]
         self.shared[slots, 0] = params["weight"][features[slots]]
@@ -113,7 +141,10 @@ class Hogwild(Wrapped):
 
     def copy_from_shared(self, features: Array) -> None:
         """Copy the bias and the parameters of these features from `shared` back into the model."""
-        (params,), slots = (layer for layer in self.buffers.weights if layer), np.flatnonzero(features >= 0)
+        (params,), slots = (
+            (layer for layer in self.buffers.weights if layer),
+            np.flatnonzero(features >= 0),
+        )
         params["bias"][0] = self.shared[0, 0]
         params["weight"][features[slots]] = self.shared[slots, 0]
         if "factors" in params:
@@ -121,7 +152,10 @@ class Hogwild(Wrapped):
 
 
 def hogwild() -> Strategy:
-    """Return a strategy with a single copy of the parameters. Its `init` raises UsageError if ranks share no memory."""
+    """Return a strategy with a single copy of the parameters.
+
+    Its `init` raises UsageError if ranks share no memory.
+    """
 
     def init(inner: State, setup: Setup) -> Hogwild:
         comm = setup.mesh.dp
@@ -131,11 +165,16 @@ def hogwild() -> Strategy:
             buffers.weights = models.per_layer(setup.model, buffers.params)
         (params,) = (layer for layer in buffers.weights if layer)
         columns = 1 + (params["factors"].shape[1] if "factors" in params else 0)
-        return Hogwild(inner, shared_arrays(comm, (SLOTS, columns), setup.dtype)[0], shared_arrays(comm, (1,), np.int64)[0])
+        return Hogwild(
+            inner,
+            shared_arrays(comm, (SLOTS, columns), setup.dtype)[0],
+            shared_arrays(comm, (1,), np.int64)[0],
+        )
 
     def restored(state: Hogwild) -> None:
         inner.restored(state.inner)
-        _barrier(state)  # else a rank would write initial values over parameters that others have trained
+        # else a rank would write initial values over parameters that others have trained
+        _barrier(state)
 
     @contextlib.contextmanager
     def agreed(state: Hogwild) -> Iterator[None]:
@@ -144,7 +183,10 @@ def hogwild() -> Strategy:
 
     inner = sharded(0)
     return wrapping(inner, init)._replace(
-        restored=restored, agreed=agreed, role=lambda state: inner.role(state.inner)._replace(lockstep=False), run=_run
+        restored=restored,
+        agreed=agreed,
+        role=lambda state: inner.role(state.inner)._replace(lockstep=False),
+        run=_run,
     )
 
 
@@ -156,27 +198,47 @@ def _run(state: Hogwild, trainer: Trainer) -> bool:
     batch = trainer.batch_size
     per_epoch = sharding.steps_per_epoch(trainer.dataset.train_samples, batch)
     epoch, first = divmod(steps.start, per_epoch)
-    orders = state.orders_of(len(samples), lambda epoch: samples.index[sharding.order(len(samples), trainer.seed, epoch)])
+    orders = state.orders_of(
+        len(samples), lambda epoch: samples.index[sharding.order(len(samples), trainer.seed, epoch)]
+    )
     rows = orders.of(epoch)[first * batch : (first + len(steps)) * batch]
     ends = np.minimum(batch * np.arange(1, len(steps) + 1), len(rows))
-    draw_next = partial(orders.draw, epoch + 1) if first == 0 and steps.start + per_epoch < trainer.total_steps else None
+    draw_next = (
+        partial(orders.draw, epoch + 1)
+        if first == 0 and steps.start + per_epoch < trainer.total_steps
+        else None
+    )
 
     def work() -> LocalSums:
-        losses = learn(state, samples, rows, ends, np.array([trainer.learning_rate(step) for step in steps]), draw_next)
-        return LocalSums(np.stack([losses, np.zeros(len(steps))], 1))  # there is no gradient of a batch, so its norm is 0
+        losses = learn(
+            state,
+            samples,
+            rows,
+            ends,
+            np.array([trainer.learning_rate(step) for step in steps]),
+            draw_next,
+        )
+        # there is no gradient of a batch, so its norm is 0
+        return LocalSums(np.stack([losses, np.zeros(len(steps))], 1))
 
     run_to_sync_point(trainer, steps, work, trainer.mesh.dp.size)
     return True
 
 
 def learn(
-    state: Hogwild, samples: SparseRows, rows: Array, ends: Array, rates: Array, side_job: Callable[[], None] | None = None
+    state: Hogwild,
+    samples: SparseRows,
+    rows: Array,
+    ends: Array,
+    rates: Array,
+    side_job: Callable[[], None] | None = None,
 ) -> Array:
     """Make a step for each of these samples, on the rank that claims the sample first. Collective.
 
-    rows: the samples' rows in the matrix. rates: (parts,) f64, the learning rates of the samples up to each of `ends`.
-    side_job(): work for one rank, while the other ranks make steps. Returns: (parts,), the sums of the losses of this rank's
-    samples. The parameters are complete after the next collective.
+    rows: the samples' rows in the matrix. rates: (parts,) f64, the learning rates of the samples up
+    to each of `ends`. side_job(): work for one rank, while the other ranks make steps.
+    Returns: (parts,), the sums of the losses of this rank's samples. The parameters are complete
+        after the next collective.
     """
     comm = state.inner.setup.mesh.dp
     (params,) = (layer for layer in state.buffers.weights if layer)
@@ -191,8 +253,21 @@ def learn(
     losses = np.zeros(len(ends))
     tables = (params["weight"], state.shared, frequent.curvature.astype(state.shared.dtype))
     work = rows, ends, rates, losses, state.taken
-    chunk = max(MIN_CHUNK, min(MAX_CHUNK, MAX_CLAIMED // comm.size, len(rows) // (CHUNKS_PER_RANK * comm.size)))
-    ops.sparse_steps_into(*tables, cells, starts, frequent.heads, labels, *work, comm.size, chunk, params.get("factors"))
+    chunk = max(
+        MIN_CHUNK,
+        min(MAX_CHUNK, MAX_CLAIMED // comm.size, len(rows) // (CHUNKS_PER_RANK * comm.size)),
+    )
+    ops.sparse_steps_into(
+        *tables,
+        cells,
+        starts,
+        frequent.heads,
+        labels,
+        *work,
+        comm.size,
+        chunk,
+        params.get("factors"),
+    )
     comm.barrier()
     if comm.rank == 0:
         state.copy_from_shared(frequent.features)

@@ -1,6 +1,7 @@
 """Strategies by the names that --strategy accepts; STRATEGIES is their table.
 
-A strategy's modules are imported when it is chosen, since each module costs every rank's start some file calls.
+A strategy's modules are imported when it is chosen, since each module costs every rank's start some
+file calls.
 """
 
 from __future__ import annotations
@@ -29,8 +30,8 @@ Reducers = Callable[[Layout, Sequence[slice]], list[BucketReducer]]
 
 
 class MessageCompression(NamedTuple):
-    """How messages between two ranks are compressed: the options --compress, --seed, --compress-smallest, and whether residuals
-    are kept.
+    """How messages between two ranks are compressed: the options --compress, --seed,
+    --compress-smallest, and whether residuals are kept.
     """
 
     compress: str
@@ -42,8 +43,9 @@ class MessageCompression(NamedTuple):
 class StrategyInputs(NamedTuple):
     """The inputs of every row of STRATEGIES.
 
-    inner: the strategy within one replica; layout: the model's; warmup: the steps before replicas diverge; mirrored: whether
-    ranks mirror each other's shards; elastic: whether the run continues without ranks that fail.
+    inner: the strategy within one replica; layout: the model's; warmup: the steps before replicas
+    diverge; mirrored: whether ranks mirror each other's shards; elastic: whether the run continues
+    without ranks that fail.
     """
 
     inner: Strategy
@@ -55,34 +57,55 @@ class StrategyInputs(NamedTuple):
     elastic: bool = False
 
     def replicas(self, background: bool = False) -> Strategy:
-        """Return `inner` in replicas that diverge. background: whether a thread exchanges data while a replica computes."""
+        """Return `inner` in replicas that diverge.
+
+        background: whether a thread exchanges data while a replica computes.
+        """
         from hpcai.strategies.decentralised.replicas import diverging
 
         return diverging(self.inner, self.warmup, background, self.elastic)
 
 
 def _by_rounds(
-    inputs: StrategyInputs, argument: str, optimizer: Optimizer, lr: float, count: int, delay: int, alpha: float
+    inputs: StrategyInputs,
+    argument: str,
+    optimizer: Optimizer,
+    lr: float,
+    count: int,
+    delay: int,
+    alpha: float,
 ) -> Strategy:
     from hpcai.strategies.decentralised.local_sgd import ExchangePlan, fragment_layout, outer
 
     layout, cuts = fragment_layout(inputs.layout, count)
     plan = ExchangePlan(int(argument), cuts, delay, alpha if delay else 0.0)
-    return outer(inputs.replicas(background=delay > 0), plan, optimizer, lr, inputs.reducers(layout, cuts))
+    return outer(
+        inputs.replicas(background=delay > 0), plan, optimizer, lr, inputs.reducers(layout, cuts)
+    )
 
 
-def _local(inputs: StrategyInputs, argument: str, fragments: int, delay: int, alpha: float) -> Strategy:
+def _local(
+    inputs: StrategyInputs, argument: str, fragments: int, delay: int, alpha: float
+) -> Strategy:
     return _by_rounds(inputs, argument, optimizers.sgd(), 1.0, fragments, delay, alpha)
 
 
 def _diloco(
-    inputs: StrategyInputs, argument: str, outer_lr: float, outer_momentum: float, fragments: int, delay: int, alpha: float
+    inputs: StrategyInputs,
+    argument: str,
+    outer_lr: float,
+    outer_momentum: float,
+    fragments: int,
+    delay: int,
+    alpha: float,
 ) -> Strategy:
     optimizer = optimizers.nesterov(mu=outer_momentum) if outer_momentum else optimizers.sgd()
     return _by_rounds(inputs, argument, optimizer, outer_lr, fragments, delay, alpha)
 
 
-def _gossip(inputs: StrategyInputs, argument: str, global_every: int, gossip_rate: float | None) -> Strategy:
+def _gossip(
+    inputs: StrategyInputs, argument: str, global_every: int, gossip_rate: float | None
+) -> Strategy:
     from hpcai.strategies.decentralised import gossip
 
     compress = inputs.compression.compress
@@ -118,17 +141,25 @@ def _servers(inputs: StrategyInputs, argument: str, servers: int, pulls: str) ->
     mode, _, bound = argument.partition(":")
     if mode in ("", "sync"):
         return redundant(strategy, whole=True) if inputs.mirrored else strategy
-    return asynchronous_servers(strategy, int(bound) if bound else math.inf, inputs.mirrored, inputs.elastic)
+    return asynchronous_servers(
+        strategy, int(bound) if bound else math.inf, inputs.mirrored, inputs.elastic
+    )
 
 
 def stable_rate(compress: str) -> float:
-    """Return a rate at which compressed gossip converges to the mean. The fewer elements are sent, the smaller the rate.
+    """Return a rate at which compressed gossip converges to the mean.
+
+    The fewer elements are sent, the smaller the rate.
 
     >>> stable_rate("int8"), stable_rate("topk:0.1"), stable_rate("randomk:0.1")
     (1.0, 0.2, 0.05)
     """
     base, _, ratio = compress.partition(":")
-    return min(1.0, {"topk": 2.0, "randomk": 0.5}[base] * float(ratio)) if base in ("topk", "randomk") else 1.0
+    return (
+        min(1.0, {"topk": 2.0, "randomk": 0.5}[base] * float(ratio))
+        if base in ("topk", "randomk")
+        else 1.0
+    )
 
 
 _ROUNDS = {"strategy_warmup_steps": 0, "fragments": 1, "delay": 0, "alpha": 0.5}
@@ -141,7 +172,9 @@ _DIVERGING = {
     "overlap": other_than("always"),
     "find_lr": OFF,
 }
-"""The requirements of replicas that differ: each is whole, is mixed in host memory, and sums no gradients in a step."""
+"""The requirements of replicas that differ: each is whole, is mixed in host memory, and sums no
+gradients in a step.
+"""
 
 _POINT_TO_POINT = {
     "compress": Allowed(
@@ -160,7 +193,9 @@ _ON_HOST = {
 }
 
 STRATEGIES = {
-    "sync": Choice("all ranks sum their gradients in each step", lambda inputs, argument: inputs.inner),
+    "sync": Choice(
+        "all ranks sum their gradients in each step", lambda inputs, argument: inputs.inner
+    ),
     "local:H": Choice(
         "each replica makes H local steps, then all take their mean",
         _local,
@@ -176,27 +211,31 @@ STRATEGIES = {
         source="arXiv:2311.08105",
     ),
     "gossip:async": Choice(
-        "no replica waits for another: each makes as many steps as it can, and averages with a peer by push-sum",
+        "no replica waits for another: each makes as many steps as it can, and averages with a "
+        "peer by push-sum",
         _push_sum,
         {"strategy_warmup_steps": 0},
         requires={**_DIVERGING, **_NOT_ELASTIC, **WHOLE_MODEL, "compress": "none"},
         source="arXiv:1811.10792",
     ),
     "gossip:TOPOLOGY": Choice(
-        f"after each step a replica mixes its parameters with those of a few others: {', '.join(TOPOLOGIES)}",
+        "after each step a replica mixes its parameters with those of a few others: "
+        f"{', '.join(TOPOLOGIES)}",
         _gossip,
         {"strategy_warmup_steps": 0, "global_every": 0, "gossip_rate": None},
         requires={**_DIVERGING, **_NOT_ELASTIC, **_POINT_TO_POINT},
         source="arXiv:1705.09056",
     ),
     "ps:MODE": Choice(
-        "the last ranks are servers, which keep the parameters; workers wait for each other (sync), do not wait (async), or wait "
-        "if they are more than S steps ahead (ssp:S)",
+        "the last ranks are servers, which keep the parameters; workers wait for each other "
+        "(sync), do not wait (async), or wait if they are more than S steps ahead (ssp:S)",
         _servers,
         {"servers": 1, "pulls": "exact"},
         requires={
             "optimizer": Allowed(
-                lambda name: name in ELEMENTWISE or name not in OPTIMIZERS, allowed(ELEMENTWISE).words, "servers split arrays"
+                lambda name: name in ELEMENTWISE or name not in OPTIMIZERS,
+                allowed(ELEMENTWISE).words,
+                "servers split arrays",
             ),
             **_ON_HOST,
             **_POINT_TO_POINT,
@@ -205,20 +244,29 @@ STRATEGIES = {
         source="Li et al., OSDI 2014",
     ),
     "hogwild": Choice(
-        "the ranks of a node change the same parameters at once, without locks; for --model logistic and fm",
+        "the ranks of a node change the same parameters at once, without locks; for --model "
+        "logistic and fm",
         _hogwild,
         requires={
-            "model": because(SPARSE, "ranks overwrite each other's updates unless a step touches few parameters"),
-            "optimizer": "sgd",  # a plain step for each sample, which also rules out the options below
+            "model": because(
+                SPARSE, "ranks overwrite each other's updates unless a step touches few parameters"
+            ),
+            # a plain step for each sample, which also rules out the options below
+            "optimizer": "sgd",
             **_ON_HOST,
-            **dict.fromkeys(("momentum", "weight_decay", "clip_norm", "class_weights", "trace_file"), OFF),
+            **dict.fromkeys(
+                ("momentum", "weight_decay", "clip_norm", "class_weights", "trace_file"), OFF
+            ),
             "compress": "none",
             "elastic": "never",
         },
         source="arXiv:1106.5730",
     ),
 }
-"""Name, with its argument in capitals -> row. `make(inputs, argument, **values)` returns a Strategy; see `StrategyInputs`."""
+"""Name, with its argument in capitals -> row.
+
+`make(inputs, argument, **values)` returns a Strategy; see `StrategyInputs`.
+"""
 
 CHOICES = tuple(STRATEGIES)
 _BY_BASE = {name.partition(":")[0]: name for name in STRATEGIES}
@@ -232,19 +280,24 @@ def row(name: str) -> Choice:
     full = _BY_BASE.get(base, "")
     if not full or (colon and ":" not in full):
         raise UsageError(
-            f"--strategy: expected one of {', '.join(CHOICES)}; got {name[:60]!r}{did_you_mean(base, list(_BY_BASE))}"
+            f"--strategy: expected one of {', '.join(CHOICES)}; got "
+            f"{name[:60]!r}{did_you_mean(base, list(_BY_BASE))}"
         )
     if full.endswith(":H") and not re.fullmatch("[1-9][0-9]{0,8}", argument):
-        raise UsageError(f"--strategy {base}: expected a number of steps from 1, as in {base}:32; got {name[:60]!r}")
+        raise UsageError(
+            f"--strategy {base}: expected a number of steps from 1, as in {base}:32; got "
+            f"{name[:60]!r}"
+        )
     if full.endswith(":TOPOLOGY") and argument not in TOPOLOGIES:
         choices = [*TOPOLOGIES, "async"]
         raise UsageError(
-            f"--strategy {base}: expected one of {', '.join(choices)}; got {name[:60]!r}{did_you_mean(argument, choices)}"
+            f"--strategy {base}: expected one of {', '.join(choices)}; got "
+            f"{name[:60]!r}{did_you_mean(argument, choices)}"
         )
     if base == "ps" and not re.fullmatch("ps(:sync|:async|:ssp:[1-9][0-9]{0,8})?", name):
         raise UsageError(
-            f"--strategy ps: expected ps:sync, ps:async, or ps:ssp:S with a number of steps from 1, as in ps:ssp:4; "
-            f"got {name[:60]!r}"
+            "--strategy ps: expected ps:sync, ps:async, or ps:ssp:S with a number of steps from "
+            f"1, as in ps:ssp:4; got {name[:60]!r}"
         )
     return STRATEGIES[full]
 
@@ -255,7 +308,9 @@ def has_servers(name: str) -> bool:
 
 
 def shards(name: str, zero: int) -> bool:
-    """Return whether ranks own different parts of the optimizer's state, under this strategy and stage of ZeRO."""
+    """Return whether ranks own different parts of the optimizer's state, under this strategy and
+    stage of ZeRO.
+    """
     return zero > 0 or has_servers(name)
 
 
@@ -270,7 +325,9 @@ def affected_by(option: str) -> list[str]:
 
 
 def synchronous_equivalent(name: str) -> str:
-    """Return the value of --strategy with which a rehearsal can time single steps; often `name` itself."""
+    """Return the value of --strategy with which a rehearsal can time single steps; often `name`
+    itself.
+    """
     if has_servers(name):
         return "ps"
     return "sync" if name == "hogwild" else name
@@ -278,13 +335,17 @@ def synchronous_equivalent(name: str) -> str:
 
 def build(name: str, values: Mapping[str, Any], inputs: StrategyInputs) -> Strategy:
     """Return the strategy of that name. values: of the options of its row."""
-    settings = {option: value for option, value in values.items() if option != "strategy_warmup_steps"}
+    settings = {
+        option: value for option, value in values.items() if option != "strategy_warmup_steps"
+    }
     strategy: Strategy = row(name).make(inputs, name.partition(":")[2], **settings)
     return strategy
 
 
 MAX_GAP_RANKS = 256
-"""The spectral gap is not computed for more ranks, since its cost grows with the cube of their number."""
+"""The spectral gap is not computed for more ranks, since its cost grows with the cube of their
+number.
+"""
 
 
 def remark(name: str, replicas: int, servers: int, elastic: bool, seed: int) -> str:
@@ -294,9 +355,17 @@ def remark(name: str, replicas: int, servers: int, elastic: bool, seed: int) -> 
     if has_servers(name):
         worker_count = replicas - servers
         unmirrored = servers == 1 and elastic and name not in ("ps", "ps:sync")
-        lost = ", whose loss would end the run; with --servers 2 each mirrors the other" * unmirrored
-        return f"--strategy {name}: {counted(worker_count, 'worker')}, then {counted(servers, 'server')}{lost}"
-    note = f"--strategy {name}: evaluations and checkpoints are of the mean of {counted(replicas, 'replica')}"
+        lost = (
+            ", whose loss would end the run; with --servers 2 each mirrors the other" * unmirrored
+        )
+        return (
+            f"--strategy {name}: {counted(worker_count, 'worker')}, then "
+            f"{counted(servers, 'server')}{lost}"
+        )
+    note = (
+        f"--strategy {name}: evaluations and checkpoints are of the mean of "
+        f"{counted(replicas, 'replica')}"
+    )
     topology = TOPOLOGIES.get(name.partition(":")[2])
     if topology is None or replicas > MAX_GAP_RANKS:
         return note
@@ -305,8 +374,9 @@ def remark(name: str, replicas: int, servers: int, elastic: bool, seed: int) -> 
 
 
 def extra_arrays(name: str, values: Mapping[str, Any], compress: str, dtype: str) -> int:
-    """Return how many more parameter-sized arrays than sync a strategy needs on each rank. One of them holds the replica's own
-    parameters while all ranks evaluate the agreed ones.
+    """Return how many more parameter-sized arrays than sync a strategy needs on each rank.
+
+    One of them holds the replica's own parameters while all ranks evaluate the agreed ones.
     """
     kind = name.partition(":")[0]
     if kind in ("sync", "ps", "hogwild"):

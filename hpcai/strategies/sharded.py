@@ -1,4 +1,6 @@
-"""Synchronous SGD, with all state on every rank (stage 0) or in shards (stages 1 to 3 of ZeRO; see parallel/zero.py)."""
+"""Synchronous SGD, with all state on every rank (stage 0) or in shards (stages 1 to 3 of ZeRO; see
+parallel/zero.py).
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,15 @@ from hpcai.optim.optimizers import Optimizer
 from hpcai.optim.scale import Scale
 from hpcai.parallel import zero
 from hpcai.parallel.zero import GatheredParameters, Piece, ShardedGradients, WholeGradients
-from hpcai.strategies.strategy import Buffers, PersistentArray, Role, Setup, Strategy, Totals, UpdateSlices
+from hpcai.strategies.strategy import (
+    Buffers,
+    PersistentArray,
+    Role,
+    Setup,
+    Strategy,
+    Totals,
+    UpdateSlices,
+)
 
 CACHE_LINE_BYTES = 64
 
@@ -33,9 +43,10 @@ CACHE_LINE_BYTES = 64
 class Sharded:
     """The state of `sharded`.
 
-    owned: the pieces that this rank updates; owned_by: returns the pieces of any rank; shards: whether data-parallel ranks own
-    different pieces; counted, counted_params: the runs of `grads` and `params` that this rank counts in global norms; updated:
-    the segments that the optimizer updates, without those that a wrapper takes over; collectives: by which data-parallel ranks
+    owned: the pieces that this rank updates; owned_by: returns the pieces of any rank; shards:
+    whether data-parallel ranks own different pieces; counted, counted_params: the runs of `grads`
+    and `params` that this rank counts in global norms; updated: the segments that the optimizer
+    updates, without those that a wrapper takes over; collectives: by which data-parallel ranks
     reduce gradients; unscale: a factor of the gradients in the update.
     """
 
@@ -53,12 +64,18 @@ class Sharded:
     unscale: float = 1.0
 
 
-def sharded(stage: int, left_out: Sequence[slice] = (), owned: Callable[[Setup, int], list[Piece]] | None = None) -> Strategy:
-    """Return a strategy that sums gradients over data-parallel ranks. Each rank updates its pieces, and all get all parameters.
+def sharded(
+    stage: int,
+    left_out: Sequence[slice] = (),
+    owned: Callable[[Setup, int], list[Piece]] | None = None,
+) -> Strategy:
+    """Return a strategy that sums gradients over data-parallel ranks.
 
-    stage: 0 for no shards, or ZeRO's 1 to 3. left_out: slices of the layout that another rank of the mesh also has; that rank
-    alone counts them in global norms. owned: returns the pieces that a data-parallel rank updates at stage 1; by default its
-    chunk of every unit.
+    Each rank updates its pieces, and all get all parameters.
+
+    stage: 0 for no shards, or ZeRO's 1 to 3. left_out: slices of the layout that another rank of
+    the mesh also has; that rank alone counts them in global norms. owned: returns the pieces that a
+    data-parallel rank updates at stage 1; by default its chunk of every unit.
     """
     return Strategy(
         init=lambda setup: _init(setup, stage, left_out, owned or _owned),
@@ -78,7 +95,12 @@ def _owned(setup: Setup, rank: int) -> list[Piece]:
     return zero.pieces(setup.units, setup.mesh.dp, rank)
 
 
-def _init(setup: Setup, stage: int, left_out: Sequence[slice], owned_at: Callable[[Setup, int], list[Piece]]) -> Sharded:
+def _init(
+    setup: Setup,
+    stage: int,
+    left_out: Sequence[slice],
+    owned_at: Callable[[Setup, int], list[Piece]],
+) -> Sharded:
     model = setup.model
     dp = setup.mesh.dp
     mixed = setup.storage != setup.dtype
@@ -94,10 +116,13 @@ def _init(setup: Setup, stage: int, left_out: Sequence[slice], owned_at: Callabl
     if stage < 3:
         stored = _flat_empty(dp, model.layout.size, setup.storage, xp)
         stored[:] = setup.initial
-        computed = xp.empty(stored.size, setup.dtype) if mixed and xp is np else None  # layers on a GPU read 16 bits
+        # layers on a GPU read 16 bits
+        computed = xp.empty(stored.size, setup.dtype) if mixed and xp is np else None
         weights = models.per_layer(model, stored if computed is None else computed)
     else:
-        weights = gathered = GatheredParameters(model, setup.units, dp, setup.initial, setup.storage)
+        weights = gathered = GatheredParameters(
+            model, setup.units, dp, setup.initial, setup.storage
+        )
         stored = gathered.shard
     gradients: WholeGradients | ShardedGradients
     prefixed = None
@@ -105,23 +130,48 @@ def _init(setup: Setup, stage: int, left_out: Sequence[slice], owned_at: Callabl
         prefixed = _flat_empty(dp, setup.prefix + model.layout.size, setup.storage, xp)
         prefixed[:] = 0
         grads = prefixed[setup.prefix :]
-        gradients = WholeGradients(model, xp.zeros(model.layout.size, setup.dtype) if mixed else grads)
+        gradients = WholeGradients(
+            model, xp.zeros(model.layout.size, setup.dtype) if mixed else grads
+        )
     else:
         gradients = ShardedGradients(model, setup.units, dp, setup.dtype, setup.storage, xp)
         grads = gradients.flat
     params = zero.scatter(setup.initial, owned) if mixed else stored
     state = setup.optimizer.init(zero.scatter(setup.initial, owned) if stage else params)
     flat = stage < 3 and not mixed
-    segments = [UpdateSlices(p.flat if flat else p.shard, p.flat if stage < 2 else p.shard, p.shard, p.flat) for p in owned]
-    buffers = Buffers(params, stored, computed, grads, state, weights, gradients, segments, prefixed)
+    segments = [
+        UpdateSlices(p.flat if flat else p.shard, p.flat if stage < 2 else p.shard, p.shard, p.flat)
+        for p in owned
+    ]
+    buffers = Buffers(
+        params, stored, computed, grads, state, weights, gradients, segments, prefixed
+    )
     counted = _counted_slices([(segment.flat, segment.grads) for segment in segments], left_out)
-    counted_params = _counted_slices([(segment.flat, segment.params) for segment in segments], left_out)
+    counted_params = _counted_slices(
+        [(segment.flat, segment.params) for segment in segments], left_out
+    )
     role = Role(setup.mesh.world, 1.0, (dp.rank, dp.size))
-    return Sharded(setup, buffers, setup.optimizer, owned, owned_by, stage > 0, counted, counted_params, segments, role, dp)
+    return Sharded(
+        setup,
+        buffers,
+        setup.optimizer,
+        owned,
+        owned_by,
+        stage > 0,
+        counted,
+        counted_params,
+        segments,
+        role,
+        dp,
+    )
 
 
 def _flat_empty(dp: Communicator, size: int, dtype: np.dtype, xp: Any) -> Array:
-    """Return a flat buffer that begins at a cache line, as shared memory does; numpy's own arrays need not. Collective."""
+    """Return a flat buffer that begins at a cache line, as shared memory does; numpy's own arrays
+    need not.
+
+    Collective.
+    """
     if xp is not np or len(dp.layout.nodes) == 1:
         return dp.symmetric_empty(size, dtype, xp)
     padded = dp.symmetric_empty(size + CACHE_LINE_BYTES // dtype.itemsize, dtype)
@@ -130,7 +180,10 @@ def _flat_empty(dp: Communicator, size: int, dtype: np.dtype, xp: Any) -> Array:
 
 
 def _counted_slices(segments: list[tuple[slice, slice]], left_out: Sequence[slice]) -> list[slice]:
-    """Return the parts of runs that are not left out. segments: for each run its slice of the flat layout, and the run."""
+    """Return the parts of runs that are not left out.
+
+    segments: for each run its slice of the flat layout, and the run.
+    """
     runs = []
     for flat, run in segments:
         start = flat.start
@@ -165,13 +218,20 @@ def _skip_bucket(state: Sharded, i: int) -> None:
 def _finalize(state: Sharded, totals: Totals) -> Totals:
     if totals.on_device is not None:  # the squares are summed with the loss
         return totals
-    return totals._replace(grad_norm=totals.factor * _norm(state, state.buffers.grads, state.counted))
+    return totals._replace(
+        grad_norm=totals.factor * _norm(state, state.buffers.grads, state.counted)
+    )
 
 
 def _norm(state: Sharded, values: Array, counted: list[slice]) -> float:
-    """Return the global norm of an array that ranks may hold in parts. Collective, unless all ranks hold all of it."""
+    """Return the global norm of an array that ranks may hold in parts.
+
+    Collective, unless all ranks hold all of it.
+    """
     mesh = state.setup.mesh
-    square = np.array([float(sum(ops.sum_of_squares(widen(values[run])) for run in counted))], np.float64)
+    square = np.array(
+        [float(sum(ops.sum_of_squares(widen(values[run])) for run in counted))], np.float64
+    )
     if state.shards or not mesh.only_dp:
         mesh.world.allreduce(square)
         square /= 1 if state.shards else mesh.dp.size
@@ -189,7 +249,9 @@ def widen(x: Array) -> Array:
 
 
 def update(state: Sharded, totals: Totals, step: int, lr: float) -> None:
-    """Update this rank's part of the parameters. Not collective, unless the gradient's norm is not finite.
+    """Update this rank's part of the parameters.
+
+    Not collective, unless the gradient's norm is not finite.
 
     Raises: NonFiniteError, on all ranks, which names the parameter.
     """
@@ -203,20 +265,33 @@ def update(state: Sharded, totals: Totals, step: int, lr: float) -> None:
         params = buffers.params[segment.params]
         grads = buffers.grads[segment.grads]
         if on_device is not None and on_device.rounded is not None:
-            state.optimizer.update(params, grads, own, step, lr, on_device._replace(rounded=on_device.rounded[segment.flat]))
+            state.optimizer.update(
+                params,
+                grads,
+                own,
+                step,
+                lr,
+                on_device._replace(rounded=on_device.rounded[segment.flat]),
+            )
         else:
             state.optimizer.update(params, widen(grads), own, step, lr, scale)
 
 
 def update_scale(state: Sharded, totals: Totals) -> Scale:
-    """Return the factor of the gradient in the update: for clipping, the scale of the loss, and the weights of the targets."""
+    """Return the factor of the gradient in the update: for clipping, the scale of the loss, and the
+    weights of the targets.
+    """
     if totals.on_device is not None:
         return totals.on_device
     return clip.factor(totals.grad_norm, state.setup.clip) * state.unscale * totals.factor
 
 
 def non_finite_gradient(state: Sharded, step: int) -> NonFiniteError:
-    """Return the error that names a parameter whose gradient is not finite, on whichever rank it is. Collective."""
+    """Return the error that names a parameter whose gradient is not finite, on whichever rank it
+    is.
+
+    Collective.
+    """
 
     def broken() -> str | None:
         for segment in state.buffers.segments:
@@ -250,7 +325,10 @@ def _forget_parameters(state: Sharded) -> None:
 def _persistent(state: Sharded, stage: int) -> list[PersistentArray]:
     buffers = state.buffers
     if not stage:
-        return [PersistentArray(name, "replicated", array) for name, array in named_arrays(buffers.params, buffers.optimizer)]
+        return [
+            PersistentArray(name, "replicated", array)
+            for name, array in named_arrays(buffers.params, buffers.optimizer)
+        ]
     pieces = {"params": [Piece(segment.flat, segment.params) for segment in buffers.segments]}
     return [
         PersistentArray(name, "shard", array, pieces.get(name, state.owned))
@@ -260,15 +338,23 @@ def _persistent(state: Sharded, stage: int) -> list[PersistentArray]:
 
 def named_arrays(params: Array, optimizer: dict[str, Array]) -> list[tuple[str, Array]]:
     """Return the parameters and the arrays of optimizer state, with their names in checkpoints."""
-    return [("params", params), *((f"optimizer.{name}", array) for name, array in optimizer.items())]
+    return [
+        ("params", params),
+        *((f"optimizer.{name}", array) for name, array in optimizer.items()),
+    ]
 
 
 def memory_bytes(buffers: Buffers) -> dict[str, int]:
-    """Return the bytes that this rank keeps between steps: parameters and gradients as stored, optimizer state (with 16-bit
-    storage also the master copy), and the buffers in which units are gathered or reduced.
+    """Return the bytes that this rank keeps between steps: parameters and gradients as stored,
+    optimizer state (with 16-bit storage also the master copy), and the buffers in which units are
+    gathered or reduced.
     """
     both = (buffers.weights, buffers.gradients)
-    working = [part.sent.nbytes for part in both if isinstance(part, (GatheredParameters, ShardedGradients))]
+    working = [
+        part.sent.nbytes
+        for part in both
+        if isinstance(part, (GatheredParameters, ShardedGradients))
+    ]
     master = 0 if buffers.params is buffers.stored else buffers.params.nbytes
     return {
         "parameters": buffers.stored.nbytes,

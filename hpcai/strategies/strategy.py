@@ -1,7 +1,9 @@
-"""The protocol of strategies: how replicas agree, which state outlives a step, and what the training loop offers.
+"""The protocol of strategies: how replicas agree, which state outlives a step, and what the
+training loop offers.
 
-A step computes gradients. The strategy decides how they are reduced, which parameters this rank updates, and what ranks exchange
-afterwards. Wrappers return the same type, so strategies compose: `redundant(compressed(sharded(1), reducers), whole=True)`.
+A step computes gradients. The strategy decides how they are reduced, which parameters this rank
+updates, and what ranks exchange afterwards. Wrappers return the same type, so strategies compose:
+`redundant(compressed(sharded(1), reducers), whole=True)`.
 """
 
 from __future__ import annotations
@@ -27,27 +29,34 @@ from hpcai.parallel.zero import Piece, ShardedGradients, WholeGradients
 State = Any
 T = TypeVar("T")
 
-Placement = Literal["replicated", "shard", "mirror", "per_rank", "per_node", "owner_share", "global", "counter"]
+Placement = Literal[
+    "replicated", "shard", "mirror", "per_rank", "per_node", "owner_share", "global", "counter"
+]
 
 
 class PersistentArray(NamedTuple):
-    """An array or a counter that outlives a step. Checkpoints, recovery, new ranks and undoing a step each loop over all of them.
+    """An array or a counter that outlives a step.
 
-    placement: which data-parallel ranks have the array. That decides which rank writes it, and what a new rank or another number
-    of ranks gets.
+    Checkpoints, recovery, new ranks and undoing a step each loop over all of them.
+
+    placement: which data-parallel ranks have the array. That decides which rank writes it, and what
+    a new rank or another number of ranks gets.
 
     replicated   equal on every rank, flat in the model's layout: each rank writes a chunk; a new rank copies it from another rank
     shard        this rank's `pieces` of a flat array; another number of ranks cuts the whole array anew
     mirror       the pieces of `source_rank`, used if that rank is lost; not written
     per_rank     different on every rank, a slice of the flat layout from `start`; another number of ranks gets their mean
     per_node     this rank's chunk, from `start`, of the residual of its node's sum; another layout gets the same total
-    owner_share  this rank's chunk, from `start`, of an array that all ranks share: the residual of the means that it computes
+    owner_share  this rank's chunk, from `start`, of an array that all ranks share: the residual of
+    the means that it computes
     global       equal on every rank, in no layout: the first rank writes it; it is read only into the same layout
     counter      a JSON value, equal on every rank: `put` replaces the state's value, unless their types differ
 
     among: how many ranks, the first ones, have a per-rank array; 0: all.
-    early: a step changes the array or counter before the step is decided; a repeated step undoes that change first.
-    fallback: the name of the checkpoint's array to start from if the checkpoint has no array of this name.
+    early: a step changes the array or counter before the step is decided; a repeated step undoes
+    that change first.
+    fallback: the name of the checkpoint's array to start from if the checkpoint has no array of
+    this name.
     has_owners: for a residual, whether its elements also have an "owner_share" on some rank.
     """
 
@@ -66,12 +75,15 @@ class PersistentArray(NamedTuple):
 
 
 class Totals(NamedTuple):
-    """The totals that all ranks know when a step is *decided*: its gradients are summed, and no further sums are needed.
+    """The totals that all ranks know when a step is *decided*: its gradients are summed, and no
+    further sums are needed.
 
-    A rank with the totals knows that all other ranks have the summed gradients, even if one of them fails now (see
-    elastic/recover.py). targets: their number in the global batch; comm_s: seconds of communication; factor: by which the update
-    multiplies gradients. loss_sum includes the factor already, grad_norm after `finalize`. ranges: see calibrated.py.
-    on_device: the update's scale if the GPU decides the step (see train/queued.py); the host then knows neither loss nor norm.
+    A rank with the totals knows that all other ranks have the summed gradients, even if one of them
+    fails now (see elastic/recover.py). targets: their number in the global batch; comm_s: seconds
+    of communication; factor: by which the update multiplies gradients. loss_sum includes the factor
+    already, grad_norm after `finalize`. ranges: see calibrated.py.
+    on_device: the update's scale if the GPU decides the step (see train/queued.py); the host then
+    knows neither loss nor norm.
     """
 
     loss_sum: float
@@ -85,8 +97,8 @@ class Totals(NamedTuple):
 
 
 class UpdateSlices(NamedTuple):
-    """Adjacent elements that this rank updates, as a slice of `Buffers.params`, of `grads`, of optimizer state, and of the flat
-    layout.
+    """Adjacent elements that this rank updates, as a slice of `Buffers.params`, of `grads`, of
+    optimizer state, and of the flat layout.
     """
 
     params: slice
@@ -99,10 +111,12 @@ class UpdateSlices(NamedTuple):
 class Buffers:
     """The arrays of one rank.
 
-    params: the parameters that the optimizer updates, flat or a shard; stored: the parameters that ranks send and layers read
-    (the same array, or a 16-bit copy); computed: the parameters that layers compute with, if they are a third array; grads: the
-    gradients as sent, flat or a shard; optimizer: optimizer state by name; weights, gradients: the parameters and gradients as
-    layers access them; segments: the slices that this rank updates; prefixed: `grads` with the `Setup.prefix` elements before it.
+    params: the parameters that the optimizer updates, flat or a shard; stored: the parameters that
+    ranks send and layers read (the same array, or a 16-bit copy); computed: the parameters that
+    layers compute with, if they are a third array; grads: the gradients as sent, flat or a shard;
+    optimizer: optimizer state by name; weights, gradients: the parameters and gradients as layers
+    access them; segments: the slices that this rank updates; prefixed: `grads` with the
+    `Setup.prefix` elements before it.
     """
 
     params: Array
@@ -119,10 +133,11 @@ class Buffers:
 class Setup(NamedTuple):
     """The inputs of a strategy.
 
-    initial: the model's initial parameters, flat; dtype: of arithmetic; storage: the dtype in which parameters and gradients are
-    stored and sent; buckets: slices of the gradient that are reduced together; units: slices of the layout of which each rank
-    owns a chunk; algorithm: of all-reduces; clip: the limit of the gradient's norm (0: none); prefix: the number of
-    elements before the gradient that the all-reduce of the last bucket sums too (see train/step_sums.py).
+    initial: the model's initial parameters, flat; dtype: of arithmetic; storage: the dtype in which
+    parameters and gradients are stored and sent; buckets: slices of the gradient that are reduced
+    together; units: slices of the layout of which each rank owns a chunk; algorithm: of
+    all-reduces; clip: the limit of the gradient's norm (0: none); prefix: the number of elements
+    before the gradient that the all-reduce of the last bucket sums too (see train/step_sums.py).
     """
 
     model: Model
@@ -139,7 +154,10 @@ class Setup(NamedTuple):
 
 
 class StepReport(NamedTuple):
-    """The result of one step: sums over the global batch, gradient norm, seconds, votes. Only the times differ between ranks."""
+    """The result of one step: sums over the global batch, gradient norm, seconds, votes.
+
+    Only the times differ between ranks.
+    """
 
     loss_sum: float
     targets: int
@@ -152,10 +170,11 @@ class StepReport(NamedTuple):
 class Role(NamedTuple):
     """This rank's role in the current step.
 
-    group: the ranks that sum gradients and losses; groups: the number of such groups that divide a global batch; portion: the
-    index of this rank's part of a global batch, and the number of parts; servers: how many ranks, the last ones, are parameter
-    servers; lockstep: whether all ranks make each step together; asynchronous: whether the ranks' speeds decide which
-    parts of which steps a rank computes.
+    group: the ranks that sum gradients and losses; groups: the number of such groups that divide a
+    global batch; portion: the index of this rank's part of a global batch, and the number of parts;
+    servers: how many ranks, the last ones, are parameter servers; lockstep: whether all ranks make
+    each step together; asynchronous: whether the ranks' speeds decide which parts of which steps a
+    rank computes.
     """
 
     group: Communicator
@@ -167,10 +186,13 @@ class Role(NamedTuple):
 
 
 class Batch(NamedTuple):
-    """This rank's samples and targets of a step. samples: the number of samples in the global batch.
+    """This rank's samples and targets of a step.
 
-    spans, counted: of packed windows on a GPU, if the host has derived them from the targets: the spans of sequences,
-    (b, context, 2), and the number of targets that the loss counts, (1,) f64. Otherwise kernels derive them.
+    samples: the number of samples in the global batch.
+
+    spans, counted: of packed windows on a GPU, if the host has derived them from the targets: the
+    spans of sequences, (b, context, 2), and the number of targets that the loss counts, (1,) f64.
+    Otherwise kernels derive them.
     """
 
     step: int
@@ -182,10 +204,13 @@ class Batch(NamedTuple):
 
 
 class Trainer(Protocol):
-    """The services of the training loop for a strategy that makes its own steps. train/training.py implements them.
+    """The services of the training loop for a strategy that makes its own steps.
 
-    mesh: of all ranks; dataset: on the replica's device if it fits; batch_size, seed: of the global batches; step: the number of
-    completed steps; total_steps: of the whole run; votes: this rank's votes, for example to leave after a signal.
+    train/training.py implements them.
+
+    mesh: of all ranks; dataset: on the replica's device if it fits; batch_size, seed: of the global
+    batches; step: the number of completed steps; total_steps: of the whole run; votes: this rank's
+    votes, for example to leave after a signal.
     """
 
     mesh: Mesh
@@ -197,10 +222,15 @@ class Trainer(Protocol):
     votes: Array
 
     def next_steps(self) -> range:
-        """Return the steps up to the next sync point, where the loop evaluates, saves checkpoints and handles signals."""
+        """Return the steps up to the next sync point, where the loop evaluates, saves checkpoints
+        and handles signals.
+        """
 
     def batch(self, step: int) -> Batch:
-        """Return the part of a step's global batch that `Role.portion` names. The next call overwrites the samples."""
+        """Return the part of a step's global batch that `Role.portion` names.
+
+        The next call overwrites the samples.
+        """
 
     def allocate(self) -> None:
         """Allocate the buffer of `batch` again, after the number of parts has changed."""
@@ -209,7 +239,9 @@ class Trainer(Protocol):
         """Return the learning rate of a step."""
 
     def compute_and_update(self, batch: Batch) -> StepReport:
-        """Run forward and backward, with the whole strategy's `scale`, `filled`, `finalize` and `update`."""
+        """Run forward and backward, with the whole strategy's `scale`, `filled`, `finalize` and
+        `update`.
+        """
 
     def publish(self, report: StepReport) -> StepReport:
         """Call the whole strategy's `publish`, and return the report with the seconds added."""
@@ -218,11 +250,16 @@ class Trainer(Protocol):
         """Return a context in which the run measures how long this rank waits for other ranks."""
 
     def complete(self, reports: Sequence[StepReport], step_s: float) -> None:
-        """Count and report the steps before a sync point. reports: summed over ranks; step_s: the mean seconds of a step."""
+        """Count and report the steps before a sync point.
+
+        reports: summed over ranks; step_s: the mean seconds of a step.
+        """
 
 
 class Strategy(NamedTuple):
-    """The functions by which replicas of one model agree. All but `init` take the state as their first argument.
+    """The functions by which replicas of one model agree.
+
+    All but `init` take the state as their first argument.
 
     A step calls these, in this order:
 
@@ -239,11 +276,14 @@ class Strategy(NamedTuple):
         restored()    derives the rest of the state, after the persistent arrays were filled from elsewhere
         agreed()      a context in which all replicas have the parameters that they agree on, for evaluations and checkpoints
         together()    a context for collective work between steps. Where ranks are not in lockstep but continue after
-                      failures, the work counts on all ranks or on none, so that a failure finds them all at the same point
-        run(trainer)  makes and completes the steps up to the next sync point (see sync_points.py) and returns True; returns
-                      False if the loop should make one synchronous step instead
-        hand_over(new_state, trainer)  after a failure, moves unfinished work into `new_state`, the state of the surviving
-                      ranks; returns the summed reports of the steps that this completes
+                      failures, the work counts on all ranks or on none, so that a failure finds
+                      them all at the same point
+        run(trainer)  makes and completes the steps up to the next sync point (see sync_points.py)
+                      and returns True; returns False if the loop should make one synchronous step
+                      instead
+        hand_over(new_state, trainer)  after a failure, moves unfinished work into `new_state`, the
+                      state of the surviving ranks; returns the summed reports of the steps that
+                      this completes
 
     All functions but `scale`, `update`, `role` and `persistent` are collective.
     """
@@ -260,7 +300,9 @@ class Strategy(NamedTuple):
     role: Callable[[State], Role]
     together: Callable[[State], AbstractContextManager[None]] = lambda state: nullcontext()
     run: Callable[[State, Trainer], bool] = lambda state, trainer: False
-    hand_over: Callable[[State, State, Trainer], list[StepReport]] = lambda state, new_state, trainer: []
+    hand_over: Callable[[State, State, Trainer], list[StepReport]] = (
+        lambda state, new_state, trainer: []
+    )
 
 
 @dataclass
@@ -277,7 +319,9 @@ class Wrapped:
 
 
 def find_state(state: State, kind: type[T]) -> T | None:
-    """Return the state of class `kind` among `state` and the states that it wraps; None if there is none."""
+    """Return the state of class `kind` among `state` and the states that it wraps; None if there is
+    none.
+    """
     while state is not None:
         if isinstance(state, kind):
             return state
@@ -286,14 +330,20 @@ def find_state(state: State, kind: type[T]) -> T | None:
 
 
 def get_state(state: State, kind: type[T]) -> T:
-    """Return the state of class `kind` among `state` and the states that it wraps. There must be one."""
+    """Return the state of class `kind` among `state` and the states that it wraps.
+
+    There must be one.
+    """
     match = find_state(state, kind)
     assert match is not None
     return match
 
 
 def wrapping(inner: Strategy, make: Callable[[State, Setup], State]) -> Strategy:
-    """Return a strategy that delegates to `inner`, with its state wrapped by `make`. Callers replace some functions."""
+    """Return a strategy that delegates to `inner`, with its state wrapped by `make`.
+
+    Callers replace some functions.
+    """
     return Strategy(
         init=lambda setup: make(inner.init(setup), setup),
         scale=lambda state, step: inner.scale(state.inner, step),
@@ -307,5 +357,7 @@ def wrapping(inner: Strategy, make: Callable[[State, Setup], State]) -> Strategy
         role=lambda state: inner.role(state.inner),
         together=lambda state: inner.together(state.inner),
         run=lambda state, trainer: inner.run(state.inner, trainer),
-        hand_over=lambda state, new_state, trainer: inner.hand_over(state.inner, new_state, trainer),
+        hand_over=lambda state, new_state, trainer: inner.hand_over(
+            state.inner, new_state, trainer
+        ),
     )

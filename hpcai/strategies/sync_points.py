@@ -1,8 +1,9 @@
 """Sync points of strategies that make their own steps (see `Strategy.run`).
 
-Such ranks do not sum losses and votes in each step. They sum the reports of all steps since the last *sync point* at the next
-one. `Trainer.next_steps` sets the sync points. A sync point of local SGD or synchronous gossip changes no parameter, so their
-results do not depend on the time of a sync point.
+Such ranks do not sum losses and votes in each step. They sum the reports of all steps since the
+last *sync point* at the next one. `Trainer.next_steps` sets the sync points. A sync point of local
+SGD or synchronous gossip changes no parameter, so their results do not depend on the time of a sync
+point.
 """
 
 from __future__ import annotations
@@ -25,8 +26,9 @@ from hpcai.strategies.strategy import Batch, StepReport, Trainer
 class LocalSums(NamedTuple):
     """One rank's contribution to the steps between two sync points.
 
-    sums: (steps, 2), of losses and of gradient norms; waited_s: the seconds that the rank waited for other ranks; failure: the
-    error that stopped the rank. A rank with a failure must put a NaN into `sums`.
+    sums: (steps, 2), of losses and of gradient norms; waited_s: the seconds that the rank waited
+    for other ranks; failure: the error that stopped the rank. A rank with a failure must put a NaN
+    into `sums`.
     """
 
     sums: Array
@@ -46,12 +48,16 @@ def run_to_sync_point(
     replicas: int,
     context: Callable[[], AbstractContextManager[None]] = nullcontext,
 ) -> None:
-    """Let all ranks work on these steps, sum their contributions, and complete the steps. Collective.
+    """Let all ranks work on these steps, sum their contributions, and complete the steps.
 
-    replicas: the number of gradient norms in a step's sum. context: encloses the work and the sum (see `Strategy.together`).
+    Collective.
+
+    replicas: the number of gradient norms in a step's sum. context: encloses the work and the sum
+    (see `Strategy.together`).
     Raises: the failure of the first rank that has one, on all ranks.
     """
-    with context():  # a rank may notice a failure anywhere in here, and all ranks must then be at the same point
+    # a rank may notice a failure anywhere in here, and all ranks must then be at the same point
+    with context():
         began = perf_counter()
         with trainer.timed():
             sums, waited_s, failure = work()
@@ -59,7 +65,14 @@ def run_to_sync_point(
         comm_s = waited_s / len(steps)
         votes = trainer.votes.copy()
         reports = [
-            StepReport(loss, 0 if trainer.mesh.dp.rank else _targets(trainer, step), norm, step_s, comm_s, votes)
+            StepReport(
+                loss,
+                0 if trainer.mesh.dp.rank else _targets(trainer, step),
+                norm,
+                step_s,
+                comm_s,
+                votes,
+            )
             for step, (loss, norm) in zip(steps, sums.tolist(), strict=True)
         ]
         summed, mean_step_s = sum_reports(trainer.mesh, reports, replicas, failure)
@@ -67,10 +80,16 @@ def run_to_sync_point(
 
 
 def _targets(trainer: Trainer, step: int) -> int:
-    """Return the number of targets in a step's global batch. Only the first rank reports them, since reports are summed."""
+    """Return the number of targets in a step's global batch.
+
+    Only the first rank reports them, since reports are summed.
+    """
     samples = trainer.dataset.train_samples
     size = trainer.batch_size
-    return min(size, samples - step % sharding.steps_per_epoch(samples, size) * size) * trainer.dataset.targets_a_sample
+    return (
+        min(size, samples - step % sharding.steps_per_epoch(samples, size) * size)
+        * trainer.dataset.targets_a_sample
+    )
 
 
 def sum_reports(
@@ -78,13 +97,19 @@ def sum_reports(
 ) -> tuple[list[StepReport], float]:
     """Sum the reports of some steps over data-parallel ranks. Collective.
 
-    Returns: reports with summed losses and targets, the mean gradient norm and, in the last report, the summed votes; and the
-    mean seconds of a step. Raises: the failure of the first rank that has one, on all ranks.
+    Returns: reports with summed losses and targets, the mean gradient norm and, in the last report,
+        the summed votes; and the mean seconds of a step.
+    Raises: the failure of the first rank that has one, on all ranks.
     """
     comm = mesh.dp
     table = np.array(
         [
-            (report.loss_sum, report.targets, report.grad_norm / replicas, report.step_s / comm.size / len(reports))
+            (
+                report.loss_sum,
+                report.targets,
+                report.grad_norm / replicas,
+                report.step_s / comm.size / len(reports),
+            )
             for report in reports
         ]
     )
@@ -93,7 +118,12 @@ def sum_reports(
     if not np.isfinite(table).all():
         raise first(mesh.world, failure) or NonFiniteError("the loss of a replica became infinite")
     summed = [
-        report._replace(loss_sum=float(loss), targets=int(targets), grad_norm=float(norm), votes=np.zeros_like(votes))
+        report._replace(
+            loss_sum=float(loss),
+            targets=int(targets),
+            grad_norm=float(norm),
+            votes=np.zeros_like(votes),
+        )
         for report, (loss, targets, norm, _) in zip(reports, table, strict=True)
     ]
     return [*summed[:-1], summed[-1]._replace(votes=votes)], float(table[:, 3].sum())

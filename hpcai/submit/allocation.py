@@ -12,7 +12,9 @@ from hpcai.comm.launch import host
 from hpcai.submit import gpus
 
 WHOLE_NODE = 0.75
-"""A job with a larger share of a node's processors has the whole node: sites keep some for the system."""
+"""A job with a larger share of a node's processors has the whole node: sites keep some for the
+system.
+"""
 
 
 class Processors(NamedTuple):
@@ -77,7 +79,9 @@ def of_slurm(variables: Mapping[str, str], seen: Processors) -> Allocation:
     # Slurm's CPUs are hardware threads, unless the site or the job hides all but one of each core.
     threads_per_core = max(1, seen.cpus // seen.cores)
     hides_threads = cpus[0] == seen.cores and (
-        seen.visible_cpus < seen.machine_cpus or seen.cpus < seen.machine_cpus or variables.get("SLURM_THREADS_PER_CORE") == "1"
+        seen.visible_cpus < seen.machine_cpus
+        or seen.cpus < seen.machine_cpus
+        or variables.get("SLURM_THREADS_PER_CORE") == "1"
     )
     cpus_per_core = 1 if hides_threads else threads_per_core
     share = min(node_cpus // ranks for node_cpus, ranks in zip(cpus, tasks, strict=True))
@@ -88,11 +92,15 @@ def of_slurm(variables: Mapping[str, str], seen: Processors) -> Allocation:
         nodes=nodes,
         cores_per_rank=min(share // cpus_per_core, seen.cores // tasks[0]),
         owns_visible_cpus=held >= seen.visible_cpus,
-        reservation=_slurm_gpus(variables, tasks, whole_nodes=held > WHOLE_NODE * seen.machine_cpus),
+        reservation=_slurm_gpus(
+            variables, tasks, whole_nodes=held > WHOLE_NODE * seen.machine_cpus
+        ),
     )
 
 
-def _slurm_gpus(variables: Mapping[str, str], tasks: Sequence[int], whole_nodes: bool) -> gpus.Reservation:
+def _slurm_gpus(
+    variables: Mapping[str, str], tasks: Sequence[int], whole_nodes: bool
+) -> gpus.Reservation:
     ranks = {
         "SLURM_GPUS_PER_TASK": 1,
         "SLURM_GPUS_PER_NODE": max(tasks),
@@ -130,7 +138,8 @@ def of_pbs(tasks: Sequence[int], select: str, seen: Processors, whole_nodes: boo
     whole_nodes = whole_nodes or cpus >= seen.machine_cpus
     owns_visible_cpus = whole_nodes or cpus >= seen.visible_cpus
     share = seen.cores // max(tasks)
-    if cpus > max(tasks) or not owns_visible_cpus:  # else no cores were asked for beyond one per rank
+    if cpus > max(tasks) or not owns_visible_cpus:
+        # else no cores were asked for beyond one per rank
         share = min(share, cpus // max(tasks))
     reservation = gpus.Reservation(whole_nodes=whole_nodes)
     if on_chunk := count(chunk.get("ngpus")):

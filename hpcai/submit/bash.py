@@ -8,22 +8,31 @@ import unicodedata
 from hpcai.errors import UsageError
 
 LINE_BYTES = 4096
-"""The longest word behind #SBATCH, in bytes: older Slurms read it into a buffer of 8 KiB without checking its length."""
+"""The longest word behind #SBATCH, in bytes: older Slurms read it into a buffer of 8 KiB without
+checking its length.
+"""
 
 _PLAIN = re.compile(r"[A-Za-z0-9@%+=:,./_-]+")
 _JOB_OF_JOBS = re.compile("(pack|het)(?=job)", re.IGNORECASE)
 
 
 def check(label: str, text: str) -> None:
-    """Raise UsageError if the text has a character that ends a line or controls the terminal, or that UTF-8 cannot encode."""
+    """Raise UsageError if the text has a character that ends a line or controls the terminal, or
+    that UTF-8 cannot encode.
+    """
     for character in text:
         if unicodedata.category(character) in ("Cc", "Cs") or character in "\u2028\u2029":
-            raise UsageError(f"{label} has {character!r} in it, which a batch script cannot hold; take it out: {_short(text)}")
+            raise UsageError(
+                f"{label} has {character!r} in it, which a batch script cannot hold; take it out: "
+                f"{_short(text)}"
+            )
 
 
 def for_slurm(label: str, text: str) -> str:
-    r"""Quote a text as one word of an #SBATCH line. Slurm has its own rules: a backslash is special in any quotes, older versions
-    support double quotes only, a # begins a comment, and the words packjob and hetjob are overwritten anywhere.
+    r"""Quote a text as one word of an #SBATCH line.
+
+    Slurm has its own rules: a backslash is special in any quotes, older versions support double
+    quotes only, a # begins a comment, and the words packjob and hetjob are overwritten anywhere.
 
     >>> print(for_slurm("--name", "plain"), for_slurm("--name", "a 'b' #1"))
     plain "a 'b' \#1"
@@ -32,7 +41,10 @@ def for_slurm(label: str, text: str) -> str:
     """
     quoted = text if _PLAIN.fullmatch(text) and not _JOB_OF_JOBS.search(text) else _in_quotes(text)
     if len(quoted.encode()) > LINE_BYTES:
-        raise UsageError(f"{label} is too long for a line that Slurm reads ({LINE_BYTES:,} bytes): {_short(text)}")
+        raise UsageError(
+            f"{label} is too long for a line that Slurm reads ({LINE_BYTES:,} bytes): "
+            f"{_short(text)}"
+        )
     return quoted
 
 
@@ -42,7 +54,9 @@ def _in_quotes(text: str) -> str:
 
 
 def log_pattern(folder: str, name: str) -> str:
-    """Return the path of a log for --output. Slurm replaces %j and the like in `name`, but not in the folder.
+    """Return the path of a log for --output.
+
+    Slurm replaces %j and the like in `name`, but not in the folder.
 
     >>> log_pattern("/runs/50%", "slurm-%j.log")
     '/runs/50%%/slurm-%j.log'
@@ -51,7 +65,8 @@ def log_pattern(folder: str, name: str) -> str:
     """
     if "\\" in folder:
         raise UsageError(
-            f"Slurm writes no log into a folder with a backslash in its name, got {_short(folder)}; give another as --run-dir"
+            "Slurm writes no log into a folder with a backslash in its name, got "
+            f"{_short(folder)}; give another as --run-dir"
         )
     return f"{folder.rstrip('/').replace('%', '%%')}/{name}"
 

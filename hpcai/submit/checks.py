@@ -27,7 +27,9 @@ from hpcai.train.planning.checks import require_ranks
 from hpcai.train.reporting import curve
 
 SMALL_BYTES = 256 << 20
-"""Data up to this size in bytes is read as training would read it; of larger data only the existence of the files is checked."""
+"""Data up to this size in bytes is read as training would read it; of larger data only the
+existence of the files is checked.
+"""
 
 NAME_BYTES = 255
 """The longest name, in bytes, that file systems accept."""
@@ -43,11 +45,19 @@ RESERVED = {
     **dict.fromkeys(("--array", "-a"), "--sweep"),
     "--gpus-per-task": "--gpus-per-rank",
     "--signal": "--signal-seconds",
-    **dict.fromkeys(("--output", "-o", "--chdir", "-D", "--open-mode", "--requeue", "--no-requeue", "--wrap"), ""),
+    **dict.fromkeys(
+        ("--output", "-o", "--chdir", "-D", "--open-mode", "--requeue", "--no-requeue", "--wrap"),
+        "",
+    ),
 }
-"""Options of sbatch that the script sets or depends on, each with the matching option of hpcai.submit, or ""."""
+"""Options of sbatch that the script sets or depends on, each with the matching option of
+hpcai.submit, or "".
+"""
 
-NO_RESUME = "--resume is auto for a job that may be requeued; leave --resume out, and give another --run-dir to start afresh"
+NO_RESUME = (
+    "--resume is auto for a job that may be requeued; leave --resume out, and give another "
+    "--run-dir to start afresh"
+)
 
 
 def check_flags(arguments: Sequence[str]) -> None:
@@ -59,17 +69,30 @@ def check_flags(arguments: Sequence[str]) -> None:
 
 
 def check_sbatch_options(options: Sequence[str]) -> None:
-    """Raise UsageError for a --sbatch that is not an option of sbatch, or is an option that the script sets."""
+    """Raise UsageError for a --sbatch that is not an option of sbatch, or is an option that the
+    script sets.
+    """
     for option in options:
         match = re.match(r"--[a-z][a-z-]*|-[A-Za-z]", option)
         if not match:
-            raise UsageError(f"--sbatch: expected an option of sbatch, as in --sbatch=--qos=high, got {option!r}")
+            raise UsageError(
+                f"--sbatch: expected an option of sbatch, as in --sbatch=--qos=high, got {option!r}"
+            )
         if match[0] in RESERVED:
-            instead = f"give {RESERVED[match[0]]} instead" if RESERVED[match[0]] else "the script depends on it"
-            raise UsageError(f"--sbatch={option!r}: {match[0]} is set by the script itself; {instead}")
+            instead = (
+                f"give {RESERVED[match[0]]} instead"
+                if RESERVED[match[0]]
+                else "the script depends on it"
+            )
+            raise UsageError(
+                f"--sbatch={option!r}: {match[0]} is set by the script itself; {instead}"
+            )
         value = option.removeprefix(match[0])
         if value.startswith(" ") and (not value.strip() or value.strip().startswith("-")):
-            raise UsageError(f"--sbatch: expected one option each, with its value after = or a space, got {option!r}")
+            raise UsageError(
+                "--sbatch: expected one option each, with its value after = or a space, got "
+                f"{option!r}"
+            )
 
 
 def check_launcher(options: Options, launcher: str) -> None:
@@ -77,24 +100,33 @@ def check_launcher(options: Options, launcher: str) -> None:
     if options.elastic != "never" and launcher not in ("auto", "mpirun"):
         program = launcher.partition("-")[0]
         raise UsageError(
-            f"--elastic {options.elastic} with --launcher {launcher}: {program} ends all ranks when one fails; "
-            "take mpirun, or auto"
+            f"--elastic {options.elastic} with --launcher {launcher}: {program} ends all ranks "
+            "when one fails; take mpirun, or auto"
         )
 
 
 def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
-    """Check that a run could train, and describe its expected duration. Raises: UsageError if it could not."""
+    """Check that a run could train, and describe its expected duration.
+
+    Raises: UsageError if it could not.
+    """
     if options.resume not in ("never", "auto"):  # from a file of options; never is also the default
         raise UsageError(NO_RESUME)
     ranks = rank_failure.training_ranks(ranks, options.spare_ranks)
     require_ranks(options, ranks)
     if "USR1" not in options.signals:
-        raise UsageError(f"the batch script asks training to leave by USR1; add it to --signals {','.join(options.signals)}")
+        raise UsageError(
+            "the batch script asks training to leave by USR1; add it to --signals "
+            f"{','.join(options.signals)}"
+        )
     if options.plot:
         curve.require_matplotlib()
     dataset = data(options)
     folders = from_options.origins(options).folder.local_folders()
-    for folder in [*folders, *(Path(path).parent for path in (options.metrics_file, options.trace_file) if path)]:
+    for folder in [
+        *folders,
+        *(Path(path).parent for path in (options.metrics_file, options.trace_file) if path),
+    ]:
         _writable(folder)
     timing = walltime.measured(options, ranks)
     resumes = timing is not None and timing.folder == Path(str(options.run_dir))
@@ -102,41 +134,68 @@ def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
 
 
 def program_name(command: Sequence[str]) -> str:
-    """Return the name of a program. Raises: UsageError if its file is missing; others' modules are looked for in the job."""
+    """Return the name of a program.
+
+    Raises: UsageError if its file is missing; others' modules are looked for in the job.
+    """
     first = command[0]
     if Path(first).name in ("mpirun", "mpiexec", "srun"):
-        raise UsageError(f"expected a program after --, got the launcher {first!r}; the job adds it, so write -- FILE.py")
-    if re.fullmatch(r"python[\d.]*", Path(first).name) and command[1:] and (command[1] == "-m" or command[1].endswith(".py")):
+        raise UsageError(
+            f"expected a program after --, got the launcher {first!r}; the job adds it, so write "
+            "-- FILE.py"
+        )
+    if (
+        re.fullmatch(r"python[\d.]*", Path(first).name)
+        and command[1:]
+        and (command[1] == "-m" or command[1].endswith(".py"))
+    ):
         return program_name(command[1:])
     module, arguments = module_of(command)
     if module == "hpcai":
         word = arguments[0] if arguments else ""
         hint = did_you_mean(word, COMMANDS)
-        raise UsageError(f"expected a command after hpcai, got {word!r}{hint}; hpcai --help lists the commands")
+        raise UsageError(
+            f"expected a command after hpcai, got {word!r}{hint}; hpcai --help lists the commands"
+        )
     if first == "-m":
         if not re.fullmatch(r"\w[\w.-]*", module):
-            raise UsageError(f"expected a module after -m, got {module!r}; write -- -m package.module")
+            raise UsageError(
+                f"expected a module after -m, got {module!r}; write -- -m package.module"
+            )
         package, _, name = module.partition(".")
         commands = [entry.name for entry in pkgutil.iter_modules([str(PACKAGE_DIR)])]
-        if package == "hpcai" and name and name.partition(".")[0] not in commands and module not in released.MOVED:
-            raise UsageError(f"expected a command of hpcai after -m, got {module}{did_you_mean(name, commands)}")
+        if (
+            package == "hpcai"
+            and name
+            and name.partition(".")[0] not in commands
+            and module not in released.MOVED
+        ):
+            raise UsageError(
+                f"expected a command of hpcai after -m, got {module}{did_you_mean(name, commands)}"
+            )
         return module
     if not (os.path.isfile(first) if first.endswith(".py") else shutil.which(first)):
         raise UsageError(
-            f"expected an existing FILE.py, an executable, -m MODULE or options of hpcai.train after --, got {first!r}; "
-            "check the path and chmod +x, and write ./NAME for an executable in this folder"
+            "expected an existing FILE.py, an executable, -m MODULE or options of hpcai.train "
+            f"after --, got {first!r}; check the path and chmod +x, and write ./NAME for an "
+            "executable in this folder"
         )
     return module or Path(first).stem
 
 
 def check_program(folder: Path, time: str, lead_s: int) -> None:
-    """Raise UsageError if a program's logs cannot be written to the folder, or the signal would come before the job starts."""
+    """Raise UsageError if a program's logs cannot be written to the folder, or the signal would
+    come before the job starts.
+    """
     _writable(folder)
     walltime.check(time, lead_s, None, None, False)
 
 
 def data(options: Options) -> Dataset | None:
-    """Return the data set, or None if its files are too large to read here. Raises: UsageError if it cannot be read."""
+    """Return the data set, or None if its files are too large to read here.
+
+    Raises: UsageError if it cannot be read.
+    """
     data_dir = Path(options.data_dir) if options.data_dir else None
     if sources.is_loaded(options.data):
         place = sources.place_of(options.data, options.data_dir)
@@ -153,14 +212,19 @@ def data(options: Options) -> Dataset | None:
 
 
 def total_steps(options: Options, dataset: Dataset | None) -> int | None:
-    """Return the number of steps of a whole run; None if that depends on the data set and `dataset` is None."""
+    """Return the number of steps of a whole run; None if that depends on the data set and `dataset`
+    is None.
+    """
     per_epoch = sharding.steps_per_epoch(dataset.train_samples, options.batch) if dataset else None
     by_epochs = options.epochs * per_epoch if options.epochs and per_epoch else None
     return min((n for n in (options.steps, by_epochs) if n is not None), default=None)
 
 
 def _writable(folder: Path) -> None:
-    """Raise UsageError unless the folder, or its nearest existing ancestor, is writable. Leaves nothing behind."""
+    """Raise UsageError unless the folder, or its nearest existing ancestor, is writable.
+
+    Leaves nothing behind.
+    """
     existing = folder.absolute()
     try:
         while not existing.exists() and existing != existing.parent:
@@ -169,7 +233,9 @@ def _writable(folder: Path) -> None:
         with tempfile.TemporaryFile(dir=existing):
             pass
     except OSError as error:
-        raise UsageError(f"nothing can be written to {folder}: {error.strerror or error} ({existing})") from None
+        raise UsageError(
+            f"nothing can be written to {folder}: {error.strerror or error} ({existing})"
+        ) from None
 
 
 def _nameable(name: str) -> None:

@@ -1,7 +1,8 @@
-"""`python -m hpcai.submit.finished OPTIONS`: checks the files of the run with these training options to see if it is finished.
+"""`python -m hpcai.submit.finished OPTIONS`: checks the files of the run with these training
+options to see if it is finished.
 
-Exit code 0: the run is finished. 3: it is not. Any other code: unknown. Batch scripts call this, since a launcher's
-exit code 0 does not distinguish a finished run from a run that lost a node.
+Exit code 0: the run is finished. 3: it is not. Any other code: unknown. Batch scripts call this,
+since a launcher's exit code 0 does not distinguish a finished run from a run that lost a node.
 """
 
 from __future__ import annotations
@@ -32,14 +33,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         return 0 if finished(files.read_options(argv)) else NOT_FINISHED
     except (HpcaiError, OSError) as error:
-        print(f"hpcai.submit: cannot determine whether the run is finished: {error}", file=sys.stderr, flush=True)
+        print(
+            f"hpcai.submit: cannot determine whether the run is finished: {error}",
+            file=sys.stderr,
+            flush=True,
+        )
         return 1
 
 
 def finished(options: Options) -> bool:
     """Return whether the run has its summary and all its steps.
 
-    Raises: UsageError if the number of steps is not known; CheckpointError or OSError for checkpoints that cannot be listed.
+    Raises: UsageError if the number of steps is not known; CheckpointError or OSError for
+        checkpoints that cannot be listed.
     """
     try:
         summary = walltime.summary(Path(str(options.run_dir)))
@@ -50,11 +56,15 @@ def finished(options: Options) -> bool:
         return False
     if all(recorded.get(name) == getattr(options, name) for name in LENGTH_OPTIONS):
         return True
-    if "stopped_early" in summary and all(recorded.get(name) == getattr(options, name) for name in ("validation", "patience")):
+    if "stopped_early" in summary and all(
+        recorded.get(name) == getattr(options, name) for name in ("validation", "patience")
+    ):
         return True
     total = checks.total_steps(options, checks.data(options) if options.epochs else None)
     if total is None:
-        raise UsageError(f"{options.data} is too large to count the steps of --epochs {options.epochs}")
+        raise UsageError(
+            f"{options.data} is too large to count the steps of --epochs {options.epochs}"
+        )
     names = from_options.origins(options).folder.open_store().names()
     return max(steps, naming.step_of(names[-1]) if names else 0) >= total
 

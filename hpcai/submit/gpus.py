@@ -31,7 +31,9 @@ class Reservation(NamedTuple):
 
 
 def total(counts: str) -> int:
-    """Return the number of GPUs in Slurm's list of [TYPE:]COUNT. An entry without a count is one GPU.
+    """Return the number of GPUs in Slurm's list of [TYPE:]COUNT.
+
+    An entry without a count is one GPU.
 
     >>> total("4"), total("a100:2,v100:1"), total("gpu:a100")
     (4, 3, 1)
@@ -71,11 +73,16 @@ def given_device(command: Sequence[str]) -> str | None:
 
 
 def _given(command: Sequence[str]) -> dict[str, Any]:
-    """Return at least the given device and model by name. Raises: UsageError for invalid options of training."""
+    """Return at least the given device and model by name.
+
+    Raises: UsageError for invalid options of training.
+    """
     module, words = module_of(command)
     given: dict[str, str] = {}
     if module == "hpcai.train":
-        variables = {name: os.environ.get(f"HPCAI_{name.upper()}") for name in ("config", "device", "model")}
+        variables = {
+            name: os.environ.get(f"HPCAI_{name.upper()}") for name in ("config", "device", "model")
+        }
         given = {name: value for name, value in variables.items() if value}
     for word, following in zip(words, [*words[1:], ""], strict=False):
         name, equals, value = word.partition("=")
@@ -101,8 +108,9 @@ def device_flags(device: str | None, reservation: Reservation) -> list[str]:
     """
     if reservation.per_rank > 1:
         raise UsageError(
-            f"expected at most one GPU per rank, got {reservation.per_rank:g} by {reservation.source}; "
-            "a rank uses one GPU, so start more ranks per node, or reserve fewer GPUs"
+            f"expected at most one GPU per rank, got {reservation.per_rank:g} by "
+            f"{reservation.source}; a rank uses one GPU, so start more ranks per node, or reserve "
+            "fewer GPUs"
         )
     if reservation.per_rank:
         if device == "cpu":
@@ -115,7 +123,7 @@ def device_flags(device: str | None, reservation: Reservation) -> list[str]:
         return []
     if device == "cuda":
         raise UsageError(
-            f"expected a job with GPUs for --device cuda, got {reservation.source or 'one without'}; "
-            "reserve one GPU per rank, or whole nodes"
+            "expected a job with GPUs for --device cuda, got "
+            f"{reservation.source or 'one without'}; reserve one GPU per rank, or whole nodes"
         )
     return ["--device", "cpu"] if device == "auto" else []

@@ -39,7 +39,9 @@ def plugins(listing: str) -> list[str]:
     >>> plugins("MPI plugin types are...\n\tnone\n\tpmix\nspecific pmix plugin versions available: pmix_v4")
     ['none', 'pmix', 'pmix_v4']
     """
-    return list(dict.fromkeys(re.findall(r"\b(?:none|cray_shasta|pmi2|pmix(?:_v[0-9]+)?)\b", listing)))
+    return list(
+        dict.fromkeys(re.findall(r"\b(?:none|cray_shasta|pmi2|pmix(?:_v[0-9]+)?)\b", listing))
+    )
 
 
 def is_cray(library: str) -> bool:
@@ -80,7 +82,11 @@ def for_slurm(library: str, offered: Sequence[str], default: str, has_mpirun: bo
 
 def _has_option(facts: JobFacts, *names: str) -> bool:
     """Return whether the user's options have one of these, with one dash or two."""
-    given = {word.partition("=")[0].lstrip("-").replace("_", "-") for word in facts.options if word.startswith("-")}
+    given = {
+        word.partition("=")[0].lstrip("-").replace("_", "-")
+        for word in facts.options
+        if word.startswith("-")
+    }
     given |= {word[1] for word in facts.options if re.fullmatch(r"-[a-z][0-9]+", word)}
     return not given.isdisjoint(names)
 
@@ -97,7 +103,9 @@ def _srun(facts: JobFacts, plugin: str) -> LaunchPlan:
         command.append("--gpu-bind=none")
 
     # With SLURM_CPU_BIND_TYPE, the binding is that of the step from which this job was submitted.
-    by_variable = "SLURM_CPU_BIND" in facts.variables and "SLURM_CPU_BIND_TYPE" not in facts.variables
+    by_variable = (
+        "SLURM_CPU_BIND" in facts.variables and "SLURM_CPU_BIND_TYPE" not in facts.variables
+    )
     if by_variable or _has_option(facts, "cpu-bind", "hint"):
         return LaunchPlan(command, variables)
     cores = facts.allocation.cores_per_rank
@@ -106,10 +114,12 @@ def _srun(facts: JobFacts, plugin: str) -> LaunchPlan:
     # Options that change the layout make the computed share wrong.
     if not sized and _has_option(facts, "n", "ntasks", "ntasks-per-node", "N", "nodes"):
         return LaunchPlan(command, variables)
-    if not sized and cores > 1:  # else srun would bind each rank to one core, and leave the rest idle
+    if not sized and cores > 1:
+        # else srun would bind each rank to one core, and leave the rest idle
         command.append(f"--cpus-per-task={cores}")
         if facts.processors.cpus > facts.processors.cores:
-            command.append("--threads-per-core=1")  # makes --cpus-per-task count cores on every site
+            # makes --cpus-per-task count cores on every site
+            command.append("--threads-per-core=1")
     command.append("--cpu-bind=cores")
     return LaunchPlan(command, variables)
 
@@ -171,7 +181,17 @@ def _open_mpi_options(facts: JobFacts, cores: int) -> list[str]:
         if not _has_option(facts, "host", "H", "hostfile", "machinefile"):
             options += ["--hostfile", facts.variables["PBS_NODEFILE"]]
         # Without PBS's library Open MPI starts its daemons by ssh, which passes no variables on.
-        passed = ("PATH", "LD_LIBRARY_PATH", "PYTHON", "HPCAI_", "OMP_", "UCX_", "FI_", "PBS_JOBID", "PBS_ARRAY_INDEX")
+        passed = (
+            "PATH",
+            "LD_LIBRARY_PATH",
+            "PYTHON",
+            "HPCAI_",
+            "OMP_",
+            "UCX_",
+            "FI_",
+            "PBS_JOBID",
+            "PBS_ARRAY_INDEX",
+        )
         for name in sorted(name for name in facts.variables if name.startswith(passed)):
             options += ["-x", name]
     if not _has_option(facts, "bind-to"):
@@ -199,13 +219,19 @@ def _counts(facts: JobFacts, per_node_flag: str) -> list[str]:
 
 
 def _gpus_of_daemons(facts: JobFacts) -> dict[str, str | None]:
-    """Return variables with which the daemons that mpirun starts by srun see all GPUs of their nodes."""
+    """Return variables with which the daemons that mpirun starts by srun see all GPUs of their
+    nodes.
+    """
     variables = facts.variables
     on_node = count(variables.get("SLURM_GPUS_ON_NODE"))
     if facts.allocation.nodes == 1 or not on_node:
         return {}
     changes: dict[str, str | None] = {}
-    agents = [variables.get("HYDRA_LAUNCHER", ""), variables.get("HYDRA_BOOTSTRAP", ""), *facts.options]
+    agents = [
+        variables.get("HYDRA_LAUNCHER", ""),
+        variables.get("HYDRA_BOOTSTRAP", ""),
+        *facts.options,
+    ]
     if facts.library.startswith("MPICH") and not re.search("[sr]sh", " ".join(agents)):
         changes["CUDA_VISIBLE_DEVICES"] = None  # MPICH would copy this node's list to the others
 
@@ -225,7 +251,9 @@ def _pals(facts: JobFacts, _plugin: str) -> LaunchPlan:
     # By default PALS runs a copy of the executable, and a copy of Python finds no environment.
     command = ["mpiexec", *_counts(facts, "--ppn"), "--no-transfer"]
     cores = facts.allocation.cores_per_rank
-    is_bound = _has_option(facts, "cpu-bind", "n", "np", "ppn") or facts.variables.get("PALS_CPU_BIND")
+    is_bound = _has_option(facts, "cpu-bind", "n", "np", "ppn") or facts.variables.get(
+        "PALS_CPU_BIND"
+    )
     if cores and not is_bound:
         if not _has_option(facts, "d", "depth"):
             command += ["--depth", str(cores)]
@@ -233,7 +261,11 @@ def _pals(facts: JobFacts, _plugin: str) -> LaunchPlan:
     return LaunchPlan(command, {})
 
 
-_LAUNCHERS: dict[str, Callable[[JobFacts, str], LaunchPlan]] = {"srun": _srun, "mpirun": _mpirun, "pals": _pals}
+_LAUNCHERS: dict[str, Callable[[JobFacts, str], LaunchPlan]] = {
+    "srun": _srun,
+    "mpirun": _mpirun,
+    "pals": _pals,
+}
 
 
 def check_name(launcher: str, scheduler: str) -> None:
@@ -243,7 +275,10 @@ def check_name(launcher: str, scheduler: str) -> None:
         raise UsageError(f"there is no launcher {launcher}; expected {expected}")
     needs = {"srun": "slurm", "pals": "pbs"}.get(launcher.partition("-")[0], scheduler)
     if needs != scheduler:
-        raise UsageError(f"the launcher {launcher} needs --scheduler {needs}, got {scheduler}; take auto or mpirun")
+        raise UsageError(
+            f"the launcher {launcher} needs --scheduler {needs}, got {scheduler}; take auto or "
+            "mpirun"
+        )
 
 
 def plan(launcher: str, facts: JobFacts) -> LaunchPlan:

@@ -38,7 +38,9 @@ def _print_new(log: Path, start: int, prefix: str) -> int:
     """Print the log's complete lines from byte `start`, and return the offset after them."""
     while new := _read(log, start):
         lines = new[: new.rfind(b"\n") + 1] or (new if len(new) == READ_BYTES else b"")
-        for line in lines.decode("utf-8", "replace").removesuffix("\n").split("\n") if lines else ():
+        for line in (
+            lines.decode("utf-8", "replace").removesuffix("\n").split("\n") if lines else ()
+        ):
             print(f"{prefix}{line}", flush=True)
         start += len(lines)
         if len(new) < READ_BYTES:
@@ -47,7 +49,9 @@ def _print_new(log: Path, start: int, prefix: str) -> int:
 
 
 def _read(log: Path, start: int) -> bytes:
-    """Return up to READ_BYTES of the log from byte `start`; nothing if it is not a regular file, since a pipe may never end."""
+    """Return up to READ_BYTES of the log from byte `start`; nothing if it is not a regular file,
+    since a pipe may never end.
+    """
     try:
         handle = os.open(log, os.O_RDONLY | os.O_NONBLOCK)
     except OSError:

@@ -50,21 +50,36 @@ def check(job: Job) -> None:
     for option in job.more:
         flag, value = _split(option)
         if flag in RESERVED_OPTIONS:
-            raise UsageError(f"--qsub={option!r}: {flag} is set by the script itself; {RESERVED_OPTIONS[flag]}")
+            raise UsageError(
+                f"--qsub={option!r}: {flag} is set by the script itself; {RESERVED_OPTIONS[flag]}"
+            )
         names = re.findall(r"(?:^|,)\s*(\w+)=", value) if flag in ("-l", "-W") else []
         for name in names:
             if name in RESERVED_RESOURCES:
-                raise UsageError(f"--qsub={option!r}: {name} is set by the script itself; {RESERVED_RESOURCES[name]}")
+                raise UsageError(
+                    f"--qsub={option!r}: {name} is set by the script itself; "
+                    f"{RESERVED_RESOURCES[name]}"
+                )
         if "depend" in names and len(names) > 1:  # later jobs of the run leave the whole line out
             raise UsageError(f"--qsub: expected depend= in an option of its own, got {option!r}")
     if job.select and not re.fullmatch(r"\w+=[\w.-]+(:\w+=[\w.-]+)*", job.select, re.ASCII):
-        raise UsageError(f"--select: expected NAME=VALUE:NAME=VALUE, as in system=polaris, got {short_repr(job.select)}")
+        raise UsageError(
+            "--select: expected NAME=VALUE:NAME=VALUE, as in system=polaris, got "
+            f"{short_repr(job.select)}"
+        )
     chunk = _chunk(job)
     if "mpiprocs" in chunk:
-        raise UsageError("--select: mpiprocs is set by the script itself; give --ranks-per-node instead")
-    for name, flag, per_rank in (("ncpus", "cpus", job.cpus_per_rank), ("ngpus", "gpus", job.gpus_per_rank)):
+        raise UsageError(
+            "--select: mpiprocs is set by the script itself; give --ranks-per-node instead"
+        )
+    for name, flag, per_rank in (
+        ("ncpus", "cpus", job.cpus_per_rank),
+        ("ngpus", "gpus", job.gpus_per_rank),
+    ):
         if name in chunk and per_rank:
-            raise UsageError(f"expected --{flag}-per-rank or --select {name}=, got both; leave one out")
+            raise UsageError(
+                f"expected --{flag}-per-rank or --select {name}=, got both; leave one out"
+            )
         if name in chunk and not chunk[name].isdecimal():
             raise UsageError(f"--select: expected an integer for {name}, got {chunk[name]!r}")
 
@@ -72,7 +87,9 @@ def check(job: Job) -> None:
 def caveats(job: Job) -> list[str]:
     """Return what PBS does differently from what the job's options promise."""
     if job.max_parallel:
-        return ["--max-parallel: a task that goes on in a new job no longer counts toward PBS's limit"]
+        return [
+            "--max-parallel: a task that goes on in a new job no longer counts toward PBS's limit"
+        ]
     return []
 
 
@@ -80,7 +97,10 @@ def _split(option: str) -> tuple[str, str]:
     """Return the flag and the value of an option of qsub."""
     match = re.fullmatch(r"(-[A-Za-z])\s*(.*?)\s*", option, re.DOTALL)
     if not match or re.search(r"(^|\s)-[A-Za-z]", match[2]):
-        raise UsageError(f"--qsub: expected one option of qsub, as in --qsub='-l filesystems=home', got {short_repr(option)}")
+        raise UsageError(
+            "--qsub: expected one option of qsub, as in --qsub='-l filesystems=home', got "
+            f"{short_repr(option)}"
+        )
     return match[1], match[2]
 
 
@@ -117,9 +137,13 @@ def directives(job: Job, requeues: bool) -> list[str]:
     """Return the #PBS lines. Raises: UsageError for a text that they cannot hold."""
     if job.name != job_name(job.name):
         raise UsageError(
-            f"--name: expected letters, digits and _.+- for PBS, as in {job_name(job.name)}, got {short_repr(job.name)}"
+            f"--name: expected letters, digits and _.+- for PBS, as in {job_name(job.name)}, got "
+            f"{short_repr(job.name)}"
         )
-    chunk = {"ncpus": str(job.ranks_per_node * (job.cpus_per_rank or 1)), "mpiprocs": str(job.ranks_per_node)}
+    chunk = {
+        "ncpus": str(job.ranks_per_node * (job.cpus_per_rank or 1)),
+        "mpiprocs": str(job.ranks_per_node),
+    }
     if job.gpus_per_rank:
         chunk["ngpus"] = str(job.ranks_per_node * job.gpus_per_rank)
     resources = ":".join(f"{name}={value}" for name, value in (chunk | _chunk(job)).items())
@@ -146,7 +170,10 @@ def directives(job: Job, requeues: bool) -> list[str]:
 
 def _word(label: str, text: str) -> str:
     if not text or re.search(r"[\\\"']", text):
-        raise UsageError(f"{label}: expected a value without quotes and backslashes for PBS, got {short_repr(text)}")
+        raise UsageError(
+            f"{label}: expected a value without quotes and backslashes for PBS, got "
+            f"{short_repr(text)}"
+        )
     return text if re.fullmatch(r"[\w@%+=:,./\[\]-]+", text, re.ASCII) else f'"{text}"'
 
 
@@ -159,7 +186,10 @@ def setup(job: Job) -> list[str]:
     ]
     if job.tasks:
         only_task = ":-0" if len(job.tasks) == 1 else ""
-        lines.append(f"task=${{PBS_ARRAY_INDEX:-${{HPCAI_SWEEP_INDEX{only_task}}}}}; export PBS_ARRAY_INDEX=$task")
+        lines.append(
+            f"task=${{PBS_ARRAY_INDEX:-${{HPCAI_SWEEP_INDEX{only_task}}}}}; export "
+            "PBS_ARRAY_INDEX=$task"
+        )
     else:
         lines.append("task=")
     folder = quote(job.folder) if job.folder else '"${PBS_O_WORKDIR:-.}"'
@@ -175,21 +205,37 @@ def setup(job: Job) -> list[str]:
 def require() -> None:
     """Raise UsageError if there is no qsub command on this machine."""
     if shutil.which("qsub") is None:
-        raise UsageError("there is no qsub on this machine; submit on a login node, or see the script by --dry-run")
+        raise UsageError(
+            "there is no qsub on this machine; submit on a login node, or see the script by "
+            "--dry-run"
+        )
 
 
 def enqueue(path: Path) -> tuple[str, str]:
-    """Queue the script, and return the job's number and its whole ID. Raises: UsageError if PBS refuses it."""
+    """Queue the script, and return the job's number and its whole ID.
+
+    Raises: UsageError if PBS refuses it.
+    """
     variables = {name: value for name, value in os.environ.items() if name not in _OF_EARLIER_JOBS}
     process = subprocess.run(
-        ["qsub", str(path.absolute())], env=variables, capture_output=True, encoding="utf-8", errors="replace", check=False
+        ["qsub", str(path.absolute())],
+        env=variables,
+        capture_output=True,
+        encoding="utf-8",
+        errors="replace",
+        check=False,
     )
     if process.returncode:
         lines = [line.removeprefix("qsub:").strip() for line in process.stderr.splitlines()]
-        raise UsageError(f"PBS refuses the job: {'; '.join(filter(None, lines)) or 'without saying why'}")
+        raise UsageError(
+            f"PBS refuses the job: {'; '.join(filter(None, lines)) or 'without saying why'}"
+        )
     job_id = process.stdout.strip().rpartition("\n")[2]
     if not _JOB_ID.fullmatch(job_id):
-        raise HpcaiError(f"qsub took {path} but did not say the job's number: {short_repr(job_id)}; qstat lists jobs")
+        raise HpcaiError(
+            f"qsub took {path} but did not say the job's number: {short_repr(job_id)}; qstat "
+            "lists jobs"
+        )
     return re.split(r"[.\[]", job_id)[0], job_id
 
 
@@ -212,12 +258,18 @@ def follow(number: str, logs: Sequence[Path], job_id: str) -> int:
             if named and _short(named) != _short(job):
                 newest[log] = named
             else:
-                codes[log] = code if _short(named) == _short(job) and code is not None else _exit_status(job)
+                codes[log] = (
+                    code if _short(named) == _short(job) and code is not None else _exit_status(job)
+                )
     printer.print_new()
 
     for log, job in newest.items():
         code = codes.get(log)
-        result = f"no result from PBS; see the log and qstat -x -f '{job}'" if code is None else f"exit code {code}"
+        result = (
+            f"no result from PBS; see the log and qstat -x -f '{job}'"
+            if code is None
+            else f"exit code {code}"
+        )
         if code != 0 or len(logs) == 1:
             print(f"hpcai.submit: job {job}: {result}", file=sys.stderr, flush=True)
     return max(1 if (code := codes.get(log)) is None else code for log in logs)
@@ -240,11 +292,18 @@ def _status(log: Path) -> tuple[str, int | None]:
 def _qstat(*words: str) -> tuple[dict[str, dict[str, str]], str]:
     """Return the attributes of each job that qstat lists, and its error messages."""
     try:
-        process = subprocess.run(["qstat", *words], capture_output=True, encoding="utf-8", errors="replace", timeout=60)
+        process = subprocess.run(
+            ["qstat", *words], capture_output=True, encoding="utf-8", errors="replace", timeout=60
+        )
     except (OSError, subprocess.TimeoutExpired) as error:
         return {}, str(error)
     records = re.split(r"^Job Id: *", process.stdout.replace("\n\t", ""), flags=re.MULTILINE)[1:]
-    jobs = {_short(record.partition("\n")[0]): dict(re.findall(r"^ +(\S+) = (.*)$", record, re.MULTILINE)) for record in records}
+    jobs = {
+        _short(record.partition("\n")[0]): dict(
+            re.findall(r"^ +(\S+) = (.*)$", record, re.MULTILINE)
+        )
+        for record in records
+    }
     return jobs, process.stderr
 
 
@@ -253,7 +312,9 @@ def _active(job_ids: Sequence[str]) -> set[str] | None:
     jobs, errors = _qstat("-f", *job_ids)
     if not jobs and not re.search("Unknown Job Id|has finished", errors):
         return None
-    return {job for job, attributes in jobs.items() if attributes.get("job_state") not in ("F", "X")}
+    return {
+        job for job, attributes in jobs.items() if attributes.get("job_state") not in ("F", "X")
+    }
 
 
 def _exit_status(job_id: str) -> int | None:

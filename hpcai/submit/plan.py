@@ -46,7 +46,10 @@ def main(arguments: Sequence[str]) -> None:
 
 
 def statements(
-    args: argparse.Namespace, command: Sequence[str], variables: Mapping[str, str], seen: allocation.Processors
+    args: argparse.Namespace,
+    command: Sequence[str],
+    variables: Mapping[str, str],
+    seen: allocation.Processors,
 ) -> Iterator[str]:
     """Yield the lines of bash. Raises: UsageError if the job cannot run as it was asked for."""
     launchers.check_name(args.launcher, args.scheduler)
@@ -57,7 +60,9 @@ def statements(
     else:
         granted = allocation.of_slurm(variables, seen)
     options = args.launcher_options.split()
-    facts = launchers.JobFacts(args.scheduler, args.library, granted, seen, variables, options, args.elastic)
+    facts = launchers.JobFacts(
+        args.scheduler, args.library, granted, seen, variables, options, args.elastic
+    )
     planned = launchers.plan(launcher, facts)
 
     notes = list(planned.notes)
@@ -66,7 +71,9 @@ def statements(
         given = gpus.given_device(command)
         device = gpus.device_flags(given, granted.reservation)
         if granted.reservation.present and given in (None, "cpu"):
-            notes.append("warning: the job's nodes have GPUs, which stay idle without --device cuda")
+            notes.append(
+                "warning: the job's nodes have GPUs, which stay idle without --device cuda"
+            )
 
     yield f"launcher={shlex.quote(launcher)}"
     yield f"launch=({shlex.join(planned.command)})"
@@ -84,7 +91,9 @@ def _choose(args: argparse.Namespace, variables: Mapping[str, str]) -> str:
     if not args.srun:
         return "mpirun"
     default = variables.get("SLURM_MPI_TYPE") or args.mpi_default.rpartition("=")[2].strip()
-    return launchers.for_slurm(args.library, launchers.plugins(args.plugins), default, bool(args.mpirun))
+    return launchers.for_slurm(
+        args.library, launchers.plugins(args.plugins), default, bool(args.mpirun)
+    )
 
 
 if __name__ == "__main__":

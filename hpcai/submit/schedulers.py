@@ -74,5 +74,8 @@ SCHEDULERS = {
 
 
 def detect() -> str:
-    """Return the first scheduler whose command is on PATH, else slurm. Slurm sites may have a qsub too."""
+    """Return the first scheduler whose command is on PATH, else slurm.
+
+    Slurm sites may have a qsub too.
+    """
     return next((name for name, row in SCHEDULERS.items() if shutil.which(row.command)), "slurm")

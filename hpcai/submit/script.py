@@ -1,4 +1,5 @@
-"""Generates batch scripts: the request to the scheduler, settings, site.sh, and one call into job.sh.
+"""Generates batch scripts: the request to the scheduler, settings, site.sh, and one call into
+job.sh.
 
 `python -m hpcai.submit.script train` prints slurm/train.sbatch; `serve`, `bench` and `train.pbs`
 print the other templates.
@@ -19,7 +20,10 @@ from hpcai.submit.request import Job
 from hpcai.submit.schedulers import SCHEDULERS
 
 LAUNCHERS = ("auto", "srun", "srun-pmix", "srun-pmi2", "srun-cray_shasta", "mpirun", "pals")
-"""The usual launchers; srun takes any plugin. auto chooses in the job, by the MPI library and the scheduler."""
+"""The usual launchers; srun takes any plugin.
+
+auto chooses in the job, by the MPI library and the scheduler.
+"""
 
 FIELD_LABELS = {
     "name": "the job's name (--name, else that of the run's folder)",
@@ -38,27 +42,35 @@ def train(job: Job) -> str:
 
     Raises: UsageError for texts that a script cannot hold.
     """
-    purpose = "Trains from the newest checkpoint, and asks for another allocation if this one ends first."
+    purpose = (
+        "Trains from the newest checkpoint, and asks for another allocation if this one ends first."
+    )
     return _script(job, [purpose], "run_training")
 
 
 def program(job: Job) -> str:
     """Return the batch script of any program. `job.arguments` is its command line.
 
-    The job's Python runs a command line that begins with FILE.py or -m. Raises: UsageError, as `train`.
+    The job's Python runs a command line that begins with FILE.py or -m.
+    Raises: UsageError, as `train`.
     """
     for word in job.arguments:
         bash.check("the program's command line", word)
-    purpose = "Runs a program, passes USR1 on to it, and asks for another allocation if it exits with 85."
+    purpose = (
+        "Runs a program, passes USR1 on to it, and asks for another allocation if it exits with 85."
+    )
     return _script(job, [purpose], "run_program")
 
 
 def serve(job: Job) -> str:
     """Return the batch script of a server. Raises: UsageError, as `train`."""
     comments = [
-        "Answers requests from a checkpoint, in one allocation after another; the address is in the log.",
-        "  sbatch --ntasks-per-node=2 slurm/serve.sbatch RUN --mesh tp=2 --host 0.0.0.0 --key-file FILE",
-        "`scancel JOB` ends the service; `scancel --batch --signal=USR1 JOB` moves it to another allocation.",
+        "Answers requests from a checkpoint, in one allocation after another; the address is in "
+        "the log.",
+        "  sbatch --ntasks-per-node=2 slurm/serve.sbatch RUN --mesh tp=2 --host 0.0.0.0 "
+        "--key-file FILE",
+        "`scancel JOB` ends the service; `scancel --batch --signal=USR1 JOB` moves it to another "
+        "allocation.",
     ]
     return _script(_checked(job)._replace(elastic="never"), comments, "run_server")
 
@@ -69,14 +81,21 @@ def bench(job: Job) -> str:
         "Compares hpcai with the site's MPI on the nodes of this allocation.",
         "  sbatch -N 2 --ntasks-per-node=4 slurm/bench.sbatch --json bench.json",
     ]
-    return _script(_checked(job)._replace(elastic="never"), comments, "run_benchmark", requeues=False)
+    return _script(
+        _checked(job)._replace(elastic="never"), comments, "run_benchmark", requeues=False
+    )
 
 
 def _script(job: Job, comments: Sequence[str], function: str, requeues: bool = True) -> str:
     """Return a script that ends by calling this function of job.sh."""
     job = _checked(job)
     scheduler = SCHEDULERS[job.scheduler]
-    lines = ["#!/bin/bash", *(f"# {comment}" for comment in comments), *scheduler.directives(job, requeues), ""]
+    lines = [
+        "#!/bin/bash",
+        *(f"# {comment}" for comment in comments),
+        *scheduler.directives(job, requeues),
+        "",
+    ]
     if requeues:
         lines.append("signals=; trap 'signals+=USR1,' USR1; trap 'signals+=TERM,' TERM")
     lines += scheduler.setup(job)
@@ -95,8 +114,10 @@ def _script(job: Job, comments: Sequence[str], function: str, requeues: bool = T
         lines.append("PATH=${python%/*}:$PATH")
     lines += [
         "site=${HPCAI_SITE:-$site}",
-        'if [[ -e $site || -n ${HPCAI_SITE-} ]]; then site=$(realpath -se -- "$site") || exit 2; . "$site"; fi',
-        "functions=$(trap '' USR1 TERM; \"${python[@]}\" -m hpcai.submit.job) || exit 1 # hpcai/submit/job.sh",
+        'if [[ -e $site || -n ${HPCAI_SITE-} ]]; then site=$(realpath -se -- "$site") || exit 2; '
+        '. "$site"; fi',
+        "functions=$(trap '' USR1 TERM; \"${python[@]}\" -m hpcai.submit.job) || exit 1 # "
+        "hpcai/submit/job.sh",
         'eval "$functions"',
         f'{function} "${{options[@]}}" "$@"',
     ]

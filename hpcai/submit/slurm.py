@@ -16,25 +16,57 @@ from hpcai.submit import bash, checks, gpus, launchers
 from hpcai.submit.logs import LogPrinter
 from hpcai.submit.request import Job
 
-GPU_VARIABLES = ("GRES", "GPUS", "GPUS_PER_NODE", "GPUS_PER_SOCKET", "GPUS_PER_TASK", "TRES_PER_TASK", "EXCLUSIVE")
+GPU_VARIABLES = (
+    "GRES",
+    "GPUS",
+    "GPUS_PER_NODE",
+    "GPUS_PER_SOCKET",
+    "GPUS_PER_TASK",
+    "TRES_PER_TASK",
+    "EXCLUSIVE",
+)
 """sbatch reads these options also from variables with the prefix SBATCH_."""
 
 GONE_AFTER = 5
 """Following stops after this many answers in a row that do not list the job."""
 
 UNREACHABLE_AFTER = 200
-"""Following stops after this many failed queries in a row: ten minutes or more, enough for a restart of the controller."""
+"""Following stops after this many failed queries in a row: ten minutes or more, enough for a
+restart of the controller.
+"""
 
 FAILED = {"CANCELLED": 143, "TIMEOUT": 124}
 """Exit codes by state, for jobs that ended without an exit code; other states give 1."""
 
-ACTIVE = {"PENDING", "CONFIGURING", "RUNNING", "COMPLETING", "SUSPENDED", "REQUEUED", "RESIZING", "STOPPED", "SIGNALING"}
-"""The common states of a job that has not ended. Slurm's versions add more, so `follow` tests for ENDED."""
+ACTIVE = {
+    "PENDING",
+    "CONFIGURING",
+    "RUNNING",
+    "COMPLETING",
+    "SUSPENDED",
+    "REQUEUED",
+    "RESIZING",
+    "STOPPED",
+    "SIGNALING",
+}
+"""The common states of a job that has not ended.
+
+Slurm's versions add more, so `follow` tests for ENDED.
+"""
 
 MAY_REQUEUE = {"PREEMPTED", "NODE_FAIL"}
 """States that Slurm may change to PENDING; they are final only if the next answer repeats them."""
 
-ENDED = {"COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "OUT_OF_MEMORY", "BOOT_FAIL", "DEADLINE", *MAY_REQUEUE}
+ENDED = {
+    "COMPLETED",
+    "FAILED",
+    "CANCELLED",
+    "TIMEOUT",
+    "OUT_OF_MEMORY",
+    "BOOT_FAIL",
+    "DEADLINE",
+    *MAY_REQUEUE,
+}
 """The final states of a job."""
 
 States = dict[str, tuple[str, str]]
@@ -51,7 +83,10 @@ def reservation(job: Job) -> gpus.Reservation:
     options = {}
     for option in job.more:
         name, value = re.findall(r"(--[a-z-]+|-[A-Za-z])[= ]*(.*)", option, re.DOTALL)[0]
-        options["gpus" if name == "-G" else name.lstrip("-")] = (value.strip(), f"--sbatch={option}")
+        options["gpus" if name == "-G" else name.lstrip("-")] = (
+            value.strip(),
+            f"--sbatch={option}",
+        )
     if job.gpus_per_rank:
         options["gpus-per-task"] = (str(job.gpus_per_rank), "--gpus-per-rank")
     for name in GPU_VARIABLES:  # variables win over a script's directives
@@ -68,7 +103,9 @@ def reservation(job: Job) -> gpus.Reservation:
 
 
 def _gpus_per_rank(option: str, value: str, job: Job) -> float | None:
-    """Return how many GPUs an option of sbatch reserves for each rank; None if it is not about GPUs."""
+    """Return how many GPUs an option of sbatch reserves for each rank; None if it is not about
+    GPUs.
+    """
     ranks = {
         "gpus": job.nodes * job.ranks_per_node,
         "gpus-per-node": job.ranks_per_node,
@@ -103,7 +140,9 @@ def directives(job: Job, requeues: bool) -> list[str]:
         "account": job.account,
         "output": log,
     }
-    options = [f"--{name}={_value(name, value)}" for name, value in values.items() if value is not None]
+    options = [
+        f"--{name}={_value(name, value)}" for name, value in values.items() if value is not None
+    ]
     if requeues:
         options += ["--requeue", "--open-mode=append", f"--signal=B:USR1@{job.signal_seconds}"]
     if job.tasks:
@@ -129,7 +168,10 @@ def _quote_option(option: str) -> str:
 def require() -> None:
     """Raise UsageError if there is no sbatch command on this machine."""
     if shutil.which("sbatch") is None:
-        raise UsageError("there is no sbatch on this machine; submit on a login node, or see the script by --dry-run")
+        raise UsageError(
+            "there is no sbatch on this machine; submit on a login node, or see the script by "
+            "--dry-run"
+        )
 
 
 def check_with_slurm(job: Job, script: str) -> None:
@@ -139,13 +181,17 @@ def check_with_slurm(job: Job, script: str) -> None:
         offered = launchers.plugins(listing)
         if offered and plugin not in re.findall(r"\w+", listing):
             raise UsageError(
-                f"--launcher: expected a plugin of this Slurm ({', '.join(offered)}), got {plugin}; take one, or auto"
+                f"--launcher: expected a plugin of this Slurm ({', '.join(offered)}), got "
+                f"{plugin}; take one, or auto"
             )
     trial(script)
 
 
 def trial(script: str) -> None:
-    """Test a script by `sbatch --test-only`. Raises: UsageError with Slurm's message if Slurm would reject the script."""
+    """Test a script by `sbatch --test-only`.
+
+    Raises: UsageError with Slurm's message if Slurm would reject the script.
+    """
     process = _sbatch("--test-only", stdin=script)
     if process.returncode:
         raise UsageError(f"Slurm refuses the job: {_error_text(process.stderr)}")
@@ -157,20 +203,30 @@ def submit(path: Path) -> str:
 
 
 def enqueue(path: Path) -> tuple[str, str]:
-    """Like `submit`, but return the job's number and its cluster, which is empty unless sbatch was given --clusters."""
+    """Like `submit`, but return the job's number and its cluster, which is empty unless sbatch was
+    given --clusters.
+    """
     process = _sbatch("--parsable", str(path.absolute()))
     if process.returncode:
         raise HpcaiError(f"Slurm refused {path}: {_error_text(process.stderr)}")
     match = re.search(r"^([0-9]+)(?:;(.*))?$", process.stdout.strip().rpartition("\n")[2])
     if not match:
         raise HpcaiError(
-            f"sbatch took {path} but did not say the job's number: {_error_text(process.stdout)}; squeue --me lists jobs"
+            f"sbatch took {path} but did not say the job's number: {_error_text(process.stdout)}; "
+            "squeue --me lists jobs"
         )
     return match[1], match[2] or ""
 
 
 def _sbatch(*words: str, stdin: str | None = None) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(["sbatch", *words], input=stdin, capture_output=True, encoding="utf-8", errors="replace", check=False)
+    return subprocess.run(
+        ["sbatch", *words],
+        input=stdin,
+        capture_output=True,
+        encoding="utf-8",
+        errors="replace",
+        check=False,
+    )
 
 
 def _error_text(stderr: str) -> str:
@@ -181,7 +237,8 @@ def _error_text(stderr: str) -> str:
 def follow(job: str, logs: Sequence[Path], cluster: str = "") -> int:
     """Print new lines of the tasks' logs until all tasks of the job have ended, across requeues.
 
-    Returns: the largest exit code of the tasks. A task whose result Slurm does not report counts as 1.
+    Returns: the largest exit code of the tasks. A task whose result Slurm does not report counts as
+        1.
     """
     flags = [f"--clusters={cluster}"] if cluster else []
     seen: States = {}
@@ -192,7 +249,9 @@ def follow(job: str, logs: Sequence[Path], cluster: str = "") -> int:
         failures = failures + 1 if states is None else 0
         unlisted = unlisted + 1 if states == {} else 0
         if states:
-            may_requeue = any(now[0] in MAY_REQUEUE and seen.get(task) != now for task, now in states.items())
+            may_requeue = any(
+                now[0] in MAY_REQUEUE and seen.get(task) != now for task, now in states.items()
+            )
             seen |= states  # the controller forgets a task MinJobAge seconds after its end
             if _ended(states) == states and not may_requeue:
                 break
@@ -211,11 +270,17 @@ def _ended(states: States) -> States:
 def _report(job: str, results: States, tasks: int) -> int:
     """Print the job's final states and each failed task on stderr, and return the job's exit code."""
     codes = {task: _code(*result) for task, result in results.items()}
-    lines = [f"task {task}: {results[task][0]}, exit code {code}" for task, code in codes.items() if code and tasks > 1]
+    lines = [
+        f"task {task}: {results[task][0]}, exit code {code}"
+        for task, code in codes.items()
+        if code and tasks > 1
+    ]
     states = sorted({state for state, _ in results.values()})
     unknown = max(1, tasks) - len(results)
     if unknown > 0:
-        states.append(f"no result from Slurm for {counted(unknown, 'task')}; see the log and squeue -j {job}")
+        states.append(
+            f"no result from Slurm for {counted(unknown, 'task')}; see the log and squeue -j {job}"
+        )
     for line in (*lines, f"job {job}: {', '.join(states)}"):
         print(f"hpcai.submit: {line}", file=sys.stderr, flush=True)
     return max([int(unknown > 0), *codes.values()])
@@ -223,9 +288,17 @@ def _report(job: str, results: States, tasks: int) -> int:
 
 def _query(*command: str) -> tuple[str, str]:
     """Return stdout and stderr of a Slurm command; both are empty if it is not installed."""
-    variables = os.environ | {"SLURM_BITSTR_LEN": "0"}  # otherwise Slurm cuts lists of tasks after 64 characters
+    # otherwise Slurm cuts lists of tasks after 64 characters
+    variables = os.environ | {"SLURM_BITSTR_LEN": "0"}
     try:
-        process = subprocess.run(command, env=variables, capture_output=True, encoding="utf-8", errors="replace", timeout=60)
+        process = subprocess.run(
+            command,
+            env=variables,
+            capture_output=True,
+            encoding="utf-8",
+            errors="replace",
+            timeout=60,
+        )
     except subprocess.TimeoutExpired:
         return "", "timed out"
     except OSError:
@@ -241,9 +314,22 @@ def _states(job: str, *flags: str) -> States | None:
 
 def _accounted(job: str, *flags: str) -> States:
     """Return the tasks of a job from the accounting database; empty if the site has none."""
-    out, _ = _query("sacct", *flags, "--noheader", "--parsable2", "--allocations", "--format=JobID,State,ExitCode", "-j", job)
+    out, _ = _query(
+        "sacct",
+        *flags,
+        "--noheader",
+        "--parsable2",
+        "--allocations",
+        "--format=JobID,State,ExitCode",
+        "-j",
+        job,
+    )
     rows = re.findall(r"^(\d+)(?:_\[?([^]|]+)]?)?\|(\w+)[^|]*\|(\d+:\d+)$", out, re.MULTILINE)
-    return {task: (state, code) for number, indices, state, code in rows for task in _task_ids(number, indices)}
+    return {
+        task: (state, code)
+        for number, indices, state, code in rows
+        for task in _task_ids(number, indices)
+    }
 
 
 def _task_ids(job: str, indices: str | None) -> list[str]:
@@ -253,14 +339,17 @@ def _task_ids(job: str, indices: str | None) -> list[str]:
     (['7'], ['7_0', '7_2', '7_3'], ['7_1', '7_5'])
     """
     ranges = re.findall(r"(\d+)(?:-(\d+)(?::([1-9]\d*))?)?", (indices or "").partition("%")[0])
-    return [f"{job}_{i}" for first, last, step in ranges for i in range(int(first), int(last or first) + 1, int(step or 1))] or [
-        job
-    ]
+    return [
+        f"{job}_{i}"
+        for first, last, step in ranges
+        for i in range(int(first), int(last or first) + 1, int(step or 1))
+    ] or [job]
 
 
 def _parse_states(output: str) -> States:
-    r"""Return state and exit code by task, from the output of `scontrol show job`. Names, comments and paths may hold any text,
-    but they never begin a line.
+    r"""Return state and exit code by task, from the output of `scontrol show job`.
+
+    Names, comments and paths may hold any text, but they never begin a line.
 
     >>> record = "JobId=7 JobName=x JobState=FAILED\n   JobState=RUNNING Reason=None\n   Requeue=1 Restarts=0 ExitCode=0:0\n"
     >>> _parse_states(record)
@@ -272,8 +361,12 @@ def _parse_states(output: str) -> States:
         state = re.search(r"^ +JobState=(\w+)", record, re.MULTILINE)
         code = re.search(r"^ +Requeue=\d+ (?:\w+=\d+ )*ExitCode=(\d+:\d+)", record, re.MULTILINE)
         if number and state and code:
-            array = re.search(r" ArrayJobId=(\d+) ArrayTaskId=(\S*)", record.partition("JobName=")[0])
-            states |= dict.fromkeys(_task_ids(array[1], array[2]) if array else [number[1]], (state[1], code[1]))
+            array = re.search(
+                r" ArrayJobId=(\d+) ArrayTaskId=(\S*)", record.partition("JobName=")[0]
+            )
+            states |= dict.fromkeys(
+                _task_ids(array[1], array[2]) if array else [number[1]], (state[1], code[1])
+            )
     return states
 
 
@@ -286,4 +379,6 @@ def _code(state: str, exit_code: str) -> int:
     code, _, number = exit_code.partition(":")
     if state == "COMPLETED":
         return 0
-    return int(code) or (128 + int(number) if number.isdigit() and int(number) else FAILED.get(state, 1))
+    return int(code) or (
+        128 + int(number) if number.isdigit() and int(number) else FAILED.get(state, 1)
+    )

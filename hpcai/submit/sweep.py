@@ -26,50 +26,75 @@ FIXED = (
     "checkpoint-dir",
     "elastic",
 )
-"""Options that a sweep cannot vary: they are the same for all runs, or follow from the run's folder."""
+"""Options that a sweep cannot vary: they are the same for all runs, or follow from the run's
+folder.
+"""
 
 MAX_RUNS = 10_000
-"""The largest number of runs of a sweep; Slurm allows a thousand unless a site sets another MaxArraySize."""
+"""The largest number of runs of a sweep; Slurm allows a thousand unless a site sets another
+MaxArraySize.
+"""
 
 
 def axes(sweeps: Sequence[str]) -> dict[str, list[str]]:
-    """Return the values of each option, from texts `NAME=V,V,...`. Semicolons separate values that contain commas.
+    """Return the values of each option, from texts `NAME=V,V,...`.
+
+    Semicolons separate values that contain commas.
 
     >>> axes(["lr=0.1,0.01", "hidden=64,32;128"])
     {'lr': ['0.1', '0.01'], 'hidden': ['64,32', '128']}
 
-    Raises: UsageError for other texts, equal values, and options that cannot be varied or are given twice.
+    Raises: UsageError for other texts, equal values, and options that cannot be varied or are given
+        twice.
     """
     varied: dict[str, list[str]] = {}
     for text in sweeps:
         name, values = _axis(text)
         name = RENAMED.get(name.replace("-", "_"), name).replace("_", "-")
-        if name.replace("-", "_") not in Options.__dataclass_fields__ or name in FIXED or name in varied:
+        if (
+            name.replace("-", "_") not in Options.__dataclass_fields__
+            or name in FIXED
+            or name in varied
+        ):
             known = [field.replace("_", "-") for field in Options.__dataclass_fields__]
             hint = did_you_mean(name, known) if name not in known else ""
             raise UsageError(
-                f"--sweep cannot vary {name!r}{hint}: expected an option of hpcai.train, once, and none of {', '.join(FIXED)}"
+                f"--sweep cannot vary {name!r}{hint}: expected an option of hpcai.train, once, "
+                f"and none of {', '.join(FIXED)}"
             )
         varied[name] = values
     return varied
 
 
 def _axis(text: str) -> tuple[str, list[str]]:
-    """Split `NAME=V,V,...` into the name and the values. Raises: UsageError for other texts and equal values."""
+    """Split `NAME=V,V,...` into the name and the values.
+
+    Raises: UsageError for other texts and equal values.
+    """
     name, _, values = text.partition("=")
     name = name.strip().removeprefix("--")
     parts = [part.strip() for part in values.split(";" if ";" in values else ",")]
     if not name or not all(parts) or len(set(parts)) < len(parts):
-        raise UsageError(f"--sweep: expected OPTION=VALUE,VALUE,... with different values, got {text!r}")
+        raise UsageError(
+            f"--sweep: expected OPTION=VALUE,VALUE,... with different values, got {text!r}"
+        )
     return name, parts
 
 
 def _combinations(varied: dict[str, list[str]]) -> list[list[tuple[str, str]]]:
-    """Return all combinations, each as pairs of name and value. Raises: UsageError for more than MAX_RUNS."""
+    """Return all combinations, each as pairs of name and value.
+
+    Raises: UsageError for more than MAX_RUNS.
+    """
     count = math.prod(map(len, varied.values()))
     if count > MAX_RUNS:
-        raise UsageError(f"--sweep asks for {count:,} runs and allows {MAX_RUNS:,} at most; vary fewer options or values")
-    return [list(zip(varied, values, strict=True)) for values in itertools.product(*varied.values())]
+        raise UsageError(
+            f"--sweep asks for {count:,} runs and allows {MAX_RUNS:,} at most; vary fewer options "
+            "or values"
+        )
+    return [
+        list(zip(varied, values, strict=True)) for values in itertools.product(*varied.values())
+    ]
 
 
 def program_flags(sweeps: Sequence[str]) -> list[list[str]]:
@@ -78,20 +103,29 @@ def program_flags(sweeps: Sequence[str]) -> list[list[str]]:
     >>> program_flags(["step_size=1,2", "seed=0"])
     [['--step_size=1', '--seed=0'], ['--step_size=2', '--seed=0']]
 
-    Raises: UsageError for an invalid text, an option that is given twice, and more than MAX_RUNS tasks.
+    Raises: UsageError for an invalid text, an option that is given twice, and more than MAX_RUNS
+        tasks.
     """
     varied: dict[str, list[str]] = {}
     for name, values in map(_axis, sweeps):
         if name in varied:
-            raise UsageError(f"--sweep: expected each option once, got {name!r} twice; list all its values in one --sweep")
+            raise UsageError(
+                f"--sweep: expected each option once, got {name!r} twice; list all its values in "
+                "one --sweep"
+            )
         varied[name] = values
-    return [[f"--{name}={value}" for name, value in pairs] for pairs in _combinations(varied) if pairs]
+    return [
+        [f"--{name}={value}" for name, value in pairs] for pairs in _combinations(varied) if pairs
+    ]
 
 
 def runs(arguments: Sequence[str], sweeps: Sequence[str]) -> list[tuple[list[str], Options]]:
-    """Return the further flags and the options of each combination. The flags include a run folder below the sweep's folder.
+    """Return the further flags and the options of each combination.
 
-    Without a sweep there is one run without further flags. Raises: UsageError for invalid options, and more than MAX_RUNS runs.
+    The flags include a run folder below the sweep's folder.
+
+    Without a sweep there is one run without further flags.
+    Raises: UsageError for invalid options, and more than MAX_RUNS runs.
     """
     base = read_options(arguments)
     varied = axes(sweeps)
@@ -100,7 +134,8 @@ def runs(arguments: Sequence[str], sweeps: Sequence[str]) -> list[tuple[list[str
     for name in ("metrics_file", "metrics_textfile", "trace_file"):
         if getattr(base, name):
             raise UsageError(
-                f"--{name.replace('_', '-')} {getattr(base, name)} is one file for all runs of --sweep; leave it out"
+                f"--{name.replace('_', '-')} {getattr(base, name)} is one file for all runs of "
+                "--sweep; leave it out"
             )
     tasks = []
     folders = set()
@@ -108,14 +143,18 @@ def runs(arguments: Sequence[str], sweeps: Sequence[str]) -> list[tuple[list[str
         subfolder = _folder(Path(str(base.run_dir)), pairs)
         if subfolder in folders:
             raise UsageError(
-                f"--sweep: expected a folder for each run, got {subfolder!r} twice, since / becomes _; rename a value"
+                f"--sweep: expected a folder for each run, got {subfolder!r} twice, since / "
+                "becomes _; rename a value"
             )
         folders.add(subfolder)
         if len(os.fsencode(subfolder)) > NAME_BYTES:
             raise UsageError(
-                f"--sweep names a folder by its values: {subfolder[:60]!r}... has more than {NAME_BYTES} bytes; vary less"
+                f"--sweep names a folder by its values: {subfolder[:60]!r}... has more than "
+                f"{NAME_BYTES} bytes; vary less"
             )
-        flags = [f"--{name}={value}" for name, value in pairs] + [f"--run-dir={Path(str(base.run_dir)) / subfolder}"]
+        flags = [f"--{name}={value}" for name, value in pairs] + [
+            f"--run-dir={Path(str(base.run_dir)) / subfolder}"
+        ]
         if base.checkpoint_dir:
             flags.append(f"--checkpoint-dir={base.checkpoint_dir.rstrip('/')}/{subfolder}")
         tasks.append((flags, read_options([*arguments, *flags])))
@@ -125,15 +164,31 @@ def runs(arguments: Sequence[str], sweeps: Sequence[str]) -> list[tuple[list[str
 def _folder(parent: Path, pairs: Sequence[tuple[str, str]]) -> str:
     """Return the name of a run's folder: its options with their values.
 
-    If an earlier hpcai created the folder under the options' former names, return that name, so that the sweep resumes there.
+    If an earlier hpcai created the folder under the options' former names, return that name, so
+    that the sweep resumes there.
     """
     names = [
-        [name, *(old.replace("_", "-") for old, new in RENAMED.items() if new.replace("_", "-") == name)] for name, _ in pairs
+        [
+            name,
+            *(
+                old.replace("_", "-")
+                for old, new in RENAMED.items()
+                if new.replace("_", "-") == name
+            ),
+        ]
+        for name, _ in pairs
     ]
     candidates = [
-        ",".join(f"{name}={value}" for name, (_, value) in zip(spelling, pairs, strict=True)).replace("/", "_")
+        ",".join(
+            f"{name}={value}" for name, (_, value) in zip(spelling, pairs, strict=True)
+        ).replace("/", "_")
         for spelling in itertools.product(*names)
     ]
     return next(
-        (folder for folder in candidates if len(os.fsencode(folder)) <= NAME_BYTES and (parent / folder).is_dir()), candidates[0]
+        (
+            folder
+            for folder in candidates
+            if len(os.fsencode(folder)) <= NAME_BYTES and (parent / folder).is_dir()
+        ),
+        candidates[0],
     )

@@ -21,13 +21,19 @@ MEASURED_STEPS = 50
 """The step time is the median over this many of a run's last steps."""
 
 LONGEST_S = 366 * 86_400
-"""The longest allocation in seconds; Slurm's own numbers overflow beyond some thousands of years."""
+"""The longest allocation in seconds; Slurm's own numbers overflow beyond some thousands of years.
+"""
 
 TAIL_BYTES, SUMMARY_BYTES = 1 << 16, 1 << 26
-"""How many bytes at most are read from the end of a run's metrics.jsonl, and of its summary.json."""
+"""How many bytes at most are read from the end of a run's metrics.jsonl, and of its summary.json.
+"""
 
 _OF_MODELS = [name for names in IDENTITY_OF.values() for name in names]
-MUST_MATCH = [RENAMED.get(name, name) for name in ("data", *IDENTITY, *_OF_MODELS, "mesh", "compress") if name != "seed"]
+MUST_MATCH = [
+    RENAMED.get(name, name)
+    for name in ("data", *IDENTITY, *_OF_MODELS, "mesh", "compress")
+    if name != "seed"
+]
 """Options that another run must share for its step time to be used."""
 
 
@@ -36,7 +42,9 @@ UNREADABLE = (OSError, ValueError, KeyError, TypeError, IndexError, OverflowErro
 
 
 class StepTime(NamedTuple):
-    """A step time in seconds, the folder of the run in which it was measured, and the last step of that run."""
+    """A step time in seconds, the folder of the run in which it was measured, and the last step of
+    that run.
+    """
 
     step_s: float
     folder: Path
@@ -65,7 +73,9 @@ def seconds(text: str) -> int:
     if not total:
         raise UsageError(f"--time {text} is 0; expected a time above 0")
     if total > LONGEST_S:
-        raise UsageError(f"--time {text} is longer than a year; ask for less, the job is requeued by itself")
+        raise UsageError(
+            f"--time {text} is longer than a year; ask for less, the job is requeued by itself"
+        )
     return total
 
 
@@ -80,7 +90,8 @@ def slurm_time(amount_s: float) -> str:
 
 
 def measured(options: Options, ranks: int) -> StepTime | None:
-    """Return the step time of the run in `options.run_dir`, else of a similar finished run in a sibling folder.
+    """Return the step time of the run in `options.run_dir`, else of a similar finished run in a
+    sibling folder.
 
     The similar run must have had the same number of ranks.
     """
@@ -89,7 +100,9 @@ def measured(options: Options, ranks: int) -> StepTime | None:
     if own is not None:
         return own
     try:
-        siblings = sorted(path for path in folder.parent.iterdir() if path.is_dir() and path.name != folder.name)
+        siblings = sorted(
+            path for path in folder.parent.iterdir() if path.is_dir() and path.name != folder.name
+        )
     except OSError:
         return None
     timings = (_read(path, options, ranks) for path in siblings)
@@ -97,14 +110,27 @@ def measured(options: Options, ranks: int) -> StepTime | None:
 
 
 def _read(folder: Path, like: Options | None, ranks: int) -> StepTime | None:
-    """Return the step time from metrics.jsonl, or None. With `like`, accept only a finished run with these options."""
+    """Return the step time from metrics.jsonl, or None.
+
+    With `like`, accept only a finished run with these options.
+    """
     try:
         if like is not None and not _matches(summary(folder), like, ranks):
             return None
         lines = _tail(folder / "metrics.jsonl", TAIL_BYTES).decode().splitlines()[-MEASURED_STEPS:]
-        records = [json.loads(line) for line in lines if line.startswith("{") and line.endswith("}")]
-        timing = StepTime(statistics.median(float(record["step_ms"]) for record in records) / 1e3, folder, records[-1]["step"])
-        return timing if 0 <= timing.step_s < LONGEST_S and type(timing.steps) is int and timing.steps >= 0 else None
+        records = [
+            json.loads(line) for line in lines if line.startswith("{") and line.endswith("}")
+        ]
+        timing = StepTime(
+            statistics.median(float(record["step_ms"]) for record in records) / 1e3,
+            folder,
+            records[-1]["step"],
+        )
+        return (
+            timing
+            if 0 <= timing.step_s < LONGEST_S and type(timing.steps) is int and timing.steps >= 0
+            else None
+        )
     except UNREADABLE:
         return None
 
@@ -132,19 +158,31 @@ def _tail(path: Path, nbytes: int) -> bytes:
 def _matches(summary: dict, like: Options, ranks: int) -> bool:
     recorded = {RENAMED.get(name, name): value for name, value in summary["options"].items()}
     expected = json.loads(json.dumps({name: getattr(like, name) for name in MUST_MATCH}))
-    return summary["ranks"] == ranks and all(recorded.get(name) == value for name, value in expected.items())
+    return summary["ranks"] == ranks and all(
+        recorded.get(name) == value for name, value in expected.items()
+    )
 
 
-def check(time: str, lead_s: int, timing: StepTime | None, total_steps: int | None, resumes: bool) -> str:
-    """Describe the expected duration of a run of `total_steps`, in allocations of `time` that end `lead_s` seconds early.
+def check(
+    time: str, lead_s: int, timing: StepTime | None, total_steps: int | None, resumes: bool
+) -> str:
+    """Describe the expected duration of a run of `total_steps`, in allocations of `time` that end
+    `lead_s` seconds early.
 
     Raises: UsageError if the walltime is too short for FEW_STEPS steps.
     """
     usable = seconds(time) - lead_s
     step_s = timing.step_s if timing else 0.0
     if usable <= FEW_STEPS * step_s:
-        detail = f" and {FEW_STEPS} steps of {step_s:.3g} s (measured in {timing.folder})" if timing else ""
-        raise UsageError(f"--time {time} is too short for the signal {lead_s} s before its end{detail}; ask for more time")
+        detail = (
+            f" and {FEW_STEPS} steps of {step_s:.3g} s (measured in {timing.folder})"
+            if timing
+            else ""
+        )
+        raise UsageError(
+            f"--time {time} is too short for the signal {lead_s} s before its end{detail}; ask "
+            "for more time"
+        )
     if timing is None:
         return "step time not known: no earlier run like this one beside its folder"
     step_time = f"{1e3 * step_s:.1f} ms a step (measured in {timing.folder})"
@@ -153,5 +191,12 @@ def check(time: str, lead_s: int, timing: StepTime | None, total_steps: int | No
     left = max(0, total_steps - (timing.steps if resumes else 0))
     total_s = left * step_s
     allocations = max(1, ceil(left * step_s / usable))
-    fits = "fits" if allocations == 1 else f"takes about {allocations} allocations of {time}, requeued by itself"
-    return f"{counted(left, 'step')} of {step_time} take{'s' * (left == 1)} {slurm_time(total_s)} and start-up: it {fits}"
+    fits = (
+        "fits"
+        if allocations == 1
+        else f"takes about {allocations} allocations of {time}, requeued by itself"
+    )
+    return (
+        f"{counted(left, 'step')} of {step_time} take{'s' * (left == 1)} {slurm_time(total_s)} and "
+        f"start-up: it {fits}"
+    )

@@ -3,8 +3,9 @@
     import torch, hpcai.torch
     torch.distributed.init_process_group("hpcai")
 
-Under mpirun or srun you need to set nothing else: MPI provides the ranks and the rendezvous. After the import accelerate,
-Trainer and Lightning choose the backend too. `python -m hpcai.torch` runs a program that does not import it.
+Under mpirun or srun you need to set nothing else: MPI provides the ranks and the rendezvous. After
+the import accelerate, Trainer and Lightning choose the backend too. `python -m hpcai.torch` runs a
+program that does not import it.
 """
 
 from __future__ import annotations

@@ -15,7 +15,9 @@ COMMANDS = ("hpcai.torch", "hpcai.torch.horovod")
 
 
 def _starting_module() -> str:
-    """Return the module that is about to run as the program, while Python imports the packages above it; else an empty text."""
+    """Return the module that is about to run as the program, while Python imports the packages
+    above it; else an empty text.
+    """
     if sys.argv[:1] != ["-m"]:
         return ""
     return commands.invocation.module if commands.invocation else sys.orig_argv[-len(sys.argv)]

@@ -1,7 +1,9 @@
-"""Decides which process groups hpcai carries, besides those for which a program asks by the name "hpcai".
+"""Decides which process groups hpcai carries, besides those for which a program asks by the name
+"hpcai".
 
-PyTorch makes every group in one function, which this module wraps. The wrapper passes "hpcai" on, and afterwards restores the
-name that the program gave, since programs and libraries choose their code by `torch.distributed.get_backend()`.
+PyTorch makes every group in one function, which this module wraps. The wrapper passes "hpcai" on,
+and afterwards restores the name that the program gave, since programs and libraries choose their
+code by `torch.distributed.get_backend()`.
 
     the program asks for    after `import hpcai.torch`    under `python -m hpcai.torch`
     no backend              hpcai                         hpcai
@@ -9,7 +11,8 @@ name that the program gave, since programs and libraries choose their code by `t
     "gloo"                  Gloo, with a warning          hpcai
     "cpu:NAME,cuda:nccl"    as for NAME                   hpcai
 
-On a machine with a GPU the first and the last row stay with PyTorch: a group that is written in Python has one backend.
+On a machine with a GPU the first and the last row stay with PyTorch: a group that is written in
+Python has one backend.
 """
 
 from __future__ import annotations
@@ -44,7 +47,10 @@ HAS_OWN_MPI = dist.is_mpi_available()
 
 
 class NoGpu(LaunchError, RuntimeError, ValueError):
-    """NCCL was asked for without a GPU. Programs that then try another backend catch one of PyTorch's two errors."""
+    """NCCL was asked for without a GPU.
+
+    Programs that then try another backend catch one of PyTorch's two errors.
+    """
 
     everywhere = True
 
@@ -52,9 +58,12 @@ class NoGpu(LaunchError, RuntimeError, ValueError):
 class _Replacement:
     """Which backends this process replaces.
 
-    names: the backends that `carrier` replaces. pid: this process; its forked children are no ranks, and replace nothing.
-    announces: whether rank 0 prints what was replaced. printed: the lines so far, each of which is printed once.
-    listeners: functions to call after the program has made its first group. has_group: whether it has made one.
+    names: the backends that `carrier` replaces. pid: this process; its forked children are no
+    ranks, and replace nothing.
+    announces: whether rank 0 prints what was replaced. printed: the lines so far, each of which is
+    printed once.
+    listeners: functions to call after the program has made its first group. has_group: whether it
+    has made one.
     has_mpi_order: whether the default group numbers all ranks as MPI does.
     """
 
@@ -73,24 +82,35 @@ _replacement = _Replacement()
 
 
 def install() -> None:
-    """Wrap PyTorch's making of groups, and offer the backend to libraries that choose one themselves."""
-    distributed_c10d._new_process_group_helper = _replacing(distributed_c10d._new_process_group_helper)
+    """Wrap PyTorch's making of groups, and offer the backend to libraries that choose one
+    themselves.
+    """
+    distributed_c10d._new_process_group_helper = _replacing(
+        distributed_c10d._new_process_group_helper
+    )
     if not HAS_OWN_MPI:
         _replacement.names.add("mpi")
-        # PyTorch prints this on each rank for accelerate's arguments. The ranks are compared with MPI's instead.
+        # PyTorch prints this on each rank for accelerate's arguments. The ranks are compared with
+        # MPI's instead.
         warnings.filterwarnings("ignore", "For MPI backend, world_size")
     if dist.is_initialized() and dist.get_rank() == 0 and dist.get_backend() == "gloo":
-        say("warning: the process group was made before hpcai.torch was imported, and runs over Gloo: import it earlier")
+        say(
+            "warning: the process group was made before hpcai.torch was imported, and runs over "
+            "Gloo: import it earlier"
+        )
     if _is_mpi_rank():
         distributed_c10d._MPI_AVAILABLE = True  # accelerate and Trainer then ask for "mpi"
         if not has_gpu():
             _replacement.names.add(UNNAMED)
-            dist.Backend.default_device_backend_map["cpu"] = "hpcai"  # Lightning asks for this entry
+            # Lightning asks for this entry
+            dist.Backend.default_device_backend_map["cpu"] = "hpcai"
             _keep_accelerate_together(start.world_size())
 
 
 def replace_all(carrier: str, nccl_too: bool = False) -> None:
-    """Let this backend, "hpcai" or "gloo", carry all groups for CPU tensors, whichever backend the program asks for."""
+    """Let this backend, "hpcai" or "gloo", carry all groups for CPU tensors, whichever backend the
+    program asks for.
+    """
     _replacement.names = {"gloo", "mpi"} if has_gpu() else {"gloo", "mpi", UNNAMED}
     _replacement.names |= {"nccl"} if nccl_too else set()
     _replacement.carrier = carrier
@@ -113,7 +133,10 @@ def has_made_group() -> bool:
 
 
 def has_gpu() -> bool:
-    """Return whether PyTorch can use an accelerator here. Counting devices does not start CUDA, which would forbid forks."""
+    """Return whether PyTorch can use an accelerator here.
+
+    Counting devices does not start CUDA, which would forbid forks.
+    """
     kind = torch._C._get_accelerator().type
     return kind != "cpu" and getattr(torch, kind).device_count() > 0
 
@@ -129,17 +152,24 @@ def say(text: str) -> None:
 
 
 def _is_mpi_rank() -> bool:
-    """Return whether a launcher of MPI started this process itself, not through torchrun or multiprocessing."""
+    """Return whether a launcher of MPI started this process itself, not through torchrun or
+    multiprocessing.
+    """
     launched = launch()
     speaks_mpi = launched.name != "srun" or "PMI_RANK" in os.environ or "PMIX_RANK" in os.environ
-    is_child = "TORCHELASTIC_RUN_ID" in os.environ or any(word.startswith("from multiprocessing.") for word in sys.orig_argv)
+    is_child = "TORCHELASTIC_RUN_ID" in os.environ or any(
+        word.startswith("from multiprocessing.") for word in sys.orig_argv
+    )
     if not launched.name or not speaks_mpi or is_child:
         return False
     return os.environ.get("WORLD_SIZE") in (None, str(launched.size), str(start.world_size()))
 
 
 def _keep_accelerate_together(ranks: int) -> None:
-    """Tell accelerate and Trainer to use the CPU. Otherwise they make no group without a GPU, and each rank trains alone."""
+    """Tell accelerate and Trainer to use the CPU.
+
+    Otherwise they make no group without a GPU, and each rank trains alone.
+    """
     if ranks > 1:
         os.environ.setdefault("ACCELERATE_USE_CPU", "true")
 
@@ -159,7 +189,9 @@ def _replacing(make_group: Callable[..., Any]) -> Callable[..., Any]:
         _announce(str(asked), carrier, arguments)
         if carrier == "hpcai":
             arguments["timeout"] = start.resolved(arguments["timeout"])
-        group, store = make_group(**arguments | {"backend": dist.Backend(carrier) if carrier else asked})
+        group, store = make_group(
+            **arguments | {"backend": dist.Backend(carrier) if carrier else asked}
+        )
         if store is not None:  # else this rank is no member
             distributed_c10d._world.pg_map[group] = asked, distributed_c10d._world.pg_map[group][1]
         _replacement.has_group = True
@@ -171,9 +203,11 @@ def _replacing(make_group: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _carrier(asked: str, arguments: dict[str, Any]) -> str:
-    """Return the backend that carries a group instead of the backend `asked`; empty if PyTorch makes the group as asked.
+    """Return the backend that carries a group instead of the backend `asked`; empty if PyTorch
+    makes the group as asked.
 
-    For "mpi" PyTorch passes no store, rank and size; this function puts them into `arguments`. Raises: NoGpu.
+    For "mpi" PyTorch passes no store, rank and size; this function puts them into `arguments`.
+    Raises: NoGpu.
     """
     for_cpu = _for_cpu("nccl" if asked == "cuda:nccl" else asked)
     if for_cpu == "nccl" and "nccl" not in _replacement.names and not has_gpu():
@@ -188,7 +222,9 @@ def _carrier(asked: str, arguments: dict[str, Any]) -> str:
     if for_cpu not in _replacement.names or os.getpid() != _replacement.pid:
         return ""
     if arguments["group_size"] == -1:
-        store, arguments["group_rank"], arguments["group_size"] = start.rendezvous_by_mpi("", arguments["timeout"])
+        store, arguments["group_rank"], arguments["group_size"] = start.rendezvous_by_mpi(
+            "", arguments["timeout"]
+        )
         arguments["store"] = dist.PrefixStore("default_pg", store)
     world = start.all_ranks()
     rank, size = _position(arguments)
@@ -201,36 +237,56 @@ def _carrier(asked: str, arguments: dict[str, Any]) -> str:
 
 
 def _for_cpu(asked: str) -> str:
-    """Return the backend that a name or a list such as "cpu:gloo,cuda:nccl" gives to CPU tensors; empty if it has none."""
+    """Return the backend that a name or a list such as "cpu:gloo,cuda:nccl" gives to CPU tensors;
+    empty if it has none.
+    """
     if ":" not in asked:
         return asked
-    return next((pair.removeprefix("cpu:") for pair in asked.split(",") if pair.startswith("cpu:")), "")
+    return next(
+        (pair.removeprefix("cpu:") for pair in asked.split(",") if pair.startswith("cpu:")), ""
+    )
 
 
 def _position(arguments: dict[str, Any]) -> tuple[int, int]:
-    """Return this process's rank and the number of ranks in PyTorch's default group, which may be the group that is made."""
+    """Return this process's rank and the number of ranks in PyTorch's default group, which may be
+    the group that is made.
+    """
     if arguments["global_ranks_in_group"]:
         return dist.get_rank(), dist.get_world_size()
     return arguments["group_rank"], arguments["group_size"]
 
 
 def _announce(asked: str, carrier: str, arguments: dict[str, Any]) -> None:
-    """On rank 0, print what was replaced, or warn that the default group runs over Gloo although the user has not chosen that."""
+    """On rank 0, print what was replaced, or warn that the default group runs over Gloo although
+    the user has not chosen that.
+    """
     rank, size = _position(arguments)
     if rank or arguments["global_ranks_in_group"] or os.getpid() != _replacement.pid:
         return
     name = "no backend" if asked == UNNAMED else f'"{asked}"'
     if carrier == _replacement.carrier:
         if _replacement.announces and asked != carrier:
-            say(f"the program asks for {name}; {carrier} carries this process group and all later groups for CPU tensors")
+            say(
+                f"the program asks for {name}; {carrier} carries this process group and all later "
+                "groups for CPU tensors"
+            )
     elif carrier == "gloo":
         ranks = counted(start.all_ranks().size, "rank")
-        say(f"warning: a process group of {size} runs over Gloo, since MPI has {ranks}: pass rank and world_size as in MPI")
+        say(
+            f"warning: a process group of {size} runs over Gloo, since MPI has {ranks}: pass rank "
+            "and world_size as in MPI"
+        )
     elif size > 1 and not carrier and _for_cpu(asked) in ("gloo", UNNAMED):
         if has_gpu() and asked != "gloo":
-            say(f'warning: with {name} and a GPU, hpcai carries nothing: for CPU tensors use new_group(backend="hpcai")')
+            say(
+                f"warning: with {name} and a GPU, hpcai carries nothing: for CPU tensors use "
+                'new_group(backend="hpcai")'
+            )
         else:
-            say(f"warning: the program asks for {name} and runs over Gloo. For hpcai: {command(size)}")
+            say(
+                f"warning: the program asks for {name} and runs over Gloo. For hpcai: "
+                f"{command(size)}"
+            )
 
 
 def command(ranks: int, options: str = "") -> str:

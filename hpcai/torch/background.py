@@ -1,7 +1,8 @@
-"""Collectives that overlap with computation when ranks span nodes: a background thread runs them in the order of submission.
+"""Collectives that overlap with computation when ranks span nodes: a background thread runs them in
+the order of submission.
 
-On one node a call finishes before another thread would have started it. Across nodes DistributedDataParallel computes the next
-gradients while the earlier gradients are sent.
+On one node a call finishes before another thread would have started it. Across nodes
+DistributedDataParallel computes the next gradients while the earlier gradients are sent.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ from hpcai.torch.calls import refusals_as_invalid_call
 from hpcai.torch.work import CompletedWork, seconds, wait_at_most
 
 _unreported: list[Exception] = []
-"""The errors of background calls that no `Work.wait` has raised. The next call of the program raises them."""
+"""The errors of background calls that no `Work.wait` has raised.
+
+The next call of the program raises them.
+"""
 
 
 class BackgroundWork(Work):
@@ -31,7 +35,10 @@ class BackgroundWork(Work):
         self._future = future
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Wait until the call has finished. Raises: the call's error; WaitTimeout after `timeout`."""
+        """Wait until the call has finished.
+
+        Raises: the call's error; WaitTimeout after `timeout`.
+        """
         if limit_s := seconds(timeout):
             wait_at_most(limit_s, self._future.done, "a collective")
         try:
@@ -60,13 +67,21 @@ class BackgroundWork(Work):
 
 
 def should_overlap(comm: Communicator) -> bool:
-    """Return whether to run calls on the background thread: across nodes, if MPI allows concurrent calls from several threads."""
+    """Return whether to run calls on the background thread: across nodes, if MPI allows concurrent
+    calls from several threads.
+    """
     transport: Any = comm.transport
-    return comm.size > 1 and not comm.shares_memory and transport.MPI.Query_thread() == transport.MPI.THREAD_MULTIPLE
+    return (
+        comm.size > 1
+        and not comm.shares_memory
+        and transport.MPI.Query_thread() == transport.MPI.THREAD_MULTIPLE
+    )
 
 
 def start(call: Callable[[], Any], tensors: Any) -> Work:
-    """Submit the call to the background thread. On that thread itself, run the call at once, since it would wait for itself.
+    """Submit the call to the background thread.
+
+    On that thread itself, run the call at once, since it would wait for itself.
     tensors: the call's outputs.
     """
     if background.acting_for(threading.current_thread()) is not threading.current_thread():
@@ -75,7 +90,10 @@ def start(call: Callable[[], Any], tensors: Any) -> Work:
     future: torch.futures.Future = torch.futures.Future()
 
     def run() -> None:
-        """Complete the future. An error that left this function would skip the later calls, whose futures would never end."""
+        """Complete the future.
+
+        An error that left this function would skip the later calls, whose futures would never end.
+        """
         try:
             with refusals_as_invalid_call():
                 call()
@@ -90,7 +108,10 @@ def start(call: Callable[[], Any], tensors: Any) -> Work:
 
 
 def wait_for_submitted() -> None:
-    """Wait for this thread's submitted calls, before the thread makes a call itself. Raises: the error of a failed call."""
+    """Wait for this thread's submitted calls, before the thread makes a call itself.
+
+    Raises: the error of a failed call.
+    """
     if threading.current_thread() in background.outstanding:
         background.of_this_thread().wait()
         if _unreported:

@@ -1,4 +1,6 @@
-"""What surrounds each call of the process group: errors of the classes that PyTorch programs catch, and profiler events."""
+"""What surrounds each call of the process group: errors of the classes that PyTorch programs catch,
+and profiler events.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +19,18 @@ Method = TypeVar("Method", bound=Callable[..., Any])
 
 
 class InvalidCall(UsageError, RuntimeError, ValueError):
-    """A call that the backend refuses. Gloo raises a RuntimeError or a ValueError, depending on the call."""
+    """A call that the backend refuses.
+
+    Gloo raises a RuntimeError or a ValueError, depending on the call.
+    """
 
 
 @contextlib.contextmanager
 def refusals_as_invalid_call() -> Iterator[None]:
-    """Within this context, raise each UsageError as an InvalidCall. The errors of communication are RuntimeErrors already."""
+    """Within this context, raise each UsageError as an InvalidCall.
+
+    The errors of communication are RuntimeErrors already.
+    """
     try:
         yield
     except UsageError as error:
@@ -37,12 +45,16 @@ def _as_invalid_call(error: UsageError) -> UsageError:
     return invalid.with_traceback(error.__traceback__)
 
 
-def backend_call(operator: str, collective: str, input_at: int | None = 0) -> Callable[[Method], Method]:
+def backend_call(
+    operator: str, collective: str, input_at: int | None = 0
+) -> Callable[[Method], Method]:
     """Return the decorator of a process group's method.
 
-    Args:   operator: the c10d operator that PyTorch dispatches for Gloo's method, such as "allreduce_".
-            collective: Gloo's name for the call in a profile, such as "all_reduce".
-            input_at: the position of the argument whose shapes the profile shows; None if there is none.
+    Args:
+        operator: the c10d operator that PyTorch dispatches for Gloo's method, such as "allreduce_".
+        collective: Gloo's name for the call in a profile, such as "all_reduce".
+        input_at: the position of the argument whose shapes the profile shows; None if there is
+            none.
     """
 
     def decorate(method: Any) -> Any:
@@ -69,13 +81,20 @@ def profiled(group: Any, operator: str, collective: str, inputs: Sequence[Any]) 
         yield
         return
     event = torch._C._profiler._RecordFunctionFast
-    with event(f"c10d::{operator}"), event(f"{_backend_name(group)}:{collective}", list(_tensors(inputs))):
+    with (
+        event(f"c10d::{operator}"),
+        event(f"{_backend_name(group)}:{collective}", list(_tensors(inputs))),
+    ):
         yield
 
 
 def _backend_name(group: Any) -> str:
-    """Return the backend that the program has asked for, by which it searches a profile. PyTorch's default is Gloo."""
-    asked, _ = distributed_c10d._world.pg_map.get(group, ("hpcai", None))  # Horovod's groups are not listed
+    """Return the backend that the program has asked for, by which it searches a profile.
+
+    PyTorch's default is Gloo.
+    """
+    # Horovod's groups are not listed
+    asked, _ = distributed_c10d._world.pg_map.get(group, ("hpcai", None))
     return next((name for name in ("hpcai", "mpi", "gloo", "nccl") if name in asked), "gloo")
 
 

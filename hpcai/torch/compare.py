@@ -1,4 +1,6 @@
-"""`python -m hpcai.torch --compare gloo`: times Gloo and hpcai on the user's own ranks, in alternating blocks."""
+"""`python -m hpcai.torch --compare gloo`: times Gloo and hpcai on the user's own ranks, in
+alternating blocks.
+"""
 
 from __future__ import annotations
 
@@ -34,28 +36,49 @@ Call = Callable[[], Any]
 
 
 def run(world: Communicator) -> None:
-    """Print the table on rank 0. Collective. Raises: UsageError (one rank); HpcaiError (the backends' results differ)."""
+    """Print the table on rank 0. Collective.
+
+    Raises: UsageError (one rank); HpcaiError (the backends' results differ).
+    """
     if world.size == 1:
-        raise UsageError("--compare expected at least 2 ranks, got 1: start it with mpirun -n 2 or srun")
+        raise UsageError(
+            "--compare expected at least 2 ranks, got 1: start it with mpirun -n 2 or srun"
+        )
     start.ignoring_master_addr.add(os.getpid())
-    os.environ.setdefault("HPCAI_LOSSLESS", "0")  # the codec would send the all-reduces' zeros in no time
+    # the codec would send the all-reduces' zeros in no time
+    os.environ.setdefault("HPCAI_LOSSLESS", "0")
     dist.init_process_group("hpcai")
     show = functools.partial(print, flush=True) if world.rank == 0 else lambda text: None
     show(f"{'your nodes':<28}{'gloo':>12}{'hpcai':>12}{'gloo / hpcai':>15}")
     for name, calls in _rows(dist.new_group(backend="gloo")):
-        if not votes.all_true(world, torch.allclose(*(call() for call in calls), rtol=1e-4, atol=1e-6)):
-            raise HpcaiError(f"{name}: the results of Gloo and hpcai differ; run python -m hpcai.doctor on these ranks")
+        if not votes.all_true(
+            world, torch.allclose(*(call() for call in calls), rtol=1e-4, atol=1e-6)
+        ):
+            raise HpcaiError(
+                f"{name}: the results of Gloo and hpcai differ; run python -m hpcai.doctor on "
+                "these ranks"
+            )
         gloo_s, hpcai_s = _alternate(calls)
-        ratio = statistics.median(theirs / ours for theirs, ours in zip(gloo_s, hpcai_s, strict=True))
-        show(f"{name:<28}{1e3 * statistics.median(gloo_s):9.3f} ms{1e3 * statistics.median(hpcai_s):9.3f} ms{ratio:15.2f}")
+        ratio = statistics.median(
+            theirs / ours for theirs, ours in zip(gloo_s, hpcai_s, strict=True)
+        )
+        show(
+            f"{name:<28}{1e3 * statistics.median(gloo_s):9.3f} "
+            f"ms{1e3 * statistics.median(hpcai_s):9.3f} ms{ratio:15.2f}"
+        )
     show(
-        f"The model is an MLP {'-'.join(map(str, WIDTHS))} with {BATCH} samples a rank. More computation a step lowers the gain."
+        f"The model is an MLP {'-'.join(map(str, WIDTHS))} with {BATCH} samples a rank. More "
+        "computation a step lowers the gain."
     )
-    # The groups stay. Freeing Gloo's group right after a call can hang: its destructor holds the GIL, which its threads need.
+    # The groups stay. Freeing Gloo's group right after a call can hang: its destructor holds the
+    # GIL, which its threads need.
 
 
 def _rows(gloo: Any) -> Iterator[tuple[str, tuple[Call, Call]]]:
-    """Yield each row's name, and its call over Gloo and over hpcai. A call returns a tensor that both must agree on."""
+    """Yield each row's name, and its call over Gloo and over hpcai.
+
+    A call returns a tensor that both must agree on.
+    """
     for name, nbytes in SIZES.items():
         yield f"all-reduce of {name}", (_allreduce(nbytes, gloo), _allreduce(nbytes, None))
     yield "DDP step", (_step(gloo), _step(None))
@@ -74,10 +97,19 @@ def _allreduce(nbytes: int, group: Any) -> Call:
 
 
 def _step(group: Any, views: bool = False) -> Call:
-    """Return a training step, which returns the last layer's bias. views: whether gradients are views of the buckets."""
+    """Return a training step, which returns the last layer's bias.
+
+    views: whether gradients are views of the buckets.
+    """
     torch.manual_seed(0)
-    layers = [layer for shape in itertools.pairwise(WIDTHS) for layer in (torch.nn.Linear(*shape), torch.nn.ReLU())][:-1]
-    model = DistributedDataParallel(torch.nn.Sequential(*layers), process_group=group, gradient_as_bucket_view=views)
+    layers = [
+        layer
+        for shape in itertools.pairwise(WIDTHS)
+        for layer in (torch.nn.Linear(*shape), torch.nn.ReLU())
+    ][:-1]
+    model = DistributedDataParallel(
+        torch.nn.Sequential(*layers), process_group=group, gradient_as_bucket_view=views
+    )
     if views and group is None:
         hook(model)
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
@@ -95,7 +127,10 @@ def _step(group: Any, views: bool = False) -> Call:
 
 
 def _alternate(calls: Sequence[Call]) -> list[list[float]]:
-    """Return for each call its seconds in each block. All ranks get the same times, so they make the same calls."""
+    """Return for each call its seconds in each block.
+
+    All ranks get the same times, so they make the same calls.
+    """
     for call in calls:
         call()  # DistributedDataParallel rebuilds its buckets in the second step
     counts = [max(1, min(MOST_CALLS, round(BLOCK_S / _block(call, 1)))) for call in calls]

@@ -1,7 +1,8 @@
-"""Reduces PyTorch gradients with hpcai's reducers, each parameter separately, so that results do not depend on the buckets.
+"""Reduces PyTorch gradients with hpcai's reducers, each parameter separately, so that results do
+not depend on the buckets.
 
-A `state_dict` holds the reducers' states as tensors and numbers in tuples and dictionaries, without classes. Where a node has one
-residual, each rank's state holds only its own chunk of it.
+A `state_dict` holds the reducers' states as tensors and numbers in tuples and dictionaries, without
+classes. Where a node has one residual, each rank's state holds only its own chunk of it.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ _CHUNK_FIELDS = ("size", "start", "values")
 
 
 def by_name(compress: str, ranks: int, *, seed: int = 0, feedback: bool = True) -> ReducerFactory:
-    """Return the factory of the reducers that --compress of hpcai.train knows by this name. Raises: UsageError (no such name)."""
+    """Return the factory of the reducers that --compress of hpcai.train knows by this name.
+
+    Raises: UsageError (no such name).
+    """
 
     def make(name: str, shape: tuple[int, ...]) -> Reducer:
         return named.by_name(compress, ranks, places=[(0, shape)], seed=seed, feedback=feedback)
@@ -41,9 +45,17 @@ def by_name(compress: str, ranks: int, *, seed: int = 0, feedback: bool = True) 
 class ParameterReducers:
     """The reducers of a model's parameters, with this rank's residuals."""
 
-    def __init__(self, enter: Callable[[], Communicator], names: Mapping[torch.Tensor, str], make: ReducerFactory, smallest: int):
-        """enter: returns the communicator for a call. names: the parameters' names; more may be added later. smallest: parameters
-        with fewer elements are not compressed.
+    def __init__(
+        self,
+        enter: Callable[[], Communicator],
+        names: Mapping[torch.Tensor, str],
+        make: ReducerFactory,
+        smallest: int,
+    ):
+        """enter: returns the communicator for a call.
+
+        names: the parameters' names; more may be added later. smallest: parameters with fewer
+        elements are not compressed.
         """
         self._enter = enter
         self._names = names
@@ -53,8 +65,10 @@ class ParameterReducers:
         self._loaded: dict[str, list[Any]] = {}
 
     def reduce(self, x: Array, parameters: list[torch.Tensor]) -> None:
-        """Replace the concatenated f32 gradients in `x` by their means. Large gradients are compressed one by one; each run of
-        small gradients between them is reduced by one all-reduce.
+        """Replace the concatenated f32 gradients in `x` by their means.
+
+        Large gradients are compressed one by one; each run of small gradients between them is
+        reduced by one all-reduce.
         """
         comm = self._enter()
         begin = 0
@@ -79,11 +93,14 @@ class ParameterReducers:
         reduced = reducer.reduce(x, comm, state)
         if reduced.mean is not x:
             x[:] = reduced.mean
-        # A GradScaler skips a step that overflows. A residual that kept the NaN would make it skip all later steps too.
+        # A GradScaler skips a step that overflows. A residual that kept the NaN would make it skip
+        # all later steps too.
         is_finite = namespace(x).isfinite(x).all()
         self._reducers[name] = reducer, reduced.state if is_finite else reducer.init(x)
 
-    def _begin(self, comm: Communicator, name: str, x: Array, shape: tuple[int, ...]) -> tuple[Reducer, Any]:
+    def _begin(
+        self, comm: Communicator, name: str, x: Array, shape: tuple[int, ...]
+    ) -> tuple[Reducer, Any]:
         reducer = self._make(name, shape)
         state = reducer.init(x)
         saved = self._loaded.pop(name, None)
@@ -93,13 +110,16 @@ class ParameterReducers:
         return reducer, state
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the residuals of all ranks, by parameter. The result is equal on all ranks, so that one rank can save it.
-        Collective.
+        """Return the residuals of all ranks, by parameter.
 
-        Cost: as many elements as all ranks' gradients have together; with compression by node, as one gradient for each node.
-        The ranks of a node share them, so do not change the tensors in place.
+        The result is equal on all ranks, so that one rank can save it. Collective.
+
+        Cost: as many elements as all ranks' gradients have together; with compression by node, as
+            one gradient for each node. The ranks of a node share them, so do not change the tensors
+            in place.
         """
-        from hpcai.data.loading.ranks import CommunicatorRanks  # here, since a start needs none of hpcai.data
+        # here, since a start needs none of hpcai.data
+        from hpcai.data.loading.ranks import CommunicatorRanks
 
         comm = self._enter()
         gathered = {}
@@ -110,12 +130,16 @@ class ParameterReducers:
         return {**self._loaded, **_with_leaves(shared, np.ndarray, _as_tensor)}
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
-        """Continue with the residuals from `state_dict`. On another number of ranks each rank starts with their mean.
+        """Continue with the residuals from `state_dict`.
+
+        On another number of ranks each rank starts with their mean.
 
         Raises: CheckpointError (residuals of parameters that the model does not have).
         """
         if unknown := sorted(set(saved) - set(self._names.values())):
-            raise CheckpointError(f"the saved residuals belong to {unknown[0]!r}, which the model does not have")
+            raise CheckpointError(
+                f"the saved residuals belong to {unknown[0]!r}, which the model does not have"
+            )
         self._loaded = dict(saved)
         self._reducers = {}
 
@@ -130,12 +154,18 @@ def _with_leaves(tree: Any, kind: type, convert: Callable[[Any], Any]) -> Any:
 
 
 def _as_tensor(array: Array) -> torch.Tensor:
-    """Return a tensor without a copy. An empty array has the address of the next one, which torch.save may refuse."""
+    """Return a tensor without a copy.
+
+    An empty array has the address of the next one, which torch.save may refuse.
+    """
     return torch.from_numpy(array if array.size else array.copy())
 
 
 def _take_over_levels(comm: Communicator) -> None:
-    """Make this thread the owner of the node and the rail of `comm`, as it is of `comm`. The first call is collective."""
+    """Make this thread the owner of the node and the rail of `comm`, as it is of `comm`.
+
+    The first call is collective.
+    """
     levels = comm.levels()
     if levels is None:
         return
@@ -145,7 +175,9 @@ def _take_over_levels(comm: Communicator) -> None:
 
 
 def _release_former_chunks(state: Any, comm: Communicator) -> None:
-    """Move an owner's residual of elements that it no longer owns, as on another layout, into its ordinary residual."""
+    """Move an owner's residual of elements that it no longer owns, as on another layout, into its
+    ordinary residual.
+    """
     if isinstance(state, ErrorFeedbackState) and isinstance(state.inner, ScatterState):
         owned = owner_chunk(comm.layout, state.memory.size, comm.rank)
         by_node.move_outside(state.inner.owed, owned, state.memory, comm.size)
@@ -162,7 +194,9 @@ def to_state_dict(state: Any, trim: bool = False) -> Any:
     if hasattr(state, "_asdict"):
         trims = trim and isinstance(state, ErrorFeedbackState | ScatterState)
         return {
-            name: _trimmed(child) if trims and name in _RESIDUAL_FIELDS else to_state_dict(child, trim)
+            name: _trimmed(child)
+            if trims and name in _RESIDUAL_FIELDS
+            else to_state_dict(child, trim)
             for name, child in state._asdict().items()
         }
     if isinstance(state, tuple):
@@ -171,14 +205,20 @@ def to_state_dict(state: Any, trim: bool = False) -> Any:
 
 
 def _trimmed(residual: Array) -> dict[str, Any]:
-    """Return a flat array as its size, and the start and the values of the part between the zeros at its ends."""
+    """Return a flat array as its size, and the start and the values of the part between the zeros
+    at its ends.
+    """
     nonzero = residual.view(np.uint32) != 0
     start = 0
     stop = 0
     if nonzero.any():
         start = int(nonzero.argmax())
         stop = residual.size - int(nonzero[::-1].argmax())
-    return {"size": residual.size, "start": start, "values": torch.from_numpy(residual[start:stop].copy())}
+    return {
+        "size": residual.size,
+        "start": start,
+        "values": torch.from_numpy(residual[start:stop].copy()),
+    }
 
 
 def _untrimmed(like: Array, saved: dict[str, Any]) -> Array:
@@ -193,24 +233,36 @@ def _untrimmed(like: Array, saved: dict[str, Any]) -> Array:
 def from_state_dicts(initial: Any, saved: Sequence[Any], rank: int, ranks: int) -> Any:
     """Return the state with which a reducer continues from the saved states of all ranks.
 
-    On the same number of ranks each rank gets its own state. On another number each rank gets the mean of the saved residuals.
+    On the same number of ranks each rank gets its own state. On another number each rank gets the
+    mean of the saved residuals.
 
-    initial: the reducer's initial state, which provides the structure. Raises: CheckpointError (the states belong to another
-    compression).
+    initial: the reducer's initial state, which provides the structure.
+    Raises: CheckpointError (the states belong to another compression).
     """
-    return _fill_state(initial, saved[rank]) if len(saved) == ranks else _merge_states(initial, saved)
+    return (
+        _fill_state(initial, saved[rank]) if len(saved) == ranks else _merge_states(initial, saved)
+    )
 
 
 def _fill_state(initial: Any, saved: Any) -> Any:
     """Return `initial` with the values of `saved`."""
     if isinstance(initial, tuple):
         children = [
-            _fill_state(child, saved_child) for child, saved_child in zip(initial, _saved_children(initial, saved), strict=True)
+            _fill_state(child, saved_child)
+            for child, saved_child in zip(initial, _saved_children(initial, saved), strict=True)
         ]
         return type(initial)(*children) if hasattr(initial, "_fields") else tuple(children)
-    if isinstance(initial, np.ndarray) and isinstance(saved, dict) and tuple(saved) == _CHUNK_FIELDS:
+    if (
+        isinstance(initial, np.ndarray)
+        and isinstance(saved, dict)
+        and tuple(saved) == _CHUNK_FIELDS
+    ):
         return _untrimmed(initial, saved)
-    if isinstance(initial, np.ndarray) and isinstance(saved, torch.Tensor) and initial.shape == tuple(saved.shape):
+    if (
+        isinstance(initial, np.ndarray)
+        and isinstance(saved, torch.Tensor)
+        and initial.shape == tuple(saved.shape)
+    ):
         return saved.numpy().astype(initial.dtype)
     if type(initial) is not type(saved) or isinstance(initial, np.ndarray):
         raise _mismatch_error()
@@ -221,7 +273,11 @@ def _saved_children(initial: tuple[Any, ...], saved: Any) -> list[Any]:
     """Return the saved children of a state that is a tuple."""
     names = getattr(initial, "_fields", None)
     kind = dict if names else (tuple, list)
-    if not isinstance(saved, kind) or len(saved) != len(initial) or (names and tuple(saved) != names):
+    if (
+        not isinstance(saved, kind)
+        or len(saved) != len(initial)
+        or (names and tuple(saved) != names)
+    ):
         raise _mismatch_error()
     return list(saved.values() if isinstance(saved, dict) else saved)
 
@@ -234,19 +290,24 @@ def _merge_states(initial: Any, saved: Sequence[Any]) -> Any:
             isinstance(inner[0], dict) and tuple(inner[0]) == ScatterState._fields
         )
         return ErrorFeedbackState(
-            _mean_residual(initial.memory, saved), initial.inner if scattered else _merge_states(initial.inner, inner)
+            _mean_residual(initial.memory, saved),
+            initial.inner if scattered else _merge_states(initial.inner, inner),
         )
     if isinstance(initial, tuple):
         children = [
             _merge_states(child, saved_children)
-            for child, *saved_children in zip(initial, *(_saved_children(initial, state) for state in saved), strict=True)
+            for child, *saved_children in zip(
+                initial, *(_saved_children(initial, state) for state in saved), strict=True
+            )
         ]
         return type(initial)(*children) if hasattr(initial, "_fields") else tuple(children)
     return _fill_state(initial, saved[0])
 
 
 def _mean_residual(like: Array, saved: Sequence[dict[str, Any]]) -> Array:
-    """Return the mean of the saved residuals plus the chunk owners' residuals, which are in units of the mean."""
+    """Return the mean of the saved residuals plus the chunk owners' residuals, which are in units
+    of the mean.
+    """
     total = np.zeros_like(like)
     for state in saved:
         total += _fill_state(like, state["memory"]) / np.float32(len(saved))
@@ -257,4 +318,7 @@ def _mean_residual(like: Array, saved: Sequence[dict[str, Any]]) -> Array:
 
 
 def _mismatch_error() -> CheckpointError:
-    return CheckpointError("the saved residuals belong to another compression; load them with the compression that saved them")
+    return CheckpointError(
+        "the saved residuals belong to another compression; load them with the compression that "
+        "saved them"
+    )

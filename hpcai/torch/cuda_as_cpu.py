@@ -1,8 +1,10 @@
-"""`--cuda-as-cpu`: runs a DistributedDataParallel program that names CUDA devices, as most do, on a node without a GPU.
+"""`--cuda-as-cpu`: runs a DistributedDataParallel program that names CUDA devices, as most do, on a
+node without a GPU.
 
-The node pretends to have a GPU for each of its ranks. All memory is the CPU's, but each storage remembers the GPU on which the
-program believes it to be, so a move copies exactly when it would with real GPUs. `torch.cuda.is_available()` stays False, so
-PyTorch switches off CUDA's autocast and GradScaler. Streams, events, CUDA graphs, SyncBatchNorm and device meshes of "cuda" fail.
+The node pretends to have a GPU for each of its ranks. All memory is the CPU's, but each storage
+remembers the GPU on which the program believes it to be, so a move copies exactly when it would
+with real GPUs. `torch.cuda.is_available()` stays False, so PyTorch switches off CUDA's autocast and
+GradScaler. Streams, events, CUDA graphs, SyncBatchNorm and device meshes of "cuda" fail.
 """
 
 from __future__ import annotations
@@ -26,22 +28,42 @@ CPU = torch.device("cpu")
 BEFORE_CUDA_LOADER = 19
 """The priority of the function that loads saved CUDA tensors. PyTorch's own function has 20."""
 
-FRAMEWORKS = ("torch", "hpcai", "accelerate", "transformers", "lightning", "lightning_fabric", "pytorch_lightning")
+FRAMEWORKS = (
+    "torch",
+    "hpcai",
+    "accelerate",
+    "transformers",
+    "lightning",
+    "lightning_fabric",
+    "pytorch_lightning",
+)
 """Packages that would start CUDA if they counted a device. They get PyTorch's own answers."""
 
-MOVES = (torch.Tensor.to, torch.Tensor.cuda, torch.Tensor.cpu, torch.Tensor.type_as, torch.as_tensor, torch.asarray)
+MOVES = (
+    torch.Tensor.to,
+    torch.Tensor.cuda,
+    torch.Tensor.cpu,
+    torch.Tensor.type_as,
+    torch.as_tensor,
+    torch.asarray,
+)
 """The functions that copy their first argument only if its device or its dtype changes."""
 
 
 class _Gpus:
-    """The pretended GPUs. devices: for each GPU a CPU device, known by its identity. current: the program's current GPU."""
+    """The pretended GPUs.
+
+    devices: for each GPU a CPU device, known by its identity. current: the program's current GPU.
+    """
 
     def __init__(self) -> None:
         self.devices: dict[int, torch.device] = collections.defaultdict(lambda: torch.device("cpu"))
         self.current = 0
 
     def named(self, device: Any) -> int | None:
-        """Return the GPU that an argument names by its number, its name or a torch.device; None for anything else."""
+        """Return the GPU that an argument names by its number, its name or a torch.device; None for
+        anything else.
+        """
         if type(device) is int:
             return device
         if not isinstance(device, (str, torch.device)):
@@ -86,14 +108,20 @@ def _gpu_of(tensor: Any) -> int | None:
 
 def _flat(arguments: Sequence[Any]) -> Iterator[Any]:
     for argument in arguments:
-        if isinstance(argument, (list, tuple)) and argument and isinstance(argument[0], torch.Tensor):
+        if (
+            isinstance(argument, (list, tuple))
+            and argument
+            and isinstance(argument[0], torch.Tensor)
+        ):
             yield from argument
         else:
             yield argument
 
 
 def _place(outputs: Any, gpu: int, inputs: Sequence[Any] = ()) -> None:
-    """Record that a function's outputs are on this GPU, except those that are its inputs or views of them."""
+    """Record that a function's outputs are on this GPU, except those that are its inputs or views
+    of them.
+    """
     for output in _flat([outputs]):
         storage = _storage(output)
         if storage is not None and not any(storage is _storage(each) for each in inputs):
@@ -103,7 +131,13 @@ def _place(outputs: Any, gpu: int, inputs: Sequence[Any] = ()) -> None:
 class _OnCpu(TorchFunctionMode):
     """Replaces CUDA devices in the arguments of PyTorch's functions, on the thread that entered it."""
 
-    def __torch_function__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None) -> Any:
+    def __torch_function__(
+        self,
+        func: Any,
+        types: Any,
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+    ) -> Any:
         kwargs = kwargs or {}
         if torch.compiler.is_compiling():
             return _on_cpu(func, args, kwargs)
@@ -119,10 +153,15 @@ class _OnCpu(TorchFunctionMode):
             return _move(func, args, kwargs)
 
         outputs = _on_cpu(func, args, kwargs)
-        inputs = [each for each in _flat([*args, *kwargs.values()]) if isinstance(each, torch.Tensor)]
+        inputs = [
+            each for each in _flat([*args, *kwargs.values()]) if isinstance(each, torch.Tensor)
+        ]
         if kwargs.get("device") is not None:
             gpu = _gpus.named(kwargs["device"])
-        elif default_device.CURRENT_DEVICE is not None and func in default_device._device_constructors():
+        elif (
+            default_device.CURRENT_DEVICE is not None
+            and func in default_device._device_constructors()
+        ):
             gpu = _gpus.named(default_device.CURRENT_DEVICE)
         else:
             gpu = next((gpu for gpu in map(_gpu_of, inputs) if gpu is not None), None)
@@ -135,7 +174,9 @@ class _OnCpu(TorchFunctionMode):
 
 
 def _is_cuda(device: Any) -> bool:
-    return type(device) is int or (isinstance(device, (str, torch.device)) and str(device).startswith("cuda"))
+    return type(device) is int or (
+        isinstance(device, (str, torch.device)) and str(device).startswith("cuda")
+    )
 
 
 def _on_cpu(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
@@ -173,7 +214,9 @@ def _destination(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
 def _target(args: Sequence[Any], kwargs: Mapping[str, Any]) -> int | None:
     """Return the GPU that the arguments of `to` name; None if they name none."""
     destination = _destination(args, kwargs)
-    return _gpu_of(destination) if isinstance(destination, torch.Tensor) else _gpus.named(destination)
+    return (
+        _gpu_of(destination) if isinstance(destination, torch.Tensor) else _gpus.named(destination)
+    )
 
 
 def _move(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
@@ -190,7 +233,8 @@ def _move(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     storage = _storage(moved)
     if storage is None:
         return moved
-    is_alias = storage is _storage(source) or not isinstance(source, torch.Tensor)  # an array may lend its memory
+    # an array may lend its memory
+    is_alias = storage is _storage(source) or not isinstance(source, torch.Tensor)
     if is_alias and gpu != origin:
         moved = moved.clone()
     if gpu is not None:
@@ -202,7 +246,8 @@ def install(count: int) -> None:
     """Keep all tensors on the CPU from now on. count: the number of GPUs to pretend."""
     _OnCpu().__enter__()
     _enter_on_new_threads()
-    torch.cuda.set_device = lambda device: _gpus.select(device)  # torch.compile needs another function for each name
+    # torch.compile needs another function for each name
+    torch.cuda.set_device = lambda device: _gpus.select(device)
     torch.cuda.synchronize = lambda device=None: None
     torch.cuda.current_device = lambda: _gpus.current
     torch.cuda.reset_peak_memory_stats = lambda device=None: None
@@ -221,7 +266,9 @@ def install(count: int) -> None:
     for name, answer in accelerator_answers.items():
         if hasattr(torch.accelerator, name):
             _answer_program(torch.accelerator, name, answer)
-    DistributedDataParallel.__init__ = _without(DistributedDataParallel.__init__, "device_ids", "output_device")
+    DistributedDataParallel.__init__ = _without(
+        DistributedDataParallel.__init__, "device_ids", "output_device"
+    )
     dist.init_process_group = _without(dist.init_process_group, "device_id")
     _load_on_cpu()
 

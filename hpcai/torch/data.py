@@ -1,4 +1,5 @@
-"""Data for PyTorch loops that gives each sample once an epoch, also over a resume on another number of ranks.
+"""Data for PyTorch loops that gives each sample once an epoch, also over a resume on another number
+of ranks.
 
 Both classes work with any backend, also with Gloo under torchrun.
 """
@@ -77,7 +78,11 @@ class _GroupRanks(LoaderRanks):
         scratch = np.empty(BROADCAST_BYTES, np.uint8)
         for start in range(0, len(content), BROADCAST_BYTES):
             part = content[start : start + BROADCAST_BYTES]
-            dist.broadcast(torch.from_numpy(part if takes_part else scratch[: len(part)]), self._root, self._group)
+            dist.broadcast(
+                torch.from_numpy(part if takes_part else scratch[: len(part)]),
+                self._root,
+                self._group,
+            )
         votes.all_true(self, True)  # the node's copy is complete
 
     def alltoall(self, parts: Mapping[int, bytes]) -> dict[int, Any]:
@@ -86,32 +91,51 @@ class _GroupRanks(LoaderRanks):
         dist.all_to_all_single(sizes, torch.tensor(lengths), group=self._group)
         sent = np.frombuffer(bytearray().join(parts[rank] for rank in sorted(parts)), np.uint8)
         received = torch.empty(int(sizes.sum()), dtype=torch.uint8)
-        dist.all_to_all_single(received, torch.from_numpy(sent), sizes.tolist(), lengths, group=self._group)
-        return {rank: part.numpy() for rank, part in enumerate(received.split(sizes.tolist())) if len(part)}
+        dist.all_to_all_single(
+            received, torch.from_numpy(sent), sizes.tolist(), lengths, group=self._group
+        )
+        return {
+            rank: part.numpy()
+            for rank, part in enumerate(received.split(sizes.tolist()))
+            if len(part)
+        }
 
 
 def ranks(group: Any = None) -> Any:
-    """Return the ranks of a process group as the argument `comm` of `hpcai.data.loader`. Collective.
+    """Return the ranks of a process group as the argument `comm` of `hpcai.data.loader`.
 
-    Args:   group: by default all ranks. Its backend must take tensors on the CPU; beside NCCL give new_group(backend="gloo").
+    Collective.
+
+    Args:
+        group: by default all ranks. Its backend must take tensors on the CPU; beside NCCL give
+            new_group(backend="gloo").
     Raises: UsageError before init_process_group, and for a group that has only NCCL.
     """
     if not dist.is_initialized():
-        raise UsageError("expected a process group; call torch.distributed.init_process_group first")
+        raise UsageError(
+            "expected a process group; call torch.distributed.init_process_group first"
+        )
     if dist.get_backend(group) == "nccl":
-        raise UsageError('expected a group that takes tensors on the CPU, got NCCL; give ranks(new_group(backend="gloo"))')
+        raise UsageError(
+            "expected a group that takes tensors on the CPU, got NCCL; give "
+            'ranks(new_group(backend="gloo"))'
+        )
     return _GroupRanks(group)
 
 
 class LoaderDataset(torch_data.IterableDataset):
-    """A loader as an IterableDataset. Each item is this rank's share of a batch: a dict of tensors, and of lists for other cells.
+    """A loader as an IterableDataset.
+
+    Each item is this rank's share of a batch: a dict of tensors, and of lists for other cells.
 
     Give a DataLoader batch_size=None and no workers, since the loader has its own threads.
     """
 
     def __init__(self, loader: Loader):
         if not isinstance(loader, Loader):
-            raise UsageError(f"expected the result of hpcai.data.loader, got {type(loader).__name__}")
+            raise UsageError(
+                f"expected the result of hpcai.data.loader, got {type(loader).__name__}"
+            )
         self.loader = loader
 
     def __len__(self) -> int:
@@ -119,11 +143,17 @@ class LoaderDataset(torch_data.IterableDataset):
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
         if torch_data.get_worker_info() is not None:
-            raise UsageError("expected num_workers=0, since each worker would repeat the samples; give the loader workers=N")
+            raise UsageError(
+                "expected num_workers=0, since each worker would repeat the samples; give the "
+                "loader workers=N"
+            )
         return ({name: _tensors(values) for name, values in batch.items()} for batch in self.loader)
 
     def __getstate__(self) -> Any:
-        raise UsageError("a loader cannot go to another process; expected num_workers=0, and state_dict() for checkpoints")
+        raise UsageError(
+            "a loader cannot go to another process; expected num_workers=0, and state_dict() for "
+            "checkpoints"
+        )
 
     def set_epoch(self, epoch: int) -> None:
         """See `Loader.set_epoch`."""
@@ -150,7 +180,9 @@ def _tensors(values: Any) -> Any:
 
 
 class _Shares:
-    """The order of a data set with indices, and the position in it. Iterating yields this rank's indices of each batch.
+    """The order of a data set with indices, and the position in it.
+
+    Iterating yields this rank's indices of each batch.
 
     multiple: the samples that an epoch has from the position on are a multiple of this.
     """
@@ -176,7 +208,10 @@ class _Shares:
         return len(self.totals(0))
 
     def totals(self, position: int) -> Array:
-        """Return the samples of each global batch from a position on. A rest below one a rank joins the batch before."""
+        """Return the samples of each global batch from a position on.
+
+        A rest below one a rank joins the batch before.
+        """
         full, rest = divmod((self.samples - position) // self.multiple * self.multiple, self.batch)
         totals = np.full(full + (rest >= self.size or (rest > 0 and not full)), self.batch)
         totals[-1:] += rest - self.batch * (len(totals) > full)
@@ -189,9 +224,14 @@ class _Shares:
         firsts = self.position + np.cumsum(totals) - totals
         for begin in range(0, len(totals), PERMUTED_AT_ONCE):
             part = slice(begin, begin + PERMUTED_AT_ONCE)
-            starts, stops = (firsts[part] + totals[part] * end // self.size for end in (self.rank, self.rank + 1))
-            for indices in np.split(permuted(order.ranges(starts, stops)), np.cumsum(stops - starts)[:-1]):
-                numbers = indices.tolist() or [0]  # no samples cannot be collated; this one is cut off again
+            starts, stops = (
+                firsts[part] + totals[part] * end // self.size for end in (self.rank, self.rank + 1)
+            )
+            for indices in np.split(
+                permuted(order.ranges(starts, stops)), np.cumsum(stops - starts)[:-1]
+            ):
+                # no samples cannot be collated; this one is cut off again
+                numbers = indices.tolist() or [0]
                 yield numbers if is_whole else [self.indices[number] for number in numbers]
 
     def set_epoch(self, epoch: int) -> None:
@@ -205,14 +245,24 @@ class _Shares:
         }
 
     def from_state(self, state: Any) -> None:
-        if not isinstance(state, Mapping) or state.get("format") != STATE_FORMAT or state.keys() != self.state().keys():
+        if (
+            not isinstance(state, Mapping)
+            or state.get("format") != STATE_FORMAT
+            or state.keys() != self.state().keys()
+        ):
             raise UsageError(
-                f"expected the state_dict() of hpcai's StatefulDataLoader for such a data set, got {short_repr(state)}"
+                "expected the state_dict() of hpcai's StatefulDataLoader for such a data set, got "
+                f"{short_repr(state)}"
             )
         require(samples=(state["samples"], integer(min=0)))
         if state["samples"] != self.samples:
-            raise DataError(f"expected the state's {counted(state['samples'], 'sample')}, got {self.samples:,}")
-        require(epoch=(state["epoch"], integer(0, order.MAX_EPOCH)), position=(state["position"], integer(0, self.samples)))
+            raise DataError(
+                f"expected the state's {counted(state['samples'], 'sample')}, got {self.samples:,}"
+            )
+        require(
+            epoch=(state["epoch"], integer(0, order.MAX_EPOCH)),
+            position=(state["position"], integer(0, self.samples)),
+        )
         require(seed=(state["seed"], integer(0, MAX_SEED)))
         self.seed, self.window, self.moves = int(state["seed"]), state["window"], self.moves + 1
         self.epoch = int(state["epoch"])
@@ -220,20 +270,25 @@ class _Shares:
 
 
 class StatefulDataLoader(torch_data.DataLoader):
-    """Takes the place of torchdata's StatefulDataLoader. Its state is the same on all ranks, and loads on any number of ranks.
+    """Takes the place of torchdata's StatefulDataLoader.
 
-    With a DistributedSampler no sample is repeated as padding. The last batch of an epoch may be smaller, or take a few samples
-    more so that no rank's batch is empty. As in PyTorch a new loop begins its epoch again, except after `load_state_dict`.
-    The state includes the `state_dict()` of a data set or sampler that has one. That part may differ between ranks.
+    Its state is the same on all ranks, and loads on any number of ranks.
+
+    With a DistributedSampler no sample is repeated as padding. The last batch of an epoch may be
+    smaller, or take a few samples more so that no rank's batch is empty. As in PyTorch a new loop
+    begins its epoch again, except after `load_state_dict`. The state includes the `state_dict()` of
+    a data set or sampler that has one. That part may differ between ranks.
 
     Args:
-        dataset: a data set with indices, a result of `hpcai.data.loader`, or a LoaderDataset. A loader keeps its own batch, order
-            and ranks, and always continues from its position.
+        dataset: a data set with indices, a result of `hpcai.data.loader`, or a LoaderDataset. A
+            loader keeps its own batch, order and ranks, and always continues from its position.
         batch_size, shuffle, drop_last, collate_fn, options: as for a DataLoader.
-        sampler: a DistributedSampler, which gives its ranks, seed, shuffle, drop_last and epoch; a RandomSampler,
-            SubsetRandomSampler or SequentialSampler; or a list of indices. The option batch_sampler takes a BatchSampler of
-            these. They may be PyTorch's or torchdata's. A shuffled order is hpcai's.
-    Raises: UsageError for other samplers and other iterable data sets, whose position hpcai cannot know.
+        sampler: a DistributedSampler, which gives its ranks, seed, shuffle, drop_last and epoch; a
+            RandomSampler, SubsetRandomSampler or SequentialSampler; or a list of indices. The
+            option batch_sampler takes a BatchSampler of these. They may be PyTorch's or
+            torchdata's. A shuffled order is hpcai's.
+    Raises: UsageError for other samplers and other iterable data sets, whose position hpcai cannot
+        know.
     """
 
     def __init__(
@@ -252,22 +307,38 @@ class StatefulDataLoader(torch_data.DataLoader):
         batch_sampler = options.pop("batch_sampler", None)
         self._stateful: dict[str, Any] = {}
         if isinstance(dataset, LoaderDataset):
-            given = {"batch_size": batch_size not in (None, 1), "shuffle": shuffle, "sampler": sampler, "drop_last": drop_last}
+            given = {
+                "batch_size": batch_size not in (None, 1),
+                "shuffle": shuffle,
+                "sampler": sampler,
+                "drop_last": drop_last,
+            }
             given["num_workers"] = options.get("num_workers")
             given["batch_sampler"] = batch_sampler
             if name := next((name for name, value in given.items() if value), None):
-                raise UsageError(f"expected no {name} with a loader, which has its own; give hpcai.data.loader that argument")
+                raise UsageError(
+                    f"expected no {name} with a loader, which has its own; give hpcai.data.loader "
+                    "that argument"
+                )
             super().__init__(dataset, None, collate_fn=collate_fn or _unchanged, **options)
             self._order: Any = dataset.loader
             return
         if isinstance(dataset, torch_data.IterableDataset) or not hasattr(dataset, "__len__"):
             name = type(dataset).__name__
-            raise UsageError(f"expected a data set with __len__ and indices, or hpcai.data.loader, got {name}; {samplers.ADVICE}")
+            raise UsageError(
+                f"expected a data set with __len__ and indices, or hpcai.data.loader, got {name}; "
+                f"{samplers.ADVICE}"
+            )
         if not options.get("in_order", True):
-            raise UsageError("expected no in_order=False, since the state is a position in hpcai's order")
+            raise UsageError(
+                "expected no in_order=False, since the state is a position in hpcai's order"
+            )
         if batch_sampler is not None:
             if batch_size != 1 or shuffle or sampler is not None or drop_last:
-                raise UsageError("expected no batch_size, shuffle, sampler or drop_last with a batch_sampler, which has its own")
+                raise UsageError(
+                    "expected no batch_size, shuffle, sampler or drop_last with a batch_sampler, "
+                    "which has its own"
+                )
             samplers.require_batch_sampler(batch_sampler)
             sampler = batch_sampler.sampler
             batch_size = batch_sampler.batch_size
@@ -281,13 +352,22 @@ class StatefulDataLoader(torch_data.DataLoader):
         else:
             sampled = samplers.SamplerOrder(range(len(dataset)))
         if shuffle and not sampled.shuffles and not self._is_divided:
-            raise UsageError(f"expected shuffle=True or a sampler, got both; {type(sampler).__name__} does not shuffle")
+            raise UsageError(
+                f"expected shuffle=True or a sampler, got both; {type(sampler).__name__} does not "
+                "shuffle"
+            )
         self._order = _Shares(sampled, int(batch_size or 1), drop_last)
         super().__init__(dataset, batch_sampler=self._order, collate_fn=collate_fn, **options)
-        self.__dict__.update(batch_size=batch_size, drop_last=drop_last, sampler=self.sampler if sampler is None else sampler)
+        self.__dict__.update(
+            batch_size=batch_size,
+            drop_last=drop_last,
+            sampler=self.sampler if sampler is None else sampler,
+        )
         self._order.sampler = self.sampler
         parts = {"dataset": dataset, "sampler": sampler, "batch_sampler": batch_sampler}
-        self._stateful = {name: part for name, part in parts.items() if samplers.has_own_state(part)}
+        self._stateful = {
+            name: part for name, part in parts.items() if samplers.has_own_state(part)
+        }
         self._sampler_epoch = 0
         self._resumes = False
 
@@ -297,29 +377,43 @@ class StatefulDataLoader(torch_data.DataLoader):
             yield from super().__iter__()
             return
         sampler: Any = self.sampler
-        if getattr(sampler, "next_yielded", None) is not None:  # set by load_state_dict of torchdata's sampler
+        if getattr(sampler, "next_yielded", None) is not None:
+            # set by load_state_dict of torchdata's sampler
             if not self._resumes:
-                raise UsageError("expected load_state_dict on the loader, which keeps the position, got it only on its sampler")
+                raise UsageError(
+                    "expected load_state_dict on the loader, which keeps the position, got it "
+                    "only on its sampler"
+                )
             sampler.next_yielded = None
         if (epoch := getattr(sampler, "epoch", 0)) != self._sampler_epoch:
             self._sampler_epoch = epoch
             shares.set_epoch(epoch)
         if shares.position and not self._resumes:
-            shares.epoch, shares.position = shares.epoch + (not self._is_divided), 0  # PyTorch shuffles anew without a sampler
+            # PyTorch shuffles anew without a sampler
+            shares.epoch, shares.position = shares.epoch + (not self._is_divided), 0
         self._resumes = False
         shares.moves = shares.moves + 1
         moves = shares.moves
         totals = shares.totals(shares.position).tolist()
         if totals and totals[0] < shares.size and self.collate_fn is not torch_data.default_collate:
-            raise UsageError(f"expected a sample for each rank to collate, got {totals[0]}; give drop_last=True")
+            raise UsageError(
+                f"expected a sample for each rank to collate, got {totals[0]}; give drop_last=True"
+            )
         end = shares.position + sum(totals)
         try:
             for batch, total in zip(super().__iter__(), totals, strict=True):
                 if shares.moves != moves:
-                    raise UsageError("expected one loop at a time, but another loop or a state has moved the position")
+                    raise UsageError(
+                        "expected one loop at a time, but another loop or a state has moved the "
+                        "position"
+                    )
                 shares.position = shares.position + total
                 shares.last_batch = total
-                yield batch if total * shares.rank // shares.size < total * (shares.rank + 1) // shares.size else _emptied(batch)
+                yield (
+                    batch
+                    if total * shares.rank // shares.size < total * (shares.rank + 1) // shares.size
+                    else _emptied(batch)
+                )
         finally:
             if shares.moves == moves and shares.position == end:
                 shares.set_epoch(shares.epoch + 1)
@@ -331,7 +425,9 @@ class StatefulDataLoader(torch_data.DataLoader):
 
     @property
     def last_batch(self) -> int:
-        """The number of samples in the latest batch of all ranks together, by which to divide a sum over samples."""
+        """The number of samples in the latest batch of all ranks together, by which to divide a sum
+        over samples.
+        """
         return int(self._order.last_batch)
 
     def set_epoch(self, epoch: int) -> None:
@@ -339,15 +435,21 @@ class StatefulDataLoader(torch_data.DataLoader):
         self._order.set_epoch(epoch)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the position after the latest batch, as a small JSON value, with the states of data set and sampler if any.
+        """Return the position after the latest batch, as a small JSON value, with the states of
+        data set and sampler if any.
 
         Raises: UsageError for a data set with state in workers.
         """
         self._require_reachable_state()
-        return dict(self._order.state()) | {name: copy.deepcopy(part.state_dict()) for name, part in self._stateful.items()}
+        return dict(self._order.state()) | {
+            name: copy.deepcopy(part.state_dict()) for name, part in self._stateful.items()
+        }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue with the sample that was next when the state was taken. All ranks call this. Raises: UsageError, DataError."""
+        """Continue with the sample that was next when the state was taken. All ranks call this.
+
+        Raises: UsageError, DataError.
+        """
         position = state
         if isinstance(state, Mapping):
             if "dataset" in state:
@@ -358,14 +460,17 @@ class StatefulDataLoader(torch_data.DataLoader):
             if name in state:
                 part.load_state_dict(copy.deepcopy(state[name]))
             elif self._order.rank == 0:
-                log.warn(f"the loader's state lacks the state_dict of {type(part).__name__}, which stays as it is")
+                log.warn(
+                    f"the loader's state lacks the state_dict of {type(part).__name__}, which "
+                    "stays as it is"
+                )
         self._resumes = True
 
     def _require_reachable_state(self) -> None:
         if "dataset" in self._stateful and self.num_workers:
             raise UsageError(
-                f"expected num_workers=0 with {type(self.dataset).__name__}, whose state_dict differs in each worker, "
-                f"got {self.num_workers}; {samplers.ADVICE}"
+                f"expected num_workers=0 with {type(self.dataset).__name__}, whose state_dict "
+                f"differs in each worker, got {self.num_workers}; {samplers.ADVICE}"
             )
 
 

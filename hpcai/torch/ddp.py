@@ -1,4 +1,6 @@
-"""Adapts the two places where DistributedDataParallel's C++ code expects a process group that is written in C++."""
+"""Adapts the two places where DistributedDataParallel's C++ code expects a process group that is
+written in C++.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +20,16 @@ class _JoinCount(NamedTuple):
 
 
 _join_counts: weakref.WeakKeyDictionary[Any, _JoinCount] = weakref.WeakKeyDictionary()
-"""The last count of each model's reducer. The reducer keeps only the C++ part of the handle, whose `wait` would never return."""
+"""The last count of each model's reducer.
+
+The reducer keeps only the C++ part of the handle, whose `wait` would never return.
+"""
 
 
 def divisor(reducer: Any, ranks: int) -> int:
-    """Return the number by which a model without a communication hook divides the sum of its gradients in this step."""
+    """Return the number by which a model without a communication hook divides the sum of its
+    gradients in this step.
+    """
     count = _join_counts.get(reducer)
     if count is None or count.divide_by_initial_world_size:
         return ranks
@@ -40,8 +47,12 @@ def adapt(group_class: type) -> None:
 
     @functools.wraps(register_builtin)
     def register(model: Any, comm_hook_type: Any) -> None:
-        if isinstance(model.process_group, group_class) and comm_hook_type == dist.BuiltinCommHookType.FP16_COMPRESS:
-            # The C++ hook needs a future of a type that Python cannot make. PyTorch's Python hook computes the same.
+        if (
+            isinstance(model.process_group, group_class)
+            and comm_hook_type == dist.BuiltinCommHookType.FP16_COMPRESS
+        ):
+            # The C++ hook needs a future of a type that Python cannot make. PyTorch's Python hook
+            # computes the same.
             from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 
             model.register_comm_hook(model.process_group, fp16_compress_hook)

@@ -1,7 +1,8 @@
-"""Refuses PyTorch's own transports in a job that encrypts, whether they or the request for encryption come first.
+"""Refuses PyTorch's own transports in a job that encrypts, whether they or the request for
+encryption come first.
 
-backends.py refuses new process groups. This module refuses RPC, Gloo groups that are constructed directly, and whatever is open
-already. A group of one process sends nothing, and is allowed.
+backends.py refuses new process groups. This module refuses RPC, Gloo groups that are constructed
+directly, and whatever is open already. A group of one process sends nothing, and is allowed.
 """
 
 from __future__ import annotations
@@ -21,7 +22,10 @@ RPC_ADVICE = 'send tensors by a process group with the backend "hpcai", or run w
 
 
 def install() -> None:
-    """Guard the transports. Raises: UsageError if this process encrypts, and one of them is open."""
+    """Guard the transports.
+
+    Raises: UsageError if this process encrypts, and one of them is open.
+    """
     if rpc.is_available():
         rpc.backend_registry.init_backend = _guarded_rpc(rpc.backend_registry.init_backend)
     if dist.is_gloo_available():
@@ -44,11 +48,14 @@ def _has_rpc_peers() -> bool:
     if not rpc.is_available() or not rpc.api._is_current_rpc_agent_set():
         return False
     agent: Any = rpc.api._get_current_rpc_agent()
-    return len(agent.get_worker_infos()) > 1 or not agent.is_static_group  # workers may join a dynamic group later
+    # workers may join a dynamic group later
+    return len(agent.get_worker_infos()) > 1 or not agent.is_static_group
 
 
 def _open_backend() -> str:
-    """Return the backend of a group of several processes that does not use hpcai; empty if there is none."""
+    """Return the backend of a group of several processes that does not use hpcai; empty if there is
+    none.
+    """
     for group, (backend, _) in distributed_c10d._world.pg_map.items():
         if not isinstance(group, ProcessGroupIdentity) and group.size() > 1:
             return str(backend)
@@ -68,7 +75,9 @@ def _guarded_rpc(init_backend: Callable[..., Any]) -> Callable[..., Any]:
 def _guarded_gloo(construct: Callable[..., None]) -> Callable[..., None]:
     def guarded(self: Any, store: Any, rank: int, size: int, *args: Any, **kwargs: Any) -> None:
         if size != 1 and identity.encrypts():
-            raise identity.refusal("ProcessGroupGloo", 'use torch.distributed.new_group(backend="hpcai")')
+            raise identity.refusal(
+                "ProcessGroupGloo", 'use torch.distributed.new_group(backend="hpcai")'
+            )
         construct(self, store, rank, size, *args, **kwargs)
 
     return guarded

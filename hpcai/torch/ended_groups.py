@@ -1,7 +1,8 @@
 """Frees the communicators of ended groups, unless they hold messages that nobody has received.
 
-MPI gives a freed communicator's context to a later one, which would then receive those messages. Only all ranks together can tell
-whether there are any, and they do not wait for each other when a group ends. They decide when they make the next default group.
+MPI gives a freed communicator's context to a later one, which would then receive those messages.
+Only all ranks together can tell whether there are any, and they do not wait for each other when a
+group ends. They decide when they make the next default group.
 """
 
 from __future__ import annotations
@@ -12,7 +13,10 @@ from typing import Any, NamedTuple
 from hpcai.comm.communicator import Communicator
 
 MAX_KEPT = 64
-"""How many communicators wait for that decision. Beyond it the oldest is freed: MPI allows about 2,000 at a time."""
+"""How many communicators wait for that decision.
+
+Beyond it the oldest is freed: MPI allows about 2,000 at a time.
+"""
 
 
 class _EndedGroup(NamedTuple):
@@ -36,7 +40,10 @@ def add(name: str, transport: Any, balance: int) -> None:
 
 
 def free_empty(world: Communicator) -> None:
-    """Free the communicators without unreceived messages, and give up the others for good. Collective."""
+    """Free the communicators without unreceived messages, and give up the others for good.
+
+    Collective.
+    """
     balances = collections.Counter[Any]()
     for group in _kept:
         balances[group.key] += group.balance
@@ -48,7 +55,9 @@ def free_empty(world: Communicator) -> None:
             group.transport.free()
 
 
-def _added(first: collections.Counter[Any], second: collections.Counter[Any]) -> collections.Counter[Any]:
+def _added(
+    first: collections.Counter[Any], second: collections.Counter[Any]
+) -> collections.Counter[Any]:
     """Return the sums by key. Counter's + would drop the negative ones."""
     total = first.copy()
     total.update(second)

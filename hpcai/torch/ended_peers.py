@@ -1,7 +1,8 @@
 """Ends a wait for a rank whose program has ended.
 
-Gloo notices such a rank by its closed connections. An MPI rank stays until all ranks have ended, and only a collective of the
-default group notices that by itself. So a rank that waits for a message, or in another group, asks one rank through the watchdog.
+Gloo notices such a rank by its closed connections. An MPI rank stays until all ranks have ended,
+and only a collective of the default group notices that by itself. So a rank that waits for a
+message, or in another group, asks one rank through the watchdog.
 """
 
 from __future__ import annotations
@@ -67,7 +68,8 @@ def _restore_timeouts() -> None:
 
 
 def _is_shortened(comm: Communicator) -> bool:
-    return comm.transport.timeout_s is ASK_AFTER_S  # an equal timeout from the program is another object
+    # an equal timeout from the program is another object
+    return comm.transport.timeout_s is ASK_AFTER_S
 
 
 def _long_waits(watcher: watch.Watch) -> list[stacks.ActiveCall]:
@@ -81,7 +83,9 @@ def _long_waits(watcher: watch.Watch) -> list[stacks.ActiveCall]:
 
 
 def _rank_to_ask(call: stacks.ActiveCall) -> int | None:
-    """Return a message's peer, or in a collective the next member: some waiting member precedes an ended one."""
+    """Return a message's peer, or in a collective the next member: some waiting member precedes an
+    ended one.
+    """
     ranks = call.transport.ranks
     if call.peer is not None:
         return ranks[call.peer]

@@ -1,4 +1,6 @@
-"""Ends a rank's program as torchrun would: its threads and exit functions finish, and then a failure ends all ranks."""
+"""Ends a rank's program as torchrun would: its threads and exit functions finish, and then a
+failure ends all ranks.
+"""
 
 from __future__ import annotations
 
@@ -41,8 +43,10 @@ class ImmediateExit(BaseException):
 class _Ending:
     """The state of this rank's end.
 
-    pid: the rank's process; forked children end as usual. has_raised: whether the program had an uncaught exception.
-    in_worker: whether `os._exit` ends only a spawned function. finished: set after the program's exit functions.
+    pid: the rank's process; forked children end as usual. has_raised: whether the program had an
+    uncaught exception.
+    in_worker: whether `os._exit` ends only a spawned function. finished: set after the program's
+    exit functions.
     release: if other ranks wait for this rank's orders, the function that ends them.
     mpi_functions: mpi4py's own functions of MPI_LIFECYCLE.
     exit_functions: those that the program itself has registered, not a library.
@@ -95,7 +99,10 @@ def is_installed(path: str) -> bool:
 
 
 def set_release(release: Callable[[], object] | None) -> None:
-    """Declare that other ranks wait for this rank until `release` ends them, after its program. None: they wait no longer."""
+    """Declare that other ranks wait for this rank until `release` ends them, after its program.
+
+    None: they wait no longer.
+    """
     _ending.release = release
 
 
@@ -110,7 +117,10 @@ def in_worker() -> Iterator[None]:
 
 
 def skip_rest_of_program() -> NoReturn:
-    """End this rank successfully. Of the exit functions only the libraries' run: the program's would undo the parent's work."""
+    """End this rank successfully.
+
+    Of the exit functions only the libraries' run: the program's would undo the parent's work.
+    """
     for function in _ending.exit_functions:
         atexit.unregister(function)
     atexit._run_exitfuncs()
@@ -142,8 +152,12 @@ def _abort_job(code: int) -> NoReturn:
 
 
 def _exit_after_finalize() -> NoReturn:  # type: ignore[misc]
-    """Exit with 0 through C's exit handlers. In one of them MPICH signs off; without it, its launcher kills the other ranks."""
-    ctypes.PyDLL(None).exit(0)  # keeps the GIL, so that no Python thread runs while libraries are torn down
+    """Exit with 0 through C's exit handlers.
+
+    In one of them MPICH signs off; without it, its launcher kills the other ranks.
+    """
+    # keeps the GIL, so that no Python thread runs while libraries are torn down
+    ctypes.PyDLL(None).exit(0)
 
 
 def _recording(register: Callable[..., Any]) -> Callable[..., Any]:
@@ -168,7 +182,9 @@ def _is_one_of_several() -> bool:
 
 
 def _take_over_mpi_lifecycle() -> None:
-    """Let the program call MPI.Init and MPI.Finalize without effect: MPI runs before it starts, and until it has ended."""
+    """Let the program call MPI.Init and MPI.Finalize without effect: MPI runs before it starts, and
+    until it has ended.
+    """
     MPI = library.load()
     _ending.mpi_functions = {name: getattr(MPI, name) for name in MPI_LIFECYCLE}
     MPI.Init = lambda: None
@@ -189,7 +205,9 @@ def _finish() -> None:
 
 
 def _abort_after_program(code: int) -> None:
-    """End the job with this code if it still runs OTHER_RANKS_GRACE_S after the program's exit functions."""
+    """End the job with this code if it still runs OTHER_RANKS_GRACE_S after the program's exit
+    functions.
+    """
 
     def wait_and_abort() -> None:
         _ending.finished.wait()
@@ -202,7 +220,9 @@ def _abort_after_program(code: int) -> None:
 
 
 def _deferring(end_job: Callable[..., Any]) -> Callable[..., None]:
-    """Return an excepthook that prints the program's exception at once, but ends the job only after the program's cleanup."""
+    """Return an excepthook that prints the program's exception at once, but ends the job only after
+    the program's cleanup.
+    """
 
     def on_error(kind: type[BaseException], error: BaseException, trace: Any) -> None:
         if isinstance(error, (HpcaiError, KeyboardInterrupt)) or not _is_one_of_several():
@@ -215,14 +235,19 @@ def _deferring(end_job: Callable[..., Any]) -> Callable[..., None]:
         job._report(kind, error, trace, rank, f"rank {rank}")
         _ending.has_raised = True
         start_timer(
-            CLEANUP_GRACE_S, abort, 1, f"rank {rank} has not ended {CLEANUP_GRACE_S:g} s after its error, so all ranks end"
+            CLEANUP_GRACE_S,
+            abort,
+            1,
+            f"rank {rank} has not ended {CLEANUP_GRACE_S:g} s after its error, so all ranks end",
         )
 
     return on_error
 
 
 def _sparing(end_job: Callable[..., Any]) -> Callable[..., None]:
-    """Return a thread's excepthook that lets the program's threads, such as a logger's, fail without ending the job."""
+    """Return a thread's excepthook that lets the program's threads, such as a logger's, fail
+    without ending the job.
+    """
 
     def on_error(args: threading.ExceptHookArgs) -> None:
         if args.thread is not None and args.thread.name.startswith("hpcai"):
@@ -234,7 +259,10 @@ def _sparing(end_job: Callable[..., Any]) -> Callable[..., None]:
 
 
 def _exit_immediately(status: int) -> None:
-    """Replace `os._exit`. A launcher takes a rank that exits without MPI_Finalize for failed, and kills the others."""
+    """Replace `os._exit`.
+
+    A launcher takes a rank that exits without MPI_Finalize for failed, and kills the others.
+    """
     is_from_hpcai = sys._getframe(1).f_globals.get("__name__", "").startswith("hpcai.")
     is_main_thread = threading.current_thread() is threading.main_thread()
     if os.getpid() == _ending.pid and is_main_thread and not is_from_hpcai:

@@ -1,8 +1,9 @@
-"""Gives a function on a rank what it would find in a process that multiprocessing has spawned, and restores the rank afterwards.
+"""Gives a function on a rank what it would find in a process that multiprocessing has spawned, and
+restores the rank afterwards.
 
-Such a process inherits the environment, the working directory, `sys.argv` and `sys.path`. It imports the program anew, as
-`__mp_main__`, and has random numbers and settings of its own. Installed libraries are not imported anew; SETTINGS lists the
-state of theirs that is reset.
+Such a process inherits the environment, the working directory, `sys.argv` and `sys.path`. It
+imports the program anew, as `__mp_main__`, and has random numbers and settings of its own.
+Installed libraries are not imported anew; SETTINGS lists the state of theirs that is reset.
 """
 
 from __future__ import annotations
@@ -70,8 +71,15 @@ def _set_environment(variables: Mapping[str, str]) -> None:
 def _program_loggers() -> list[logging.Logger]:
     """Return the root logger, and those that are not named after an imported library."""
     libraries = sys.modules.keys() - {"__main__", "__mp_main__"}
-    named = [each for each in list(logging.root.manager.loggerDict.values()) if isinstance(each, logging.Logger)]
-    return [logging.root, *(logger for logger in named if logger.name.partition(".")[0] not in libraries)]
+    named = [
+        each
+        for each in list(logging.root.manager.loggerDict.values())
+        if isinstance(each, logging.Logger)
+    ]
+    return [
+        logging.root,
+        *(logger for logger in named if logger.name.partition(".")[0] not in libraries),
+    ]
 
 
 def _get_loggers() -> dict[logging.Logger, tuple[int, list[logging.Handler]]]:
@@ -108,7 +116,10 @@ SETTINGS = (
     _attribute(builtins, "print"),
     _attribute(atexit, "register"),
     *(_attribute(sys, name) for name in ("argv", "path", "stdout", "stderr", "excepthook")),
-    *(_handler(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)),
+    *(
+        _handler(number)
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
+    ),
 )
 
 
@@ -134,7 +145,11 @@ class InitialState:
     def inheritance(self) -> Inheritance:
         """Return what a process that was spawned now would inherit."""
         names = os.environ.keys() | self._environment.keys()
-        changed = {name: os.environ.get(name) for name in names if os.environ.get(name) != self._environment.get(name)}
+        changed = {
+            name: os.environ.get(name)
+            for name in names
+            if os.environ.get(name) != self._environment.get(name)
+        }
         method = multiprocessing.get_start_method(allow_none=True)
         preparation = multiprocessing.spawn.get_preparation_data("")
         multiprocessing.set_start_method(method, force=True)
@@ -156,7 +171,9 @@ class InitialState:
             variables = self._environment | inheritance.variables
             _set_environment({name: text for name, text in variables.items() if text is not None})
             with _cleaned_up(functools.partial(_is_program_file, _program_folder(parent))):
-                _import_main(inheritance.preparation | {"name": f"SpawnProcess-{index + 1}"}, parent, modules)
+                _import_main(
+                    inheritance.preparation | {"name": f"SpawnProcess-{index + 1}"}, parent, modules
+                )
                 yield
         finally:
             self._remove_program_modules(parent)
@@ -168,7 +185,11 @@ class InitialState:
         folder = _program_folder(main)
         removed = {}
         for name, module in list(sys.modules.items()):
-            if name in self._modules or name.partition(".")[0] in self._modules or not isinstance(module, types.ModuleType):
+            if (
+                name in self._modules
+                or name.partition(".")[0] in self._modules
+                or not isinstance(module, types.ModuleType)
+            ):
                 continue
             attributes = object.__getattribute__(module, "__dict__")  # without waking a lazy module
             is_namespace = attributes.get("__file__") is None and "__path__" in attributes
@@ -194,25 +215,30 @@ def _program_folder(main: types.ModuleType) -> str:
 
 
 def _is_program_file(folder: str, path: object) -> bool:
-    """Return whether a path is source code in the program's folder, and not of an environment there."""
+    """Return whether a path is source code in the program's folder, and not of an environment
+    there.
+    """
     if not isinstance(path, str) or not os.path.isabs(path) or path.endswith(".so"):
         return False
     path = os.path.realpath(path)
     return path.startswith(folder + os.sep) and not ending.is_installed(path)
 
 
-def _import_main(preparation: dict[str, Any], parent: types.ModuleType, modules: Mapping[str, types.ModuleType]) -> None:
+def _import_main(
+    preparation: dict[str, Any], parent: types.ModuleType, modules: Mapping[str, types.ModuleType]
+) -> None:
     """Import the program as multiprocessing does. If that fails, use the parent's modules.
 
-    It fails if the program registers a name with a library that refuses duplicates, or has no `if __name__ == "__main__"`.
+    It fails if the program registers a name with a library that refuses duplicates, or has no `if
+    __name__ == "__main__"`.
     """
     sys.modules["__main__"] = types.ModuleType("__main__")
     try:
         multiprocessing.spawn.prepare(preparation)
     except Exception as error:
         backends.say(
-            f"warning: spawned functions share their parent's global variables, since the program cannot be imported again: "
-            f"{one_line(error)}"
+            "warning: spawned functions share their parent's global variables, since the program "
+            f"cannot be imported again: {one_line(error)}"
         )
         sys.modules.update(modules)
     if sys.modules["__main__"].__name__ != "__mp_main__":
@@ -221,7 +247,8 @@ def _import_main(preparation: dict[str, Any], parent: types.ModuleType, modules:
 
 @contextlib.contextmanager
 def _cleaned_up(is_program_file: Callable[[str], bool]) -> Iterator[None]:
-    """After the body, do what a process does at its end: wait for its threads, call its exit functions, flush queues and files.
+    """After the body, do what a process does at its end: wait for its threads, call its exit
+    functions, flush queues and files.
 
     Exit functions of libraries stay with the rank, as the libraries do.
     """
@@ -248,7 +275,9 @@ def _cleaned_up(is_program_file: Callable[[str], bool]) -> Iterator[None]:
                 exit_function()
             except Exception:
                 traceback.print_exc()
-        for finalizer in sorted(set(_finalizers()) - finalizers, key=lambda finalizer: finalizer._key, reverse=True):
+        for finalizer in sorted(
+            set(_finalizers()) - finalizers, key=lambda finalizer: finalizer._key, reverse=True
+        ):
             finalizer()
         _write_out([file for key, file in _files().items() if key not in parents_files])
         flush()
@@ -262,7 +291,10 @@ def _files() -> dict[int, Any]:
 
 
 def _write_out(files: list[Any]) -> None:
-    """Write what these files have buffered. Only compressed files are closed, since a library may go on using its own."""
+    """Write what these files have buffered.
+
+    Only compressed files are closed, since a library may go on using its own.
+    """
     compressed = [file for file in files if type(file).__module__ in COMPRESSING_MODULES]
     for method, group in (("flush", files), ("close", compressed), ("flush", files)):
         for file in group:
@@ -274,11 +306,18 @@ def _write_out(files: list[Any]) -> None:
 def _finalizers() -> list[Any]:
     """Return multiprocessing's finalizers that flush queues."""
     registry = multiprocessing.util._finalizer_registry  # type: ignore[attr-defined]
-    return [each for each in list(registry.values()) if getattr(each._callback, "__module__", "") == "multiprocessing.queues"]
+    return [
+        each
+        for each in list(registry.values())
+        if getattr(each._callback, "__module__", "") == "multiprocessing.queues"
+    ]
 
 
 def _await_thread(thread: threading.Thread) -> None:
-    """Wait for a thread that would keep a process alive. An executor's thread ends only with the executor: wait for its work."""
+    """Wait for a thread that would keep a process alive.
+
+    An executor's thread ends only with the executor: wait for its work.
+    """
     target = getattr(thread, "_target", None) or type(thread)
     if getattr(target, "__module__", "").startswith("concurrent.futures"):
         while _runs_work_item(thread):

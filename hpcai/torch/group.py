@@ -1,9 +1,11 @@
 """A PyTorch process group whose collectives run on hpcai's communicator.
 
-On one node, collectives run at once on the calling thread, so their handles are already complete; only point-to-point messages
-stay in flight. PyTorch 2.13 has new names for several collectives; the earlier names stay as aliases.
+On one node, collectives run at once on the calling thread, so their handles are already complete;
+only point-to-point messages stay in flight. PyTorch 2.13 has new names for several collectives; the
+earlier names stay as aliases.
 
-No call writes its inputs or casts a tensor. The version of an output increases in the calls in which it does over Gloo.
+No call writes its inputs or casts a tensor. The version of an output increases in the calls in
+which it does over Gloo.
 """
 
 from __future__ import annotations
@@ -60,11 +62,16 @@ CALLED_BY_TORCH = (
     "send",
     "recv",
 )
-"""The methods of a process group that PyTorch's C++ code calls, even in compiled programs. torch.compile must not trace them."""
+"""The methods of a process group that PyTorch's C++ code calls, even in compiled programs.
+
+torch.compile must not trace them.
+"""
 
 
 def exclude_from_tracing(method: Any) -> None:
-    """Exclude a method and its callees from tracing, like torch.compiler.disable, which takes seconds to import."""
+    """Exclude a method and its callees from tracing, like torch.compiler.disable, which takes
+    seconds to import.
+    """
     frames: Any = eval_frame
     if hasattr(frames, "set_code_exec_strategy"):  # for PyTorch 2.6 see versions.py
         skip = frames._FrameAction.SKIP
@@ -72,7 +79,9 @@ def exclude_from_tracing(method: Any) -> None:
 
 
 class ProcessGroupIdentity(dist.ProcessGroup):
-    """The part of a process group by which PyTorch identifies it: backend, name, description and store."""
+    """The part of a process group by which PyTorch identifies it: backend, name, description and
+    store.
+    """
 
     def __init__(self, rank: int, size: int, store: Any):
         super().__init__(rank, size)
@@ -103,7 +112,8 @@ class ProcessGroupIdentity(dist.ProcessGroup):
         """Return the group's store."""
         return self._store
 
-    # PyTorch's own groups hold a backend for each device, and PyTorch asks that backend what it can do. This group is both.
+    # PyTorch's own groups hold a backend for each device, and PyTorch asks that backend what it can
+    # do. This group is both.
 
     supports_coalescing = supports_splitting = supports_shrinking = False
 
@@ -112,9 +122,14 @@ class ProcessGroupIdentity(dist.ProcessGroup):
         return [torch.device("cpu")]
 
     def _get_backend(self, device: torch.device) -> ProcessGroupIdentity:
-        """Return this group. Raises: RuntimeError for another device than the CPU, which PyTorch's probes for GPUs catch."""
+        """Return this group.
+
+        Raises: RuntimeError for another device than the CPU, which PyTorch's probes for GPUs catch.
+        """
         if torch.device(device).type != "cpu":
-            raise RuntimeError(f"No backend type associated with device type {torch.device(device).type}")
+            raise RuntimeError(
+                f"No backend type associated with device type {torch.device(device).type}"
+            )
         return self
 
     def supports_tensor_alloc(self, device: torch.device) -> bool:
@@ -163,7 +178,9 @@ def _pairs(outputs: Sequence[Any], inputs: Sequence[Any]) -> list[tuple[Any, Any
 
 
 class GroupMessages:
-    """The point-to-point messages of one default group, on a communicator of their own, since `world` outlives the group."""
+    """The point-to-point messages of one default group, on a communicator of their own, since
+    `world` outlives the group.
+    """
 
     def __init__(self, world: Communicator):
         """Collective."""
@@ -182,14 +199,22 @@ class GroupMessages:
 
 
 class ProcessGroupHpcai(ProcessGroupIdentity):
-    """The process group of a communicator. comm: the communicator, for direct calls. uses_thread: whether a background thread
-    runs reductions while the program computes.
+    """The process group of a communicator.
 
-    Methods take PyTorch's arguments, as torch.distributed passes them: lists of tensors and an options object.
+    comm: the communicator, for direct calls. uses_thread: whether a background thread runs
+    reductions while the program computes.
+
+    Methods take PyTorch's arguments, as torch.distributed passes them: lists of tensors and an
+    options object.
     """
 
-    def __init__(self, comm: Communicator, store: Any, owns: bool, messages: GroupMessages | None = None):
-        """owns: whether the communicator is freed with the group. messages: if they do not use the communicator."""
+    def __init__(
+        self, comm: Communicator, store: Any, owns: bool, messages: GroupMessages | None = None
+    ):
+        """owns: whether the communicator is freed with the group.
+
+        messages: if they do not use the communicator.
+        """
         super().__init__(comm.rank, comm.size, store)
         self.comm = comm
         self._owns = owns
@@ -201,7 +226,10 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
 
     @backend_call("allreduce_", "all_reduce")
     def allreduce(self, tensors: Tensors, opts: Any = None) -> Work:
-        """Reduce a tensor over all ranks. Programs that call the group directly may pass a tensor and a ReduceOp."""
+        """Reduce a tensor over all ranks.
+
+        Programs that call the group directly may pass a tensor and a ReduceOp.
+        """
         x = only(tensors)
         op = SUM if opts is None else getattr(opts, "reduceOp", None) or _reduce_op(opts)
         if getattr(opts, "asyncOp", True):
@@ -218,7 +246,10 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
             self._in_place(x, lambda buffer: reductions.reduce(self.enter(), buffer, op))
 
     def submit(self, call: Callable[[], Any], tensors: Any) -> Work:
-        """Run a call that writes `tensors`, and return its handle. Across nodes the call overlaps with computation."""
+        """Run a call that writes `tensors`, and return its handle.
+
+        Across nodes the call overlaps with computation.
+        """
         if self.uses_thread:
             return background.start(call, tensors)
         call()
@@ -238,7 +269,10 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
 
     @backend_call("broadcast_", "broadcast")
     def broadcast(self, tensors: Tensors, opts: Any = 0) -> Work:
-        """Copy one rank's tensor to all ranks. Programs that call the group directly may pass a tensor and the root's rank."""
+        """Copy one rank's tensor to all ranks.
+
+        Programs that call the group directly may pass a tensor and the root's rank.
+        """
         x = only(tensors)
         root = getattr(opts, "rootRank", opts)
         is_root = self._is_root(root)
@@ -268,7 +302,9 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         return CompletedWork([output])
 
     @backend_call("allgather_into_tensor_coalesced_", "all_gather", 1)
-    def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
+    def all_gather_single_coalesced(
+        self, outputs: Tensors, inputs: Tensors, opts: Any = None
+    ) -> Work:
         """Do `all_gather_single` for several pairs of tensors."""
         for output, x in _pairs(outputs, inputs):
             self._gather_into(output, x)
@@ -282,7 +318,9 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         return CompletedWork([list(by_rank) for by_rank in outputs])
 
     @backend_call("allgather_coalesced_", "all_gather", 1)
-    def allgather_coalesced(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any = None) -> Work:
+    def allgather_coalesced(
+        self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any = None
+    ) -> Work:
         """Do `allgather` for several tensors; `outputs` has a list for each rank."""
         pairs_by_rank = [_pairs(of_rank, inputs) for of_rank in outputs]
         by_input = [[pairs[i][0] for pairs in pairs_by_rank] for i in range(len(inputs))]
@@ -323,13 +361,17 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         return CompletedWork([output])
 
     @backend_call("_reduce_scatter_base_", "reduce_scatter", 1)
-    def reduce_scatter_single(self, output: torch.Tensor, x: torch.Tensor, opts: Any = None) -> Work:
+    def reduce_scatter_single(
+        self, output: torch.Tensor, x: torch.Tensor, opts: Any = None
+    ) -> Work:
         """Reduce a tensor over all ranks; each rank gets its part."""
         self._reduce_scatter(output, x, SUM if opts is None else opts.reduceOp)
         return CompletedWork([output])
 
     @backend_call("reduce_scatter_tensor_coalesced_", "reduce_scatter", 1)
-    def reduce_scatter_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
+    def reduce_scatter_single_coalesced(
+        self, outputs: Tensors, inputs: Tensors, opts: Any = None
+    ) -> Work:
         """Do `reduce_scatter_single` for several pairs of tensors."""
         for output, x in _pairs(outputs, inputs):
             self._reduce_scatter(output, x, SUM if opts is None else opts.reduceOp)
@@ -349,17 +391,28 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
 
     @backend_call("alltoall_base_", "all_to_all", 1)
     def all_to_all_single(
-        self, output: torch.Tensor, x: torch.Tensor, output_sizes: Sequence[int], sizes: Sequence[int], opts: Any = None
+        self,
+        output: torch.Tensor,
+        x: torch.Tensor,
+        output_sizes: Sequence[int],
+        sizes: Sequence[int],
+        opts: Any = None,
     ) -> Work:
         """Send each rank a part of the rows of `x`: equal parts, or the numbers of rows in `sizes`."""
         require_dtype([output], x.dtype)
         if output_sizes or sizes:
             parts = self._split_rows(contiguous(x), sizes)
-            self._in_place(output, lambda buffer: self._exchange_parts(self._split_rows(buffer, output_sizes), parts))
+            self._in_place(
+                output,
+                lambda buffer: self._exchange_parts(self._split_rows(buffer, output_sizes), parts),
+            )
             return CompletedWork([output])
         require_like([output], x)
         if x.numel() % self.comm.size:
-            raise InvalidCall(f"all_to_all_single without split sizes expected a multiple of {self.comm.size}, got {x.numel()}")
+            raise InvalidCall(
+                f"all_to_all_single without split sizes expected a multiple of {self.comm.size}, "
+                f"got {x.numel()}"
+            )
         if is_viewable(output) and is_viewable(x):
             array(output)[:] = array(x)
         else:
@@ -373,7 +426,9 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         require_count("tensors to send", len(inputs), self.comm.size)
         require_count("tensors to receive", len(outputs), self.comm.size)
         require_dtype([*outputs, *inputs], inputs[0].dtype)
-        self._exchange_parts([unwrapped(output) for output in outputs], [contiguous(x) for x in inputs])
+        self._exchange_parts(
+            [unwrapped(output) for output in outputs], [contiguous(x) for x in inputs]
+        )
         increment_version(outputs)
         return CompletedWork(list(outputs))
 
@@ -400,7 +455,9 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         return COMPLETED
 
     @backend_call("monitored_barrier_", "monitored_barrier", None)
-    def monitored_barrier(self, timeout: timedelta | None = None, wait_all_ranks: bool = False) -> None:
+    def monitored_barrier(
+        self, timeout: timedelta | None = None, wait_all_ranks: bool = False
+    ) -> None:
         """Implement torch.distributed.monitored_barrier."""
         monitored_barrier(self._store, self.comm.rank, self.comm.size, timeout, wait_all_ranks)
 
@@ -428,7 +485,10 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         return COMPLETED
 
     def enter(self) -> Communicator:
-        """Return the communicator, ready for a call from this thread. Several threads may use a PyTorch group, one at a time."""
+        """Return the communicator, ready for a call from this thread.
+
+        Several threads may use a PyTorch group, one at a time.
+        """
         return entered(self.comm)
 
     def _is_root(self, root: int) -> bool:
@@ -449,7 +509,8 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         source = x if is_viewable(x) else contiguous(x)
         everything = array(joined)
         own = array(source)
-        if source.data_ptr() != joined.data_ptr() + self.comm.rank * own.nbytes:  # fully_shard gathers in place
+        if source.data_ptr() != joined.data_ptr() + self.comm.rank * own.nbytes:
+            # fully_shard gathers in place
             everything[self.comm.rank * own.size : (self.comm.rank + 1) * own.size] = own
         self.enter().allgather(everything)
 
@@ -487,7 +548,10 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         for step in range(self.comm.size):
             source = (self.comm.rank - step) % self.comm.size
             to = (self.comm.rank + step) % self.comm.size
-            pending += [self._mail.receive(outputs[source], source, None), self._mail.send(inputs[to], to, None)]
+            pending += [
+                self._mail.receive(outputs[source], source, None),
+                self._mail.send(inputs[to], to, None),
+            ]
         for work in pending:
             work.wait()
 

@@ -1,9 +1,10 @@
-"""A communication hook that reduces DistributedDataParallel's gradients with hpcai's reducers: compressed, with error feedback,
-in memory that the ranks share.
+"""A communication hook that reduces DistributedDataParallel's gradients with hpcai's reducers:
+compressed, with error feedback, in memory that the ranks share.
 
-DistributedDataParallel cuts gradients into buckets, and rebuilds the buckets after the first step. `ParameterReducers` does not
-depend on the buckets, so that a resumed run continues bit for bit. Uncompressed buckets that cross three or more nodes are the
-exception: there an element's position decides the order of its sum, so the first step after a resume may round differently.
+DistributedDataParallel cuts gradients into buckets, and rebuilds the buckets after the first step.
+`ParameterReducers` does not depend on the buckets, so that a resumed run continues bit for bit.
+Uncompressed buckets that cross three or more nodes are the exception: there an element's position
+decides the order of its sum, so the first step after a resume may round differently.
 """
 
 from __future__ import annotations
@@ -34,24 +35,33 @@ def hook(
 ) -> Hook:
     """Register a communication hook with which hpcai reduces the gradients of `model`.
 
-    With "none" the hook computes the same mean as DistributedDataParallel, without its copies: buckets move into memory that
-    the ranks of a node share. Construct the model with gradient_as_bucket_view=True, so that gradients are not copied either.
+    With "none" the hook computes the same mean as DistributedDataParallel, without its copies:
+    buckets move into memory that the ranks of a node share. Construct the model with
+    gradient_as_bucket_view=True, so that gradients are not copied either.
 
-    Args:   model: with a process group of the backend "hpcai".
-            compress: as --compress of hpcai.train, such as "int8" or "powersgd:4"; or a function that returns a reducer (see
-                hpcai.reduce) for a parameter's name and shape.
-            smallest: parameters of fewer elements are not compressed.
-            feedback: use error feedback: add the residual of earlier steps to each gradient.
-            seed: of random choices.
+    Args:
+        model: with a process group of the backend "hpcai".
+        compress: as --compress of hpcai.train, such as "int8" or "powersgd:4"; or a function that
+            returns a reducer (see hpcai.reduce) for a parameter's name and shape.
+        smallest: parameters of fewer elements are not compressed.
+        feedback: use error feedback: add the residual of earlier steps to each gradient.
+        seed: of random choices.
     Returns: the hook, whose `state_dict` goes into checkpoints.
     Raises: UsageError (another backend; no such compression; a model that has a hook).
     """
-    if not isinstance(model, DistributedDataParallel) or not isinstance(model.process_group, ProcessGroupHpcai):
+    if not isinstance(model, DistributedDataParallel) or not isinstance(
+        model.process_group, ProcessGroupHpcai
+    ):
         raise UsageError(
-            'hook expected a DistributedDataParallel over the backend "hpcai"; call init_process_group("hpcai") first'
+            'hook expected a DistributedDataParallel over the backend "hpcai"; call '
+            'init_process_group("hpcai") first'
         )
     group: ProcessGroupHpcai = model.process_group
-    factory = compress if callable(compress) else by_name(compress, group.comm.size, seed=seed, feedback=feedback)
+    factory = (
+        compress
+        if callable(compress)
+        else by_name(compress, group.comm.size, seed=seed, feedback=feedback)
+    )
     names = {parameter: name for name, parameter in model.module.named_parameters()}
     reducers = ParameterReducers(group.enter, names, factory, 0 if callable(compress) else smallest)
     new_hook = Hook(group, reducers, compress == "none", model.reducer)
@@ -65,22 +75,38 @@ def hook(
 class Hook:
     """A communication hook, with this rank's residuals of compression."""
 
-    def __init__(self, group: ProcessGroupHpcai, compressed: ParameterReducers, plain: bool, ddp_reducer: Any = None):
-        """plain: whether compression is off. ddp_reducer: the model's, which knows how many ranks have data under `join`."""
-        self._ddp_reducer = None if ddp_reducer is None else weakref.ref(ddp_reducer)  # it owns this hook
+    def __init__(
+        self,
+        group: ProcessGroupHpcai,
+        compressed: ParameterReducers,
+        plain: bool,
+        ddp_reducer: Any = None,
+    ):
+        """plain: whether compression is off.
+
+        ddp_reducer: the model's, which knows how many ranks have data under `join`.
+        """
+        # it owns this hook
+        self._ddp_reducer = None if ddp_reducer is None else weakref.ref(ddp_reducer)
         self._group = group
         self._compressed = compressed
         self._plain = plain
         self._buckets = BucketMover()
-        self._waiting: list[tuple[torch.futures.Future[torch.Tensor], torch.Tensor, list[torch.Tensor]]] = []
+        self._waiting: list[
+            tuple[torch.futures.Future[torch.Tensor], torch.Tensor, list[torch.Tensor]]
+        ] = []
 
     def reduce(self, bucket: Any) -> torch.futures.Future[torch.Tensor]:
-        """Replace the gradients in a bucket by their mean over the ranks; DistributedDataParallel calls this method.
+        """Replace the gradients in a bucket by their mean over the ranks; DistributedDataParallel
+        calls this method.
 
-        Without a background thread, all buckets are reduced after the last one, so that ranks wait for each other only once a
-        step.
+        Without a background thread, all buckets are reduced after the last one, so that ranks wait
+        for each other only once a step.
         """
-        with refusals_as_invalid_call(), profiled(self._group, "allreduce_", "all_reduce", [bucket.buffer()]):
+        with (
+            refusals_as_invalid_call(),
+            profiled(self._group, "allreduce_", "all_reduce", [bucket.buffer()]),
+        ):
             return self._start(bucket)
 
     def _start(self, bucket: Any) -> torch.futures.Future[torch.Tensor]:
@@ -128,15 +154,19 @@ class Hook:
                 x.copy_(wide)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the residuals of all ranks, by parameter. The result is equal on all ranks, so that one rank can save it.
-        Collective.
+        """Return the residuals of all ranks, by parameter.
 
-        Cost: as many elements as all ranks' gradients have together; with compression by node, as one gradient for each node.
+        The result is equal on all ranks, so that one rank can save it. Collective.
+
+        Cost: as many elements as all ranks' gradients have together; with compression by node, as
+            one gradient for each node.
         """
         return self._compressed.state_dict()
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
-        """Continue with the residuals from `state_dict`. On another number of ranks each rank starts with their mean.
+        """Continue with the residuals from `state_dict`.
+
+        On another number of ranks each rank starts with their mean.
 
         Raises: CheckpointError (residuals of parameters that the model does not have).
         """

@@ -1,4 +1,6 @@
-"""The untrained state of PyTorch modules: frozen parameters, buffers (persistent or not) and extra state."""
+"""The untrained state of PyTorch modules: frozen parameters, buffers (persistent or not) and extra
+state.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,11 @@ class _StateSlot(NamedTuple):
     key: str
 
     def get(self) -> Any:
-        return self.owner.get_extra_state() if self.key == EXTRA_STATE else getattr(self.owner, self.key)
+        return (
+            self.owner.get_extra_state()
+            if self.key == EXTRA_STATE
+            else getattr(self.owner, self.key)
+        )
 
     def put(self, value: Any) -> None:
         """Give the slot new memory: the old one may be a view of a batch or of a trained parameter."""
@@ -42,7 +48,10 @@ class _StateSlot(NamedTuple):
 
 
 def access(roots: Mapping[str, torch.nn.Module]) -> StateAccess:
-    """Return the access to the state of these modules, by the prefix of their names. The first one is trained."""
+    """Return the access to the state of these modules, by the prefix of their names.
+
+    The first one is trained.
+    """
     trained = {id(p) for p in next(iter(roots.values())).parameters() if p.requires_grad}
     owners = [pair for prefix, root in roots.items() for pair in root.named_modules(prefix=prefix)]
     extras = {path for path, owner in owners if _has_storable_extra_state(path, owner)}
@@ -51,7 +60,9 @@ def access(roots: Mapping[str, torch.nn.Module]) -> StateAccess:
         """Return the slots that exist now; a forward pass may register buffers."""
         found = {}
         for path, owner in owners:
-            frozen = [key for key, p in owner.named_parameters(recurse=False) if id(p) not in trained]
+            frozen = [
+                key for key, p in owner.named_parameters(recurse=False) if id(p) not in trained
+            ]
             for key in (*frozen, *owner._buffers):
                 slot = _StateSlot(owner, key)
                 suffix = "" if slot.get() is None or _is_dense(slot.get()) else SERIALIZED
@@ -71,16 +82,27 @@ def access(roots: Mapping[str, torch.nn.Module]) -> StateAccess:
                 slot.put(_from_array(name, arrays[name]))
 
     def versions() -> dict[str, Hashable]:
-        return {name: _version(slot.get()) for name, slot in slots().items() if not name.endswith(SERIALIZED)}
+        return {
+            name: _version(slot.get())
+            for name, slot in slots().items()
+            if not name.endswith(SERIALIZED)
+        }
 
     def transient() -> list[str]:
-        return [name for name, slot in slots().items() if slot.key in slot.owner._non_persistent_buffers_set]
+        return [
+            name
+            for name, slot in slots().items()
+            if slot.key in slot.owner._non_persistent_buffers_set
+        ]
 
     return StateAccess(lambda: list(slots()), read, write, versions, transient)
 
 
 def _has_storable_extra_state(path: str, owner: torch.nn.Module) -> bool:
-    """Return whether a module has extra state that can be read back without running code. Warn of any other."""
+    """Return whether a module has extra state that can be read back without running code.
+
+    Warn of any other.
+    """
     if type(owner).get_extra_state is torch.nn.Module.get_extra_state:
         return False
     try:
@@ -91,7 +113,10 @@ def _has_storable_extra_state(path: str, owner: torch.nn.Module) -> bool:
         if type(owner).set_extra_state is not torch.nn.Module.set_extra_state:
             return True
         problem = "has no set_extra_state"
-    warnings.warn(f"the extra state of {path} {problem}, so ranks do not share it and checkpoints lack it", stacklevel=2)
+    warnings.warn(
+        f"the extra state of {path} {problem}, so ranks do not share it and checkpoints lack it",
+        stacklevel=2,
+    )
     return False
 
 

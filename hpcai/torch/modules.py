@@ -1,4 +1,6 @@
-"""PyTorch modules as models that hpcai trains: their parameters lie in hpcai's arena, and PyTorch computes their gradients."""
+"""PyTorch modules as models that hpcai trains: their parameters lie in hpcai's arena, and PyTorch
+computes their gradients.
+"""
 
 from __future__ import annotations
 
@@ -39,13 +41,17 @@ def model(
 ) -> Callable[[Any], Model]:
     """Wrap a module and its loss for `hpcai.fit`: `hpcai.fit(hpcai.torch.model(net, loss), data)`.
 
-    Args:   module: takes samples in the shape of the data, (b, ...). Parameters without `requires_grad` are not trained.
-                All ranks take rank 0's values of these, of buffers and of extra state, and checkpoints hold them.
-            loss: (outputs, targets) -> one number. Default: cross-entropy for classes and tokens, else the mean squared error;
-                `hpcai.fit(module, data)` uses the same default.
-            reduction: "mean", "sum" or "batch": how the loss combines targets (see `hpcai.nn.external`).
-            weight: targets -> the number by which a mean was divided, if that is not the number of targets. Default: that of
-                torch.nn.CrossEntropyLoss and NLLLoss, with their class weights and ignore_index.
+    Args:
+        module: takes samples in the shape of the data, (b, ...). Parameters without `requires_grad`
+            are not trained. All ranks take rank 0's values of these, of buffers and of extra state,
+            and checkpoints hold them.
+        loss: (outputs, targets) -> one number. Default: cross-entropy for classes and tokens, else
+            the mean squared error; `hpcai.fit(module, data)` uses the same default.
+        reduction: "mean", "sum" or "batch": how the loss combines targets (see
+            `hpcai.nn.external`).
+        weight: targets -> the number by which a mean was divided, if that is not the number of
+            targets. Default: that of torch.nn.CrossEntropyLoss and NLLLoss, with their class
+            weights and ignore_index.
     Returns: a function that builds the model from the data.
     Raises: UsageError (a module that keeps statistics of batches).
     """
@@ -56,22 +62,32 @@ def model(
         and reduction == loss.reduction == "mean"
     ):
         weight = functools.partial(_weight, loss)
-    return lambda data: _external(module, loss or _default_loss(data), reduction, weight, predicts=not data.context)
+    return lambda data: _external(
+        module, loss or _default_loss(data), reduction, weight, predicts=not data.context
+    )
 
 
 def load(module: torch.nn.Module, parameters: Mapping[str, Array]) -> None:
-    """Copy trained parameters into the module. `hpcai.fit` and `hpcai.load` return them as `.parameters`.
+    """Copy trained parameters into the module.
 
-    These also bring the run's frozen parameters, buffers and extra state along, as does a file of `Trained.save`. The module
-    keeps its non-persistent buffers and those of another shape; a warning names them if the run had other values.
+    `hpcai.fit` and `hpcai.load` return them as `.parameters`.
+
+    These also bring the run's frozen parameters, buffers and extra state along, as does a file of
+    `Trained.save`. The module keeps its non-persistent buffers and those of another shape; a
+    warning names them if the run had other values.
 
     Raises: UsageError (the parameters belong to another module).
     """
     trained, state = untrained.separate(parameters)
     arrays = {name.removeprefix(f"{NAME}."): array for name, array in trained.items()}
     trainable = _trained(module)
-    if {name: tuple(p.shape) for name, p in trainable.items()} != {name: array.shape for name, array in arrays.items()}:
-        raise UsageError(f"these parameters are of another module: {', '.join(arrays)}; this one has {', '.join(trainable)}")
+    if {name: tuple(p.shape) for name, p in trainable.items()} != {
+        name: array.shape for name, array in arrays.items()
+    }:
+        raise UsageError(
+            f"these parameters are of another module: {', '.join(arrays)}; this one has "
+            f"{', '.join(trainable)}"
+        )
     with torch.no_grad():
         for name, p in trainable.items():
             p.copy_(torch.from_numpy(arrays[name].copy()))
@@ -79,18 +95,29 @@ def load(module: torch.nn.Module, parameters: Mapping[str, Array]) -> None:
         access = module_state.access({NAME: module})
         kept = untrained.own_settings(access, state)
         if kept:
-            warnings.warn(f"the module keeps its own {name_list(kept)}; it was trained with other values", stacklevel=2)
+            warnings.warn(
+                f"the module keeps its own {name_list(kept)}; it was trained with other values",
+                stacklevel=2,
+            )
         access.write({name: array for name, array in state.items() if name not in kept})
 
 
-def on_flat_arrays(module: torch.nn.Module) -> tuple[arena.Layout, Array, list[str], Any, Any, Callable[[Array], None]]:
-    """Return the fields of an `hpcai.rl.networks.Network`: copies of the module compute, in evaluation mode, on flat arrays."""
+def on_flat_arrays(
+    module: torch.nn.Module,
+) -> tuple[arena.Layout, Array, list[str], Any, Any, Callable[[Array], None]]:
+    """Return the fields of an `hpcai.rl.networks.Network`: copies of the module compute, in
+    evaluation mode, on flat arrays.
+    """
     layout = arena.layout({name: tuple(p.shape) for name, p in _trained(module).items()})
     initial = np.zeros(layout.size, np.float32)
-    for view, p in zip(arena.views(initial, layout).values(), _trained(module).values(), strict=True):
+    for view, p in zip(
+        arena.views(initial, layout).values(), _trained(module).values(), strict=True
+    ):
         view[...] = p.detach().cpu().float().numpy()
 
-    def bind(flat: Array, flat_grads: Array | None) -> tuple[Callable[[Array], Array], Callable[[Array], None]]:
+    def bind(
+        flat: Array, flat_grads: Array | None
+    ) -> tuple[Callable[[Array], Array], Callable[[Array], None]]:
         clone = copy.deepcopy(module).cpu().float().eval()
         outputs = list[torch.Tensor]()
         tensors = list(_trained(clone).values())
@@ -106,7 +133,9 @@ def on_flat_arrays(module: torch.nn.Module) -> tuple[arena.Layout, Array, list[s
             return outputs[0].detach().numpy()
 
         def backward(dy: Array) -> None:
-            computed = torch.autograd.grad(outputs.pop(), tensors, torch.from_numpy(dy), materialize_grads=True)
+            computed = torch.autograd.grad(
+                outputs.pop(), tensors, torch.from_numpy(dy), materialize_grads=True
+            )
             for grad, gradient in zip(grads, computed, strict=True):
                 grad[...] = gradient.numpy()
 
@@ -115,12 +144,22 @@ def on_flat_arrays(module: torch.nn.Module) -> tuple[arena.Layout, Array, list[s
     def store(flat: Array) -> None:
         load(module, {f"{NAME}.{name}": view for name, view in arena.views(flat, layout).items()})
 
-    return layout, initial, [type(part).__name__ for part in module.modules()], bind, _one_thread, store
+    return (
+        layout,
+        initial,
+        [type(part).__name__ for part in module.modules()],
+        bind,
+        _one_thread,
+        store,
+    )
 
 
 @contextlib.contextmanager
 def seeded(seed: int) -> Iterator[None]:
-    """Within this context PyTorch draws random numbers on the CPU from this seed. Afterwards it continues its own sequence."""
+    """Within this context PyTorch draws random numbers on the CPU from this seed.
+
+    Afterwards it continues its own sequence.
+    """
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(seed % 2**63)
         yield
@@ -145,7 +184,11 @@ def _weight(loss: torch.nn.CrossEntropyLoss | torch.nn.NLLLoss, target: torch.Te
 
 
 def _external(
-    module: torch.nn.Module, loss: Loss, reduction: str, weight: Callable[[torch.Tensor], Any] | None, predicts: bool
+    module: torch.nn.Module,
+    loss: Loss,
+    reduction: str,
+    weight: Callable[[torch.Tensor], Any] | None,
+    predicts: bool,
 ) -> Model:
     """Return the module as a model whose gradients an external library computes."""
 
@@ -154,11 +197,17 @@ def _external(
         y: torch.Tensor = module(torch.from_numpy(x))
         return y
 
-    def loss_and_gradients(parameters: Mapping[str, Array], x: Array, target: Array) -> tuple[float, dict[str, Array]]:
+    def loss_and_gradients(
+        parameters: Mapping[str, Array], x: Array, target: Array
+    ) -> tuple[float, dict[str, Array]]:
         with _holding(module, parameters) as trained:
             batch_loss = loss(outputs(x, True), torch.from_numpy(target))
-            gradients = torch.autograd.grad(batch_loss, list(trained.values()), allow_unused=True, materialize_grads=True)
-        return batch_loss.item(), {name: gradient.numpy() for name, gradient in zip(trained, gradients, strict=True)}
+            gradients = torch.autograd.grad(
+                batch_loss, list(trained.values()), allow_unused=True, materialize_grads=True
+            )
+        return batch_loss.item(), {
+            name: gradient.numpy() for name, gradient in zip(trained, gradients, strict=True)
+        }
 
     @torch.no_grad()
     def loss_only(parameters: Mapping[str, Array], x: Array, target: Array) -> float:
@@ -175,40 +224,61 @@ def _external(
         return weight(torch.from_numpy(target))
 
     def trial(parameters: Mapping[str, Array], x: Array, target: Array) -> None:
-        """Check the loss without the module, whose outputs may be random or depend on the batch, as after BatchNorm."""
+        """Check the loss without the module, whose outputs may be random or depend on the batch, as
+        after BatchNorm.
+        """
         with torch.no_grad(), _holding(module, parameters):
             y = outputs(x, False).detach()
 
-        def of_outputs(offsets: Mapping[str, Array], x: Array, target: Array) -> tuple[float, dict[str, Array]]:
+        def of_outputs(
+            offsets: Mapping[str, Array], x: Array, target: Array
+        ) -> tuple[float, dict[str, Array]]:
             added = torch.from_numpy(offsets["added"]).requires_grad_()
             batch_loss = loss(torch.from_numpy(x) + added, torch.from_numpy(target))
             return batch_loss.item(), {"added": torch.autograd.grad(batch_loss, added)[0].numpy()}
 
         functions = Functions(of_outputs, None, None, reduction, weigh if weight else targets_in)
         with _holding(module, parameters):
-            require_sum(functions, {"added": np.zeros((1, *y.shape[1:]), y.numpy().dtype)}, y.numpy(), target)
+            require_sum(
+                functions,
+                {"added": np.zeros((1, *y.shape[1:]), y.numpy().dtype)},
+                y.numpy(),
+                target,
+            )
 
     initial = {name: p.detach().float().numpy() for name, p in _trained(module).items()}
     optional: dict[str, Any] = {"predict": predict} if predicts else {}
     optional |= {"weight": weigh} if weight else {}
-    wrapped = external(initial, loss_and_gradients, loss=loss_only, reduction=reduction, name=NAME, **optional)
+    wrapped = external(
+        initial, loss_and_gradients, loss=loss_only, reduction=reduction, name=NAME, **optional
+    )
     is_weighted = weight is not None and (
         getattr(weight, "func", None) is not _weight or getattr(loss, "weight", None) is not None
     )
     clipping = per_sample.clipping_of(module, loss, "weighted" if is_weighted else reduction)
     settings = {EXTERNAL: clipping, untrained.SETTING: _state_access(module, loss)}
     wrapped = wrapped._replace(layers=(wrapped.layers[0]._replace(settings=settings),))
-    return wrapped if reduction == "batch" else wrapped._replace(loss=wrapped.loss._replace(trial=trial))
+    return (
+        wrapped
+        if reduction == "batch"
+        else wrapped._replace(loss=wrapped.loss._replace(trial=trial))
+    )
 
 
 @contextlib.contextmanager
-def _holding(module: torch.nn.Module, arrays: Mapping[str, Array]) -> Iterator[dict[str, torch.nn.Parameter]]:
-    """Within this context the module's parameters of these names have the memory of these arrays. Yields the parameters.
+def _holding(
+    module: torch.nn.Module, arrays: Mapping[str, Array]
+) -> Iterator[dict[str, torch.nn.Parameter]]:
+    """Within this context the module's parameters of these names have the memory of these arrays.
 
-    They stay the same objects, unlike under `functional_call`. So their hooks run, and they count wherever the program has kept
-    them, as in a list or in a loss with a penalty on the weights.
+    Yields the parameters.
+
+    They stay the same objects, unlike under `functional_call`. So their hooks run, and they count
+    wherever the program has kept them, as in a list or in a loss with a penalty on the weights.
     """
-    parameters = {name: parameter for name, parameter in module.named_parameters() if name in arrays}
+    parameters = {
+        name: parameter for name, parameter in module.named_parameters() if name in arrays
+    }
     before = {name: parameter.data for name, parameter in parameters.items()}
     torch.clear_autocast_cache()  # it keeps a cast for each parameter object, whatever its memory
     try:
@@ -222,7 +292,10 @@ def _holding(module: torch.nn.Module, arrays: Mapping[str, Array]) -> Iterator[d
 
 
 def _state_access(module: torch.nn.Module, loss: Loss) -> untrained.StateAccess:
-    """Return the access to the state of a module and its loss. Class weights of PyTorch's losses may change in a resumed run."""
+    """Return the access to the state of a module and its loss.
+
+    Class weights of PyTorch's losses may change in a resumed run.
+    """
     if isinstance(loss, torch.nn.Module) and type(loss).__module__ != "torch.nn.modules.loss":
         return module_state.access({NAME: module, untrained.LOSS: loss})
     return module_state.access({NAME: module})
@@ -235,7 +308,9 @@ def _trained(module: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
 def _default_loss(data: Any) -> Loss:
     """Return the default loss for the data."""
     if data.classes or data.context:
-        return lambda y, target: functional.cross_entropy(_scores(y, data.classes).flatten(0, -2), target.flatten())
+        return lambda y, target: functional.cross_entropy(
+            _scores(y, data.classes).flatten(0, -2), target.flatten()
+        )
     return lambda y, target: functional.mse_loss(y.reshape(target.shape), target.to(y.dtype))
 
 
@@ -243,8 +318,9 @@ def _scores(y: torch.Tensor, classes: int) -> torch.Tensor:
     """Return a module's outputs if there is one for each class. Raises: UsageError."""
     if y.ndim < 2 or y.shape[-1] < classes:
         raise UsageError(
-            f"the module gives outputs of shape {tuple(y.shape)} for {classes} classes; end it with an output for each class, "
-            "without softmax, or give a loss of your own: hpcai.torch.model(net, loss)"
+            f"the module gives outputs of shape {tuple(y.shape)} for {classes} classes; end it "
+            "with an output for each class, without softmax, or give a loss of your own: "
+            "hpcai.torch.model(net, loss)"
         )
     return y
 
@@ -254,7 +330,8 @@ def _require_no_statistics(module: torch.nn.Module) -> None:
     for name, child in module.named_modules():
         if getattr(child, "track_running_stats", False):
             raise UsageError(
-                f"hpcai.fit trains parameters, but {name or 'the module'} ({type(child).__name__}) also keeps running "
-                "statistics: take GroupNorm or LayerNorm, or track_running_stats=False, or DistributedDataParallel "
-                "(see hpcai.torch)"
+                f"hpcai.fit trains parameters, but {name or 'the module'} "
+                f"({type(child).__name__}) also keeps running statistics: take GroupNorm or "
+                "LayerNorm, or track_running_stats=False, or DistributedDataParallel (see "
+                "hpcai.torch)"
             )

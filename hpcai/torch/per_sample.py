@@ -1,8 +1,9 @@
 """Clipped per-sample gradients of a PyTorch module, for private training.
 
-torch.func.vmap runs the module and its loss on each sample alone, so no code in them can mix samples. The weights of linear
-layers and embeddings get no per-sample gradient: their inputs and their outputs' gradients are recorded (see nn/clipping.py). All
-other parameters get per-sample gradients, for as many samples at a time as fit into MAX_BYTES.
+torch.func.vmap runs the module and its loss on each sample alone, so no code in them can mix
+samples. The weights of linear layers and embeddings get no per-sample gradient: their inputs and
+their outputs' gradients are recorded (see nn/clipping.py). All other parameters get per-sample
+gradients, for as many samples at a time as fit into MAX_BYTES.
 """
 
 from __future__ import annotations
@@ -32,16 +33,23 @@ MAX_BYTES = 16 << 20
 _EMBEDDING = inspect.signature(functional.embedding)
 
 _DERIVATIVES = ("grad", "backward", "_make_dual")
-"""The names of PyTorch's functions by which a module takes derivatives. These use weights again, outside their layers."""
+"""The names of PyTorch's functions by which a module takes derivatives.
+
+These use weights again, outside their layers.
+"""
 
 
 class _StaleParameter(UsageError):
-    """The module or the loss uses a parameter's own tensor, for which training has substituted another."""
+    """The module or the loss uses a parameter's own tensor, for which training has substituted
+    another.
+    """
 
 
 class _Use(NamedTuple):
-    """A linear layer's or an embedding's use of a parameter. zeros: like the output of one sample. padding: the embedding's row
-    that does not learn, or -1; None for a linear layer.
+    """A linear layer's or an embedding's use of a parameter.
+
+    zeros: like the output of one sample. padding: the embedding's row that does not learn, or -1;
+    None for a linear layer.
     """
 
     name: str
@@ -50,8 +58,10 @@ class _Use(NamedTuple):
 
 
 class _Recorder(TorchFunctionMode):
-    """Records the inputs of the linear layers and embeddings that have these weights, and adds an offset to each output. The
-    gradient of an offset is the gradient of that output. The weights get no gradient.
+    """Records the inputs of the linear layers and embeddings that have these weights, and adds an
+    offset to each output.
+
+    The gradient of an offset is the gradient of that output. The weights get no gradient.
     """
 
     def __init__(self, weights: Tensors, offsets: list[torch.Tensor] | None):
@@ -70,16 +80,33 @@ class _Recorder(TorchFunctionMode):
         if func is functional.embedding:
             settings = _EMBEDDING.bind(*args, **kwargs).arguments
             if settings.get("max_norm") is not None or settings.get("scale_grad_by_freq"):
-                raise UsageError("an embedding has max_norm or scale_grad_by_freq, which depend on the batch")
-            padding = -1 if settings.get("padding_idx") is None else settings["padding_idx"] % len(settings["weight"])
-        if func not in (functional.linear, functional.embedding) or len(args) < 2 or id(args[1]) not in self.names:
+                raise UsageError(
+                    "an embedding has max_norm or scale_grad_by_freq, which depend on the batch"
+                )
+            padding = (
+                -1
+                if settings.get("padding_idx") is None
+                else settings["padding_idx"] % len(settings["weight"])
+            )
+        if (
+            func not in (functional.linear, functional.embedding)
+            or len(args) < 2
+            or id(args[1]) not in self.names
+        ):
             return func(*args, **kwargs)
         y = func(args[0], args[1].detach(), *args[2:], **kwargs)
         if not torch.is_grad_enabled():
             return y
-        self.uses.append(_Use(self.names[id(args[1])], torch.zeros(y.shape, dtype=y.dtype), padding))
-        self.inputs.append(args[0].detach().clone())  # the module may overwrite it, as in h += layer(h)
-        return y + (self.uses[-1].zeros.requires_grad_() if self.offsets is None else self.offsets[len(self.inputs) - 1])
+        self.uses.append(
+            _Use(self.names[id(args[1])], torch.zeros(y.shape, dtype=y.dtype), padding)
+        )
+        # the module may overwrite it, as in h += layer(h)
+        self.inputs.append(args[0].detach().clone())
+        return y + (
+            self.uses[-1].zeros.requires_grad_()
+            if self.offsets is None
+            else self.offsets[len(self.inputs) - 1]
+        )
 
 
 class _Clipper:
@@ -92,35 +119,62 @@ class _Clipper:
         self.uses: list[_Use] | None = None
 
     def require(self, params: Mapping[str, Array], x: Array, target: Array) -> None:
-        """Raise UsageError, which names the layer, unless the gradients of this sample can be clipped."""
+        """Raise UsageError, which names the layer, unless the gradients of this sample can be
+        clipped.
+        """
         if self.reduction not in ("mean", "sum"):
-            got = "weights of classes or targets" if self.reduction == "weighted" else f"reduction={self.reduction!r}"
-            raise UsageError(f"--private: expected a loss of each sample on its own, got a loss with {got}")
+            got = (
+                "weights of classes or targets"
+                if self.reduction == "weighted"
+                else f"reduction={self.reduction!r}"
+            )
+            raise UsageError(
+                f"--private: expected a loss of each sample on its own, got a loss with {got}"
+            )
         for name, child in self.module.named_modules():
             if isinstance(child, torch.nn.modules.batchnorm._BatchNorm):
-                raise UsageError(f"--private: {name} ({type(child).__name__}) mixes samples; take GroupNorm or LayerNorm")
+                raise UsageError(
+                    f"--private: {name} ({type(child).__name__}) mixes samples; take GroupNorm or "
+                    "LayerNorm"
+                )
         for name, parameter in self._trained().items():
             if parameter._backward_hooks:
-                raise UsageError(f"--private: {name} has a hook on its gradient, which would not run; remove it")
+                raise UsageError(
+                    f"--private: {name} has a hook on its gradient, which would not run; remove it"
+                )
         running = ["the loss"]
         hooks = []
         for name, child in self.module.named_modules():
             label = f"{name or 'the module'} ({type(child).__name__})"
-            hooks.append(child.register_forward_pre_hook(lambda *_, label=label: running.append(label)))
+            hooks.append(
+                child.register_forward_pre_hook(lambda *_, label=label: running.append(label))
+            )
             hooks.append(child.register_forward_hook(lambda *_: running.__delitem__(-1)))
         buffers = {name: buffer.clone() for name, buffer in self.module.named_buffers()}
         try:
-            self.sum_into({name: np.empty_like(p) for name, p in params.items()}, params, x, target, 1.0, 1.0, 0)
+            self.sum_into(
+                {name: np.empty_like(p) for name, p in params.items()},
+                params,
+                x,
+                target,
+                1.0,
+                1.0,
+                0,
+            )
         except _StaleParameter:
             raise
         except Exception as error:  # any error of the user's code
-            raise UsageError(f"--private: {running[-1]} cannot compute each sample on its own: {one_line(error)}") from error
+            raise UsageError(
+                f"--private: {running[-1]} cannot compute each sample on its own: {one_line(error)}"
+            ) from error
         finally:
             for hook in hooks:
                 hook.remove()
         for name, buffer in self.module.named_buffers():
             if name not in buffers or not _is_equal(buffer, buffers[name]):
-                raise UsageError(f"--private: the buffer {name} changes in training, and would get no noise")
+                raise UsageError(
+                    f"--private: the buffer {name} changes in training, and would get no noise"
+                )
 
     def sum_into(
         self,
@@ -139,16 +193,30 @@ class _Clipper:
                 out[...] = 0
             return
         self.module.train()
-        with torch.random.fork_rng(devices=[]), sdpa_kernel(SDPBackend.MATH):  # vmap cannot batch the other kernels
+        # vmap cannot batch the other kernels
+        with torch.random.fork_rng(devices=[]), sdpa_kernel(SDPBackend.MATH):
             torch.default_generator.manual_seed(secret % 2**64)
             if self.uses is None:
-                self.uses = self._find_uses(tensors, *(torch.from_numpy(np.zeros_like(array[0])) for array in (x, target)))
+                self.uses = self._find_uses(
+                    tensors, *(torch.from_numpy(np.zeros_like(array[0])) for array in (x, target))
+                )
             recorded = {use.name for use in self.uses}
-            size = max(1, MAX_BYTES // max(1, sum(array.nbytes for name, array in params.items() if name not in recorded)))
+            size = max(
+                1,
+                MAX_BYTES
+                // max(
+                    1, sum(array.nbytes for name, array in params.items() if name not in recorded)
+                ),
+            )
             for begin in range(0, len(x), size):
                 part = slice(begin, begin + size)
-                gradients = self._gradients(tensors, self.uses, torch.from_numpy(x[part]), torch.from_numpy(target[part]))
-                squares = sum((clipping.squared_norms(terms) for terms in gradients.values()), np.zeros(len(x[part])))
+                gradients = self._gradients(
+                    tensors, self.uses, torch.from_numpy(x[part]), torch.from_numpy(target[part])
+                )
+                squares = sum(
+                    (clipping.squared_norms(terms) for terms in gradients.values()),
+                    np.zeros(len(x[part])),
+                )
                 weights = clipping.factors(squares, limit) * scale
                 for name, out in grads.items():
                     clipped = np.empty_like(out) if begin else out
@@ -157,9 +225,15 @@ class _Clipper:
                         out += clipped
 
     def _trained(self) -> dict[str, torch.nn.Parameter]:
-        return {name: parameter for name, parameter in self.module.named_parameters() if parameter.requires_grad}
+        return {
+            name: parameter
+            for name, parameter in self.module.named_parameters()
+            if parameter.requires_grad
+        }
 
-    def _loss(self, tensors: Tensors, recorder: _Recorder, x: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
+    def _loss(
+        self, tensors: Tensors, recorder: _Recorder, x: torch.Tensor, target: torch.Tensor
+    ) -> torch.Tensor:
         """Return the mean loss over one sample's targets."""
         with recorder:
             y = functional_call(self.module, tensors, x[None])
@@ -168,43 +242,65 @@ class _Clipper:
         return loss / len(target) if is_text and self.reduction == "sum" else loss
 
     def _find_uses(self, tensors: Tensors, x: torch.Tensor, target: torch.Tensor) -> list[_Use]:
-        """Return the uses of the parameters that only linear layers and embeddings use. vmap allows no branch that depends on a
-        sample, so all samples have the same uses. Raises: UsageError.
+        """Return the uses of the parameters that only linear layers and embeddings use.
+
+        vmap allows no branch that depends on a sample, so all samples have the same uses.
+        Raises: UsageError.
         """
         leaves = {name: tensor.detach().requires_grad_() for name, tensor in tensors.items()}
         recorder = _Recorder(leaves, None)
         loss = self._loss(leaves, recorder, x, target)
         originals = self._trained()
-        gradients = torch.autograd.grad(loss, [*leaves.values(), *originals.values()], allow_unused=True)
+        gradients = torch.autograd.grad(
+            loss, [*leaves.values(), *originals.values()], allow_unused=True
+        )
         for name, gradient in zip(originals, gradients[len(leaves) :], strict=True):
             if gradient is not None:
                 raise _StaleParameter(
-                    f"--private: expected {name} to be read from its layer during forward, got a reference from elsewhere, as "
-                    "from a list or in the loss, which would keep the initial values; for a penalty take weight_decay"
+                    f"--private: expected {name} to be read from its layer during forward, got a "
+                    "reference from elsewhere, as from a list or in the loss, which would keep "
+                    "the initial values; for a penalty take weight_decay"
                 )
         if recorder.saw_derivative:
             return []
-        without_gradient = {name for name, gradient in zip(leaves, gradients, strict=False) if gradient is None}
-        return [use._replace(zeros=use.zeros.detach()) for use in recorder.uses if use.name in without_gradient]
+        without_gradient = {
+            name for name, gradient in zip(leaves, gradients, strict=False) if gradient is None
+        }
+        return [
+            use._replace(zeros=use.zeros.detach())
+            for use in recorder.uses
+            if use.name in without_gradient
+        ]
 
-    def _gradients(self, tensors: Tensors, uses: list[_Use], x: torch.Tensor, target: torch.Tensor) -> dict[str, PerSample]:
+    def _gradients(
+        self, tensors: Tensors, uses: list[_Use], x: torch.Tensor, target: torch.Tensor
+    ) -> dict[str, PerSample]:
         """Return the per-sample gradients of all parameters."""
         recorded = {use.name: tensors[use.name] for use in uses}
 
-        def loss(others: Tensors, offsets: list[torch.Tensor], x: torch.Tensor, target: torch.Tensor) -> Any:
+        def loss(
+            others: Tensors, offsets: list[torch.Tensor], x: torch.Tensor, target: torch.Tensor
+        ) -> Any:
             recorder = _Recorder(recorded, offsets)
             total = self._loss(recorded | others, recorder, x, target)
             if [use.name for use in recorder.uses] != [use.name for use in uses]:
-                raise UsageError("--private: expected a module that calls the same layers in every step")
+                raise UsageError(
+                    "--private: expected a module that calls the same layers in every step"
+                )
             return total, recorder.inputs
 
         others = {name: tensor for name, tensor in tensors.items() if name not in recorded}
-        by_sample = vmap(grad(loss, (0, 1), has_aux=True), (None, None, 0, 0), randomness="different")
-        with torch.no_grad():  # frozen tensors and the loss's own parameters need no graph; `grad` ignores this setting
+        by_sample = vmap(
+            grad(loss, (0, 1), has_aux=True), (None, None, 0, 0), randomness="different"
+        )
+        # frozen tensors and the loss's own parameters need no graph; `grad` ignores this setting
+        with torch.no_grad():
             (explicit, dys), inputs = by_sample(others, [use.zeros for use in uses], x, target)
         gradients: dict[str, Any] = {name: gradient.numpy() for name, gradient in explicit.items()}
         for use, layer_input, dy in zip(uses, inputs, dys, strict=True):
-            gradients.setdefault(use.name, []).append(_term(use, layer_input.contiguous().numpy(), dy.contiguous().numpy()))
+            gradients.setdefault(use.name, []).append(
+                _term(use, layer_input.contiguous().numpy(), dy.contiguous().numpy())
+            )
         return gradients
 
 
@@ -216,15 +312,24 @@ def _is_equal(buffer: torch.Tensor, before: torch.Tensor) -> bool:
 
 
 def _term(use: _Use, x: Array, dy: Array) -> OuterProducts:
-    """Return the factors of a use's gradient, from the inputs and the outputs' gradients of all samples."""
+    """Return the factors of a use's gradient, from the inputs and the outputs' gradients of all
+    samples.
+    """
     dy = dy.reshape(len(dy), -1, dy.shape[-1])
     if use.padding is None:
         return OuterProducts(dy, x.reshape(len(x), -1, x.shape[-1]))
     tokens = x.reshape(len(x), -1).astype(np.int64)
-    return OuterProducts(tokens, dy if use.padding < 0 else np.where((tokens == use.padding)[:, :, None], 0, dy))
+    return OuterProducts(
+        tokens, dy if use.padding < 0 else np.where((tokens == use.padding)[:, :, None], 0, dy)
+    )
 
 
-def clipping_of(module: torch.nn.Module, loss: Callable[..., torch.Tensor], reduction: str) -> ExternalClipping:
-    """Return the functions that clip this module's samples. reduction: of the loss, or "weighted" if targets have weights."""
+def clipping_of(
+    module: torch.nn.Module, loss: Callable[..., torch.Tensor], reduction: str
+) -> ExternalClipping:
+    """Return the functions that clip this module's samples.
+
+    reduction: of the loss, or "weighted" if targets have weights.
+    """
     clipper = _Clipper(module, loss, reduction)
     return ExternalClipping(clipper.require, clipper.sum_into)

@@ -33,7 +33,9 @@ from hpcai.torch import backends, start
 from hpcai.torch.group import ProcessGroupHpcai
 from hpcai.torch.hooks import hook
 
-LAUNCHERS = re.compile(r"torchrun|accelerate|deepspeed|torch\.distributed\.(run|launch)|accelerate\.commands\.\w+")
+LAUNCHERS = re.compile(
+    r"torchrun|accelerate|deepspeed|torch\.distributed\.(run|launch)|accelerate\.commands\.\w+"
+)
 """Programs and modules that start ranks themselves."""
 
 LOCAL_RANK_OPTION = re.compile(r"""add_argument\([^)]*?["'](--local[-_]rank)["']""")
@@ -61,23 +63,54 @@ class UserProgram(NamedTuple):
     arguments: Sequence[str]
 
     def check(self) -> None:
-        """Raise UsageError if there is no such program, or if it is a launcher or has one local rank for all ranks."""
+        """Raise UsageError if there is no such program, or if it is a launcher or has one local
+        rank for all ranks.
+        """
         if LAUNCHERS.fullmatch(self.name if self.is_module else os.path.basename(self.name)):
-            raise UsageError(f"expected a training program, got the launcher {self.name}: mpirun starts the ranks, so omit it")
+            raise UsageError(
+                f"expected a training program, got the launcher {self.name}: mpirun starts the "
+                "ranks, so omit it"
+            )
         if self.is_module and not _finds_module(self.name):
-            raise UsageError(f"expected a module after -m, got {short_repr(self.name)}, which Python does not find")
+            raise UsageError(
+                f"expected a module after -m, got {short_repr(self.name)}, which Python does not "
+                "find"
+            )
         if re.fullmatch(r"python[\d.]*", os.path.basename(self.name)):
-            raise UsageError(f"expected a training program, got {self.name}: this command starts Python itself, so omit it")
-        if not self.is_module and not os.path.isfile(self.name) and not os.path.isfile(os.path.join(self.name, "__main__.py")):
-            raise UsageError(f"expected a Python file, got {short_repr(self.name)}, which is no file; for a module use -m")
+            raise UsageError(
+                f"expected a training program, got {self.name}: this command starts Python "
+                "itself, so omit it"
+            )
+        if (
+            not self.is_module
+            and not os.path.isfile(self.name)
+            and not os.path.isfile(os.path.join(self.name, "__main__.py"))
+        ):
+            raise UsageError(
+                f"expected a Python file, got {short_repr(self.name)}, which is no file; for a "
+                "module use -m"
+            )
         if not self.is_module and not os.access(self.name, os.R_OK):
-            raise UsageError(f"expected a Python file, got {short_repr(self.name)}, which you may not read")
-        if option := next((word for word in self.arguments if re.fullmatch(r"--local[-_]rank(=.*)?", word)), None):
-            raise UsageError(f"{option} would be equal on all ranks: omit it, and put --pass-local-rank before the program")
+            raise UsageError(
+                f"expected a Python file, got {short_repr(self.name)}, which you may not read"
+            )
+        if option := next(
+            (word for word in self.arguments if re.fullmatch(r"--local[-_]rank(=.*)?", word)), None
+        ):
+            raise UsageError(
+                f"{option} would be equal on all ranks: omit it, and put --pass-local-rank before "
+                "the program"
+            )
 
     def local_rank_option(self) -> str:
-        """Return the script's option for the local rank if the script does not read LOCAL_RANK; else an empty text."""
-        source = "" if self.is_module or os.path.isdir(self.name) else Path(self.name).read_text(errors="replace")
+        """Return the script's option for the local rank if the script does not read LOCAL_RANK;
+        else an empty text.
+        """
+        source = (
+            ""
+            if self.is_module or os.path.isdir(self.name)
+            else Path(self.name).read_text(errors="replace")
+        )
         source = re.sub(r"(?m)^\s*#.*$", "", source)
         found = LOCAL_RANK_OPTION.search(source)
         return found[1] if found and "LOCAL_RANK" not in source else ""
@@ -87,7 +120,8 @@ class UserProgram(NamedTuple):
         main = types.ModuleType("__main__")
         vars(main).update(__builtins__=builtins, __annotations__={})
         _replaced_mains.append(sys.modules["__main__"])
-        sys.modules.update(__main__=main, __mp_main__=main)  # for good: threads and exit functions may pickle its classes
+        # for good: threads and exit functions may pickle its classes
+        sys.modules.update(__main__=main, __mp_main__=main)
         sys.argv = [self.name, *self.arguments]
         try:
             if self.is_module:
@@ -98,7 +132,10 @@ class UserProgram(NamedTuple):
         except Exception as error:
             frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
             if frames[-1].f_globals.get("__name__") == "torch.cuda" and not backends.has_gpu():
-                error.add_note("The program asks for a GPU, and PyTorch finds none: put --cuda-as-cpu before the program.")
+                error.add_note(
+                    "The program asks for a GPU, and PyTorch finds none: put --cuda-as-cpu before "
+                    "the program."
+                )
             raise
 
 
@@ -115,12 +152,17 @@ def _run_path(path: str, main: types.ModuleType) -> None:
         vars(main).update(__file__=path, __cached__=None, __loader__=loader)
         loader.exec_module(main)
     else:
-        vars(main).update(__file__=path, __cached__=None, __loader__=SourceFileLoader("__main__", path))
+        vars(main).update(
+            __file__=path, __cached__=None, __loader__=SourceFileLoader("__main__", path)
+        )
         exec(compile(Path(path).read_bytes(), path, "exec", dont_inherit=True), vars(main))
 
 
 def _finds_module(name: str) -> bool:
-    """Return whether the module's top package exists. Finding a module inside would import the package on one rank too early."""
+    """Return whether the module's top package exists.
+
+    Finding a module inside would import the package on one rank too early.
+    """
     top = name.partition(".")[0]
     return top.isidentifier() and (top in sys.modules or importlib.util.find_spec(top) is not None)
 
@@ -133,7 +175,9 @@ def set_variables(world: Communicator) -> None:
     address = start.own_address(world)
     address, port = world.on_root(lambda: (address, _free_port(address)))
     variables = {
-        **dict(zip(start.RANK_VARIABLES, (world.rank, world.size, local_rank, local_size), strict=True)),
+        **dict(
+            zip(start.RANK_VARIABLES, (world.rank, world.size, local_rank, local_size), strict=True)
+        ),
         "GROUP_RANK": node,
         "GROUP_WORLD_SIZE": len(layout.nodes),
         "ROLE_RANK": world.rank,
@@ -142,15 +186,16 @@ def set_variables(world: Communicator) -> None:
         "MASTER_PORT": port,
         "TORCHELASTIC_USE_AGENT_STORE": False,  # no agent serves a store at MASTER_PORT
     }
-    # With this variable Lightning reads the others. Without it Lightning reads Slurm's, which are right only under srun, where
-    # Lightning also requeues the job.
+    # With this variable Lightning reads the others. Without it Lightning reads Slurm's, which are
+    # right only under srun, where Lightning also requeues the job.
     if launch().name != "srun":
         variables["TORCHELASTIC_RUN_ID"] = "none"
     os.environ.update({name: str(setting) for name, setting in variables.items()})
     for name, setting in TORCHRUN_DEFAULTS.items():
         os.environ.setdefault(name, setting)
     if not backends.has_gpu() and layout.smallest == layout.largest:
-        # The defaults of Lightning's Trainer, which otherwise takes one CPU device, so that each rank trains alone.
+        # The defaults of Lightning's Trainer, which otherwise takes one CPU device, so that each
+        # rank trains alone.
         os.environ.setdefault("PL_TRAINER_DEVICES", str(local_size))
         os.environ.setdefault("PL_TRAINER_NUM_NODES", str(len(layout.nodes)))
 
@@ -168,13 +213,20 @@ def print_lines_at_once() -> None:
 
 
 def pass_local_rank_to_parsers(option: str) -> None:
-    """Give the option, with the rank on the node, to each parser of argparse that has it, also to a subcommand's."""
+    """Give the option, with the rank on the node, to each parser of argparse that has it, also to a
+    subcommand's.
+    """
     parse = argparse.ArgumentParser.parse_known_args
 
     @functools.wraps(parse)
-    def parse_known_args(parser: argparse.ArgumentParser, args: Any = None, namespace: Any = None) -> Any:
+    def parse_known_args(
+        parser: argparse.ArgumentParser, args: Any = None, namespace: Any = None
+    ) -> Any:
         if option in parser._option_string_actions:
-            args = [f"{option}={os.environ['LOCAL_RANK']}", *(sys.argv[1:] if args is None else args)]
+            args = [
+                f"{option}={os.environ['LOCAL_RANK']}",
+                *(sys.argv[1:] if args is None else args),
+            ]
         return parse(parser, args, namespace)
 
     argparse.ArgumentParser.parse_known_args = parse_known_args  # type: ignore[method-assign,assignment]
@@ -185,8 +237,9 @@ def warn_if_ranks_train_alone(world: Communicator) -> None:
 
     def warn(*_: Any) -> None:
         backends.say(
-            f"warning: an optimizer steps without a process group, so each of the {world.size} ranks trains alone. Call "
-            f"init_process_group; in Lightning pass devices={os.environ['LOCAL_WORLD_SIZE']}, in accelerate cpu=True"
+            f"warning: an optimizer steps without a process group, so each of the {world.size} "
+            "ranks trains alone. Call init_process_group; in Lightning pass "
+            f"devices={os.environ['LOCAL_WORLD_SIZE']}, in accelerate cpu=True"
         )
 
     if world.rank == 0 and world.size > 1:
@@ -194,9 +247,11 @@ def warn_if_ranks_train_alone(world: Communicator) -> None:
 
 
 def hook_every_model(compress: str, symmetric: bool) -> Callable[[], bool]:
-    """Register hpcai's communication hook on every DistributedDataParallel that the program makes from now on.
+    """Register hpcai's communication hook on every DistributedDataParallel that the program makes
+    from now on.
 
-    symmetric: whether gradients become views of the buckets. Returns: a function that tells whether any model got the hook.
+    symmetric: whether gradients become views of the buckets.
+    Returns: a function that tells whether any model got the hook.
     """
     construct = DistributedDataParallel.__init__
     register = DistributedDataParallel.register_comm_hook
@@ -219,7 +274,9 @@ def hook_every_model(compress: str, symmetric: bool) -> Callable[[], bool]:
     @functools.wraps(register)
     def registered(model: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
         if model in hooked:
-            error = UsageError("the program registers its own communication hook: omit --compress and --symmetric")
+            error = UsageError(
+                "the program registers its own communication hook: omit --compress and --symmetric"
+            )
             error.everywhere = True
             raise error
         register(model, *args, **kwargs)

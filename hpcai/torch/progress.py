@@ -1,7 +1,8 @@
-"""Moves point-to-point messages while the program computes, or waits for something else than MPI, such as a store.
+"""Moves point-to-point messages while the program computes, or waits for something else than MPI,
+such as a store.
 
-MPI moves a long message only within its calls, whereas Gloo has a thread for that. So a thread polls the messages in flight. It
-also ends those whose handles the program has dropped.
+MPI moves a long message only within its calls, whereas Gloo has a thread for that. So a thread
+polls the messages in flight. It also ends those whose handles the program has dropped.
 """
 
 from __future__ import annotations
@@ -19,7 +20,10 @@ BUSY_S = 0.00005
 """A poll that took this much processor time has moved data, so the next one follows at once."""
 
 IDLE_POLLS = 100
-"""After this many polls without messages the thread sleeps until the next message. Waking it for each would slow short ones."""
+"""After this many polls without messages the thread sleeps until the next message.
+
+Waking it for each would slow short ones.
+"""
 
 
 class PolledMessage(Protocol):
@@ -30,7 +34,10 @@ class PolledMessage(Protocol):
 
 
 in_flight: dict[PolledMessage, None] = {}
-"""The messages that have not ended, oldest first. This keeps their tensors alive, even after their group is gone."""
+"""The messages that have not ended, oldest first.
+
+This keeps their tensors alive, even after their group is gone.
+"""
 
 _awake = threading.Event()
 
@@ -56,7 +63,9 @@ def _start_thread(MPI: Any) -> bool:
     if MPI.Query_thread() < MPI.THREAD_MULTIPLE:
         return False
     ending = threading.Event()
-    thread = threading.Thread(target=_poll_until, args=(ending, MPI), daemon=True, name="hpcai watch torch messages")
+    thread = threading.Thread(
+        target=_poll_until, args=(ending, MPI), daemon=True, name="hpcai watch torch messages"
+    )
 
     def end() -> None:
         ending.set()
@@ -77,7 +86,8 @@ def _poll_until(ending: threading.Event, MPI: Any) -> None:
         poll()
         if idle_polls >= IDLE_POLLS:
             _awake.clear()
-            if not in_flight and not ending.is_set():  # either may have changed just before the clear
+            if not in_flight and not ending.is_set():
+                # either may have changed just before the clear
                 _awake.wait()
 
 

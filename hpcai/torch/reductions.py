@@ -1,4 +1,6 @@
-"""Reductions of tensors. The kernels support four operations on six dtypes. For all other cases the elements of all ranks are
+"""Reductions of tensors.
+
+The kernels support four operations on six dtypes. For all other cases the elements of all ranks are
 gathered and folded in rank order, so that all ranks still get the same bytes.
 """
 
@@ -19,8 +21,13 @@ PIECE = 1 << 20
 """The number of elements that are gathered at a time."""
 
 OP = ReduceOp.RedOpType
-KERNEL_OPS = {hash(ReduceOp(op)): name for op, name in ((OP.SUM, "sum"), (OP.AVG, "mean"), (OP.MIN, "min"), (OP.MAX, "max"))}
-"""The kernels' names of operations, by the operation's hash, which is faster to look up than the operation itself."""
+KERNEL_OPS = {
+    hash(ReduceOp(op)): name
+    for op, name in ((OP.SUM, "sum"), (OP.AVG, "mean"), (OP.MIN, "min"), (OP.MAX, "max"))
+}
+"""The kernels' names of operations, by the operation's hash, which is faster to look up than the
+operation itself.
+"""
 
 TORCH_OPS: dict[Any, Callable[..., torch.Tensor]] = {
     OP.SUM: torch.add,
@@ -37,7 +44,10 @@ KERNEL_DTYPES = {dtype for dtype, numpy_dtype in DTYPES.items() if numpy_dtype i
 
 
 def reduce(comm: Communicator, x: torch.Tensor, op: Any) -> None:
-    """Reduce a contiguous tensor in place. Raises: UsageError for an operation that the dtype does not support."""
+    """Reduce a contiguous tensor in place.
+
+    Raises: UsageError for an operation that the dtype does not support.
+    """
     if name := kernel_op(x, op):
         if comm.size > 1:
             comm.allreduce(array(x), name)
@@ -55,9 +65,13 @@ def reduce(comm: Communicator, x: torch.Tensor, op: Any) -> None:
 
 
 def reduce_sparse(comm: Communicator, x: torch.Tensor, op: Any) -> None:
-    """Sum sparse tensors, whose indices differ between ranks: gather all of them, and add them in rank order."""
+    """Sum sparse tensors, whose indices differ between ranks: gather all of them, and add them in
+    rank order.
+    """
     if kernel_op(x, op) != "sum":
-        raise UsageError(f"sparse tensors of floats and integers can be summed; got {op.op.name} of {x.dtype}")
+        raise UsageError(
+            f"sparse tensors of floats and integers can be summed; got {op.op.name} of {x.dtype}"
+        )
     local = x.coalesce()
     total = torch.zeros_like(x)
     for indices, values in comm.allgather_object((local.indices(), local.values())):

@@ -1,4 +1,6 @@
-"""The orders of PyTorch's and torchdata's samplers, in the terms in which hpcai can resume them on any number of ranks."""
+"""The orders of PyTorch's and torchdata's samplers, in the terms in which hpcai can resume them on
+any number of ranks.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,9 @@ class SamplerOrder(NamedTuple):
 
 def shuffled(indices: Sequence[int], generator: torch.Generator | None) -> SamplerOrder:
     """Return a random order, with a seed from this generator or from PyTorch's global one."""
-    return SamplerOrder(indices, True, int(torch.empty((), dtype=torch.int64).random_(generator=generator)))
+    return SamplerOrder(
+        indices, True, int(torch.empty((), dtype=torch.int64).random_(generator=generator))
+    )
 
 
 def order_of(sampler: Any) -> SamplerOrder:
@@ -46,20 +50,30 @@ def order_of(sampler: Any) -> SamplerOrder:
         require(seed=(sampler.seed, integer(0, MAX_SEED)))
         size = sampler.num_replicas
         multiple = size if sampler.drop_last else 1
-        return SamplerOrder(range(len(sampler.dataset)), bool(sampler.shuffle), int(sampler.seed), sampler.rank, size, multiple)
+        return SamplerOrder(
+            range(len(sampler.dataset)),
+            bool(sampler.shuffle),
+            int(sampler.seed),
+            sampler.rank,
+            size,
+            multiple,
+        )
     if _iterates_as(sampler, "SequentialSampler"):
         return SamplerOrder(range(len(sampler.data_source)))
     if _iterates_as(sampler, "SubsetRandomSampler"):
         return shuffled(sampler.indices, sampler.generator)
     if _iterates_as(sampler, "RandomSampler"):
         if sampler.replacement or sampler.num_samples != len(sampler.data_source):
-            raise UsageError(f"sampler: expected each sample once, got {name} with replacement or num_samples; {ADVICE}")
+            raise UsageError(
+                f"sampler: expected each sample once, got {name} with replacement or num_samples; "
+                f"{ADVICE}"
+            )
         return shuffled(range(len(sampler.data_source)), sampler.generator)
     if type(sampler) in (list, tuple, range):
         return SamplerOrder(sampler)
     raise UsageError(
-        "sampler: expected a DistributedSampler, RandomSampler, SubsetRandomSampler, SequentialSampler or list of indices, "
-        f"got {name}, which has its own order; {ADVICE}"
+        "sampler: expected a DistributedSampler, RandomSampler, SubsetRandomSampler, "
+        f"SequentialSampler or list of indices, got {name}, which has its own order; {ADVICE}"
     )
 
 
@@ -67,16 +81,24 @@ def require_batch_sampler(batch_sampler: Any) -> None:
     """Raise UsageError unless it only cuts its sampler's indices into batches."""
     if not _iterates_as(batch_sampler, "BatchSampler"):
         name = type(batch_sampler).__name__
-        raise UsageError(f"batch_sampler: expected a BatchSampler, got {name}, which has its own batches; {ADVICE}")
+        raise UsageError(
+            f"batch_sampler: expected a BatchSampler, got {name}, which has its own batches; "
+            f"{ADVICE}"
+        )
 
 
 def has_own_state(value: Any) -> bool:
-    """Return whether a data set or sampler has state. That of torchdata's samplers is a position, which hpcai keeps itself."""
+    """Return whether a data set or sampler has state.
+
+    That of torchdata's samplers is a position, which hpcai keeps itself.
+    """
     has_methods = hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
     return has_methods and getattr(value.state_dict, "__module__", "") != TORCHDATA
 
 
 def _iterates_as(sampler: Any, *names: str) -> bool:
-    """Return whether the sampler's `__iter__` is that of one of these classes of PyTorch or torchdata."""
+    """Return whether the sampler's `__iter__` is that of one of these classes of PyTorch or
+    torchdata.
+    """
     owner = next((cls for cls in type(sampler).__mro__ if "__iter__" in vars(cls)), object)
     return owner.__name__ in names and owner.__module__.startswith((torch_data.__name__, TORCHDATA))

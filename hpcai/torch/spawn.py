@@ -1,11 +1,13 @@
-"""torch.multiprocessing.spawn and start_processes on the ranks: processes that a rank started could not use MPI.
+"""torch.multiprocessing.spawn and start_processes on the ranks: processes that a rank started could
+not use MPI.
 
-All ranks run the program up to its first spawn. From there on the first rank is the only parent. It sends each spawned function
-with its arguments to the other ranks, which never return to the program, and all ranks call the function as new processes would.
-A program that spawns the ranks of one node has a parent on each node.
+All ranks run the program up to its first spawn. From there on the first rank is the only parent. It
+sends each spawned function with its arguments to the other ranks, which never return to the
+program, and all ranks call the function as new processes would. A program that spawns the ranks of
+one node has a parent on each node.
 
-A rank cannot stand for a forked process, or for one that runs beside its parent (join=False). For these the parent starts real
-processes, whose groups use Gloo.
+A rank cannot stand for a forked process, or for one that runs beside its parent (join=False). For
+these the parent starts real processes, whose groups use Gloo.
 """
 
 from __future__ import annotations
@@ -37,13 +39,17 @@ from hpcai.torch.fresh_process import Inheritance, InitialState
 from hpcai.torch.group import entered, waits_limited
 
 WORKERS_GRACE_S = 20.0
-"""How long the other workers may go on after one has failed. A rank cannot be killed alone, so then the job ends."""
+"""How long the other workers may go on after one has failed.
+
+A rank cannot be killed alone, so then the job ends.
+"""
 
 
 class ParentOrder(NamedTuple):
     """A parent's message to its other ranks.
 
-    kind: "call" a function; "note" that the parent has started real processes; "resume" the program; "end".
+    kind: "call" a function; "note" that the parent has started real processes; "resume" the
+    program; "end".
     """
 
     kind: Literal["call", "note", "resume", "end"]
@@ -51,7 +57,9 @@ class ParentOrder(NamedTuple):
 
 
 class WorkerFailure(NamedTuple):
-    """How a worker failed. Failures sort by blame: those that another worker's end has caused come last.
+    """How a worker failed.
+
+    Failures sort by blame: those that another worker's end has caused come last.
 
     trace: the traceback; empty if the worker has exited with `code`.
     """
@@ -66,7 +74,9 @@ class WorkerFailure(NamedTuple):
     def exception(self) -> Exception:
         """Return the exception that PyTorch raises in the parent."""
         if self.trace:
-            text = f"\n\n-- Process {self.worker} terminated with the following error:\n{self.trace}"
+            text = (
+                f"\n\n-- Process {self.worker} terminated with the following error:\n{self.trace}"
+            )
             return ProcessRaisedException(text, self.worker, self.pid)
         text = f"process {self.worker} terminated with exit code {self.code}"
         return ProcessExitedException(text, self.worker, self.pid, self.code)
@@ -97,8 +107,8 @@ class _Spawner:
     """Spawns on one rank.
 
     team: the parent and the ranks that wait for its orders; None while all ranks run the program.
-    in_worker: whether a spawned function runs. missed: for each spawn that the parent has made while this rank waited, whether
-    the ranks have run it.
+    in_worker: whether a spawned function runs. missed: for each spawn that the parent has made
+    while this rank waited, whether the ranks have run it.
     """
 
     def __init__(self, world: Communicator, start_processes: Callable[..., Any]):
@@ -110,7 +120,15 @@ class _Spawner:
         self.in_worker = False
         self.missed = collections.deque[bool]()
 
-    def start(self, fn: Callable[..., Any], args: Sequence[Any], nprocs: int, join: bool, daemon: bool, method: str) -> Any:
+    def start(
+        self,
+        fn: Callable[..., Any],
+        args: Sequence[Any],
+        nprocs: int,
+        join: bool,
+        daemon: bool,
+        method: str,
+    ) -> Any:
         """Do what start_processes does."""
         start_real = functools.partial(self.start_processes, fn, args, nprocs, join, daemon, method)
         if self.in_worker and _is_importing_main():
@@ -125,7 +143,10 @@ class _Spawner:
         if self.team is None:
             self.team = self._team_for(nprocs, suits_ranks)
             if self.team is None:
-                backends.say(f"warning: each rank that comes here starts {counted(nprocs, 'process', 'processes')} of its own")
+                backends.say(
+                    "warning: each rank that comes here starts "
+                    f"{counted(nprocs, 'process', 'processes')} of its own"
+                )
                 return start_real()
             start.meet_by_mpi_instead_of_urls()
             if self.team.rank > 0:
@@ -142,7 +163,9 @@ class _Spawner:
         return self.start_processes(fn, args, nprocs, join, daemon, method)
 
     def resume(self) -> None:
-        """Let the waiting ranks go on with the program, since the parent itself makes a process group with them."""
+        """Let the waiting ranks go on with the program, since the parent itself makes a process
+        group with them.
+        """
         if not self.in_worker:
             self._release("resume")
 
@@ -157,19 +180,26 @@ class _Spawner:
             self.team = None
 
     def _team_for(self, nprocs: int, suits_ranks: bool) -> Communicator | None:
-        """Return the ranks that stand for this many processes; None if the processes seem to be helpers. Raises: UsageError."""
+        """Return the ranks that stand for this many processes; None if the processes seem to be
+        helpers.
+
+        Raises: UsageError.
+        """
         for team in (self.world, self.world.split_by_node()):
             if nprocs == team.size:
                 return team
         if not suits_ranks:
             return None
         if nprocs == 0:
-            advice = f"If it counts GPUs, start with {backends.command(self.world.size, '--cuda-as-cpu ')}"
+            advice = (
+                "If it counts GPUs, start with "
+                f"{backends.command(self.world.size, '--cuda-as-cpu ')}"
+            )
         else:
             advice = f"The ranks replace these processes: start with {backends.command(nprocs)}"
         error = UsageError(
-            f"the program spawns {counted(nprocs, 'process', 'processes')}, but MPI started {counted(self.world.size, 'rank')}. "
-            f"{advice}"
+            f"the program spawns {counted(nprocs, 'process', 'processes')}, but MPI started "
+            f"{counted(self.world.size, 'rank')}. {advice}"
         )
         error.everywhere = True
         raise error
@@ -183,16 +213,27 @@ class _Spawner:
         if nprocs > 1 and identity.encrypts():
             raise identity.refusal("Gloo in the processes that the program starts", advice)
         if nprocs == team.size and not self._is_on_one_node(team):
-            raise UsageError(f"expected processes that ranks on several nodes can replace, got forked or unjoined ones: {advice}")
+            raise UsageError(
+                "expected processes that ranks on several nodes can replace, got forked or "
+                f"unjoined ones: {advice}"
+            )
         backends.say(
             f"warning: rank {self.world.rank} starts the program's processes, and they use Gloo. The ranks replace only "
             f'{counted(team.size, "process", "processes")} with join=True and the start method "spawn" or "forkserver"'
         )
 
-    def _call_on_ranks(self, team: Communicator, fn: Callable[..., Any], args: Sequence[Any]) -> None:
-        """On the parent: let all ranks of the team call the function. Raises: as torch.multiprocessing.spawn."""
+    def _call_on_ranks(
+        self, team: Communicator, fn: Callable[..., Any], args: Sequence[Any]
+    ) -> None:
+        """On the parent: let all ranks of the team call the function.
+
+        Raises: as torch.multiprocessing.spawn.
+        """
         if self.world.rank == 0:
-            backends.say("the ranks replace the spawned processes; the code before the first spawn has run on every rank")
+            backends.say(
+                "the ranks replace the spawned processes; the code before the first spawn has run "
+                "on every rank"
+            )
         dumps = spawn_arguments.shared if self._is_on_one_node(team) else spawn_arguments.copied
         pickled = dumps((fn, args))
         order = _exchange(team, ParentOrder("call", self.initial.inheritance()))
@@ -205,12 +246,20 @@ class _Spawner:
             raise failure.exception()
 
     def _follow(self, team: Communicator) -> None:
-        """Carry out the parent's orders. Return only to resume the program, and never raise into it."""
+        """Carry out the parent's orders.
+
+        Return only to resume the program, and never raise into it.
+        """
         try:
             self._obey(team)
         except Exception as error:
-            ending.abort(1, f"{str(error).strip()}\nThe ranks cannot go on after this {type(error).__name__}, so all ranks end")
-        except BaseException as error:  # from a signal's handler, which the parent gets time to finish
+            ending.abort(
+                1,
+                f"{str(error).strip()}\n"
+                f"The ranks cannot go on after this {type(error).__name__}, so all ranks end",
+            )
+        except BaseException as error:
+            # from a signal's handler, which the parent gets time to finish
             time.sleep(ending.CLEANUP_GRACE_S)
             ending.abort(1, f"rank {self.world.rank} was stopped by {error!r}, so all ranks end")
 
@@ -219,12 +268,19 @@ class _Spawner:
             if order.kind == "end":
                 ending.skip_rest_of_program()
             if order.kind == "call":
-                self._work(team, order, _receive(team) if self._is_on_one_node(team) else _broadcast(team, b""))
+                self._work(
+                    team,
+                    order,
+                    _receive(team) if self._is_on_one_node(team) else _broadcast(team, b""),
+                )
             self.missed.append(order.kind == "call")
         self.team = None
 
     def _work(self, team: Communicator, order: ParentOrder, pickled: bytes) -> WorkerFailure | None:
-        """Call the spawned function, wait for all workers, and return the first failure. Collective."""
+        """Call the spawned function, wait for all workers, and return the first failure.
+
+        Collective.
+        """
         assert order.inheritance is not None
         failure = None
         self.in_worker = True
@@ -243,17 +299,27 @@ class _Spawner:
         versions = [tensor._version for tensor in copies]
         fn(team.rank, *args)
         if versions != [tensor._version for tensor in copies]:
-            backends.say("warning: a spawned function has changed tensors among its arguments; across nodes these are copies")
+            backends.say(
+                "warning: a spawned function has changed tensors among its arguments; across "
+                "nodes these are copies"
+            )
 
 
 def _call_as_rank(fn: Callable[..., Any], first_rank: int, index: int, *args: Any) -> None:
-    """In a real process: call the function with the variables of the rank that it replaces, not with its parent's."""
-    os.environ.update(RANK=str(first_rank + index), ROLE_RANK=str(first_rank + index), LOCAL_RANK=str(index))
+    """In a real process: call the function with the variables of the rank that it replaces, not
+    with its parent's.
+    """
+    os.environ.update(
+        RANK=str(first_rank + index), ROLE_RANK=str(first_rank + index), LOCAL_RANK=str(index)
+    )
     fn(index, *args)
 
 
 def _is_importing_main() -> bool:
-    return any(frame.f_code.co_name.startswith("_fixup_main_from") for frame, _ in traceback.walk_stack(sys._getframe()))
+    return any(
+        frame.f_code.co_name.startswith("_fixup_main_from")
+        for frame, _ in traceback.walk_stack(sys._getframe())
+    )
 
 
 def _exchange(team: Communicator, order: ParentOrder | None) -> ParentOrder:
@@ -283,7 +349,9 @@ def _broadcast(team: Communicator, pickled: bytes) -> bytes:
 
 def _failure(error: BaseException, worker: int) -> WorkerFailure | None:
     """Describe the exception that has ended a worker; None for an exit with code 0."""
-    failure = WorkerFailure(isinstance(error, (RankMismatch, StallError)), time.time(), worker, os.getpid(), 1)
+    failure = WorkerFailure(
+        isinstance(error, (RankMismatch, StallError)), time.time(), worker, os.getpid(), 1
+    )
     if isinstance(error, ending.ImmediateExit):
         code = error.code
     elif isinstance(error, SystemExit):
@@ -296,10 +364,16 @@ def _failure(error: BaseException, worker: int) -> WorkerFailure | None:
 
 
 def _join(world: Communicator, failure: WorkerFailure | None) -> WorkerFailure | None:
-    """Wait until all workers have ended, end their process group, and return the first failure. Collective."""
+    """Wait until all workers have ended, end their process group, and return the first failure.
+
+    Collective.
+    """
     with contextlib.ExitStack() as stack:
         if failure is not None:
-            reason = f"{str(failure.exception()).strip()}\nThe other workers do not end, so all ranks end"
+            reason = (
+                f"{str(failure.exception()).strip()}\n"
+                "The other workers do not end, so all ranks end"
+            )
             grace_s = WORKERS_GRACE_S * (1 + failure.is_consequence)
             stack.callback(ending.start_timer(grace_s, ending.abort, failure.code, reason).cancel)
         with contextlib.suppress(HpcaiError):  # of the worker's calls in the background
@@ -322,7 +396,10 @@ def _earlier(first: WorkerFailure | None, second: WorkerFailure | None) -> Worke
 
 
 def _have_all_left(world: Communicator) -> bool:
-    """Return whether all workers have ended. A worker that is in a collective instead gets an error, as from Gloo."""
+    """Return whether all workers have ended.
+
+    A worker that is in a collective instead gets an error, as from Gloo.
+    """
     try:
         world.leave()
     except RankMismatch:

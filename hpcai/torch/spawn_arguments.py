@@ -1,7 +1,8 @@
 """Pickles a spawned function and its arguments for the ranks.
 
-On one node they are pickled as multiprocessing does for a child, so tensors, queues, locks and a manager's objects are shared.
-Nodes share nothing: between them tensors are copied, and objects that exist to be shared are refused.
+On one node they are pickled as multiprocessing does for a child, so tensors, queues, locks and a
+manager's objects are shared. Nodes share nothing: between them tensors are copied, and objects that
+exist to be shared are refused.
 """
 
 from __future__ import annotations
@@ -17,7 +18,10 @@ from hpcai.errors import UsageError
 
 
 class _Rank:
-    """Stands for a child that is being started. File descriptors reach it over a socket, since it inherits none."""
+    """Stands for a child that is being started.
+
+    File descriptors reach it over a socket, since it inherits none.
+    """
 
     DupFd = resource_sharer.DupFd
 
@@ -36,7 +40,12 @@ def shared(call: Any) -> bytes:
 
 class _CopyingPickler(pickle.Pickler):
     def reducer_override(self, part: Any) -> Any:
-        if isinstance(part, torch.Tensor) and not part.is_sparse and part.is_shared() and not part.is_cuda:
+        if (
+            isinstance(part, torch.Tensor)
+            and not part.is_sparse
+            and part.is_shared()
+            and not part.is_cuda
+        ):
             raise _refusal("a tensor in shared memory")
         if any(kind.__module__.startswith("multiprocessing.") for kind in type(part).__mro__):
             raise _refusal(f"a {type(part).__name__} of multiprocessing")
@@ -44,7 +53,10 @@ class _CopyingPickler(pickle.Pickler):
 
 
 def copied(call: Any) -> bytes:
-    """Return the pickle for ranks on any node. Raises: UsageError if the call holds an object that processes share."""
+    """Return the pickle for ranks on any node.
+
+    Raises: UsageError if the call holds an object that processes share.
+    """
     buffer = io.BytesIO()
     _CopyingPickler(buffer, pickle.HIGHEST_PROTOCOL).dump(call)
     return buffer.getvalue()
@@ -52,13 +64,16 @@ def copied(call: Any) -> bytes:
 
 def _refusal(what: str) -> UsageError:
     return UsageError(
-        f"the program gives its spawned processes {what}, but the ranks that replace them are on several nodes, which share "
-        "no memory or queues: use torch.distributed in its place, or start the ranks on one node"
+        f"the program gives its spawned processes {what}, but the ranks that replace them are on "
+        "several nodes, which share no memory or queues: use torch.distributed in its place, or "
+        "start the ranks on one node"
     )
 
 
 def tensors(arguments: Any) -> list[torch.Tensor]:
-    """Return the tensors that are arguments, or are in the lists, dictionaries and modules among them."""
+    """Return the tensors that are arguments, or are in the lists, dictionaries and modules among
+    them.
+    """
     if isinstance(arguments, torch.Tensor):
         return [arguments]
     if isinstance(arguments, torch.nn.Module):

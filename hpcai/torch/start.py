@@ -1,5 +1,7 @@
-"""Registers the backend with PyTorch, and starts process groups from MPI: ranks, the store, and checks of the launcher. It also
-tunes malloc for PyTorch's steps.
+"""Registers the backend with PyTorch, and starts process groups from MPI: ranks, the store, and
+checks of the launcher.
+
+It also tunes malloc for PyTorch's steps.
 """
 
 from __future__ import annotations
@@ -17,7 +19,11 @@ from typing import Any
 
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
-from torch.distributed.rendezvous import _env_rendezvous_handler, _query_to_dict, _rendezvous_handlers
+from torch.distributed.rendezvous import (
+    _env_rendezvous_handler,
+    _query_to_dict,
+    _rendezvous_handlers,
+)
 
 from hpcai.comm import descriptors, job, votes
 from hpcai.comm.communicator import Communicator
@@ -47,36 +53,47 @@ _last_default: list[GroupMessages] = []
 """The messages of the last default group, if there was one."""
 
 ignoring_master_addr: set[int] = set()
-"""The ID of this process, if its ranks meet through MPI even though MASTER_ADDR is set. Forked children have other IDs."""
+"""The ID of this process, if its ranks meet through MPI even though MASTER_ADDR is set.
+
+Forked children have other IDs.
+"""
 
 before_meeting: list[Callable[[], object]] = []
 """Functions to call before all ranks meet to make the default group."""
 
 
 def register() -> None:
-    """Register the backend, let `env://` use MPI unless MASTER_ADDR is set, and set RANK_VARIABLES under a launcher."""
+    """Register the backend, let `env://` use MPI unless MASTER_ADDR is set, and set RANK_VARIABLES
+    under a launcher.
+    """
     dist.Backend.register_backend("hpcai", _create, extended_api=True, devices=["cpu"])
     _rendezvous_handlers["env"] = _rendezvous
-    dist.monitored_barrier = distributed_c10d.monitored_barrier = _monitored_barrier(dist.monitored_barrier)
+    dist.monitored_barrier = distributed_c10d.monitored_barrier = _monitored_barrier(
+        dist.monitored_barrier
+    )
     if launch().name and "RANK" not in os.environ and "MASTER_ADDR" not in os.environ:
         launched = job.position()
         values = launched.rank, launched.size, launched.local_rank, launched.local_size
-        os.environ.update({name: str(number) for name, number in zip(RANK_VARIABLES, values, strict=True)})
+        os.environ.update(
+            {name: str(number) for name, number in zip(RANK_VARIABLES, values, strict=True)}
+        )
         _exported.append((launched.local_rank, launched.local_size))
         job.after_first_given.append(_follow_part)
         _follow_part()
 
 
 def _follow_part() -> None:
-    """Correct RANK_VARIABLES at once if the program's ranks are a part of the job: libraries read them before they make a
-    group.
+    """Correct RANK_VARIABLES at once if the program's ranks are a part of the job: libraries read
+    them before they make a group.
     """
     if _exported and job.is_part():
         all_ranks()
 
 
 def world_size() -> int:
-    """Return the number of ranks that MPI gives this program, without starting MPI for a job of one program."""
+    """Return the number of ranks that MPI gives this program, without starting MPI for a job of one
+    program.
+    """
     return job.default().size if job.is_part() else job.position().size
 
 
@@ -90,36 +107,54 @@ def all_ranks() -> Communicator:
         _exported.clear()
         node = world.split_by_node()
         values = world.rank, world.size, node.rank, node.size
-        os.environ.update({name: str(number) for name, number in zip(RANK_VARIABLES, values, strict=True)})
+        os.environ.update(
+            {name: str(number) for name, number in zip(RANK_VARIABLES, values, strict=True)}
+        )
     elif _exported:
         _correct_local_variables()
     return world
 
 
 def _correct_local_variables() -> None:
-    """Replace the launcher's estimate of the local rank and size by MPI's numbers, once, if these differ."""
+    """Replace the launcher's estimate of the local rank and size by MPI's numbers, once, if these
+    differ.
+    """
     launched = launch()
     local = launched.local_rank, launched.local_size
     if _exported != [local]:
         _exported[:] = [local]
-        os.environ.update(LOCAL_RANK=str(launched.local_rank), LOCAL_WORLD_SIZE=str(launched.local_size))
+        os.environ.update(
+            LOCAL_RANK=str(launched.local_rank), LOCAL_WORLD_SIZE=str(launched.local_size)
+        )
 
 
 def resolved(timeout: timedelta) -> timedelta:
-    """Return a group's timeout: the program's; if it gave none, hpcai's if the user has set it; else PyTorch's 30 minutes."""
+    """Return a group's timeout: the program's; if it gave none, hpcai's if the user has set it;
+    else PyTorch's 30 minutes.
+    """
     is_set = timeouts.policy.limit_s or environment.value_of("TIMEOUT_S")
-    # PyTorch passes its constant itself if the program gave no timeout. An equal timeout from the program is another object.
-    return timedelta(seconds=timeouts.timeout_s()) if timeout is dist.default_pg_timeout and is_set else timeout
+    # PyTorch passes its constant itself if the program gave no timeout. An equal timeout from the
+    # program is another object.
+    return (
+        timedelta(seconds=timeouts.timeout_s())
+        if timeout is dist.default_pg_timeout and is_set
+        else timeout
+    )
 
 
 def _monitored_barrier(original: Callable[..., None]) -> Callable[..., None]:
-    """Return torch.distributed.monitored_barrier, which accepts only Gloo, extended to groups of this backend."""
+    """Return torch.distributed.monitored_barrier, which accepts only Gloo, extended to groups of
+    this backend.
+    """
 
     @functools.wraps(original)
     def called(group: Any = None, timeout: Any = None, wait_all_ranks: bool = False) -> None:
         process_group = distributed_c10d._get_default_group() if group is None else group
         if isinstance(process_group, ProcessGroupHpcai):
-            process_group.monitored_barrier(timedelta(seconds=timeout) if isinstance(timeout, float) else timeout, wait_all_ranks)
+            process_group.monitored_barrier(
+                timedelta(seconds=timeout) if isinstance(timeout, float) else timeout,
+                wait_all_ranks,
+            )
         else:
             original(group, timeout, wait_all_ranks)
 
@@ -128,7 +163,10 @@ def _monitored_barrier(original: Callable[..., None]) -> Callable[..., None]:
 
 @refusals_as_invalid_call()
 def _create(options: Any, _: Any) -> ProcessGroupHpcai:
-    """Return the process group with these options. torch.distributed calls this function only on the group's members."""
+    """Return the process group with these options.
+
+    torch.distributed calls this function only on the group's members.
+    """
     world = all_ranks()
     members = options.global_ranks_in_group
     if members:
@@ -142,7 +180,8 @@ def _create(options: Any, _: Any) -> ProcessGroupHpcai:
     if not members:
         versions.check(world)
         ended_peers.start_watching()
-        atexit.register(background.wait_for_submitted)  # runs before hpcai tells the others that this rank has ended
+        # runs before hpcai tells the others that this rank has ended
+        atexit.register(background.wait_for_submitted)
     return group
 
 
@@ -158,22 +197,28 @@ def _default_group(world: Communicator, store: Any) -> ProcessGroupHpcai:
 
 
 def _require_same_rank(rank: int, size: int, world: Communicator) -> None:
-    """Raise LaunchError if the rank or size from another launcher, or from the program, differs from MPI's."""
+    """Raise LaunchError if the rank or size from another launcher, or from the program, differs
+    from MPI's.
+    """
     if (rank, size) == (world.rank, world.size):
         return
     if world.size == 1:
         raise LaunchError(
-            f"torch.distributed takes this process for rank {rank} of {size}, but MPI started it alone. Start the program with "
-            f"mpirun -n {size} python ... instead of torchrun; then RANK, WORLD_SIZE and MASTER_ADDR need not be set"
+            f"torch.distributed takes this process for rank {rank} of {size}, but MPI started it "
+            f"alone. Start the program with mpirun -n {size} python ... instead of torchrun; then "
+            "RANK, WORLD_SIZE and MASTER_ADDR need not be set"
         )
     raise LaunchError(
-        f"torch.distributed takes this process for rank {rank} of {size} (RANK and WORLD_SIZE, or the arguments of "
-        f"init_process_group), but for MPI it is rank {world.rank} of {world.size}: leave them out, and MASTER_ADDR too"
+        f"torch.distributed takes this process for rank {rank} of {size} (RANK and WORLD_SIZE, or "
+        f"the arguments of init_process_group), but for MPI it is rank {world.rank} of "
+        f"{world.size}: leave them out, and MASTER_ADDR too"
     )
 
 
 def _asked_position(arguments: Mapping[str, str], world: Communicator) -> tuple[int, int]:
-    """Return the rank and size that `init_process_group` was given, or else RANK and WORLD_SIZE, or else MPI's."""
+    """Return the rank and size that `init_process_group` was given, or else RANK and WORLD_SIZE, or
+    else MPI's.
+    """
     rank = arguments.get("rank", os.environ.get("RANK", world.rank))
     size = arguments.get("world_size", os.environ.get("WORLD_SIZE", world.size))
     return int(rank), int(size)
@@ -199,22 +244,31 @@ def _is_permutation(ranks: list[int]) -> bool:
     return sorted(ranks) == list(range(len(ranks)))
 
 
-def _rendezvous(url: str, timeout: timedelta = dist.default_pg_timeout, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
-    """Yield the store, rank and size for `env://`. With MASTER_ADDR, use PyTorch's own handler. Without it, rank 0 opens a store
-    and sends its address through MPI.
+def _rendezvous(
+    url: str, timeout: timedelta = dist.default_pg_timeout, **kwargs: Any
+) -> Iterator[tuple[Any, int, int]]:
+    """Yield the store, rank and size for `env://`.
+
+    With MASTER_ADDR, use PyTorch's own handler. Without it, rank 0 opens a store and sends its
+    address through MPI.
 
     Raises: LaunchError if the variables contradict MPI, since ranks would then wait forever.
     """
     if "MASTER_ADDR" in os.environ and os.getpid() not in ignoring_master_addr:
-        by_mpi = launch().name not in ("", "srun")  # srun may start torchrun, or ranks for NCCL without MPI
+        # srun may start torchrun, or ranks for NCCL without MPI
+        by_mpi = launch().name not in ("", "srun")
         if by_mpi and "TORCHELASTIC_RUN_ID" not in os.environ:
-            # Also for other backends, so that an error on one rank ends the others, which would wait.
+            # Also for other backends, so that an error on one rank ends the others, which would
+            # wait.
             world = all_ranks()
             rank, size = _asked_position({}, world)
             if size >= world.size:
                 _require_same_rank(rank, size, world)
         yield from _env_rendezvous_handler(url, timeout, **kwargs)
-    elif "MASTER_ADDR" in os.environ and _asked_position(_url_arguments(url), all_ranks())[1] < all_ranks().size:
+    elif (
+        "MASTER_ADDR" in os.environ
+        and _asked_position(_url_arguments(url), all_ranks())[1] < all_ranks().size
+    ):
         yield from _env_rendezvous_handler(url, timeout, **kwargs)  # a team of some ranks
     else:
         yield rendezvous_by_mpi(url, timeout)
@@ -224,10 +278,13 @@ def _rendezvous(url: str, timeout: timedelta = dist.default_pg_timeout, **kwargs
 def meet_by_mpi_instead_of_urls() -> None:
     """Let groups of MPI's size meet through MPI, whichever `tcp://` or `file://` the program names.
 
-    A program that spawns may name localhost or a local file, where ranks on several nodes would never meet.
+    A program that spawns may name localhost or a local file, where ranks on several nodes would
+    never meet.
     """
 
-    def handler(original: Any, url: str, timeout: timedelta = dist.default_pg_timeout, **kwargs: Any) -> Iterator[Any]:
+    def handler(
+        original: Any, url: str, timeout: timedelta = dist.default_pg_timeout, **kwargs: Any
+    ) -> Iterator[Any]:
         is_rank = os.getpid() in ignoring_master_addr
         if is_rank and _url_arguments(url).get("world_size") == str(all_ranks().size):
             yield rendezvous_by_mpi(url, timeout)
@@ -239,10 +296,14 @@ def meet_by_mpi_instead_of_urls() -> None:
 
 
 def rendezvous_by_mpi(url: str, timeout: timedelta) -> tuple[Any, int, int]:
-    """Return the store, rank and size of all ranks. Raises: LaunchError if the URL or the variables contradict MPI."""
+    """Return the store, rank and size of all ranks.
+
+    Raises: LaunchError if the URL or the variables contradict MPI.
+    """
     world = all_ranks()
     rank, size = _asked_position(_url_arguments(url), world)
-    if size != world.size or os.getpid() not in ignoring_master_addr:  # the command gives another order of ranks to Gloo
+    if size != world.size or os.getpid() not in ignoring_master_addr:
+        # the command gives another order of ranks to Gloo
         _require_same_rank(rank, size, world)
     for callback in before_meeting:
         callback()
@@ -251,20 +312,28 @@ def rendezvous_by_mpi(url: str, timeout: timedelta) -> tuple[Any, int, int]:
 
 
 def own_address(world: Communicator) -> str:
-    """Return the address at which the other ranks reach this rank: loopback if all ranks are on one host. Collective."""
+    """Return the address at which the other ranks reach this rank: loopback if all ranks are on one
+    host.
+
+    Collective.
+    """
     hosts = votes.distinct(world, host.boot_id())
     return "127.0.0.1" if len(hosts) == 1 else (host.ipv4_addresses() or [socket.gethostname()])[0]
 
 
 def _allow_connections(ranks: int) -> None:
-    """Raise this process's limit of open files, since the store takes one for each rank. Raises: LaunchError if it is too low."""
+    """Raise this process's limit of open files, since the store takes one for each rank.
+
+    Raises: LaunchError if it is too low.
+    """
     descriptors.make_room(ranks + descriptors.WANTED)
     needed = len(os.listdir("/proc/self/fd")) + ranks + STORE_FILES
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if needed > limit:
         error = LaunchError(
-            f"expected a limit of at least {counted(needed, 'open file')} on rank 0, whose PyTorch store has a connection to "
-            f"each rank, got {limit:,}; raise the hard limit (ulimit -Hn), or start fewer ranks"
+            f"expected a limit of at least {counted(needed, 'open file')} on rank 0, whose "
+            f"PyTorch store has a connection to each rank, got {limit:,}; raise the hard limit "
+            "(ulimit -Hn), or start fewer ranks"
         )
         error.everywhere = True
         raise error
@@ -279,10 +348,21 @@ def _store(world: Communicator, timeout: timedelta) -> Any:
     if world.rank == 0:
         listener = socket.create_server((address, 0), backlog=max(world.size, socket.SOMAXCONN))
         endpoint = listener.getsockname()[:2]
-        server = dist.TCPStore(*endpoint, world.size, True, timeout, False, master_listen_fd=listener.detach(), use_libuv=False)
+        server = dist.TCPStore(
+            *endpoint,
+            world.size,
+            True,
+            timeout,
+            False,
+            master_listen_fd=listener.detach(),
+            use_libuv=False,
+        )
     address, port = world.broadcast_object(endpoint)
-    store = server or dist.TCPStore(address, port, world.size, False, timeout, False, use_libuv=False)
-    world.barrier()  # otherwise rank 0 might finish and close its store before the other ranks have connected
+    store = server or dist.TCPStore(
+        address, port, world.size, False, timeout, False, use_libuv=False
+    )
+    # otherwise rank 0 might finish and close its store before the other ranks have connected
+    world.barrier()
     return store
 
 
@@ -293,8 +373,9 @@ TRIM_THRESHOLD_BYTES = 1 << 30
 """The largest amount of free memory that malloc keeps at the top of the heap."""
 
 MMAP_THRESHOLD_BYTES = 32 << 20
-"""Larger arrays get their own mapping, which is returned when they are freed. malloc's own threshold grows to this size over
-time.
+"""Larger arrays get their own mapping, which is returned when they are freed.
+
+malloc's own threshold grows to this size over time.
 """
 
 MALLOC_VARIABLES = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_TUNABLES")
@@ -302,12 +383,15 @@ MALLOC_VARIABLES = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_T
 
 
 def keep_freed_memory() -> None:
-    """Make glibc's malloc keep freed memory for the next step, unless one of MALLOC_VARIABLES is set. Other C libraries are left
-    unchanged.
+    """Make glibc's malloc keep freed memory for the next step, unless one of MALLOC_VARIABLES is
+    set.
 
-    Each step frees its gradients. By default malloc returns free memory at the top of the heap to the system, and the next step
-    faults it in again page by page. Without DistributedDataParallel, whose buckets stay, that took a quarter of a small model's
-    step on a virtual machine (bench/results/torch.md).
+    Other C libraries are left unchanged.
+
+    Each step frees its gradients. By default malloc returns free memory at the top of the heap to
+    the system, and the next step faults it in again page by page. Without DistributedDataParallel,
+    whose buckets stay, that took a quarter of a small model's step on a virtual machine
+    (bench/results/torch.md).
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None and not any(name in os.environ for name in MALLOC_VARIABLES):

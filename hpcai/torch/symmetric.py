@@ -1,4 +1,6 @@
-"""Tensors and gradient buckets in symmetric memory, which the ranks of a node share, so that collectives copy nothing."""
+"""Tensors and gradient buckets in symmetric memory, which the ranks of a node share, so that
+collectives copy nothing.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +14,13 @@ from hpcai.torch.group import ProcessGroupHpcai
 from hpcai.torch.tensors import array
 
 CAN_MOVE = hasattr(torch.UntypedStorage, "_swap_data_ptr_")
-"""Whether PyTorch can swap a storage's memory. In older versions buckets stay in ordinary memory."""
+"""Whether PyTorch can swap a storage's memory. In older versions buckets stay in ordinary memory.
+"""
 
 
 class BucketMover:
-    """Moves buckets into symmetric memory in the second step, since DistributedDataParallel rebuilds them after the first.
+    """Moves buckets into symmetric memory in the second step, since DistributedDataParallel
+    rebuilds them after the first.
 
     Views of a bucket move with it: they share its storage, whose memory is swapped.
     """
@@ -26,7 +30,10 @@ class BucketMover:
         self._full = False
 
     def move(self, group: ProcessGroupHpcai, x: torch.Tensor, is_last: bool) -> None:
-        """Move the memory of a bucket. Collective in the second step, even on a rank without data, which contributes zeros."""
+        """Move the memory of a bucket.
+
+        Collective in the second step, even on a rank without data, which contributes zeros.
+        """
         step = self._steps
         self._steps = self._steps + is_last
         if x.is_sparse or not CAN_MOVE:
@@ -44,19 +51,27 @@ class BucketMover:
             storage._swap_data_ptr_(shared.untyped_storage())
 
 
-def symmetric_empty(*shape: int, dtype: torch.dtype = torch.float32, group: ProcessGroupHpcai | None = None) -> torch.Tensor:
-    """Return an uninitialized tensor in memory that the ranks share, so that its group's collectives copy nothing. Collective.
+def symmetric_empty(
+    *shape: int, dtype: torch.dtype = torch.float32, group: ProcessGroupHpcai | None = None
+) -> torch.Tensor:
+    """Return an uninitialized tensor in memory that the ranks share, so that its group's
+    collectives copy nothing.
 
-    Args:   shape: its lengths.
-            dtype: a dtype that numpy also has, or bfloat16.
-            group: a process group of the backend "hpcai". Default: the group of all ranks.
-    Returns: the tensor; an ordinary tensor if the ranks share no memory. It shares the array of `Communicator.symmetric_empty`.
+    Collective.
+
+    Args:
+        shape: its lengths.
+        dtype: a dtype that numpy also has, or bfloat16.
+        group: a process group of the backend "hpcai". Default: the group of all ranks.
+    Returns: the tensor; an ordinary tensor if the ranks share no memory. It shares the array of
+        `Communicator.symmetric_empty`.
     Raises: UsageError (another backend); ValueError (no such shape).
     """
     process_group = dist.group.WORLD if group is None else group
     if not isinstance(process_group, ProcessGroupHpcai):
         raise UsageError(
-            'symmetric_empty expected a process group of the backend "hpcai"; call init_process_group("hpcai") first'
+            'symmetric_empty expected a process group of the backend "hpcai"; call '
+            'init_process_group("hpcai") first'
         )
     comm = process_group.enter()
     raw = torch.from_numpy(comm.symmetric_empty(math.prod(shape) * dtype.itemsize, "u1"))

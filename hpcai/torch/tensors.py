@@ -1,6 +1,7 @@
 """Views of PyTorch tensors as the numpy arrays that the communicator takes.
 
-Arrays are created from the tensor's address: `tensor.numpy()` would permanently forbid resizing the storage, which FSDP does.
+Arrays are created from the tensor's address: `tensor.numpy()` would permanently forbid resizing the
+storage, which FSDP does.
 """
 
 from __future__ import annotations
@@ -33,13 +34,16 @@ DTYPES = {
 _PLAIN_DISPATCH = torch.Tensor.__torch_dispatch__
 
 untracked = torch._C._AutoDispatchBelowADInplaceOrView
-"""A context whose writes autograd does not see, like those through an address: no version changes, and inference tensors and
-leaves that require gradients can be written.
+"""A context whose writes autograd does not see, like those through an address: no version changes,
+and inference tensors and leaves that require gradients can be written.
 """
 
 
 def array(x: torch.Tensor) -> Array:
-    """Return a flat view of a contiguous CPU tensor. The array does not keep the tensor's memory alive."""
+    """Return a flat view of a contiguous CPU tensor.
+
+    The array does not keep the tensor's memory alive.
+    """
     dtype = DTYPES.get(x.dtype)
     if dtype is None:
         return _at(x.data_ptr(), x.numel() * x.element_size(), DTYPES[torch.uint8])
@@ -48,40 +52,65 @@ def array(x: torch.Tensor) -> Array:
 
 @functools.lru_cache(maxsize=4096)
 def _at(address: int, count: int, dtype: np.dtype) -> Array:
-    """Return the array at this address. It is cached, since training reduces the same gradients in every step."""
-    return np.asarray(_RawBytes(address, count * dtype.itemsize)).view(dtype) if count else np.empty(0, dtype)
+    """Return the array at this address.
+
+    It is cached, since training reduces the same gradients in every step.
+    """
+    return (
+        np.asarray(_RawBytes(address, count * dtype.itemsize)).view(dtype)
+        if count
+        else np.empty(0, dtype)
+    )
 
 
 class _RawBytes:
     """Bytes at an address, with numpy's array interface."""
 
     def __init__(self, address: int, nbytes: int):
-        self.__array_interface__ = {"data": (address, False), "shape": (nbytes,), "typestr": "|u1", "version": 3}
+        self.__array_interface__ = {
+            "data": (address, False),
+            "shape": (nbytes,),
+            "typestr": "|u1",
+            "version": 3,
+        }
 
 
 def _is_wrapper(x: torch.Tensor) -> bool:
-    """Return whether `x` is of a subclass that implements PyTorch's operators itself, and so may have no memory of its own."""
+    """Return whether `x` is of a subclass that implements PyTorch's operators itself, and so may
+    have no memory of its own.
+    """
     return type(x).__torch_dispatch__ is not _PLAIN_DISPATCH
 
 
 def unwrapped(x: torch.Tensor) -> torch.Tensor:
-    """Return `x`, detached. For the pending result of a functional collective, as of a tensor-parallel layer, wait for it.
+    """Return `x`, detached.
 
-    Raises: InvalidCall for a tensor outside the host's memory, and for a wrapper without one value on this rank.
+    For the pending result of a functional collective, as of a tensor-parallel layer, wait for it.
+
+    Raises: InvalidCall for a tensor outside the host's memory, and for a wrapper without one value
+        on this rank.
     """
     require_cpu(x)
     if _is_wrapper(x):
         if hasattr(x, "trigger_wait"):
             return unwrapped(x.trigger_wait())
         if hasattr(x, "to_local"):
-            raise InvalidCall(f"expected a tensor of one rank, got a {type(x).__name__}: pass x.to_local() or x.full_tensor()")
+            raise InvalidCall(
+                f"expected a tensor of one rank, got a {type(x).__name__}: pass x.to_local() or "
+                "x.full_tensor()"
+            )
         if hasattr(x, "__tensor_flatten__") and len(x.__tensor_flatten__()[0]) > 1:
-            raise InvalidCall(f"expected one tensor, got a {type(x).__name__} that wraps several: pass each of them")
+            raise InvalidCall(
+                f"expected one tensor, got a {type(x).__name__} that wraps several: pass each of "
+                "them"
+            )
     return x.detach()
 
 
 def contiguous(x: torch.Tensor) -> torch.Tensor:
-    """Return a tensor with the elements of `x` that `array` can view: `x` itself, detached, if possible; otherwise a copy."""
+    """Return a tensor with the elements of `x` that `array` can view: `x` itself, detached, if
+    possible; otherwise a copy.
+    """
     x = unwrapped(x)
     return x if is_viewable(x) else copy_of(x)
 
@@ -92,7 +121,9 @@ def copy_of(x: torch.Tensor) -> torch.Tensor:
 
 
 def empty(shape: Sequence[int], dtype: torch.dtype) -> torch.Tensor:
-    """Return an uninitialized plain tensor in the host's memory, whatever the program's default device is."""
+    """Return an uninitialized plain tensor in the host's memory, whatever the program's default
+    device is.
+    """
     return torch.empty(shape, dtype=dtype, device="cpu")
 
 
@@ -111,7 +142,9 @@ def assign(x: torch.Tensor, values: torch.Tensor) -> None:
 
 
 def is_viewable(x: torch.Tensor) -> bool:
-    """Return whether `array(x)` has the same elements as `x`, so that a collective can work on it in place."""
+    """Return whether `array(x)` has the same elements as `x`, so that a collective can work on it
+    in place.
+    """
     is_plain = type(x) is torch.Tensor or not _is_wrapper(x)
     return is_plain and x.is_cpu and x.is_contiguous() and not x.is_conj() and not x.is_neg()
 
@@ -123,12 +156,19 @@ def overlap(x: torch.Tensor, y: torch.Tensor) -> bool:
 
 def flatten(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """Return the concatenated elements of several tensors of one dtype."""
-    return torch.cat([contiguous(x).reshape(-1) for x in tensors]) if len(tensors) > 1 else contiguous(tensors[0]).reshape(-1)
+    return (
+        torch.cat([contiguous(x).reshape(-1) for x in tensors])
+        if len(tensors) > 1
+        else contiguous(tensors[0]).reshape(-1)
+    )
 
 
 def unflatten_into(joined: torch.Tensor, tensors: Sequence[torch.Tensor]) -> None:
     """Copy the elements of `joined` into these tensors in turn, unseen by autograd."""
-    parts = [part.view(x.shape) for part, x in zip(joined.split([x.numel() for x in tensors]), tensors, strict=True)]
+    parts = [
+        part.view(x.shape)
+        for part, x in zip(joined.split([x.numel() for x in tensors]), tensors, strict=True)
+    ]
     targets = [unwrapped(x) for x in tensors]
     with untracked():
         for part, target in zip(parts, targets, strict=True):
@@ -139,9 +179,10 @@ def require_cpu(x: torch.Tensor) -> None:
     """Raise InvalidCall for a tensor that is not in the host's memory."""
     if not x.is_cpu:
         raise InvalidCall(
-            f'the backend "hpcai" carries tensors in the host\'s memory, got one on {x.device}: use a group of its own for them, '
-            f'as by torch.distributed.new_group(backend="nccl"), or pass x.cpu(). A backend for each device in one group, as in '
-            f'"cpu:hpcai,cuda:nccl", does not work with process groups written in Python'
+            f'the backend "hpcai" carries tensors in the host\'s memory, got one on {x.device}: '
+            'use a group of its own for them, as by torch.distributed.new_group(backend="nccl"), '
+            "or pass x.cpu(). A backend for each device in one group, as in "
+            '"cpu:hpcai,cuda:nccl", does not work with process groups written in Python'
         )
 
 
@@ -152,10 +193,14 @@ def require_count(subject: str, count: int, expected: int) -> None:
 
 
 def require_dtype(tensors: Sequence[torch.Tensor], dtype: torch.dtype) -> None:
-    """Raise InvalidCall if a tensor has another dtype: a copy would cast it, and a message would reinterpret it."""
+    """Raise InvalidCall if a tensor has another dtype: a copy would cast it, and a message would
+    reinterpret it.
+    """
     for x in tensors:
         if x.dtype != dtype:
-            raise InvalidCall(f"invalid tensor type: expected {dtype} for all tensors of the call, got {x.dtype}")
+            raise InvalidCall(
+                f"invalid tensor type: expected {dtype} for all tensors of the call, got {x.dtype}"
+            )
 
 
 def require_like(tensors: Sequence[torch.Tensor], like: torch.Tensor) -> None:
@@ -163,7 +208,9 @@ def require_like(tensors: Sequence[torch.Tensor], like: torch.Tensor) -> None:
     require_dtype(tensors, like.dtype)
     for x in tensors:
         if x.numel() != like.numel():
-            raise InvalidCall(f"invalid tensor size: expected {tuple(like.shape)}, got {tuple(x.shape)}")
+            raise InvalidCall(
+                f"invalid tensor size: expected {tuple(like.shape)}, got {tuple(x.shape)}"
+            )
 
 
 def require_rank(role: str, rank: int, size: int) -> None:
@@ -173,9 +220,15 @@ def require_rank(role: str, rank: int, size: int) -> None:
 
 
 def only(tensors: Sequence[torch.Tensor] | torch.Tensor) -> torch.Tensor:
-    """Return the tensor of a call, which PyTorch passes in a list. Raises: InvalidCall for several, as for several GPUs."""
-    if type(tensors) is not list and isinstance(tensors, torch.Tensor):  # PyTorch itself passes a list
+    """Return the tensor of a call, which PyTorch passes in a list.
+
+    Raises: InvalidCall for several, as for several GPUs.
+    """
+    if type(tensors) is not list and isinstance(tensors, torch.Tensor):
+        # PyTorch itself passes a list
         return tensors
     if len(tensors) != 1:
-        raise InvalidCall(f"expected one tensor on each rank, got a list of {len(tensors)}: make a call for each")
+        raise InvalidCall(
+            f"expected one tensor on each rank, got a list of {len(tensors)}: make a call for each"
+        )
     return tensors[0]

@@ -1,4 +1,6 @@
-"""The number of PyTorch's threads on each rank, from the cores to which the launcher has bound the ranks of each node."""
+"""The number of PyTorch's threads on each rank, from the cores to which the launcher has bound the
+ranks of each node.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +24,10 @@ from hpcai.core.text import counted
 class RankCores(NamedTuple):
     """Where a rank runs.
 
-    node: equal for the ranks of a node. cpus: the logical processors that the rank may use. cores: their physical cores.
-    node_cpus: the logical processors that the node gives to the job. asked: the threads that the user asks for, or 0.
+    node: equal for the ranks of a node. cpus: the logical processors that the rank may use. cores:
+    their physical cores.
+    node_cpus: the logical processors that the node gives to the job. asked: the threads that the
+    user asks for, or 0.
     """
 
     node: int
@@ -42,7 +46,9 @@ class ThreadPlan(NamedTuple):
 
 
 def apply(world: Communicator, node: int, asked: int) -> ThreadPlan:
-    """Set this rank's threads, also for libraries and child processes that read OMP_NUM_THREADS. Collective.
+    """Set this rank's threads, also for libraries and child processes that read OMP_NUM_THREADS.
+
+    Collective.
 
     asked: the number of threads; 0 takes OMP_NUM_THREADS, or else the rank's share of the cores.
     """
@@ -57,24 +63,41 @@ def apply(world: Communicator, node: int, asked: int) -> ThreadPlan:
 
 
 def plan(ranks: Sequence[RankCores]) -> ThreadPlan:
-    """Give each rank a thread for each physical core of its share. Ranks that may use the same processor divide it equally."""
+    """Give each rank a thread for each physical core of its share.
+
+    Ranks that may use the same processor divide it equally.
+    """
     nodes = collections.defaultdict(list)
     for rank in ranks:
         nodes[rank.node].append(rank)
-    shares = {rank: share for neighbors in nodes.values() for rank, share in _shares(neighbours).items()}
-    threads = {rank: rank.asked or max(1, int(share * rank.cores / len(rank.cpus))) for rank, share in shares.items()}
+    shares = {
+        rank: share for neighbors in nodes.values() for rank, share in _shares(neighbors).items()
+    }
+    threads = {
+        rank: rank.asked or max(1, int(share * rank.cores / len(rank.cpus)))
+        for rank, share in shares.items()
+    }
     warnings = []
     if crowded := next((rank for rank in ranks if threads[rank] > shares[rank]), None):
         neighbors = nodes[crowded.node]
         warnings.append(
-            f"ranks share cores, which slows every step: a node runs {counted(len(neighbors), 'rank')} with "
-            f"{counted(sum(threads[rank] for rank in neighbors), 'thread')} on {counted(_usable(neighbors), 'processor')}. "
-            "Use fewer ranks or threads, or bind each rank to cores of its own"
+            "ranks share cores, which slows every step: a node runs "
+            f"{counted(len(neighbors), 'rank')} with "
+            f"{counted(sum(threads[rank] for rank in neighbors), 'thread')} on "
+            f"{counted(_usable(neighbors), 'processor')}. Use fewer ranks or threads, or bind "
+            "each rank to cores of its own"
         )
-    if narrow := next((node for node in nodes.values() if 2 * _usable(node) <= node[0].node_cpus and not node[0].asked), None):
+    if narrow := next(
+        (
+            node
+            for node in nodes.values()
+            if 2 * _usable(node) <= node[0].node_cpus and not node[0].asked
+        ),
+        None,
+    ):
         warnings.append(
-            f"the launcher binds a node's ranks to {_usable(narrow)} of its {narrow[0].node_cpus} processors. To use all, pass "
-            "--bind-to none to mpirun, or --cpus-per-task to srun"
+            f"the launcher binds a node's ranks to {_usable(narrow)} of its {narrow[0].node_cpus} "
+            "processors. To use all, pass --bind-to none to mpirun, or --cpus-per-task to srun"
         )
     least = min(threads.values())
     most = max(threads.values())
@@ -84,19 +107,29 @@ def plan(ranks: Sequence[RankCores]) -> ThreadPlan:
 
 
 def _shares(neighbors: Sequence[RankCores]) -> dict[RankCores, Fraction]:
-    """Return the logical processors that each rank of a node has for itself, also within a quota of processor time."""
+    """Return the logical processors that each rank of a node has for itself, also within a quota of
+    processor time.
+    """
     users = collections.Counter(cpu for rank in neighbors for cpu in rank.cpus)
     quota = Fraction(_usable(neighbors), len(users))
-    return {rank: quota * sum(Fraction(1, users[cpu]) for cpu in rank.cpus) for rank in set(neighbors)}
+    return {
+        rank: quota * sum(Fraction(1, users[cpu]) for cpu in rank.cpus) for rank in set(neighbors)
+    }
 
 
 def _usable(neighbors: Sequence[RankCores]) -> int:
     """Return the logical processors that the ranks of a node can use together."""
-    return min(len(frozenset[int]().union(*(rank.cpus for rank in neighbors))), neighbours[0].node_cpus)
+    return min(
+        len(frozenset[int]().union(*(rank.cpus for rank in neighbors))),
+        neighbors[0].node_cpus,
+    )
 
 
 def _node_cpus() -> int:
-    """Return the logical processors that this node gives to the job. Some Slurm sites do not enforce --cpus-per-task."""
+    """Return the logical processors that this node gives to the job.
+
+    Some Slurm sites do not enforce --cpus-per-task.
+    """
     launched = launch()
     per_task = os.environ.get("SLURM_CPUS_PER_TASK", "")
     if launched.name == "srun" and per_task.isdecimal():
@@ -107,11 +140,13 @@ def _node_cpus() -> int:
 def _own_cpus() -> frozenset[int]:
     """Return the logical processors of this rank.
 
-    With OMP_PROC_BIND or OMP_PLACES, OpenMP has already bound the main thread to the first place, so ask OpenMP for all places.
+    With OMP_PROC_BIND or OMP_PLACES, OpenMP has already bound the main thread to the first place,
+    so ask OpenMP for all places.
     """
     cpus = set(os.sched_getaffinity(0))
     with contextlib.suppress(AttributeError, OSError):  # PyTorch without OpenMP
-        openmp = ctypes.CDLL(torch._C.__file__)  # symbols are searched in the libraries that it has loaded
+        # symbols are searched in the libraries that it has loaded
+        openmp = ctypes.CDLL(torch._C.__file__)
         for place in range(openmp.omp_get_num_places()):
             ids = (ctypes.c_int * openmp.omp_get_place_num_procs(place))()
             openmp.omp_get_place_proc_ids(place, ids)
@@ -120,8 +155,16 @@ def _own_cpus() -> frozenset[int]:
 
 
 def _physical_cores(cpus: frozenset[int]) -> int:
-    """Return the number of physical cores of these logical processors. Two threads on one core compute no faster than one."""
+    """Return the number of physical cores of these logical processors.
+
+    Two threads on one core compute no faster than one.
+    """
     try:
-        return len({Path(f"/sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list").read_text() for cpu in cpus})
+        return len(
+            {
+                Path(f"/sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list").read_text()
+                for cpu in cpus
+            }
+        )
     except OSError:
         return len(cpus)

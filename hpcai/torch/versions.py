@@ -1,4 +1,7 @@
-"""The versions of PyTorch that the backend is tested with. The backend uses private names of PyTorch, which may change."""
+"""The versions of PyTorch that the backend is tested with.
+
+The backend uses private names of PyTorch, which may change.
+"""
 
 from __future__ import annotations
 
@@ -34,10 +37,16 @@ CALLED_BY_TORCH_2_6 = (
 
 
 def check(world: Communicator) -> None:
-    """Warn on rank 0 of a version outside the tested range. Collective. Raises: LaunchError if the ranks' releases differ."""
+    """Warn on rank 0 of a version outside the tested range. Collective.
+
+    Raises: LaunchError if the ranks' releases differ.
+    """
     own = str(torch.__version__).partition("+")[0]  # builds for CPUs and GPUs may be mixed
     if problem := sameness.difference(world, {"the version of PyTorch": own}):
-        error = LaunchError(f"{problem}; activate the same environment on all nodes, or start Python by its full path")
+        error = LaunchError(
+            f"{problem}; activate the same environment on all nodes, or start Python by its full "
+            "path"
+        )
         error.everywhere = True
         raise error
     if world.rank == 0 and (warning := untested(own)):
@@ -70,8 +79,9 @@ def adapt(group_class: type) -> None:
 def _for_torch_2_6(method: Callable[..., Work]) -> Callable[..., Work]:
     """Return the method, hidden from torch.compile, with a handle that C++ can keep.
 
-    PyTorch 2.6 drops the Python object of a handle and then waits for ever. So callers other than torch.distributed's functions
-    get a handle that is made in C++, whose `is_completed` is always False.
+    PyTorch 2.6 drops the Python object of a handle and then waits for ever. So callers other than
+    torch.distributed's functions get a handle that is made in C++, whose `is_completed` is always
+    False.
     """
     frames: Any = eval_frame
 

@@ -31,7 +31,9 @@ class WaitTimeout(StallError):
 
 
 def seconds(timeout: timedelta | None) -> float | None:
-    """Return a call's timeout in seconds, or None if it has none, for which PyTorch passes 0 or -1 ms."""
+    """Return a call's timeout in seconds, or None if it has none, for which PyTorch passes 0 or -1
+    ms.
+    """
     return timeout.total_seconds() if timeout is not None and timeout > timedelta(0) else None
 
 
@@ -89,8 +91,13 @@ class MessageWork(CompletedWork):
 
     receiver: PointToPoint | None = None
 
-    def __init__(self, request: tagged.Tagged, x: torch.Tensor, buffer: torch.Tensor, copies_back: bool):
-        """buffer: the memory that MPI has. copies_back: whether it is copied to `x` when the message is complete."""
+    def __init__(
+        self, request: tagged.Tagged, x: torch.Tensor, buffer: torch.Tensor, copies_back: bool
+    ):
+        """buffer: the memory that MPI has.
+
+        copies_back: whether it is copied to `x` when the message is complete.
+        """
         super().__init__([x])
         self._request = request
         self._buffer = buffer
@@ -122,7 +129,8 @@ class MessageWork(CompletedWork):
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Wait until the message is complete.
 
-        Raises: the message's error; WaitTimeout after `timeout`; without it, StallError after the group's.
+        Raises: the message's error; WaitTimeout after `timeout`; without it, StallError after the
+            group's.
         """
         if limit_s := seconds(timeout):
             wait_at_most(limit_s, self.is_completed, "a message")
@@ -146,7 +154,10 @@ class MessageWork(CompletedWork):
     _source_rank = source_rank
 
     def cancel(self) -> bool:
-        """Withdraw a receive, unless a message has matched it or a thread waits for it. Return whether it was withdrawn."""
+        """Withdraw a receive, unless a message has matched it or a thread waits for it.
+
+        Return whether it was withdrawn.
+        """
         if self.is_completed() or not self._polling.acquire(timeout=CANCEL_S):
             return False
         try:
@@ -182,7 +193,8 @@ TO_ALL = tagged.TO_ALL
 class PointToPoint:
     """Sends and receives a group's point-to-point messages.
 
-    balance: this rank's sends minus its receives. The sum over all ranks is the number of messages that nobody has received.
+    balance: this rank's sends minus its receives. The sum over all ranks is the number of messages
+    that nobody has received.
     """
 
     def __init__(self, transport: Any, enter: Callable[[], Any]):
@@ -204,7 +216,9 @@ class PointToPoint:
         return self._track(MessageWork(request, x, buffer, copies_back=False))
 
     def receive(self, x: torch.Tensor, source: int | None, tag: int | None) -> Work:
-        """Start to receive a tensor, from any rank if `source` is None. As over Gloo, a shorter message fills its start.
+        """Start to receive a tensor, from any rank if `source` is None.
+
+        As over Gloo, a shorter message fills its start.
 
         tag: None for a part of a collective, which must have the tensor's length.
         """
@@ -212,7 +226,9 @@ class PointToPoint:
             require_rank("source", source, self.transport.size)
         buffer = x if is_viewable(x) else contiguous(x)
         self._enter()
-        request = tagged.receive(self.transport, array(buffer), source, self._mpi_tag(tag), exact=tag is None)
+        request = tagged.receive(
+            self.transport, array(buffer), source, self._mpi_tag(tag), exact=tag is None
+        )
         self.balance -= 1
         message = MessageWork(request, x, buffer, copies_back=buffer is not x)
         message.receiver = self
@@ -234,9 +250,11 @@ class PointToPoint:
         return tagged.max_tag(self.transport) // 2
 
     def _mpi_tag(self, tag: int | None) -> int:
-        """Return MPI's tag for one of PyTorch's, which has more: the higher ones share the upper half of MPI's.
+        """Return MPI's tag for one of PyTorch's, which has more: the higher ones share the upper
+        half of MPI's.
 
-        Raises: InvalidCall for a negative tag, and for one that shares its number with another that this rank has used.
+        Raises: InvalidCall for a negative tag, and for one that shares its number with another that
+            this rank has used.
         """
         if tag is None:
             return TO_ALL
@@ -246,5 +264,8 @@ class PointToPoint:
             return tag
         number = self._direct_tags + tag % self._direct_tags
         if (earlier := self._high_tags.setdefault(number, tag)) != tag:
-            raise InvalidCall(f"this MPI cannot tell the tags {earlier} and {tag} apart: use tags below {self._direct_tags}")
+            raise InvalidCall(
+                f"this MPI cannot tell the tags {earlier} and {tag} apart: use tags below "
+                f"{self._direct_tags}"
+            )
         return number

@@ -1,1 +1,4 @@
-"""Training: options, the step, the loop around the step, checkpoints and reports. Start it with `python -m hpcai.train`."""
+"""Training: options, the step, the loop around the step, checkpoints and reports.
+
+Start it with `python -m hpcai.train`.
+"""

@@ -15,7 +15,9 @@ from hpcai.train.options import parser
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command with these arguments (default: those of the command line); return the exit code."""
+    """Run the command with these arguments (default: those of the command line); return the exit
+    code.
+    """
     return run_main("hpcai.train", arguments, _train, parser.parse, parser.only_prints)
 
 
@@ -35,7 +37,8 @@ def _train(comm: Communicator, arguments: Sequence[str]) -> None:
         if advises:
             launcher = f"mpirun -n {comm.size} " * (comm.size > 1)
             error.args = (
-                f"{problems}This command reads the table: {launcher}{as_typed('hpcai.train')} {shlex.join(arguments)} {more}",
+                f"{problems}This command reads the table: {launcher}{as_typed('hpcai.train')} "
+                f"{shlex.join(arguments)} {more}",
             )
         raise
 

@@ -1,4 +1,6 @@
-"""Training from Python, and its results on one rank: parameters, predictions and the contents of checkpoints."""
+"""Training from Python, and its results on one rank: parameters, predictions and the contents of
+checkpoints.
+"""
 
 from __future__ import annotations
 
@@ -40,8 +42,9 @@ from hpcai.train.options.options import Options
 from hpcai.train.setup import data_files
 
 SHARDING_ADVICE = (
-    "fit shares the rows out itself: give all of them on each rank, as np.concatenate(comm.allgather_object(x)) makes them "
-    "of parts, or a function that returns them, which only rank 0 calls"
+    "fit shares the rows out itself: give all of them on each rank, as "
+    "np.concatenate(comm.allgather_object(x)) makes them of parts, or a function that returns "
+    "them, which only rank 0 calls"
 )
 """The advice for a user who passes different rows on each rank."""
 
@@ -49,10 +52,11 @@ SHARDING_ADVICE = (
 class Saved(NamedTuple):
     """The contents of a checkpoint.
 
-    step: the number of steps done. parameters, optimizer: arrays by name, in the model's shapes. history: a record for each
-    epoch. encoding: of the data's columns and labels. options: those options of the run that may change when it is resumed.
-    Of a LoRA run, `parameters` are the merged ones, and `optimizer` has the state of the adapters. Of a PyTorch module with
-    buffers, frozen parameters or extra state, `parameters.untrained` has these by name.
+    step: the number of steps done. parameters, optimizer: arrays by name, in the model's shapes.
+    history: a record for each epoch. encoding: of the data's columns and labels. options: those
+    options of the run that may change when it is resumed. Of a LoRA run, `parameters` are the
+    merged ones, and `optimizer` has the state of the adapters. Of a PyTorch module with buffers,
+    frozen parameters or extra state, `parameters.untrained` has these by name.
     """
 
     step: int
@@ -64,24 +68,37 @@ class Saved(NamedTuple):
 
 
 def load(path: str | Path) -> Saved:
-    """Return a checkpoint as named numpy arrays, on this rank only and without MPI. Any mesh may have written it.
+    """Return a checkpoint as named numpy arrays, on this rank only and without MPI.
 
-    Args:   path: a run's folder, a folder of checkpoints, or a checkpoint (step-N); or the URL of one of these. Of several
-            checkpoints the newest complete one is read.
+    Any mesh may have written it.
+
+    Args:
+        path: a run's folder, a folder of checkpoints, or a checkpoint (step-N); or the URL of one
+            of these. Of several checkpoints the newest complete one is read.
     Raises: CheckpointError if there is no checkpoint, or it is damaged.
-    Cost:   memory for all parameters and optimizer state.
+    Cost: memory for all parameters and optimizer state.
     """
     source = finding.newest(str(path))
     checkpoint = format.content(source)
     described = source.described
     layout = arena.layout(described.shapes)
-    parameters = weights.arrays_of(source) if described.adapters else arena.views(checkpoint.arrays["params"], layout)
+    parameters = (
+        weights.arrays_of(source)
+        if described.adapters
+        else arena.views(checkpoint.arrays["params"], layout)
+    )
     if "levels" in checkpoint.arrays:
         levels = weights.levels_of(checkpoint.meta, checkpoint.arrays["levels"])
         parameters = quantised.dequantise_all(parameters | levels, described.group)
     if bundle.UNTRAINED in checkpoint.arrays:
-        parameters = untrained.ParametersWithState(parameters, bundle.unpack(checkpoint.arrays[bundle.UNTRAINED]))
-    states = {key.partition(".")[2]: flat for key, flat in checkpoint.arrays.items() if key.startswith("optimizer.")}
+        parameters = untrained.ParametersWithState(
+            parameters, bundle.unpack(checkpoint.arrays[bundle.UNTRAINED])
+        )
+    states = {
+        key.partition(".")[2]: flat
+        for key, flat in checkpoint.arrays.items()
+        if key.startswith("optimizer.")
+    }
     return Saved(
         source.step,
         parameters,
@@ -96,9 +113,10 @@ def load(path: str | Path) -> Saved:
 class Trained:
     """A run that has ended, the same on all ranks. No method communicates.
 
-    summary: the contents of summary.json. checkpoint: the path of the last checkpoint; digest: of its manifest. model: the whole
-    model. data: the data set, without its samples. comm: the ranks that are left; with `elastic` ranks may have failed, and the
-    communicator given to `fit` can then no longer be used.
+    summary: the contents of summary.json. checkpoint: the path of the last checkpoint; digest: of
+    its manifest. model: the whole model. data: the data set, without its samples. comm: the ranks
+    that are left; with `elastic` ranks may have failed, and the communicator given to `fit` can
+    then no longer be used.
     """
 
     summary: dict[str, Any] = dataclasses.field(repr=False)
@@ -112,83 +130,120 @@ class Trained:
 
     @functools.cached_property
     def parameters(self) -> dict[str, Array]:
-        """The arrays by name, read from the last checkpoint at first access. Raises: CheckpointError."""
+        """The arrays by name, read from the last checkpoint at first access.
+
+        Raises: CheckpointError.
+        """
         return load(self._locate(self.checkpoint)).parameters
 
     def _locate(self, path: str) -> str:
-        """Return the path of the checkpoint, which a later run in the same folder may have moved. Raises: CheckpointError."""
+        """Return the path of the checkpoint, which a later run in the same folder may have moved.
+
+        Raises: CheckpointError.
+        """
         name = Path(path).name
         folder = Path(path).parent
-        moved = [*folder.glob(f"previous-*/{name}"), *folder.parent.glob(f"previous-*/{glob.escape(folder.name)}/{name}")]
+        moved = [
+            *folder.glob(f"previous-*/{name}"),
+            *folder.parent.glob(f"previous-*/{glob.escape(folder.name)}/{name}"),
+        ]
         for candidate in (path, *map(str, moved)):
             if format.digest(candidate) == self.digest:
                 return candidate
         raise CheckpointError(
-            f"this run's checkpoint {path} does not exist any more: it was removed, or another run writes there; give each fit "
-            "its own run_dir, or read the parameters earlier"
+            f"this run's checkpoint {path} does not exist any more: it was removed, or another "
+            "run writes there; give each fit its own run_dir, or read the parameters earlier"
         )
 
     @property
     def best(self) -> dict[str, Any] | None:
-        """The best epoch: metric, step, value, and with keep_best its checkpoint; None without keep_best and patience."""
+        """The best epoch: metric, step, value, and with keep_best its checkpoint; None without
+        keep_best and patience.
+        """
         return self.summary.get("best")
 
     @property
     def confusion(self) -> Array | None:
-        """The (classes, classes) counts of test samples, by class and by predicted class; None without classes, or with more
-        than 100. The order is that of summary["classes"], which has precision, recall, f1 and support of each class.
+        """The (classes, classes) counts of test samples, by class and by predicted class; None
+        without classes, or with more than 100.
+
+        The order is that of summary["classes"], which has precision, recall, f1 and support of each
+        class.
         """
         matrix = self.summary.get("confusion")
         return None if matrix is None else np.array(matrix)
 
     def save(self, path: str | Path) -> None:
-        """Write the parameters to FILE.npz or FILE.safetensors, completely or not at all. Every rank that calls this writes.
+        """Write the parameters to FILE.npz or FILE.safetensors, completely or not at all.
+
+        Every rank that calls this writes.
 
         Raises: UsageError, CheckpointError, OSError.
         """
-        if not isinstance(path, (str, os.PathLike)) or Path(path).suffix not in (".npz", ".safetensors"):
-            raise UsageError(f"save: expected a file that ends in .npz or .safetensors, got {path!r}")
+        if not isinstance(path, (str, os.PathLike)) or Path(path).suffix not in (
+            ".npz",
+            ".safetensors",
+        ):
+            raise UsageError(
+                f"save: expected a file that ends in .npz or .safetensors, got {path!r}"
+            )
         target = Path(path)
         with files.replacing(target) as temporary:
             _write_parameters(temporary, untrained.for_file(self.parameters))
 
     def scores(self, x: Any) -> Array:
-        """Return the last layer's output, (n, outputs), for samples x in the form of the data set: (n, ...) numbers, not scaled.
+        """Return the last layer's output, (n, outputs), for samples x in the form of the data set:
+        (n, ...) numbers, not scaled.
 
-        Columns of a DataFrame, an Arrow table, a dict or a structured array are found by their names. After training on a table
-        x has its columns, or is an array of features as hpcai.data.sources.load gives them. Raises: UsageError, DataError.
+        Columns of a DataFrame, an Arrow table, a dict or a structured array are found by their
+        names. After training on a table x has its columns, or is an array of features as
+        hpcai.data.sources.load gives them.
+        Raises: UsageError, DataError.
         """
         return np.concatenate([*self._scores(self._rows(x))])
 
     def _scores(self, rows: Array) -> Iterator[Array]:
-        """Return the scores batch by batch: those of all rows and many classes may not fit into memory."""
-        flat = np.zeros(self.model.layout.size, np.float64 if self.options.dtype == "f64" else np.float32)
+        """Return the scores batch by batch: those of all rows and many classes may not fit into
+        memory.
+        """
+        flat = np.zeros(
+            self.model.layout.size, np.float64 if self.options.dtype == "f64" else np.float32
+        )
         for key, view in arena.views(flat, self.model.layout).items():
-            view[...] = self.parameters[key].reshape(view.shape)  # in the model some have more dims, for splitting
+            # in the model some have more dims, for splitting
+            view[...] = self.parameters[key].reshape(view.shape)
         if not len(rows):
             yield np.zeros((0, self.data.outputs))
             return
         if own_name.is_own(self.options.model or ""):  # its layers may be written for cupy
             flat = to_library(flat, device.library_of(self.options.device))
         _, state = untrained.separate(self.parameters)
-        with untrained.substituted(untrained.access_of(self.model), state):  # a module may have been built anew, or used since
+        # a module may have been built anew, or used since
+        with untrained.substituted(untrained.access_of(self.model), state):
             yield from Predictor.local(self.model, flat).scores(rows)
 
     def predict(self, x: Any) -> Array:
-        """Return the label of each of n samples as in the data set, or its regression target in the data's unit: (n,), or
-        (n, labels) for several targets.
+        """Return the label of each of n samples as in the data set, or its regression target in the
+        data's unit: (n,), or (n, labels) for several targets.
 
         Without an encoding, return class numbers, (n,), or for regression the scores, (n, outputs).
-        x: see `scores`. Raises: UsageError for samples of another shape; DataError for other columns or another scale.
+        x: see `scores`.
+        Raises: UsageError for samples of another shape; DataError for other columns or another
+            scale.
         """
         rows = self._rows(x)
         label = (self.data.encoding or {}).get("label")
         return np.concatenate([decoded(y, self.data.classes, label) for y in self._scores(rows)])
 
     def _rows(self, samples: Any) -> Array:
-        """Return rows in the shape that the first layer takes. Raises: UsageError if the model takes none."""
+        """Return rows in the shape that the first layer takes.
+
+        Raises: UsageError if the model takes none.
+        """
         if is_external(self.model) and not self.model.loss.counts:
-            raise UsageError(f"model {self.model.name} has no predict(parameters, x), so it cannot predict")
+            raise UsageError(
+                f"model {self.model.name} has no predict(parameters, x), so it cannot predict"
+            )
         dtype = np.float64 if self.options.dtype == "f64" else np.float32
         encoding = self.data.encoding or {}
         samples = as_frame(samples)
@@ -204,18 +259,31 @@ class Trained:
         if self.data.context:
             return np.ascontiguousarray(x, np.int64 if x.dtype.kind in "iu" else dtype)
         size = int(np.prod(self.data.shape))
-        squeezed = tuple(n for n in self.data.shape if n > 1)  # images of one channel often lack that dim
-        fits = x.shape[1:] in (self.data.shape, (size,)) or tuple(n for n in x.shape[1:] if n > 1) == squeezed
+        # images of one channel often lack that dim
+        squeezed = tuple(n for n in self.data.shape if n > 1)
+        fits = (
+            x.shape[1:] in (self.data.shape, (size,))
+            or tuple(n for n in x.shape[1:] if n > 1) == squeezed
+        )
         if not x.ndim or x.dtype.kind not in "buif" or not fits:
             raise UsageError(
-                f"x has shape {x.shape} and dtype {x.dtype}; expected numbers, (n, {', '.join(map(str, self.data.shape))})"
+                f"x has shape {x.shape} and dtype {x.dtype}; expected numbers, (n, "
+                f"{', '.join(map(str, self.data.shape))})"
             )
         if not np.isfinite(x).all():
-            raise UsageError("x has nan or infinity; expected finite numbers, as in training: fill in values or leave rows out")
+            raise UsageError(
+                "x has nan or infinity; expected finite numbers, as in training: fill in values "
+                "or leave rows out"
+            )
         require_scale("x", x, self.data.scale, encoding)
         if self.data.samples is not None:
-            return np.ascontiguousarray(x.reshape(len(x), *self.data.shape), np.int64 if x.dtype.kind in "iub" else dtype)
-        return (apply_scales(x, encoding).reshape(len(x), *self.data.shape) * self.data.scale + self.data.shift).astype(dtype)
+            return np.ascontiguousarray(
+                x.reshape(len(x), *self.data.shape), np.int64 if x.dtype.kind in "iub" else dtype
+            )
+        return (
+            apply_scales(x, encoding).reshape(len(x), *self.data.shape) * self.data.scale
+            + self.data.shift
+        ).astype(dtype)
 
 
 def _write_parameters(path: Path, parameters: dict[str, Array]) -> None:
@@ -223,7 +291,10 @@ def _write_parameters(path: Path, parameters: dict[str, Array]) -> None:
         np.savez(path, **parameters)  # type: ignore[arg-type]  # no parameter is called allow_pickle
         return
     if find_spec("safetensors") is None:
-        raise UsageError("FILE.safetensors needs the package safetensors: pip install safetensors, or save to FILE.npz")
+        raise UsageError(
+            "FILE.safetensors needs the package safetensors: pip install safetensors, or save to "
+            "FILE.npz"
+        )
     from safetensors.numpy import save_file
 
     save_file({key: np.asarray(array, order="C") for key, array in parameters.items()}, path)
@@ -244,52 +315,74 @@ def fit(
     """Train on all ranks of a communicator. Collective; all ranks give the same arguments.
 
     Args:
-        model: a name such as "mlp"; an nn.Model; a torch.nn.Module (see hpcai.torch.model for a loss of one's own); an object
-            with `parameters` and `loss_and_gradients` (see nn.external); a function that returns one of these and may take
-            the data set; or the function's name, "package.module:function".
-        data: a name such as "digits" or a table's path; a DataFrame with its label's name, (frame, "price"); arrays (x, y)
-            or (x, y, x_test, y_test), of which only rank 0's are read: other ranks have the same rows, in any order and split,
-            or None; a pair of objects with __len__ and take(index) (see data.Samples); the result of data.from_arrays or
-            from_samples; a pair of results of data.loader, for training and testing; a function that returns one of these,
-            called on rank 0, and for such objects on all ranks; or the function's name.
-        comm: the ranks that train, as a communicator of hpcai or as for `hpcai.init`. Default: those of `hpcai.init()`, or of
-            the program's only `hpcai.init(comm)`.
-        optimizer: a name such as "adam", an optim.Optimizer, a function of the model that returns one, or the function's name.
-        sinks: objects that receive the run's events, on rank 0 (see monitor.Sink). after_step, after_epoch: functions that are
-            called with the values of these events.
-        encrypt: as for `hpcai.init`; refused if the ranks have already connected without encryption.
-        options: those of `python -m hpcai.train`, with underscores: steps=100, compress="int8", zero=1, run_dir="runs/a".
-            Files and variables that give options to that command are not read. With elastic="shrink" or "grow" (under mpirun
-            --with-ft ulfm) the run continues without failed ranks, or with replacements. A rank that is started as a replacement
-            builds model, data and optimizer by their functions' names, and ends with the training. Code after `fit` runs only on
-            the original ranks, which do not wait for replacements. If no original rank is left, the run ends with exit code 85;
-            a start with resume="auto" then runs the rest.
+        model: a name such as "mlp"; an nn.Model; a torch.nn.Module (see hpcai.torch.model for a
+            loss of one's own); an object with `parameters` and `loss_and_gradients` (see
+            nn.external); a function that returns one of these and may take the data set; or the
+            function's name, "package.module:function".
+        data: a name such as "digits" or a table's path; a DataFrame with its label's name, (frame,
+            "price"); arrays (x, y) or (x, y, x_test, y_test), of which only rank 0's are read:
+            other ranks have the same rows, in any order and split, or None; a pair of objects with
+            __len__ and take(index) (see data.Samples); the result of data.from_arrays or
+            from_samples; a pair of results of data.loader, for training and testing; a function
+            that returns one of these, called on rank 0, and for such objects on all ranks; or the
+            function's name.
+        comm: the ranks that train, as a communicator of hpcai or as for `hpcai.init`. Default:
+            those of `hpcai.init()`, or of the program's only `hpcai.init(comm)`.
+        optimizer: a name such as "adam", an optim.Optimizer, a function of the model that returns
+            one, or the function's name.
+        sinks: objects that receive the run's events, on rank 0 (see monitor.Sink). after_step,
+            after_epoch: functions that are called with the values of these events.
+        encrypt: as for `hpcai.init`; refused if the ranks have already connected without
+            encryption.
+        options: those of `python -m hpcai.train`, with underscores: steps=100, compress="int8",
+            zero=1, run_dir="runs/a". Files and variables that give options to that command are not
+            read. With elastic="shrink" or "grow" (under mpirun --with-ft ulfm) the run continues
+            without failed ranks, or with replacements. A rank that is started as a replacement
+            builds model, data and optimizer by their functions' names, and ends with the training.
+            Code after `fit` runs only on the original ranks, which do not wait for replacements. If
+            no original rank is left, the run ends with exit code 85; a start with resume="auto"
+            then runs the rest.
     Returns: a Trained, on all ranks alike.
-    Raises: UsageError, DataError, FolderTaken, CheckpointError, NonFiniteError, SilentCorruption, RanksLost, Preempted, OSError, on
-        all ranks alike.
+    Raises: UsageError, DataError, FolderTaken, CheckpointError, NonFiniteError, SilentCorruption,
+        RanksLost, Preempted, OSError, on all ranks alike.
     """
     user_objects.require_guard()
     event.require_sinks(sinks)
-    if comm is not None and not isinstance(comm, Communicator) and not handles.is_communicator(comm):
+    if (
+        comm is not None
+        and not isinstance(comm, Communicator)
+        and not handles.is_communicator(comm)
+    ):
         raise UsageError(
-            f"comm is {type(comm).__name__}; expected an hpcai.Communicator or an MPI communicator; "
-            "data are one argument, as in fit(model, (x, y))"
+            f"comm is {type(comm).__name__}; expected an hpcai.Communicator or an MPI "
+            "communicator; data are one argument, as in fit(model, (x, y))"
         )
-    all_sinks = [*sinks, functions(after_step, after_epoch)] if after_step or after_epoch else list(sinks)
+    all_sinks = (
+        [*sinks, functions(after_step, after_epoch)] if after_step or after_epoch else list(sinks)
+    )
     try:
         identity.ask(encrypt)
         comm = job.default(comm)
-        resolved = _resolve_options(comm, {"model": model, "data": data, "optimizer": optimizer}, options)
-        with _restore_timeout(comm), np.errstate(under="ignore"):  # numpy's default, whatever the caller has set
+        resolved = _resolve_options(
+            comm, {"model": model, "data": data, "optimizer": optimizer}, options
+        )
+        # numpy's default, whatever the caller has set
+        with _restore_timeout(comm), np.errstate(under="ignore"):
             finished = loop.run_to_end(resolved, comm, all_sinks, in_script=True)
     except HpcaiError as error:
-        error.everywhere = not isinstance(error, (StallError, RankFailed)) and (comm is None or job.has_all(comm))
+        error.everywhere = not isinstance(error, (StallError, RankFailed)) and (
+            comm is None or job.has_all(comm)
+        )
         raise
     checkpoint = finished.checkpoint
-    empty: dict[str, Any] = {name: getattr(finished.dataset, name)[:0] for name in ("x_train", "y_train", "x_test", "y_test")}
+    empty: dict[str, Any] = {
+        name: getattr(finished.dataset, name)[:0]
+        for name in ("x_train", "y_train", "x_test", "y_test")
+    }
     empty |= {"x_validation": None, "y_validation": None, "sample_weights": None}
     source = (finished.dataset.samples or (None,))[0]
-    if source is not None and hasattr(source, "gives_integers"):  # of files: predictions need not keep the cache alive
+    if source is not None and hasattr(source, "gives_integers"):
+        # of files: predictions need not keep the cache alive
         empty["samples"] = () if source.gives_integers else None
     return Trained(
         finished.summary,
@@ -305,7 +398,9 @@ def fit(
 
 @contextlib.contextmanager
 def _restore_timeout(comm: Communicator) -> Iterator[None]:
-    """Restore the communicator's timeout after a run, since `stall_timeout` applies only to the run."""
+    """Restore the communicator's timeout after a run, since `stall_timeout` applies only to the
+    run.
+    """
     limit_s = comm.transport.timeout_s
     try:
         yield
@@ -314,12 +409,27 @@ def _restore_timeout(comm: Communicator) -> Iterator[None]:
             comm.set_timeout(limit_s)
 
 
-def _resolve_options(comm: Communicator, user_values: dict[str, Any], options: dict[str, Any]) -> Options:
-    """Return the options, the same on all ranks except for the user's objects, of which each rank keeps its own. Collective."""
-    wrapped = {kind: own_name.as_option(value, kind) for kind, value in user_values.items() if value is not None}
-    resolved = comm.on_root(lambda: parser.from_values(wrapped | data_files.with_loader_options(user_values["data"], options)))
+def _resolve_options(
+    comm: Communicator, user_values: dict[str, Any], options: dict[str, Any]
+) -> Options:
+    """Return the options, the same on all ranks except for the user's objects, of which each rank
+    keeps its own.
+
+    Collective.
+    """
+    wrapped = {
+        kind: own_name.as_option(value, kind)
+        for kind, value in user_values.items()
+        if value is not None
+    }
+    resolved = comm.on_root(
+        lambda: parser.from_values(
+            wrapped | data_files.with_loader_options(user_values["data"], options)
+        )
+    )
     forms = {
-        kind: "an object" if isinstance(name, own_name.UserObject) or not name else "a name" for kind, name in wrapped.items()
+        kind: "an object" if isinstance(name, own_name.UserObject) or not name else "a name"
+        for kind, name in wrapped.items()
     }
     comm.require_same("give model, data and optimizer in the same way on all ranks", **forms)
     if isinstance(wrapped.get("data"), own_name.UserObject):
@@ -327,12 +437,24 @@ def _resolve_options(comm: Communicator, user_values: dict[str, Any], options: d
     _require_all_ranks(comm, resolved)
     if resolved.dry_run or resolved.find_lr:
         name = "dry_run" if resolved.dry_run else "find_lr"
-        raise UsageError(f"{name} is for the command: python -m hpcai.train --{name.replace('_', '-')} --model module:function")
-    local_objects: dict[str, Any] = {kind: name for kind, name in wrapped.items() if isinstance(name, own_name.UserObject)}
+        raise UsageError(
+            f"{name} is for the command: python -m hpcai.train --{name.replace('_', '-')} --model "
+            "module:function"
+        )
+    local_objects: dict[str, Any] = {
+        kind: name for kind, name in wrapped.items() if isinstance(name, own_name.UserObject)
+    }
     return dataclasses.replace(resolved, **local_objects)
 
 
 def _require_all_ranks(comm: Communicator, options: Options) -> None:
-    """Raise UsageError if `elastic` is given and `comm` does not have all ranks that the launcher started."""
-    if options.elastic != "never" and (guest.has(comm) or comm.transport.ranks != job.init().transport.ranks):
-        raise UsageError(f"elastic={options.elastic!r} is for all ranks that the launcher started; leave comm out")
+    """Raise UsageError if `elastic` is given and `comm` does not have all ranks that the launcher
+    started.
+    """
+    if options.elastic != "never" and (
+        guest.has(comm) or comm.transport.ranks != job.init().transport.ranks
+    ):
+        raise UsageError(
+            f"elastic={options.elastic!r} is for all ranks that the launcher started; leave comm "
+            "out"
+        )

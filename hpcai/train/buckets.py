@@ -1,7 +1,7 @@
 """The size of the gradient's buckets, and whether a thread reduces them beside the backward pass.
 
-Between nodes both follow from the layout and the tuned constants, never from a timing in the run. The size decides how sums are
-rounded, so checkpoints record it. The thread changes no bit.
+Between nodes both follow from the layout and the tuned constants, never from a timing in the run.
+The size decides how sums are rounded, so checkpoints record it. The thread changes no bit.
 """
 
 from __future__ import annotations
@@ -29,11 +29,13 @@ TRANSFER_PER_LATENCY = 4
 """A bucket's transfer takes about this many times as long as the latency of its call."""
 
 CORE_BYTE_S = 0.3e-9
-"""The seconds that a core spends on each byte that it sends: copies in the library, and the fold."""
+"""The seconds that a core spends on each byte that it sends: copies in the library, and the fold.
+"""
 
 
 def size_between_nodes(layout: NodeLayout, constants: Constants) -> int:
-    """Return the bytes of the smallest bucket whose transfer outweighs its latency: the smaller, the earlier the first is sent.
+    """Return the bytes of the smallest bucket whose transfer outweighs its latency: the smaller,
+    the earlier the first is sent.
 
     The size is a power of two, so that tuning again seldom changes it.
 
@@ -53,8 +55,9 @@ def size_between_nodes(layout: NodeLayout, constants: Constants) -> int:
 def choose_size(comm: Communicator, may_overlap: bool, earlier: int | None) -> int:
     """Return the bytes of a bucket, if no option sets them. Collective.
 
-    Args:   may_overlap: whether the options allow a thread beside backward.
-            earlier: the size with which this run has trained between nodes so far, if any.
+    Args:
+        may_overlap: whether the options allow a thread beside backward.
+        earlier: the size with which this run has trained between nodes so far, if any.
     """
     if len(comm.layout.nodes) == 1:
         return OVERLAPPED_BUCKET_BYTES if may_overlap else BUCKET_BYTES
@@ -63,14 +66,17 @@ def choose_size(comm: Communicator, may_overlap: bool, earlier: int | None) -> i
     return earlier or size_between_nodes(comm.layout, comm.selection().constants)
 
 
-def overlap_gain_s(bucket_bytes: Sequence[int], layout: NodeLayout, constants: Constants, spare_core: bool) -> float:
+def overlap_gain_s(
+    bucket_bytes: Sequence[int], layout: NodeLayout, constants: Constants, spare_core: bool
+) -> float:
     """Return the most seconds that a thread can save in a step; negative if it costs time.
 
-    The last bucket is full only when backward ends. Without a spare core the thread takes its time from backward, so only the
-    time in which it waits for the network is saved.
+    The last bucket is full only when backward ends. Without a spare core the thread takes its time
+    from backward, so only the time in which it waits for the network is saved.
 
-    Args:   bucket_bytes: of each bucket, in the order in which backward fills them.
-            spare_core: whether each rank has a core that backward does not need.
+    Args:
+        bucket_bytes: of each bucket, in the order in which backward fills them.
+        spare_core: whether each rank has a core that backward does not need.
     """
     early = bucket_bytes[:-1]
     saved_byte_s = constants.network_byte_s

@@ -1,4 +1,6 @@
-"""The work after a step (evaluation, checkpoint, leaving after a signal), and the results at the end of a run."""
+"""The work after a step (evaluation, checkpoint, leaving after a signal), and the results at the
+end of a run.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,13 @@ from hpcai.core.xp import Array, namespace, to_host, to_library
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
 from hpcai.errors import RankMismatch
-from hpcai.inference.metrics import MAX_LISTED, MetricAccumulator, RegressionMoments, class_metrics, regression_metrics
+from hpcai.inference.metrics import (
+    MAX_LISTED,
+    MetricAccumulator,
+    RegressionMoments,
+    class_metrics,
+    regression_metrics,
+)
 from hpcai.inference.predictor import BATCH_SIZE, MAX_ELEMENTS, Predictor
 from hpcai.inference.sampling import sample_text
 from hpcai.run import signals
@@ -35,21 +43,31 @@ from hpcai.train.setup import data
 from hpcai.train.training import Training
 
 MAX_MERGED_IN_ORDER = 256
-"""Up to this many ranks, rank 0 merges their regression errors in the order of the ranks. More ranks merge them in a tree."""
+"""Up to this many ranks, rank 0 merges their regression errors in the order of the ranks.
+
+More ranks merge them in a tree.
+"""
 
 MAX_RETURNED_RANKS = 1024
-"""With more ranks, only summary.json lists each rank's waiting time; the summary that every rank gets has an empty list."""
+"""With more ranks, only summary.json lists each rank's waiting time; the summary that every rank
+gets has an empty list.
+"""
 
 
 def after_step(training: Training) -> None:
-    """Do the work that is due after a step: evaluate an epoch, write a checkpoint, leave. A second call does nothing.
+    """Do the work that is due after a step: evaluate an epoch, write a checkpoint, leave.
+
+    A second call does nothing.
 
     Evaluations and checkpoints use the parameters on which all replicas agree.
-    Collective. Raises: Preempted if a signal asked for it; RankMismatch if replicas that should be equal differ;
-    NonFiniteError for a queued step.
+    Collective.
+    Raises: Preempted if a signal asked for it; RankMismatch if replicas that should be equal
+        differ; NonFiniteError for a queued step.
     """
     training.run.advance(training.progress.step, training.summed_votes)
-    due = training.is_due(training.progress.step) or signals.check(training.summed_votes, training.progress.step)
+    due = training.is_due(training.progress.step) or signals.check(
+        training.summed_votes, training.progress.step
+    )
     if training.queued is not None and (due or training.summed_votes[signals.COMPARE]):
         training.queued.settle()
     if training.guard is not None:
@@ -58,14 +76,25 @@ def after_step(training: Training) -> None:
         training.run.process_votes()
         if training.summed_votes[signals.COMPARE]:
             training.reporter.compare()
-        training.replica.votes[signals.COMPARE] = training.comm.rank == 0 and training.reporter.rank_stats.due < perf_counter()
+        training.replica.votes[signals.COMPARE] = (
+            training.comm.rank == 0 and training.reporter.rank_stats.due < perf_counter()
+        )
         with training.replica.agreed() if due else contextlib.nullcontext():
             _evaluate_and_checkpoint(training)
 
 
 def before_first_step(training: Training) -> None:
-    """Evaluate a language model that a fresh run has taken from --weights, so that later losses can be compared. Collective."""
-    if training.progress.step or not training.origins.weights or not training.dataset.context or training.privacy is not None:
+    """Evaluate a language model that a fresh run has taken from --weights, so that later losses can
+    be compared.
+
+    Collective.
+    """
+    if (
+        training.progress.step
+        or not training.origins.weights
+        or not training.dataset.context
+        or training.privacy is not None
+    ):
         return
     with training.replica.together(), training.replica.agreed():
         test = evaluate(training.replica, training.placed)
@@ -86,13 +115,19 @@ def _evaluate_and_checkpoint(training: Training) -> None:
         epoch_record = _epoch_record(training)
         early_stopping.update_best(progress, epoch_record, stopping)
         _close_epoch(training, epoch_record)
-    run_ends = progress.step == training.total or early_stopping.patience_exhausted(progress, stopping)
-    if run_ends and progress.samples:  # the run ends within an epoch: in the checkpoint that epoch is still open
+    run_ends = progress.step == training.total or early_stopping.patience_exhausted(
+        progress, stopping
+    )
+    if run_ends and progress.samples:
+        # the run ends within an epoch: in the checkpoint that epoch is still open
         partial_record = _epoch_record(training)
     is_due = every > 0 and (epoch_ends or progress.step % every == 0)
-    training.run.conclude_step(checkpoint=is_due or early_stopping.just_improved(progress, stopping), last=run_ends)
+    training.run.conclude_step(
+        checkpoint=is_due or early_stopping.just_improved(progress, stopping), last=run_ends
+    )
     if partial_record is not None:
-        early_stopping.update_best(progress, partial_record, stopping, whole=False)  # the checkpoint does not contain this either
+        # the checkpoint does not contain this either
+        early_stopping.update_best(progress, partial_record, stopping, whole=False)
         _close_epoch(training, partial_record)
 
 
@@ -107,14 +142,21 @@ def _epoch_record(training: Training) -> dict[str, Any]:
     assert base is not None
     metrics["weight_norm"] = weight_norm(base)
     if (privacy := training.progress.privacy) is not None:
-        metrics |= {"loss": None, "epsilon": training.comm.on_root(lambda: ledger.statement(privacy)["epsilon"])}
+        metrics |= {
+            "loss": None,
+            "epsilon": training.comm.on_root(lambda: ledger.statement(privacy)["epsilon"]),
+        }
     return training.progress.record(metrics)
 
 
 def _require_equal_replicas(training: Training) -> None:
-    """Raise RankMismatch, on all ranks, if replicas that hold the same parameters differ. Collective."""
+    """Raise RankMismatch, on all ranks, if replicas that hold the same parameters differ.
+
+    Collective.
+    """
     mesh = training.replica.mesh
-    if mesh.dp.size == 1 or training.replica.zero or training.guard:  # one rank updates a shard; the guard has compared more
+    if mesh.dp.size == 1 or training.replica.zero or training.guard:
+        # one rank updates a shard; the guard has compared more
         return
     position = mesh.tp.rank, mesh.pp.rank
     checksum = shards.checksum(to_host(training.replica.params).view("u1").data)
@@ -123,9 +165,9 @@ def _require_equal_replicas(training: Training) -> None:
         first = first_ranks.setdefault(rank_position, rank)
         if rank != first:
             raise RankMismatch(
-                f"after step {training.progress.step:,} the parameters of rank {rank} differ from those of rank {first}; "
-                "your own gradients and optimizers must be the same functions on all ranks, "
-                "and change only their own output arrays"
+                f"after step {training.progress.step:,} the parameters of rank {rank} differ from "
+                f"those of rank {first}; your own gradients and optimizers must be the same "
+                "functions on all ranks, and change only their own output arrays"
             )
 
 
@@ -137,7 +179,8 @@ def _close_epoch(training: Training, record: dict[str, Any]) -> None:
 class RunResult(NamedTuple):
     """The results of a run that has ended, on one rank.
 
-    checkpoint: the path of the last checkpoint; digest: of its manifest; comm: of the ranks that continue with their program.
+    checkpoint: the path of the last checkpoint; digest: of its manifest; comm: of the ranks that
+    continue with their program.
     """
 
     summary: dict[str, Any]
@@ -153,7 +196,9 @@ class RunResult(NamedTuple):
 def finish(training: Training) -> RunResult:
     """Write and print the results of the whole run. Collective."""
     training.reporter.settle()
-    timelines = trace.gather(training.replica, all_ranks=training.reporter.files.trace_file is not None)
+    timelines = trace.gather(
+        training.replica, all_ranks=training.reporter.files.trace_file is not None
+    )
     with training.replica.agreed():
         text = _sampled_text(training)
         metrics = _detailed_metrics(training) | _early_stopping_summary(training)
@@ -185,12 +230,20 @@ def _sampled_text(training: Training) -> str:
         return ""
     tokens = training.tokens or data.tokens_of(sample.data, training.origins)
     context = sample.data.reading.context
-    return sample_text(_predictor(training.replica), tokens, training.dataset.classes, context, sample.tokens, sample.seed)
+    return sample_text(
+        _predictor(training.replica),
+        tokens,
+        training.dataset.classes,
+        context,
+        sample.tokens,
+        sample.seed,
+    )
 
 
 def _detailed_metrics(training: Training) -> dict[str, Any]:
     """Return the last evaluation's metrics of each class or output, for the summary. Collective."""
-    if training.evaluated is None and not training.dataset.context:  # no step was left, or the ranks have changed since
+    if training.evaluated is None and not training.dataset.context:
+        # no step was left, or the ranks have changed since
         training.evaluated = evaluate(training.replica, training.placed)
     if (evaluation := training.evaluated) is None:
         return {}
@@ -213,13 +266,18 @@ def _early_stopping_summary(training: Training) -> dict[str, Any]:
             )
     if early_stopping.patience_exhausted(progress, stopping):
         summary["stopped_early"] = early_stopping.stop_reason(progress)
-    if better := early_stopping.better_epoch(progress.history, stopping, progress.omitted_epochs + 1):
+    if better := early_stopping.better_epoch(
+        progress.history, stopping, progress.omitted_epochs + 1
+    ):
         summary["overfitting"] = better
     return summary
 
 
 def evaluate(replica: Replica, dataset: Dataset) -> Evaluation:
-    """Evaluate the model on the test samples, which are divided among data-parallel ranks. Collective."""
+    """Evaluate the model on the test samples, which are divided among data-parallel ranks.
+
+    Collective.
+    """
     mesh = replica.mesh
     metrics = MetricAccumulator(replica.whole, dataset.classes, dataset.context)
     tally = _predictor(replica).evaluate(_test_batches(replica, dataset), metrics)
@@ -230,10 +288,14 @@ def evaluate(replica: Replica, dataset: Dataset) -> Evaluation:
     errors = dict[str, float | None]()
     outputs = list[dict[str, float | None]]()
     if not dataset.classes and metrics.predicts:
-        errors, outputs = regression_metrics([_merged_moments(mesh.world, tally.moments)], dataset.target_unit)
+        errors, outputs = regression_metrics(
+            [_merged_moments(mesh.world, tally.moments)], dataset.target_unit
+        )
     targets = weight if dataset.is_packed else targets
     accuracy = float(sums[1]) / targets if dataset.classes and replica.whole.loss.counts else None
-    return Evaluation(float(sums[0]) / weight if weight else 0.0, accuracy, errors, outputs, tally.counts)
+    return Evaluation(
+        float(sums[0]) / weight if weight else 0.0, accuracy, errors, outputs, tally.counts
+    )
 
 
 def _merged_moments(comm: Communicator, own: RegressionMoments | None) -> RegressionMoments | None:
@@ -251,20 +313,30 @@ def _merge(a: RegressionMoments | None, b: RegressionMoments | None) -> Regressi
 
 
 def _test_batches(replica: Replica, dataset: Dataset) -> Iterator[tuple[Array, Array]]:
-    """Yield this replica's test samples in batches. All replicas get as many batches, some of them empty. Collective."""
+    """Yield this replica's test samples in batches.
+
+    All replicas get as many batches, some of them empty. Collective.
+    """
     mesh = replica.mesh
     xp = namespace(replica.params)
     elements = max(math.prod(dataset.shape), dataset.outputs * dataset.targets_a_sample)
     size = max(1, min(BATCH_SIZE // dataset.targets_a_sample, MAX_ELEMENTS // elements))
-    start = sharding.shard_start(dataset.test_samples, mesh.dp.rank, mesh.dp.size, shares=replica.shares)
-    stop = sharding.shard_start(dataset.test_samples, mesh.dp.rank + 1, mesh.dp.size, shares=replica.shares)
+    start = sharding.shard_start(
+        dataset.test_samples, mesh.dp.rank, mesh.dp.size, shares=replica.shares
+    )
+    stop = sharding.shard_start(
+        dataset.test_samples, mesh.dp.rank + 1, mesh.dp.size, shares=replica.shares
+    )
     source = dataset.source(train=False)
     buffer = source.new_buffer(size, replica.params.dtype)
     index = namespace(buffer).arange(start, stop)
     longest = int(mesh.dp.allreduce(np.array([len(index)]), "max")[0])
     for begin in range(0, longest, size):
-        x, target = (to_library(array, xp) for array in source.read(index[begin : begin + size], buffer))
-        yield x.copy() if mesh.pp.size > 1 else x, target  # a pipeline holds several batches at once
+        x, target = (
+            to_library(array, xp) for array in source.read(index[begin : begin + size], buffer)
+        )
+        # a pipeline holds several batches at once
+        yield x.copy() if mesh.pp.size > 1 else x, target
 
 
 def _predictor(replica: Replica) -> Predictor:

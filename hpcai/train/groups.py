@@ -1,4 +1,6 @@
-"""The small groups of settings that make up a `TrainingPlan`. Each part of training takes the group that it needs.
+"""The small groups of settings that make up a `TrainingPlan`.
+
+Each part of training takes the group that it needs.
 
 No value is left to be decided: planning/from_options.py has filled in all defaults.
 """
@@ -241,8 +243,13 @@ class CompressionSettings(NamedTuple):
         return (self.codec, *(codec for _, codec in self.exceptions))
 
     def with_codec(self, codec: str) -> CompressionSettings:
-        """Return the settings with another codec than "reproducible". Without compression there are no exceptions."""
-        return self._replace(codec=codec, exceptions=() if codec == "none" else self.exceptions, fixed_micro_batch=0)
+        """Return the settings with another codec than "reproducible".
+
+        Without compression there are no exceptions.
+        """
+        return self._replace(
+            codec=codec, exceptions=() if codec == "none" else self.exceptions, fixed_micro_batch=0
+        )
 
 
 class RobustSettings(NamedTuple):

@@ -1,8 +1,9 @@
 """--guard: find ranks that compute, store or send wrong bits, by the checks of reduce/verify.py.
 
-In a *checked step* each replica first computes the gradients of the previous replica's samples, and then its own. The gradients
-are reduced by verified collectives, and the digests are compared before the update. After the update replicas compare their
-state. In all other steps ranks compare only the norm of the summed gradient. After a spike they repeat the step, checked.
+In a *checked step* each replica first computes the gradients of the previous replica's samples, and
+then its own. The gradients are reduced by verified collectives, and the digests are compared before
+the update. After the update replicas compare their state. In all other steps ranks compare only the
+norm of the summed gradient. After a spike they repeat the step, checked.
 """
 
 from __future__ import annotations
@@ -37,16 +38,26 @@ from hpcai.train.state import transfer
 from hpcai.train.training import Training, batch_of, sample_buffer
 
 SPIKE, DECAY = 10.0, 0.99
-"""A gradient is a spike if its norm is SPIKE times the largest recent norm. That norm fades by DECAY in each step."""
+"""A gradient is a spike if its norm is SPIKE times the largest recent norm.
+
+That norm fades by DECAY in each step.
+"""
 
 REPETITIONS = 16
-"""Before a rank is blamed for a gradient of a user's model, all ranks repeat their own gradients this often."""
+"""Before a rank is blamed for a gradient of a user's model, all ranks repeat their own gradients
+this often.
+"""
 
 
 def require_equal_arithmetic(comm: Communicator) -> None:
-    """Raise UsageError if ranks round differently, since a replay would then differ without a fault. Collective."""
+    """Raise UsageError if ranks round differently, since a replay would then differ without a
+    fault.
+
+    Collective.
+    """
     comm.require_same(
-        "--guard needs the same arithmetic on all ranks: take nodes of one kind, and set OMP_NUM_THREADS",
+        "--guard needs the same arithmetic on all ranks: take nodes of one kind, and set "
+        "OMP_NUM_THREADS",
         numpy=np.__version__,
         BLAS=blas.architecture(),
         kernels=native.lanes(),
@@ -54,7 +65,9 @@ def require_equal_arithmetic(comm: Communicator) -> None:
     )
 
 
-def decide(training: Training, replica: Replica, x: Array, target: Array, batch: int, step: int) -> Totals:
+def decide(
+    training: Training, replica: Replica, x: Array, target: Array, batch: int, step: int
+) -> Totals:
     """Run a step up to its last sum over ranks, with the checks that are due. Collective.
 
     Raises: SilentCorruption, NonFiniteError, UsageError (gradients are random), on all ranks.
@@ -87,23 +100,43 @@ def decide(training: Training, replica: Replica, x: Array, target: Array, batch:
         )  # the shares have changed
         spike = None
         fault = None
-    if spike is not None and math.isfinite(outcome.grad_norm) and not spike <= 2 * outcome.grad_norm:
-        norms = f"the gradient's norm was {spike:.3g}, but {outcome.grad_norm:.3g} when the step was repeated"
-        _report(training, SilentCorruption(f"silent corruption on an unknown rank: {norms}"), f"in step {step + 1:,}", "repeated")
+    if (
+        spike is not None
+        and math.isfinite(outcome.grad_norm)
+        and not spike <= 2 * outcome.grad_norm
+    ):
+        norms = (
+            f"the gradient's norm was {spike:.3g}, but {outcome.grad_norm:.3g} when the step was "
+            "repeated"
+        )
+        _report(
+            training,
+            SilentCorruption(f"silent corruption on an unknown rank: {norms}"),
+            f"in step {step + 1:,}",
+            "repeated",
+        )
     return _accept(replica, outcome)
 
 
 def after_step(training: Training, due: bool) -> None:
-    """Compare the replicas' state after a checked step. due: whether an evaluation, a checkpoint or the end follows. Collective.
+    """Compare the replicas' state after a checked step.
+
+    due: whether an evaluation, a checkpoint or the end follows. Collective.
 
     Raises: SilentCorruption, UsageError (updates are random), on all ranks.
     """
-    if (due or training.replica.guard.checked == training.progress.step) and (fault := _state_fault(training.replica)):
-        if _settings(training).own_optimizer and not fault.certain and training.replica.mesh.dp.size > 2:
+    if (due or training.replica.guard.checked == training.progress.step) and (
+        fault := _state_fault(training.replica)
+    ):
+        if (
+            _settings(training).own_optimizer
+            and not fault.certain
+            and training.replica.mesh.dp.size > 2
+        ):
             raise UsageError(
-                f"--guard expected the same update on all ranks, but after step {training.progress.step:,} {fault.problem} "
-                "without a majority; your optimizer must be the same function on all ranks, "
-                "so seed its random numbers by the step"
+                "--guard expected the same update on all ranks, but after step "
+                f"{training.progress.step:,} {fault.problem} without a majority; your optimizer "
+                "must be the same function on all ranks, so seed its random numbers by the step"
             )
         _act(training, fault, f"after step {training.progress.step:,}")
 
@@ -114,16 +147,32 @@ def _settings(training: Training) -> GuardSettings:
 
 
 def _is_scheduled(training: Training, number: int) -> bool:
-    """Return whether a step, counted from 1, is checked: regularly, and before a checkpoint that may be written."""
-    saves = training.checkpointing.every_steps or training.early_stopping.keep_best or training.early_stopping.patience
-    return number % _settings(training).every == 0 or number == training.total or bool(saves and training.is_due(number))
+    """Return whether a step, counted from 1, is checked: regularly, and before a checkpoint that
+    may be written.
+    """
+    saves = (
+        training.checkpointing.every_steps
+        or training.early_stopping.keep_best
+        or training.early_stopping.patience
+    )
+    return (
+        number % _settings(training).every == 0
+        or number == training.total
+        or bool(saves and training.is_due(number))
+    )
 
 
 def _compare_norms(replica: Replica, norm: float) -> tuple[bool, bool]:
-    """Return whether all ranks have the same norm of the summed gradient, and whether it is a spike. Collective."""
+    """Return whether all ranks have the same norm of the summed gradient, and whether it is a
+    spike.
+
+    Collective.
+    """
     norm = norm if math.isfinite(norm) else math.inf
     spiked = norm == math.inf or norm > SPIKE * replica.guard.largest_norm
-    most, least, spiked = replica.mesh.world.allreduce(np.array([norm, -norm, spiked]), "max").tolist()
+    most, least, spiked = replica.mesh.world.allreduce(
+        np.array([norm, -norm, spiked]), "max"
+    ).tolist()
     return most == -least, bool(spiked)
 
 
@@ -141,14 +190,19 @@ def _accept(replica: Replica, totals: Totals) -> Totals:
 
 
 def _checked(training: Training, share: Batch) -> Totals | Fault:
-    """Run a checked step up to the update. Return its totals, or the same fault on all ranks. Collective."""
+    """Run a checked step up to the update.
+
+    Return its totals, or the same fault on all ranks. Collective.
+    """
     replica = training.replica
     mesh = training.replica.mesh
     members = [rank for rank in range(mesh.dp.size) if rank not in replica.guard.dropped]
 
     def digest_at(shift: int) -> Hashable:
         ring = members if mesh.dp.rank in members else [mesh.dp.rank]
-        part, replayer = (ring[(ring.index(mesh.dp.rank) + by) % len(ring)] for by in (-shift, shift))
+        part, replayer = (
+            ring[(ring.index(mesh.dp.rank) + by) % len(ring)] for by in (-shift, shift)
+        )
         with untrained.preserved(access):
             access.write(before)
             return _replay(training, _share_of(training, share, part, replayer), part)
@@ -158,15 +212,21 @@ def _checked(training: Training, share: Batch) -> Totals | Fault:
     before = untrained.copied(access, access.names())
     replayed = digest_at(1)
     outcome, own, damage = _verified_step(training, share)
-    fault = verify.merged(mesh.world, verify.cross_check(mesh.dp, own, replayed, digest_at, "a gradient", members, mesh.world))
+    fault = verify.merged(
+        mesh.world,
+        verify.cross_check(mesh.dp, own, replayed, digest_at, "a gradient", members, mesh.world),
+    )
     if fault is not None:
-        if state_fault := _state_fault(replica, early=False):  # wrong parameters are the likelier cause
+        if state_fault := _state_fault(replica, early=False):
+            # wrong parameters are the likelier cause
             return state_fault
         if _is_random(training, fault, len(members), partial(digest_at, 0)):
             raise UsageError(
-                f"--guard expected the same gradients for the same samples, got others in step {share.step + 1:,}; the model or "
-                "the data draw random numbers from generators of their own, keep other state than buffers, or sum in a varying "
-                "order. Take the global generators of Python, numpy or PyTorch, which the guard seeds, or leave --guard out"
+                "--guard expected the same gradients for the same samples, got others in step "
+                f"{share.step + 1:,}; the model or the data draw random numbers from generators "
+                "of their own, keep other state than buffers, or sum in a varying order. Take the "
+                "global generators of Python, numpy or PyTorch, which the guard seeds, or leave "
+                "--guard out"
             )
         return fault
     if fault := verify.merged(mesh.world, damage):
@@ -182,38 +242,51 @@ def _checked(training: Training, share: Batch) -> Totals | Fault:
     return outcome
 
 
-def _is_random(training: Training, fault: Fault, members: int, own_digest: Callable[[], Hashable]) -> bool:
-    """Return whether the program explains the difference between a gradient and its replay. Collective.
+def _is_random(
+    training: Training, fault: Fault, members: int, own_digest: Callable[[], Hashable]
+) -> bool:
+    """Return whether the program explains the difference between a gradient and its replay.
 
-    members: the number of replicas that have samples. own_digest: computes this rank's gradient again.
+    Collective.
+
+    members: the number of replicas that have samples. own_digest: computes this rank's gradient
+    again.
     """
     mesh = training.replica.mesh
     if fault.random and not training.replica.guard.passed:
         return True
     if not _settings(training).own_model:
         return False
-    if len(fault.ranks) * mesh.dp.size >= members * mesh.world.size and (fault.certain or members > 2):
+    if len(fault.ranks) * mesh.dp.size >= members * mesh.world.size and (
+        fault.certain or members > 2
+    ):
         return True  # all ranks do not fail at once
     draws = replay_random.draws_unseeded(own_digest)
     varies = len({own_digest() for _ in range(REPETITIONS)}) > 1
     if votes.any_true(mesh.world, draws):
         return True
-    varying_replicas = mesh.world.allreduce_object({mesh.dp.rank} if varies else set(), operator.or_)
+    varying_replicas = mesh.world.allreduce_object(
+        {mesh.dp.rank} if varies else set(), operator.or_
+    )
     return len(varying_replicas) > 1
 
 
 def _share_of(training: Training, own: Batch, part: int, replayer: int) -> Batch:
-    """Return the samples of data-parallel rank `part`, while rank `replayer` gets this rank's. Collective.
+    """Return the samples of data-parallel rank `part`, while rank `replayer` gets this rank's.
 
-    Samples of arrays come from this rank's copy, which checks the other rank's copy too. Loaders and users' objects may be slow
-    or random, so their samples are sent.
+    Collective.
+
+    Samples of arrays come from this rank's copy, which checks the other rank's copy too. Loaders
+    and users' objects may be slow or random, so their samples are sent.
     """
     replica = training.replica
     dp = training.replica.mesh.dp
     if training.dataset.source().in_memory:
         most = -(-own.samples * max(replica.shares or [1]) // (sum(replica.shares) or dp.size))
         rows = sample_buffer(training.placed, most, replica)
-        return Batch(own.step, *batch_of(training.placed, training.batching, replica, own.step, rows, part))
+        return Batch(
+            own.step, *batch_of(training.placed, training.batching, replica, own.step, rows, part)
+        )
     forms = dp.allgather_object([(array.shape, array.dtype) for array in (own.x, own.target)])[part]
     for array in (own.x, own.target):
         dp.send(np.ascontiguousarray(array), replayer)
@@ -224,21 +297,30 @@ def _share_of(training: Training, own: Batch, part: int, replayer: int) -> Batch
 
 
 def _replay(training: Training, share: Batch, part: int) -> Hashable:
-    """Compute the loss and gradients of data-parallel rank `part`, without a sum over replicas, and return their digests."""
+    """Compute the loss and gradients of data-parallel rank `part`, without a sum over replicas, and
+    return their digests.
+    """
     replica = training.replica
     step = share.step
     first = sharding.shard_start(share.samples, part, replica.mesh.dp.size, shares=replica.shares)
     micros = steps.cut_micro_batches(share.x, share.target, first, replica.micro_batches)
     _, scale = steps.targets_and_scale(replica, share.target, share.samples, step)
     with np.errstate(all="ignore"), _seeded(_settings(training), step, part):
-        loss, _ = replica.pipeline.run(replica.plan, micros, replica.weights, replica.gradients, scale, step)
-    return repr(float(loss)), *(verify.digest(replica.gradients.flat[bucket]) for bucket in replica.buckets)
+        loss, _ = replica.pipeline.run(
+            replica.plan, micros, replica.weights, replica.gradients, scale, step
+        )
+    return repr(float(loss)), *(
+        verify.digest(replica.gradients.flat[bucket]) for bucket in replica.buckets
+    )
 
 
-def _verified_step(training: Training, share: Batch) -> tuple[Totals | NonFiniteError, Hashable, Fault | None]:
+def _verified_step(
+    training: Training, share: Batch
+) -> tuple[Totals | NonFiniteError, Hashable, Fault | None]:
     """Compute this rank's own gradients, and reduce them by verified collectives. Collective.
 
-    Returns: the totals or their error; the digests as of `_replay`; the fault in a payload or sum of this rank's group, if any.
+    Returns: the totals or their error; the digests as of `_replay`; the fault in a payload or sum
+        of this rank's group, if any.
     """
     replica = training.replica
     digests = list[str]()
@@ -247,7 +329,8 @@ def _verified_step(training: Training, share: Batch) -> tuple[Totals | NonFinite
     def filled(state: State, i: int) -> None:
         digests.append(verify.digest(replica.gradients.flat[replica.buckets[i]]))
         if verified.fault is None:
-            with contextlib.suppress(SilentCorruption):  # ranks of other groups go on, and would wait for this group
+            # ranks of other groups go on, and would wait for this group
+            with contextlib.suppress(SilentCorruption):
                 replica.strategy.filled(state, i)
 
     watched = dataclasses.replace(replica, strategy=replica.strategy._replace(filled=filled))
@@ -255,7 +338,10 @@ def _verified_step(training: Training, share: Batch) -> tuple[Totals | NonFinite
     base = get_state(replica.state, Sharded)
     base.collectives = verified
     try:
-        with _seeded(_settings(training), share.step, replica.mesh.dp.rank), replica.untrained.watching():
+        with (
+            _seeded(_settings(training), share.step, replica.mesh.dp.rank),
+            replica.untrained.watching(),
+        ):
             outcome = steps.decide_step(watched, share.x, share.target, share.samples, share.step)
     except NonFiniteError as error:
         outcome = error
@@ -264,16 +350,21 @@ def _verified_step(training: Training, share: Batch) -> tuple[Totals | NonFinite
     return outcome, (repr(watched.own_loss), *digests), verified.fault
 
 
-def _seeded(settings: GuardSettings, step: int, part: int) -> contextlib.AbstractContextManager[None]:
-    """Return a context in which a user's model draws the same random numbers for this part of a step on any rank."""
+def _seeded(
+    settings: GuardSettings, step: int, part: int
+) -> contextlib.AbstractContextManager[None]:
+    """Return a context in which a user's model draws the same random numbers for this part of a
+    step on any rank.
+    """
     if not settings.own_model:
         return contextlib.nullcontext()
     return replay_random.seeded(hash((settings.seed, step, part)))
 
 
 def _state_fault(replica: Replica, early: bool = True) -> Fault | None:
-    """Compare the state that is equal in all replicas. early: also the state that a step changes before it is decided.
-    Collective.
+    """Compare the state that is equal in all replicas.
+
+    early: also the state that a step changes before it is decided. Collective.
     """
     if fault := _untrained_fault(replica):
         return fault
@@ -295,19 +386,26 @@ def _untrained_fault(replica: Replica) -> Fault | None:
     if not state.exists and not state.constants and replica.base is None:
         return None
     damaged = state.damaged()
-    if replica.mesh.dp.rank in replica.guard.dropped:  # it computes nothing with its constants, which stay damaged
+    if replica.mesh.dp.rank in replica.guard.dropped:
+        # it computes nothing with its constants, which stay damaged
         damaged = [name for name in damaged if name not in state.constants]
     own = {world.transport.ranks[world.rank]: damaged[0]} if damaged else {}
     by_rank = world.allreduce_object(own, operator.or_)
     if not by_rank:
         return None
-    return Fault(f"bits of {by_rank[min(by_rank)]} have changed", tuple(sorted(by_rank)), certain=True)
+    return Fault(
+        f"bits of {by_rank[min(by_rank)]} have changed", tuple(sorted(by_rank)), certain=True
+    )
 
 
 def _act(training: Training, fault: Fault, when: str) -> None:
-    """Drop the ranks at fault if --guard-action asks for it and two ranks remain to check each other. Collective.
+    """Drop the ranks at fault if --guard-action asks for it and two ranks remain to check each
+    other.
 
-    Raises: SilentCorruption otherwise; with --elastic RankFailed, since a dropped rank ends its process.
+    Collective.
+
+    Raises: SilentCorruption otherwise; with --elastic RankFailed, since a dropped rank ends its
+        process.
     """
     replica = training.replica
     world = training.replica.mesh.world
@@ -315,7 +413,12 @@ def _act(training: Training, fault: Fault, when: str) -> None:
     guard = replica.guard
     ranks = {rank for rank in range(world.size) if world.transport.ranks[rank] in fault.ranks}
     remaining = sorted(set(range(world.size)) - ranks - guard.dropped)
-    if _settings(training).action == "stop" or not fault.certain or ranks & guard.dropped or len(remaining) < 2:
+    if (
+        _settings(training).action == "stop"
+        or not fault.certain
+        or ranks & guard.dropped
+        or len(remaining) < 2
+    ):
         error.args = (f"{error} {when}",)
         raise error
     if training.failures.is_elastic:
@@ -341,5 +444,10 @@ _ACTIONS = {
 
 
 def _report(training: Training, error: SilentCorruption, when: str, action: str) -> None:
-    record = {"ranks": list(error.ranks), "hosts": list(error.hosts), "action": action, "message": f"{error} {when}"}
+    record = {
+        "ranks": list(error.ranks),
+        "hosts": list(error.hosts),
+        "action": action,
+        "message": f"{error} {when}",
+    }
     training.reporter.corrupted(record, _ACTIONS[action])

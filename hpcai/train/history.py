@@ -11,16 +11,21 @@ from typing import Any, NamedTuple
 from hpcai.core.xp import Array
 
 MAX_STORED_METRICS = 300_000
-"""A checkpoint keeps the records of the newest epochs, up to this many numbers. More would not fit into its manifest."""
+"""A checkpoint keeps the records of the newest epochs, up to this many numbers.
+
+More would not fit into its manifest.
+"""
 
 
 @dataclass
 class Progress:
-    """The number of steps done, a record for each finished epoch, and the running sums of the current epoch.
+    """The number of steps done, a record for each finished epoch, and the running sums of the
+    current epoch.
 
-    best: the best epoch; waited: the number of epochs since then (see early_stopping.py). parents: the checkpoints from which the
-    run started or resumed, with their relation to the run, digest and path. privacy: the ledger of a private run (see
-    private/ledger.py). omitted_epochs: the epochs before `history`, for whose records a checkpoint had no room.
+    best: the best epoch; waited: the number of epochs since then (see early_stopping.py). parents:
+    the checkpoints from which the run started or resumed, with their relation to the run, digest
+    and path. privacy: the ledger of a private run (see private/ledger.py). omitted_epochs: the
+    epochs before `history`, for whose records a checkpoint had no room.
     """
 
     step: int = 0
@@ -40,8 +45,12 @@ class Progress:
 
     @property
     def initial_loss(self) -> float | None:
-        """The test loss of the model of --weights before the first step, which its record in `parents` keeps; else None."""
-        return next((float(parent["test_loss"]) for parent in self.parents if "test_loss" in parent), None)
+        """The test loss of the model of --weights before the first step, which its record in
+        `parents` keeps; else None.
+        """
+        return next(
+            (float(parent["test_loss"]) for parent in self.parents if "test_loss" in parent), None
+        )
 
     def add(self, loss_sum: float, samples: int) -> None:
         """Count one step with the sum of its losses and the number of its targets."""
@@ -66,10 +75,15 @@ class Progress:
         self.samples = 0
 
     def fields(self) -> dict[str, Any]:
-        """Return the progress as JSON for a manifest, without parents. JSON has no NaN or infinity, so these become text."""
+        """Return the progress as JSON for a manifest, without parents.
+
+        JSON has no NaN or infinity, so these become text.
+        """
         max_records = MAX_STORED_METRICS // max(map(len, self.history), default=1)
         kept = self.history[-max_records:]
-        fields = dataclasses.asdict(dataclasses.replace(self, history=[], omitted_epochs=self.epochs - len(kept)))
+        fields = dataclasses.asdict(
+            dataclasses.replace(self, history=[], omitted_epochs=self.epochs - len(kept))
+        )
         fields["history"] = [_plain(record) for record in kept]
         del fields["parents"]
         if not fields["omitted_epochs"]:
@@ -81,7 +95,10 @@ class Progress:
     @classmethod
     def of(cls, fields: dict[str, Any]) -> Progress:
         """Return the progress that a manifest holds."""
-        history = [{k: float(v) if isinstance(v, str) else v for k, v in record.items()} for record in fields["history"]]
+        history = [
+            {k: float(v) if isinstance(v, str) else v for k, v in record.items()}
+            for record in fields["history"]
+        ]
         best = fields.get("best")
         if best is not None and isinstance(best["value"], str):
             best = best | {"value": float(best["value"])}
@@ -103,8 +120,9 @@ def _as_json(value: Any) -> Any:
 class Evaluation(NamedTuple):
     """The result of an evaluation.
 
-    loss: the mean, weighted if classes have weights. accuracy: a fraction; None without classes. regression, outputs: errors of
-    all outputs together and of each output, in the target's unit (see inference/metrics.py). counts: of classes, on this rank.
+    loss: the mean, weighted if classes have weights. accuracy: a fraction; None without classes.
+    regression, outputs: errors of all outputs together and of each output, in the target's unit
+    (see inference/metrics.py). counts: of classes, on this rank.
     """
 
     loss: float

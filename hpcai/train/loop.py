@@ -55,12 +55,17 @@ def fit(options: Options, comm: Communicator) -> dict[str, Any]:
     return run_to_end(options, comm).summary
 
 
-def run_to_end(options: Options, comm: Communicator, sinks: Sequence[Sink] = (), in_script: bool = False) -> RunResult:
-    """Train as the options say, on all ranks of `comm`. Collective. in_script: the caller is a program that continues afterwards.
+def run_to_end(
+    options: Options, comm: Communicator, sinks: Sequence[Sink] = (), in_script: bool = False
+) -> RunResult:
+    """Train as the options say, on all ranks of `comm`.
 
-    Rank 0 writes into `options.run_dir`: checkpoints/, metrics.jsonl, summary.json, and with `plot` loss.png. Sinks receive
-    the run's events on rank 0.
-    Raises: UsageError, DataError, FolderTaken, CheckpointError, NonFiniteError, SilentCorruption, RanksLost, Preempted, OSError.
+    Collective. in_script: the caller is a program that continues afterwards.
+
+    Rank 0 writes into `options.run_dir`: checkpoints/, metrics.jsonl, summary.json, and with `plot`
+    loss.png. Sinks receive the run's events on rank 0.
+    Raises: UsageError, DataError, FolderTaken, CheckpointError, NonFiniteError, SilentCorruption,
+        RanksLost, Preempted, OSError.
     """
     with signals.recording(options.signals), unfailing("stdout", "stderr"):
         options = files.complete_on_root(options, comm)
@@ -73,23 +78,32 @@ def run_to_end(options: Options, comm: Communicator, sinks: Sequence[Sink] = (),
         if ranks is None:  # a spare rank waits until another one fails
             return continue_run(*spares.stand_by(options.signals, dataset, membership), sinks)
 
-        with contextlib.closing(membership), _new_run(draft, ranks, sinks) as run:  # locks the folder
+        # locks the folder
+        with contextlib.closing(membership), _new_run(draft, ranks, sinks) as run:
             plan = resolve.finalize(draft, dataset, ranks)
             replica = _new_replica(plan, dataset, ranks)
-            tokenizer = _read_tokenizer(plan.data, plan.origins, plan.text_sample is not None, ranks)
+            tokenizer = _read_tokenizer(
+                plan.data, plan.origins, plan.text_sample is not None, ranks
+            )
 
             undo = FolderUndo(plan.origins.folder, plan.outputs)
             ranks.on_root(undo.record)
-            progress = _resume_or_start(run, plan, dataset, replica)  # a fresh run moves an earlier run's files aside
+            # a fresh run moves an earlier run's files aside
+            progress = _resume_or_start(run, plan, dataset, replica)
             with undo.on_refusal(lambda: progress.step > 0):
-                ranks.on_root(lambda: outputs.write_tokenizer(tokenizer.files, plan.origins.folder.local_folders()))
+                ranks.on_root(
+                    lambda: outputs.write_tokenizer(
+                        tokenizer.files, plan.origins.folder.local_folders()
+                    )
+                )
                 training = _new_training(run, plan, dataset, replica, progress, membership)
             training.in_script = in_script
             training.tokens = tokenizer.tokens
 
             with undo.on_refusal(lambda: training.has_begun), training.reporter.closing():
                 _begin(training)
-                return _train_surviving(training)  # steps, evaluations, checkpoints, recoveries, and the summary
+                # steps, evaluations, checkpoints, recoveries, and the summary
+                return _train_surviving(training)
 
 
 def continue_run(
@@ -101,7 +115,9 @@ def continue_run(
     sinks: Sequence[Sink] = (),
     is_replacement: bool = False,
 ) -> RunResult:
-    """Continue like `run_to_end` on a rank that has joined a running run (newcomers.join). Collective.
+    """Continue like `run_to_end` on a rank that has joined a running run (newcomers.join).
+
+    Collective.
 
     is_replacement: whether this rank was started after a failure; otherwise it was a spare rank.
     """
@@ -123,7 +139,11 @@ def continue_run(
 
 
 def _prepare_ranks(options: Options, comm: Communicator) -> Membership:
-    """Return the ranks that train and those that wait, prepared for stalls and failures. Collective. Raises: UsageError."""
+    """Return the ranks that train and those that wait, prepared for stalls and failures.
+
+    Collective.
+    Raises: UsageError.
+    """
     failures = from_options.failures(options)
     _set_timeout(failures, comm)
     if failures.elastic == "grow":
@@ -158,18 +178,26 @@ def _new_run(plan: TrainingPlan, comm: Communicator, sinks: Sequence[Sink]) -> R
 
 def _new_replica(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> Replica:
     cut = resume.cut(plan.origins, plan.parallelism, comm)
-    replica = new_replica(plan, dataset, comm, cut, bucket_bytes=resume.bucket_bytes(plan.origins, comm))
+    replica = new_replica(
+        plan, dataset, comm, cut, bucket_bytes=resume.bucket_bytes(plan.origins, comm)
+    )
     if comm.rank == 0:
         plan.record.warn_of_rank_limits(replica.mesh.dp.size)
     return replica
 
 
 def _resume_or_start(run: Run, plan: TrainingPlan, dataset: Dataset, replica: Replica) -> Progress:
-    """Fill the replica from the resumed checkpoint or from --weights, if any, and return the progress. Collective."""
+    """Fill the replica from the resumed checkpoint or from --weights, if any, and return the
+    progress.
+
+    Collective.
+    """
     if plan.privacy is None:
         return resume.start(plan.origins, plan.record, replica, run)
     rate = min(1.0, plan.batching.size / dataset.train_samples)
-    return budget.start(plan.privacy, rate, plan.total_steps, plan.origins, plan.record, replica, run)
+    return budget.start(
+        plan.privacy, rate, plan.total_steps, plan.origins, plan.record, replica, run
+    )
 
 
 class _RunTokenizer(NamedTuple):
@@ -179,12 +207,21 @@ class _RunTokenizer(NamedTuple):
     tokens: Tokens | None
 
 
-def _read_tokenizer(settings: DataSettings, origins: Origins, samples_text: bool, comm: Communicator) -> _RunTokenizer:
-    """Read the tokenizer before a fresh run moves aside the files of --weights in its own folder. Collective."""
+def _read_tokenizer(
+    settings: DataSettings, origins: Origins, samples_text: bool, comm: Communicator
+) -> _RunTokenizer:
+    """Read the tokenizer before a fresh run moves aside the files of --weights in its own folder.
+
+    Collective.
+    """
     contents: dict[str, bytes] = {}
 
     def read() -> None:
-        contents.update(outputs.tokenizer_files(data.tokenizer(settings, origins), data.chat_template(settings, origins)))
+        contents.update(
+            outputs.tokenizer_files(
+                data.tokenizer(settings, origins), data.chat_template(settings, origins)
+            )
+        )
 
     comm.on_root(read)
     tokens = comm.on_all(lambda: data.tokens_of(settings, origins)) if samples_text else None
@@ -192,16 +229,36 @@ def _read_tokenizer(settings: DataSettings, origins: Origins, samples_text: bool
 
 
 def _new_training(
-    run: Run, plan: TrainingPlan, dataset: Dataset, replica: Replica, progress: Progress, membership: Membership
+    run: Run,
+    plan: TrainingPlan,
+    dataset: Dataset,
+    replica: Replica,
+    progress: Progress,
+    membership: Membership,
 ) -> Training:
     total = plan.total_steps
     per_epoch = sharding.steps_per_epoch(dataset.train_samples, plan.batching.size)
-    reporter = Reporter(run, plan.reports, plan.outputs, plan.record, dataset, replica, progress, total, per_epoch)
-    return Training(run, plan, dataset, membership, replica, progress, reporter, parts.build_schedule(plan.lr, total), total)
+    reporter = Reporter(
+        run, plan.reports, plan.outputs, plan.record, dataset, replica, progress, total, per_epoch
+    )
+    return Training(
+        run,
+        plan,
+        dataset,
+        membership,
+        replica,
+        progress,
+        reporter,
+        parts.build_schedule(plan.lr, total),
+        total,
+    )
 
 
 def _begin(training: Training) -> None:
-    """Check that checkpoints can be written, open the reports, and evaluate the model of --weights. Collective."""
+    """Check that checkpoints can be written, open the reports, and evaluate the model of --weights.
+
+    Collective.
+    """
     run = training.run
     origins = training.origins
     steps_are_left = run.step < training.total
@@ -209,7 +266,9 @@ def _begin(training: Training) -> None:
         run.saved_step = -1
     if steps_are_left:
         run.prepare_checkpoints(training.checkpoints_to_fit())
-    run.comm.on_root(lambda: training.reporter.open(resume.changed(origins, training.plan.record, run.step)))
+    run.comm.on_root(
+        lambda: training.reporter.open(resume.changed(origins, training.plan.record, run.step))
+    )
     if training.privacy is not None:
         run.comm.on_root(lambda: budget.announce(training, has_weights=origins.weights is not None))
     if steps_are_left:
@@ -223,11 +282,16 @@ def _train_surviving(training: Training) -> RunResult:
         if not training.failures.is_elastic:
             return _train_and_finish(training)
         timeouts.survive_timeouts()
-        return recovery.survive(training.membership, partial(_train_and_finish, training), partial(_recover, training))
+        return recovery.survive(
+            training.membership, partial(_train_and_finish, training), partial(_recover, training)
+        )
 
 
 def _recover(training: Training) -> None:
-    """Continue on the surviving ranks. If that is impossible, all of them raise the same error, and a script may continue."""
+    """Continue on the surviving ranks.
+
+    If that is impossible, all of them raise the same error, and a script may continue.
+    """
     try:
         recover.recover(training)
     except (RanksLost, NonFiniteError):
@@ -237,8 +301,11 @@ def _recover(training: Training) -> None:
 
 
 def _train_and_finish(training: Training) -> RunResult:
-    """Train, and write the results. Then the replacement ranks leave the original ranks, which continue with their program. That
-    happens after success and after an error that all ranks have. Raises: HpcaiError.
+    """Train, and write the results.
+
+    Then the replacement ranks leave the original ranks, which continue with their program. That
+    happens after success and after an error that all ranks have.
+    Raises: HpcaiError.
     """
     try:
         _train(training)
@@ -261,8 +328,14 @@ def _train_and_finish(training: Training) -> RunResult:
 
 
 def _release_replacements(training: Training, comm: Communicator) -> Communicator | None:
-    """Return a communicator of the ranks that continue with their program; None on a rank that does not."""
-    return comm if training.failures.elastic != "grow" else job.release_newcomers(comm, training.is_replacement)
+    """Return a communicator of the ranks that continue with their program; None on a rank that does
+    not.
+    """
+    return (
+        comm
+        if training.failures.elastic != "grow"
+        else job.release_newcomers(comm, training.is_replacement)
+    )
 
 
 def _train(training: Training) -> None:
@@ -291,7 +364,9 @@ def _step(training: Training) -> None:
 
 @contextlib.contextmanager
 def _naming_last_checkpoint(training: Training) -> Iterator[None]:
-    """Add the last good checkpoint and advice to a NonFiniteError or SilentCorruption, which all ranks raise alike."""
+    """Add the last good checkpoint and advice to a NonFiniteError or SilentCorruption, which all
+    ranks raise alike.
+    """
     try:
         yield
     except (NonFiniteError, SilentCorruption) as error:
@@ -299,12 +374,19 @@ def _naming_last_checkpoint(training: Training) -> Iterator[None]:
             training.saver.finish()
         store = training.saver.store
         last = store.names()
-        checkpoint = f"the last good checkpoint is {store.path(last[-1])}" if last else "no checkpoint was written yet"
+        checkpoint = (
+            f"the last good checkpoint is {store.path(last[-1])}"
+            if last
+            else "no checkpoint was written yet"
+        )
         if isinstance(error, SilentCorruption):
             error.args = (
-                f"{error}; {checkpoint}. Start again with --resume auto; in Slurm add --exclude={','.join(error.hosts)}",
+                f"{error}; {checkpoint}. Start again with --resume auto; in Slurm add "
+                f"--exclude={','.join(error.hosts)}",
             )
             raise
         uses_fp16 = "fp16" in training.plan.compression.all_codecs
         advice = "--compress bf16, since fp16 ends at 65504, or " if uses_fp16 else ""
-        raise NonFiniteError(f"{error}; {checkpoint}. Try {advice}a smaller --lr or --clip-norm 1") from None
+        raise NonFiniteError(
+            f"{error}; {checkpoint}. Try {advice}a smaller --lr or --clip-norm 1"
+        ) from None

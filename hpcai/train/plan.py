@@ -1,4 +1,7 @@
-"""The plan of a run: all its settings, resolved and immutable, in small groups. planning/ makes it from the options."""
+"""The plan of a run: all its settings, resolved and immutable, in small groups.
+
+planning/ makes it from the options.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,8 @@ from hpcai.train.options.record import OptionsRecord
 
 
 class TrainingPlan(NamedTuple):
-    """Only functions that compose a run take the whole plan; tests/train/planning/test_layers.py lists their files.
+    """Only functions that compose a run take the whole plan; tests/train/planning/test_layers.py
+    lists their files.
 
     A group that is None belongs to a feature that the run does not use.
     privacy: the values of --private by name.
@@ -51,7 +55,10 @@ class TrainingPlan(NamedTuple):
     record: OptionsRecord
 
     def for_ranks(self, ranks: int) -> TrainingPlan:
-        """Return the plan for so many data-parallel ranks. One of them at least is a worker, and a single one needs no server."""
+        """Return the plan for so many data-parallel ranks.
+
+        One of them at least is a worker, and a single one needs no server.
+        """
         plan = self._replace(parallelism=self.parallelism._replace(axes=Sizes(dp=ranks)))
         if not self.strategy.has_servers:
             return plan
@@ -59,4 +66,6 @@ class TrainingPlan(NamedTuple):
             failures = self.failures._replace(mirrors_shards=False)
             return plan._replace(strategy=groups.StrategySettings("sync", {}), failures=failures)
         servers = min(self.strategy.values["servers"], ranks - 1)
-        return plan._replace(strategy=self.strategy._replace(values={**self.strategy.values, "servers": servers}))
+        return plan._replace(
+            strategy=self.strategy._replace(values={**self.strategy.values, "servers": servers})
+        )

@@ -1,12 +1,14 @@
-"""Steps that keep a GPU busy: the host queues a whole step, and learns its loss and norm during the next one.
+"""Steps that keep a GPU busy: the host queues a whole step, and learns its loss and norm during the
+next one.
 
     computing thread      forward, backward | wait for the step before | report it, take the next batch
     communicating thread       full buckets |                          | votes, last buckets, sums, decision, update, publish
 
-The GPU decides a step: it computes the update's scale from the sums, and skips the update if the loss or the norm is not finite
-(see `DeviceScale`). The host *settles* the step later: it reads the two numbers, and then reports the step or raises its error.
-That happens after the next backward pass is queued, so the GPU has work, and before the next update is queued, so the parameters
-are still those of a step that failed.
+The GPU decides a step: it computes the update's scale from the sums, and skips the update if the
+loss or the norm is not finite (see `DeviceScale`). The host *settles* the step later: it reads the
+two numbers, and then reports the step or raises its error. That happens after the next backward
+pass is queued, so the GPU has work, and before the next update is queued, so the parameters are
+still those of a step that failed.
 """
 
 from __future__ import annotations
@@ -43,8 +45,12 @@ SHORTEST_STEP_S = 1e-6
 """About the resolution of CUDA's events."""
 
 
-def can_queue(replica: Replica, strategy: StrategySettings, optimizer: OptimizerSettings, failures: Failures) -> bool:
-    """Return whether the run is on a GPU, and the host needs none of a step's numbers before the update."""
+def can_queue(
+    replica: Replica, strategy: StrategySettings, optimizer: OptimizerSettings, failures: Failures
+) -> bool:
+    """Return whether the run is on a GPU, and the host needs none of a step's numbers before the
+    update.
+    """
     if namespace(replica.params) is np or not strategy.is_sync:
         return False
     host_decides = (
@@ -81,10 +87,20 @@ class _Pending(NamedTuple):
 
 
 class QueuedSteps:
-    """Makes the steps of one replica on a GPU, counts them in `progress`, and reports them. Creating it is collective."""
+    """Makes the steps of one replica on a GPU, counts them in `progress`, and reports them.
+
+    Creating it is collective.
+    """
 
     def __init__(
-        self, replica: Replica, progress: Progress, reporter: Reporter | None, *, own_model: bool, zero: int, prunes: bool
+        self,
+        replica: Replica,
+        progress: Progress,
+        reporter: Reporter | None,
+        *,
+        own_model: bool,
+        zero: int,
+        prunes: bool,
     ):
         self._replica = replica
         self._progress = progress
@@ -106,17 +122,22 @@ class QueuedSteps:
         weights = replica.model.loss.weights
         self._class_weights = None if weights is None else to_library(weights, xp)
 
-        # Casts to 16 bits need no pass of their own, unless something else changes the arrays in between.
+        # Casts to 16 bits need no pass of their own, unless something else changes the arrays in
+        # between.
         is_plain = self._mixed is not None and zero < 2 and not prunes
         self._norm_narrows = is_plain and replica.mesh.world.size == 1
         update_rounds = is_plain and replica.optimizer_name in ELEMENTWISE
-        self._scale = DeviceScale(self._decision[2], replica.buffers.stored if update_rounds else None)
+        self._scale = DeviceScale(
+            self._decision[2], replica.buffers.stored if update_rounds else None
+        )
 
     def queue(self, batch: Batch, lr: float, meanwhile: Callable[[], None]) -> Array:
         """Queue a step and settle the one before. Return the sums of this step's votes. Collective.
 
-        Args:   batch: on the device; it must not change until the step is settled.
-                meanwhile: work for this thread while the other one communicates. It must not use a communicator.
+        Args:
+            batch: on the device; it must not change until the step is settled.
+            meanwhile: work for this thread while the other one communicates. It must not use a
+                communicator.
         Raises: NonFiniteError, on all ranks, for the step before.
         """
         carrier = self._replica.carrier
@@ -127,7 +148,8 @@ class QueuedSteps:
             loss_scale = self._loss_scale()
             waiting = self._compute(step)
             before = self._await_pending()
-            if self._loss_scale() != loss_scale:  # rare: after an overflow of f16, or a long time without one
+            if self._loss_scale() != loss_scale:
+                # rare: after an overflow of f16, or a long time without one
                 waiting = self._compute(step)
             carrier.start(self._finish, step, waiting)
             if isinstance(carrier, Deferred):  # without a thread, the GPU gets its work first
@@ -152,7 +174,10 @@ class QueuedSteps:
             self._report(*ended)
 
     def settle_alone(self) -> None:
-        """Report the pending step if it succeeded, before this rank ends with another error. Not collective."""
+        """Report the pending step if it succeeded, before this rank ends with another error.
+
+        Not collective.
+        """
         step = self._pending
         self._pending = None
         if step is not None and self._replica.carrier.idle():
@@ -162,8 +187,9 @@ class QueuedSteps:
                     self._report(step, report)
 
     def _await_pending(self) -> tuple[_Pending, StepReport] | None:
-        """Wait for the pending step, check it, and return it with its report. The wait uses the transport, so the communicating
-        thread must be idle.
+        """Wait for the pending step, check it, and return it with its report.
+
+        The wait uses the transport, so the communicating thread must be idle.
         """
         step = self._pending
         self._pending = None
@@ -181,7 +207,10 @@ class QueuedSteps:
         return 1.0 if self._mixed is None else self._mixed.scale
 
     def _compute(self, step: _Pending) -> list[int]:
-        """Queue forward, backward, the reduction of full buckets, and this rank's part of the sums. Return the other buckets."""
+        """Queue forward, backward, the reduction of full buckets, and this rank's part of the sums.
+
+        Return the other buckets.
+        """
         replica = self._replica
         mesh = self._replica.mesh
         batch = step.batch
@@ -192,16 +221,20 @@ class QueuedSteps:
             loss = steps.forward_and_backward(replica, batch, scale, waiting)
         if self._is_builtin:  # a user's layers may call other operations in each step
             self._checked_forms.add(form)
-        self._sums[LOSS] = loss if mesh.tp.rank == 0 else 0.0  # tensor-parallel ranks all have the sum
+        # tensor-parallel ranks all have the sum
+        self._sums[LOSS] = loss if mesh.tp.rank == 0 else 0.0
         if replica.model.loss.is_weighted:
-            counts = mesh.tp.rank == 0 and mesh.pp.rank == 0  # all ranks of a model have the same targets
+            # all ranks of a model have the same targets
+            counts = mesh.tp.rank == 0 and mesh.pp.rank == 0
             self._sums[WEIGHT] = self._weight_of(batch) if counts else 0.0
         step.events.computed.record()
         replica.carrier.wait()
         return waiting
 
     def _weight_of(self, batch: Batch) -> Any:
-        """Return the total weight of the batch's targets as `losses.weights_of` does, but on the device."""
+        """Return the total weight of the batch's targets as `losses.weights_of` does, but on the
+        device.
+        """
         if batch.counted is not None:
             return batch.counted[0]
         if (weigh := self._replica.model.loss.weigh) is not None:
@@ -210,14 +243,19 @@ class QueuedSteps:
         return self._class_weights[batch.target].sum()
 
     def _finish(self, step: _Pending, waiting: list[int]) -> None:
-        """Queue all of a step that follows backward. It runs on the communicating thread, since MPI needs a host that waits."""
+        """Queue all of a step that follows backward.
+
+        It runs on the communicating thread, since MPI needs a host that waits.
+        """
         replica = self._replica
         events = step.events
         step.votes[:] = replica.votes
         replica.role.group.allreduce(step.votes)
         for i in waiting:
             steps.reduce_bucket(replica, i)
-        totals = Totals(math.nan, step.targets, math.nan, math.nan, step.votes, on_device=self._scale)
+        totals = Totals(
+            math.nan, step.targets, math.nan, math.nan, step.votes, on_device=self._scale
+        )
         totals = replica.strategy.finalize(replica.state, totals)
         events.reduced.record()
 
@@ -233,14 +271,21 @@ class QueuedSteps:
         events.ended.record()
 
     def _sum_squares(self) -> None:
-        """Queue this rank's part of the sum of the gradient's squares. Of equal replicas only the first one counts."""
+        """Queue this rank's part of the sum of the gradient's squares.
+
+        Of equal replicas only the first one counts.
+        """
         base = self._base
         buffers = self._base.buffers
         if self._norm_narrows:
-            update_launches.narrow_and_sum_squares_into(self._sums[SQUARES], buffers.grads, buffers.gradients.flat)
+            update_launches.narrow_and_sum_squares_into(
+                self._sums[SQUARES], buffers.grads, buffers.gradients.flat
+            )
             return
         counted = base.counted if base.shards or self._replica.mesh.dp.rank == 0 else []
-        update_launches.sum_squares_into(self._sums[SQUARES], [buffers.grads[run] for run in counted])
+        update_launches.sum_squares_into(
+            self._sums[SQUARES], [buffers.grads[run] for run in counted]
+        )
 
     def _decide(self, targets: int) -> None:
         """Queue the decision, and its copy to the host."""
@@ -258,16 +303,25 @@ class QueuedSteps:
     def _read(self, step: _Pending) -> StepReport:
         """Wait until the GPU has ended a step, and return its report."""
         events = step.events
-        streams.synchronize(events.ended, self._replica.mesh.world.transport, f"step {step.batch.step + 1}")
+        streams.synchronize(
+            events.ended, self._replica.mesh.world.transport, f"step {step.batch.step + 1}"
+        )
         loss_sum, grad_norm = np.frombuffer(self._pinned, np.float64, 2).tolist()
         elapsed_ms = self._xp.cuda.get_elapsed_time
-        exchanges = (events.computed, events.reduced), (events.squared, events.summed), (events.updated, events.ended)
+        exchanges = (
+            (events.computed, events.reduced),
+            (events.squared, events.summed),
+            (events.updated, events.ended),
+        )
         comm_s = sum(elapsed_ms(start, end) for start, end in exchanges) / 1e3
         step_s = max(elapsed_ms(events.began, events.ended) / 1e3, SHORTEST_STEP_S)
         return StepReport(loss_sum, step.targets, grad_norm, step_s, comm_s, step.votes)
 
     def _check(self, batch: Batch, report: StepReport) -> None:
-        """Adapt the scale of the loss, and raise the error that `train_step` would have raised. Collective if it raises."""
+        """Adapt the scale of the loss, and raise the error that `train_step` would have raised.
+
+        Collective if it raises.
+        """
         replica = self._replica
         norm_is_finite = math.isfinite(report.grad_norm)
         if not math.isfinite(report.loss_sum):
@@ -283,5 +337,6 @@ class QueuedSteps:
         self._progress.add_loss(report.loss_sum, report.targets)
         if self._reporter is None:
             return
-        self._reporter.waiting.add_step(report.comm_s, report.step_s)  # ranks wait for each other on their GPUs
+        # ranks wait for each other on their GPUs
+        self._reporter.waiting.add_step(report.comm_s, report.step_s)
         self._reporter.step(step.batch.step + 1, step.lr, report)

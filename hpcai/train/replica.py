@@ -54,15 +54,19 @@ UNITS, SMALLEST_UNIT_BYTES = 16, 1 << 18
 """Shards of gradients and parameters are sent in about UNITS units, but none smaller than this."""
 
 Decided = tuple[int, Totals] | None
-"""The number and the sums of the last decided step; None before the first (see elastic/recover.py)."""
+"""The number and the sums of the last decided step; None before the first (see elastic/recover.py).
+"""
 
 
 @dataclass
 class GuardState:
-    """The state of --guard (see guard.py). It describes the present processes, so checkpoints and recoveries do not keep it.
+    """The state of --guard (see guard.py).
 
-    passed: whether these ranks have passed a checked step; checked: the last checked step, from 1; largest_norm: of recent
-    gradients; dropped: the data-parallel ranks that get no samples; undoes: whether a repeated step has state to restore.
+    It describes the present processes, so checkpoints and recoveries do not keep it.
+
+    passed: whether these ranks have passed a checked step; checked: the last checked step, from 1;
+    largest_norm: of recent gradients; dropped: the data-parallel ranks that get no samples; undoes:
+    whether a repeated step has state to restore.
     """
 
     passed: bool = False
@@ -74,16 +78,20 @@ class GuardState:
 
 @dataclass
 class Replica:
-    """This rank's part of the model: its position in the mesh, its layers, and the strategy that keeps replicas in agreement.
+    """This rank's part of the model: its position in the mesh, its layers, and the strategy that
+    keeps replicas in agreement.
 
-    starts: where each layer's gradients start in the flat layout; grain: samples of a fixed micro-batch, 0 without; decided,
-    updated: the last decided step, and whether the parameters here include it; undo: the state that a step changes before it is
-    decided (see elastic/recover.py); update_s: the seconds of the last update; snapshot: copies the state for a checkpoint;
-    balance: of the ranks' shares of a batch, None if they are equal; encoding, inputs: of the data, for predictions; contents: a
-    description of the training data; teacher: the checkpoint from which the model learns too, if any; own_loss: the sum of
-    this rank's losses in the last step; base: the frozen model of a LoRA run, in which the parameters of `whole` and `model` are
-    only those of the adapters; bucket_bytes: the size by which `buckets` were cut; prefix: in which the loss and the votes are
-    summed, None if they are summed as f64; untrained: the arrays that the model computes with besides its parameters.
+    starts: where each layer's gradients start in the flat layout; grain: samples of a fixed
+    micro-batch, 0 without; decided, updated: the last decided step, and whether the parameters here
+    include it; undo: the state that a step changes before it is decided (see elastic/recover.py);
+    update_s: the seconds of the last update; snapshot: copies the state for a checkpoint; balance:
+    of the ranks' shares of a batch, None if they are equal; encoding, inputs: of the data, for
+    predictions; contents: a description of the training data; teacher: the checkpoint from which
+    the model learns too, if any; own_loss: the sum of this rank's losses in the last step; base:
+    the frozen model of a LoRA run, in which the parameters of `whole` and `model` are only those of
+    the adapters; bucket_bytes: the size by which `buckets` were cut; prefix: in which the loss and
+    the votes are summed, None if they are summed as f64; untrained: the arrays that the model
+    computes with besides its parameters.
     """
 
     mesh: Mesh
@@ -147,12 +155,18 @@ class Replica:
 
     @property
     def role(self) -> Role:
-        """This rank's role in the current step: its group, its part of the batch, and the number of parameter servers."""
+        """This rank's role in the current step: its group, its part of the batch, and the number of
+        parameter servers.
+        """
         return self.strategy.role(self.state)
 
     @contextmanager
     def agreed(self) -> Iterator[None]:
-        """Within this context the replica has the parameters and the untrained state on which all agree. Collective."""
+        """Within this context the replica has the parameters and the untrained state on which all
+        agree.
+
+        Collective.
+        """
         with self.strategy.agreed(self.state):
             self.untrained.agree()
             with self.untrained.watching():
@@ -165,18 +179,25 @@ class Replica:
 
     @property
     def shares(self) -> tuple[int, ...]:
-        """The shares of data-parallel ranks in a global batch (see data/sharding.py); empty if they are equal."""
+        """The shares of data-parallel ranks in a global batch (see data/sharding.py); empty if they
+        are equal.
+        """
         if self.guard.dropped:
             return tuple(int(rank not in self.guard.dropped) for rank in range(self.mesh.dp.size))
         return () if self.balance is None else self.balance.shares
 
     def extra_sums(self, step: int) -> list[float]:
-        """Return the numbers that this rank adds to the sum of a step's loss: its votes, and in some steps its timings."""
+        """Return the numbers that this rank adds to the sum of a step's loss: its votes, and in
+        some steps its timings.
+        """
         return [*self.votes.tolist(), *([] if self.balance is None else self.balance.timings(step))]
 
     def persistent(self) -> list[PersistentArray]:
         """Return a list of the state that outlives a step."""
-        return [*self.strategy.persistent(self.state), *([] if self.balance is None else [self.balance.persistent()])]
+        return [
+            *self.strategy.persistent(self.state),
+            *([] if self.balance is None else [self.balance.persistent()]),
+        ]
 
 
 def new_replica(
@@ -190,8 +211,9 @@ def new_replica(
 ) -> Replica:
     """Build a fresh replica. Together all replicas form the same model on any mesh. Collective.
 
-    cut: between the pipeline's stages; None: from measured times. base: that of this rank's former replica, which is then not
-    read again. bucket_bytes: the size with which the run has trained between nodes so far, if any.
+    cut: between the pipeline's stages; None: from measured times. base: that of this rank's former
+    replica, which is then not read again. bucket_bytes: the size with which the run has trained
+    between nodes so far, if any.
     gpu: the number of this rank's GPU; None: the ranks of a node take them in turn.
     Raises: UsageError if model and mesh are incompatible.
     """
@@ -202,27 +224,36 @@ def new_replica(
 
     split = tensor.split(mesh.tp)
     whole = parts.build_model(plan.model, dataset, split)
-    user_objects.require_supported(whole, plan.parallelism.recompute, plan.compute.dtype, plan.compute.device)
+    user_objects.require_supported(
+        whole, plan.parallelism.recompute, plan.compute.dtype, plan.compute.device
+    )
     whole, parent = teacher.with_teacher(whole, plan.teacher, comm, dtype, xp)
     if storage != dtype and xp is np:
         whole = rounding.rounding(whole, storage)
     whole, ranges = quantising.quantising(whole, plan.compute.quantize)
-    model, stages, cut = parts.build_stages(plan.parallelism, plan.batching.size, dataset, whole, mesh, dtype, cut, xp)
+    model, stages, cut = parts.build_stages(
+        plan.parallelism, plan.batching.size, dataset, whole, mesh, dtype, cut, xp
+    )
     if plan.lora is not None:
-        base = base_model.load(plan.lora, plan.origins, dataset, model, whole, mesh, dtype, base, xp)
+        base = base_model.load(
+            plan.lora, plan.origins, dataset, model, whole, mesh, dtype, base, xp
+        )
         model, whole = base_model.adapted(plan.lora.adapters, model, whole, base, split, mesh)
         stages = stages._replace(model=model)
     optimizer = parts.build_optimizer(plan.optimizer, model, device.library_of(plan.compute.device))
 
     reduction = plan.reduction
     overlap = parts.overlaps(reduction.overlap, plan.strategy, plan.parallelism.zero, mesh)
-    bucket_bytes = reduction.bucket_bytes or bucket_sizes.choose_size(mesh.world, overlap, bucket_bytes)
+    bucket_bytes = reduction.bucket_bytes or bucket_sizes.choose_size(
+        mesh.world, overlap, bucket_bytes
+    )
     buckets = arena.buckets(model.layout, dtype.itemsize, bucket_bytes)
     units = buckets if plan.parallelism.zero < 2 else _units(model, storage, reduction.bucket_bytes)
     if overlap and reduction.overlap == "auto":
         sent_bytes = [storage.itemsize * (bucket.stop - bucket.start) for bucket in buckets]
         overlap = bucket_sizes.overlap_pays(mesh.world, sent_bytes, on_gpu=xp is not np)
-    if xp is not np and mesh.world.size > 1 and reduction.overlap != "never":  # the thread takes no core from a GPU's backward
+    if xp is not np and mesh.world.size > 1 and reduction.overlap != "never":
+        # the thread takes no core from a GPU's backward
         overlap = votes.all_true(mesh.world, mesh.world.transport.serves_threads())
 
     initial = models.initialise(model, plan.model.seed, dtype)
@@ -234,19 +265,41 @@ def new_replica(
         is_robust=plan.robust is not None,
         is_private=plan.privacy is not None,
     )
-    untrained_state = UntrainedState(untrained.access_of(model), _constants(model, whole, base), rules, mesh.dp)
+    untrained_state = UntrainedState(
+        untrained.access_of(model), _constants(model, whole, base), rules, mesh.dp
+    )
     grain = plan.compression.fixed_micro_batch
     is_divided = mesh.dp.size * plan.parallelism.micro_batches > 1 or grain > 0
     if plan.model.is_own and is_divided and not rules.is_private:
-        _try_own_model(model, initial, dataset, mesh, plan.compute.device, tolerant=rules.is_guarded or rules.is_robust)
+        _try_own_model(
+            model,
+            initial,
+            dataset,
+            mesh,
+            plan.compute.device,
+            tolerant=rules.is_guarded or rules.is_robust,
+        )
     initial = to_library(initial, xp)
     activations = dtype if xp is np else storage
     if xp is not np:
         model = _for_tensor_cores(plan.compute, model)
         stages = stages._replace(model=model)
 
-    setup = Setup(model, mesh, initial, dtype, storage, optimizer, buckets, units, reduction.algorithm, plan.optimizer.clip_norm)
-    is_plain_sum = plan.strategy.is_sync and plan.compression.codec == "none" and not plan.parallelism.zero
+    setup = Setup(
+        model,
+        mesh,
+        initial,
+        dtype,
+        storage,
+        optimizer,
+        buckets,
+        units,
+        reduction.algorithm,
+        plan.optimizer.clip_norm,
+    )
+    is_plain_sum = (
+        plan.strategy.is_sync and plan.compression.codec == "none" and not plan.parallelism.zero
+    )
     if is_plain_sum and not rules.is_robust and not rules.is_private and _can_have_prefix(setup):
         setup = setup._replace(prefix=step_sums.PREFIX_SIZE)
     parameter = parallel_stages.tied_parameter(model, whole, mesh)
@@ -282,14 +335,18 @@ def new_replica(
         cut=cut,
         untrained=untrained_state,
         undo=Undo(untrained=untrained_state),
-        balance=_balance(plan.batching.size, dataset, mesh, grain or 1) if plan.parallelism.balances else None,
+        balance=_balance(plan.batching.size, dataset, mesh, grain or 1)
+        if plan.parallelism.balances
+        else None,
         encoding=dataset.encoding,
         contents=dataset.contents,
         inputs=dataset.inputs,
         teacher=parent,
         base=base,
         bucket_bytes=bucket_bytes,
-        prefix=_prefix(setup, state.buffers, rides=not plan.failures.is_elastic and not rules.is_guarded),
+        prefix=_prefix(
+            setup, state.buffers, rides=not plan.failures.is_elastic and not rules.is_guarded
+        ),
     )
 
 
@@ -309,15 +366,21 @@ def _constants(model: Model, whole: Model, base: BaseModel | None) -> dict[str, 
     return {name: array for name, array in constants.items() if array is not None}
 
 
-def _try_own_model(model: Model, initial: Array, dataset: Dataset, mesh: Mesh, on_device: str, tolerant: bool) -> None:
-    """Raise UsageError if the result of a user's model would depend on how ranks divide a batch. Collective."""
+def _try_own_model(
+    model: Model, initial: Array, dataset: Dataset, mesh: Mesh, on_device: str, tolerant: bool
+) -> None:
+    """Raise UsageError if the result of a user's model would depend on how ranks divide a batch.
+
+    Collective.
+    """
     user_objects.require_sum(model, initial, dataset, mesh.dp)
     if mesh.only_dp and mesh.dp.size > 1 and on_device == "cpu":
         user_objects.require_same_function(model, initial, dataset, mesh.dp, tolerant)
 
 
 def _can_have_prefix(setup: Setup) -> bool:
-    """Return whether a plain all-reduce of the last bucket can sum the loss and the votes: f32 or f64, on the host, all ranks.
+    """Return whether a plain all-reduce of the last bucket can sum the loss and the votes: f32 or
+    f64, on the host, all ranks.
 
     On one node a second call costs less than the digits.
     """
@@ -328,11 +391,13 @@ def _can_have_prefix(setup: Setup) -> bool:
 
 
 def _prefix(setup: Setup, buffers: Buffers, rides: bool) -> step_sums.Prefix | None:
-    """Return the array in which the loss and the votes are summed as digits; None if the gradient has no prefix.
+    """Return the array in which the loss and the votes are summed as digits; None if the gradient
+    has no prefix.
 
     rides: whether the last bucket carries them.
-    With --elastic their sum must follow the gradient's, since it proves that all ranks have that (see elastic/recover.py). With
-    --guard it must end alike on all ranks after a damaged bucket. The gradient keeps an empty prefix, so that no bit changes.
+    With --elastic their sum must follow the gradient's, since it proves that all ranks have that
+    (see elastic/recover.py). With --guard it must end alike on all ranks after a damaged bucket.
+    The gradient keeps an empty prefix, so that no bit changes.
     """
     if not setup.prefix:
         return None
@@ -346,23 +411,40 @@ def _balance(batch: int, dataset: Dataset, mesh: Mesh, grain: int) -> Balance:
     """Return the Balance that divides a batch by the ranks' speeds."""
     samples = min(batch, dataset.train_samples)
     dp = mesh.dp
-    return Balance(dp.rank, dp.size, -(-samples // grain), samples * dataset.targets_a_sample, mesh.world.size // dp.size)
+    return Balance(
+        dp.rank,
+        dp.size,
+        -(-samples // grain),
+        samples * dataset.targets_a_sample,
+        mesh.world.size // dp.size,
+    )
 
 
 def _units(model: Model, storage: np.dtype, given_bytes: int | None) -> list[slice]:
     """Return the slices of the flat layout in which shards are sent. given_bytes: --bucket-bytes."""
-    unit_bytes = given_bytes or max(SMALLEST_UNIT_BYTES, storage.itemsize * model.layout.size // UNITS)
+    unit_bytes = given_bytes or max(
+        SMALLEST_UNIT_BYTES, storage.itemsize * model.layout.size // UNITS
+    )
     return zero.units(model, storage.itemsize, unit_bytes)
 
 
-def _strategy(plan: TrainingPlan, setup: Setup, whole: Model, parameter: TiedParameter | None) -> Strategy:
-    """Compose the strategy from its wrappers. whole: the model of which `setup.model` is this rank's part."""
+def _strategy(
+    plan: TrainingPlan, setup: Setup, whole: Model, parameter: TiedParameter | None
+) -> Strategy:
+    """Compose the strategy from its wrappers.
+
+    whole: the model of which `setup.model` is this rank's part.
+    """
     model = setup.model
     mesh = setup.mesh
     stage = plan.parallelism.zero
     is_sync = plan.strategy.is_sync
     strategy = sharded(stage, _left_out(model, mesh, parameter))
-    if is_sync and (reducers := parts.build_reducers(plan.compression, model, setup.buckets, mesh.dp.size, mesh.tp.size > 1)):
+    if is_sync and (
+        reducers := parts.build_reducers(
+            plan.compression, model, setup.buckets, mesh.dp.size, mesh.tp.size > 1
+        )
+    ):
         strategy = compressed(strategy, reducers)
     if plan.robust is not None:
         strategy = robust(strategy, robust_rule(plan.robust.rule), plan.robust.momentum)
@@ -376,13 +458,23 @@ def _strategy(plan: TrainingPlan, setup: Setup, whole: Model, parameter: TiedPar
         strategy = redundant(strategy, whole=stage < 2)
     if parameter is not None:
         strategy = tied(strategy, parameter, shards=stage > 0)
-    return strategy if is_sync else parts.build_strategy(plan.strategy, plan.compression, plan.failures, setup, strategy)
+    return (
+        strategy
+        if is_sync
+        else parts.build_strategy(plan.strategy, plan.compression, plan.failures, setup, strategy)
+    )
 
 
 def _left_out(model: Model, mesh: Mesh, parameter: TiedParameter | None) -> list[slice]:
-    """Return the slices of the gradient that another rank of the mesh also has; that rank counts them in the norm."""
+    """Return the slices of the gradient that another rank of the mesh also has; that rank counts
+    them in the norm.
+    """
     slices = [parameter.where] if parameter is not None and mesh.pp.rank else []
     if mesh.tp.rank:
         parameters = models.parameters(model)
-        slices += [slice(slot.start, slot.stop) for slot in model.layout.slots if parameters[slot.name].whole is None]
+        slices += [
+            slice(slot.start, slot.stop)
+            for slot in model.layout.slots
+            if parameters[slot.name].whole is None
+        ]
     return slices

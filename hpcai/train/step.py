@@ -29,19 +29,36 @@ Decide = Callable[[Replica, Array, Array, int, int], Totals]
 
 
 def train_step(
-    replica: Replica, x: Array, target: Array, batch: int, step: int, lr: float, decide: Decide | None = None
+    replica: Replica,
+    x: Array,
+    target: Array,
+    batch: int,
+    step: int,
+    lr: float,
+    decide: Decide | None = None,
 ) -> StepReport:
-    """Run forward and backward on this rank's samples, sum gradients over data-parallel ranks, and update the parameters.
+    """Run forward and backward on this rank's samples, sum gradients over data-parallel ranks, and
+    update the parameters.
 
-    Args:   x, target: this rank's share of a global batch of `batch` samples, possibly empty; step: from 0; lr: learning rate;
-            decide: called in place of `decide_step`.
+    Args:
+        x, target: this rank's share of a global batch of `batch` samples, possibly empty; step:
+            from 0; lr: learning rate;
+        decide: called in place of `decide_step`.
     Raises: NonFiniteError, on all ranks alike, if the loss or a gradient is NaN or infinite.
     """
-    return publish_parameters(replica, compute_and_update(replica, x, target, batch, step, lr, decide))
+    return publish_parameters(
+        replica, compute_and_update(replica, x, target, batch, step, lr, decide)
+    )
 
 
 def compute_and_update(
-    replica: Replica, x: Array, target: Array, batch: int, step: int, lr: float, decide: Decide | None = None
+    replica: Replica,
+    x: Array,
+    target: Array,
+    batch: int,
+    step: int,
+    lr: float,
+    decide: Decide | None = None,
 ) -> StepReport:
     """Run `train_step` up to and including the update. Collective."""
     started = perf_counter()
@@ -49,15 +66,23 @@ def compute_and_update(
     replica.decided = (step, totals)
     replica.updated = False
     update(replica, totals, step, lr)
-    return StepReport(totals.loss_sum, totals.targets, totals.grad_norm, perf_counter() - started, totals.comm_s, totals.votes)
+    return StepReport(
+        totals.loss_sum,
+        totals.targets,
+        totals.grad_norm,
+        perf_counter() - started,
+        totals.comm_s,
+        totals.votes,
+    )
 
 
 def decide_step(replica: Replica, x: Array, target: Array, batch: int, step: int) -> Totals:
     """Run the step up to its last sum over ranks, which decides it. Collective."""
     targets, scale = targets_and_scale(replica, target, batch, step)
 
-    # Gradients are sums over samples, scaled by the global count, so that every sample has the same weight on any rank. If
-    # targets have weights, the total weight of the targets is summed with the loss, and the update divides gradients by it.
+    # Gradients are sums over samples, scaled by the global count, so that every sample has the same
+    # weight on any rank. If targets have weights, the total weight of the targets is summed with
+    # the loss, and the update divides gradients by it.
     sums = grains.sum_into(replica, x, target, batch, scale, step) if replica.grain else None
     (loss_sum, *extra_sums), comm_s = sums or _sum_into(replica, x, target, batch, scale, step)
     if not math.isfinite(loss_sum) and _is_robust(replica):
@@ -65,9 +90,14 @@ def decide_step(replica: Replica, x: Array, target: Array, batch: int, step: int
     loss_sum, factor = _by_weight(replica, loss_sum, extra_sums, targets)
     if not math.isfinite(loss_sum):
         raise non_finite_loss(replica, x, step, loss_sum)
-    totals = replica.strategy.finalize(replica.state, Totals(loss_sum, targets, math.nan, comm_s, np.array(extra_sums), factor))
+    totals = replica.strategy.finalize(
+        replica.state, Totals(loss_sum, targets, math.nan, comm_s, np.array(extra_sums), factor)
+    )
     if replica.grain and sums is None and math.isfinite(totals.grad_norm):
-        raise NonFiniteError(f"the gradient of a few samples (see --fixed-micro-batch) was not finite in step {step + 1}")
+        raise NonFiniteError(
+            "the gradient of a few samples (see --fixed-micro-batch) was not finite in step "
+            f"{step + 1}"
+        )
     return totals
 
 
@@ -78,12 +108,18 @@ def _is_robust(replica: Replica) -> bool:
 def targets_and_scale(replica: Replica, target: Array, batch: int, step: int) -> tuple[int, float]:
     """Return the number of targets in a global batch, and the factor of the loss's gradient."""
     targets = batch * (target.shape[1] if target.ndim == 2 and target.dtype.kind == "i" else 1)
-    return targets, replica.strategy.scale(replica.state, step) * (1.0 if replica.reduction == "sum" else 1.0 / targets)
+    return targets, replica.strategy.scale(replica.state, step) * (
+        1.0 if replica.reduction == "sum" else 1.0 / targets
+    )
 
 
-def _by_weight(replica: Replica, loss_sum: float, extra_sums: list[float], targets: int) -> tuple[float, float]:
-    """Return the loss and the factor for gradients, both scaled for a weighted mean if targets have weights. In that case remove
-    the total weight of the batch's targets from the end of `extra_sums`.
+def _by_weight(
+    replica: Replica, loss_sum: float, extra_sums: list[float], targets: int
+) -> tuple[float, float]:
+    """Return the loss and the factor for gradients, both scaled for a weighted mean if targets have
+    weights.
+
+    In that case remove the total weight of the batch's targets from the end of `extra_sums`.
     """
     if not replica.model.loss.is_weighted:
         return loss_sum, 1.0
@@ -93,7 +129,10 @@ def _by_weight(replica: Replica, loss_sum: float, extra_sums: list[float], targe
 
 
 def update(replica: Replica, totals: Totals, step: int, lr: float) -> None:
-    """Update the parameters, or this rank's share of them, in a decided step. Not collective unless it raises."""
+    """Update the parameters, or this rank's share of them, in a decided step.
+
+    Not collective unless it raises.
+    """
     replica.snapshot.wait_before_change()
     before = perf_counter()
     replica.strategy.update(replica.state, totals, step, lr)
@@ -101,7 +140,11 @@ def update(replica: Replica, totals: Totals, step: int, lr: float) -> None:
 
 
 def publish_parameters(replica: Replica, report: StepReport) -> StepReport:
-    """Exchange the data that ranks need from each other after the update; return the report with its seconds. Collective."""
+    """Exchange the data that ranks need from each other after the update; return the report with
+    its seconds.
+
+    Collective.
+    """
     before = perf_counter()
     replica.strategy.publish(replica.state)
     replica.untrained.after_step()
@@ -109,11 +152,16 @@ def publish_parameters(replica: Replica, report: StepReport) -> StepReport:
     return report._replace(step_s=report.step_s + took_s, comm_s=report.comm_s + took_s)
 
 
-def _sum_into(replica: Replica, x: Array, target: Array, batch: int, scale: float, step: int) -> tuple[list[float], float]:
-    """Set the replica's gradients to their sums over data-parallel ranks, or to this rank's shard of the sums. Collective.
+def _sum_into(
+    replica: Replica, x: Array, target: Array, batch: int, scale: float, step: int
+) -> tuple[list[float], float]:
+    """Set the replica's gradients to their sums over data-parallel ranks, or to this rank's shard
+    of the sums.
 
-    Returns: a list [loss, votes..., and the weight of the targets if targets have weights], and the seconds of communication
-    after backward and of waiting for other shards before.
+    Collective.
+
+    Returns: a list [loss, votes..., and the weight of the targets if targets have weights], and the
+        seconds of communication after backward and of waiting for other shards before.
     """
     mesh = replica.mesh
     buckets = replica.buckets
@@ -121,7 +169,9 @@ def _sum_into(replica: Replica, x: Array, target: Array, batch: int, scale: floa
     extra_sums = replica.extra_sums(step)
     waited_before = mesh.dp.waited_s
     try:
-        replica.own_loss = float(forward_and_backward(replica, Batch(step, x, target, batch), scale, waiting))
+        replica.own_loss = float(
+            forward_and_backward(replica, Batch(step, x, target, batch), scale, waiting)
+        )
         before = perf_counter()
         weights = _own_weights(replica, target)
         replica.carrier.wait()
@@ -137,27 +187,35 @@ def _sum_into(replica: Replica, x: Array, target: Array, batch: int, scale: floa
 
 
 def forward_and_backward(replica: Replica, batch: Batch, scale: float, waiting: list[int]) -> Any:
-    """Compute this rank's gradients, and return its sum of losses: a number, or a 0-d array on a GPU. Collective.
+    """Compute this rank's gradients, and return its sum of losses: a number, or a 0-d array on a
+    GPU.
 
-    waiting: the numbers of the buckets to reduce. Those that the carrier has been given are removed.
+    Collective.
+
+    waiting: the numbers of the buckets to reduce. Those that the carrier has been given are
+    removed.
     """
 
     def reduce_filled(layer: int) -> None:
         while len(waiting) > 1 and replica.buckets[waiting[0]].start >= replica.starts[layer]:
             replica.carrier.start(reduce_bucket, replica, waiting.pop(0))
 
-    # Buckets are cut from the end of the gradient, as backward fills it, and are reduced as soon as they are full. Nothing is
-    # left to compute beside the last one, so the caller reduces it.
+    # Buckets are cut from the end of the gradient, as backward fills it, and are reduced as soon as
+    # they are full. Nothing is left to compute beside the last one, so the caller reduces it.
     eager = reduce_filled if replica.mesh.only_dp else lambda layer: None
     first = sharding.shard_start(batch.samples, *replica.role.portion, shares=replica.shares)
     with np.errstate(all="ignore"):  # a later check reports overflow
         micros = cut_micro_batches(batch.x, batch.target, first, replica.micro_batches, batch.spans)
-        loss, _ = replica.pipeline.run(replica.plan, micros, replica.weights, replica.gradients, scale, batch.step, eager)
+        loss, _ = replica.pipeline.run(
+            replica.plan, micros, replica.weights, replica.gradients, scale, batch.step, eager
+        )
     return loss
 
 
 def _own_weights(replica: Replica, target: Array) -> list[float]:
-    """Return [this rank's part of the weight of the batch's targets] if targets have weights, else an empty list."""
+    """Return [this rank's part of the weight of the batch's targets] if targets have weights, else
+    an empty list.
+    """
     if not replica.model.loss.is_weighted:
         return []
     if replica.mesh.tp.rank or replica.mesh.pp.rank:  # all ranks of a model have the same targets
@@ -165,42 +223,60 @@ def _own_weights(replica: Replica, target: Array) -> list[float]:
     return losses.weights_of(replica.model.loss, target)
 
 
-def _reduce_rest(replica: Replica, waiting: list[int], extra_sums: list[float], weights: list[float]) -> list[float]:
-    """Reduce the buckets that are still waiting, and return the sums [loss, extra sums..., weights...]. Collective."""
+def _reduce_rest(
+    replica: Replica, waiting: list[int], extra_sums: list[float], weights: list[float]
+) -> list[float]:
+    """Reduce the buckets that are still waiting, and return the sums [loss, extra sums...,
+    weights...].
+
+    Collective.
+    """
     group = replica.role.group
     prefix = replica.prefix
     if prefix is not None:
         step_sums.pack(prefix.array, replica.own_loss, extra_sums[: signals.COUNT], weights)
     for i in waiting:
         reduce_bucket(replica, i)
-    if prefix is not None and len(extra_sums) == signals.COUNT:  # the timings of --balance have no digits
+    if prefix is not None and len(extra_sums) == signals.COUNT:
+        # the timings of --balance have no digits
         if not prefix.rides:
             group.allreduce(prefix.array)
         if (sums := step_sums.unpack(prefix.array, bool(weights))) is not None:
             return sums
-    loss = replica.own_loss if replica.mesh.tp.rank == 0 else 0.0  # tensor-parallel ranks all have the sum
+    # tensor-parallel ranks all have the sum
+    loss = replica.own_loss if replica.mesh.tp.rank == 0 else 0.0
     total: list[float] = group.allreduce(np.array([loss, *extra_sums, *weights])).tolist()
     return total
 
 
 def reduce_bucket(replica: Replica, i: int) -> None:
-    """Tell the strategy that bucket `i` of the gradients is full. May be called on a thread of its own."""
+    """Tell the strategy that bucket `i` of the gradients is full.
+
+    May be called on a thread of its own.
+    """
     device.use_device_of(replica.params)
     replica.snapshot.wait_before_change()
     replica.strategy.filled(replica.state, i)
 
 
-def cut_micro_batches(x: Array, target: Array, first: int, count: int, spans: Array | None = None) -> list[MicroBatch]:
-    """Cut a rank's samples into `count` micro-batches; some may be empty. first: the first one's number in the global batch."""
+def cut_micro_batches(
+    x: Array, target: Array, first: int, count: int, spans: Array | None = None
+) -> list[MicroBatch]:
+    """Cut a rank's samples into `count` micro-batches; some may be empty.
+
+    first: the first one's number in the global batch.
+    """
     bounds = [len(x) * i // count for i in range(count + 1)]
     return [
-        MicroBatch(x[a:b], target[a:b], first + a, None if spans is None else spans[a:b]) for a, b in itertools.pairwise(bounds)
+        MicroBatch(x[a:b], target[a:b], first + a, None if spans is None else spans[a:b])
+        for a, b in itertools.pairwise(bounds)
     ]
 
 
 def non_finite_loss(replica: Replica, x: Array, step: int, loss: float) -> NonFiniteError:
-    """Return an error that names the first layer, on any rank, whose output is not finite. If ranks have only parts of the model,
-    the error names no layer. Collective.
+    """Return an error that names the first layer, on any rank, whose output is not finite.
+
+    If ranks have only parts of the model, the error names no layer. Collective.
     """
     message = f"the loss became {loss} in step {step + 1}"
     if not replica.mesh.only_dp or isinstance(replica.weights, GatheredParameters):
@@ -209,4 +285,6 @@ def non_finite_loss(replica: Replica, x: Array, step: int, loss: float) -> NonFi
     layer = models.first_non_finite(replica.model, replica.weights, models.caches(replica.model), x)
     origin = votes.first(group, (group.rank, layer) if layer else None)
     rank, where = origin or (0, f"the loss ({replica.model.loss.name})")
-    return NonFiniteError(f"{message}; it was first produced by {where} on rank {group.transport.ranks[rank]}")
+    return NonFiniteError(
+        f"{message}; it was first produced by {where} on rank {group.transport.ranks[rank]}"
+    )

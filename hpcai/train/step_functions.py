@@ -25,13 +25,17 @@ def choose(training: Training) -> Callable[[Training], None]:
 
 
 def plain_step(training: Training, decide: Decide | None = None) -> None:
-    """Make one step on this rank's samples of the next global batch, or let the strategy make its steps up to a sync point."""
+    """Make one step on this rank's samples of the next global batch, or let the strategy make its
+    steps up to a sync point.
+    """
     replica = training.replica
     step = training.progress.step
     if replica.strategy.run(replica.state, RunTrainer(training, replica)):
         return
     before = perf_counter()
-    x, target, samples = batch_of(training.placed, training.batching, replica, step, training.sample_buffer)
+    x, target, samples = batch_of(
+        training.placed, training.batching, replica, step, training.sample_buffer
+    )
     training.taken_s = perf_counter() - before
     if training.failures.is_elastic:
         replica.undo.save(step, replica.persistent())

@@ -1,8 +1,9 @@
 """The sums of a step beside the gradient: the loss, the votes, and the weight of the targets.
 
-Between nodes they need no all-reduce of their own: they ride in a prefix of the gradient, with the bucket that is reduced last.
-The gradient may be f32, so the loss and the weight travel as fixed-point numbers, one signed byte in each element. Sums of such
-digits are exact in any order, and the total is rounded once, to f64.
+Between nodes they need no all-reduce of their own: they ride in a prefix of the gradient, with the
+bucket that is reduced last. The gradient may be f32, so the loss and the weight travel as
+fixed-point numbers, one signed byte in each element. Sums of such digits are exact in any order,
+and the total is rounded once, to f64.
 """
 
 from __future__ import annotations
@@ -18,13 +19,19 @@ from hpcai.run import signals
 DIGITS = 16
 FRACTION_BITS = 80
 LIMIT = 2.0**46
-"""Digits hold the multiples of 2**-FRACTION_BITS whose magnitude is below LIMIT. That includes every f64 from 2**-28 on."""
+"""Digits hold the multiples of 2**-FRACTION_BITS whose magnitude is below LIMIT.
+
+That includes every f64 from 2**-28 on.
+"""
 
 MAX_RANKS = 1 << 17
 """Up to this many digits from -128 to 127 have an exact sum in f32."""
 
 PREFIX_SIZE = 48
-"""The elements of a prefix: a mark, the votes, and the digits of two numbers. It keeps the gradient aligned to 64 bytes."""
+"""The elements of a prefix: a mark, the votes, and the digits of two numbers.
+
+It keeps the gradient aligned to 64 bytes.
+"""
 
 _UNFIT = 0
 """The position of the mark by which a rank says that digits cannot hold its numbers."""
@@ -42,7 +49,8 @@ _SIGNED_BYTES = struct.Struct(f"{DIGITS}b")
 class Prefix(NamedTuple):
     """The array (PREFIX_SIZE,) in which a step's sums travel as digits.
 
-    rides: whether it is the gradient's prefix, which the last bucket sums. Otherwise it needs an all-reduce of its own.
+    rides: whether it is the gradient's prefix, which the last bucket sums. Otherwise it needs an
+    all-reduce of its own.
     """
 
     array: Array
@@ -50,10 +58,12 @@ class Prefix(NamedTuple):
 
 
 def pack(out: Array, loss: float, votes: list[float], weights: list[float]) -> None:
-    """Write this rank's numbers into a prefix, or the mark if digits cannot hold them exactly, as for a NaN.
+    """Write this rank's numbers into a prefix, or the mark if digits cannot hold them exactly, as
+    for a NaN.
 
-    Args:   votes: signals.COUNT zeros and ones.
-            weights: the weight of the targets, if they have weights; else empty.
+    Args:
+        votes: signals.COUNT zeros and ones.
+        weights: the weight of the targets, if they have weights; else empty.
     """
     values = [0.0, *votes]
     for number in (loss, *weights):
@@ -69,7 +79,8 @@ def pack(out: Array, loss: float, votes: list[float], weights: list[float]) -> N
 
 
 def unpack(summed: Array, weighted: bool) -> list[float] | None:
-    """Return [loss, votes..., and the weight if `weighted`] from the sum of all ranks' prefixes; None if any has the mark.
+    """Return [loss, votes..., and the weight if `weighted`] from the sum of all ranks' prefixes;
+    None if any has the mark.
 
     >>> import numpy as np
     >>> prefixes = np.zeros((2, PREFIX_SIZE), np.float32)

@@ -29,7 +29,15 @@ from hpcai.train import step
 from hpcai.train.builders import device
 from hpcai.train.checkpoints.contents import ReplicaState
 from hpcai.train.checkpoints.origins import Origins
-from hpcai.train.groups import Batching, Checkpointing, EarlyStopping, Failures, GuardSettings, ModelSettings, TextSample
+from hpcai.train.groups import (
+    Batching,
+    Checkpointing,
+    EarlyStopping,
+    Failures,
+    GuardSettings,
+    ModelSettings,
+    TextSample,
+)
 from hpcai.train.history import Evaluation, Progress
 from hpcai.train.plan import TrainingPlan
 from hpcai.train.prefetch import DeviceBatches
@@ -38,11 +46,15 @@ from hpcai.train.replica import Replica
 from hpcai.train.reporting.reporter import Reporter
 
 SYNC_INTERVAL_S = 5.0
-"""About the longest time between two sync points, so that metrics, signals and errors wait no longer."""
+"""About the longest time between two sync points, so that metrics, signals and errors wait no
+longer.
+"""
 
 
 class RankState(NamedTuple):
-    """A rank's state among one set of ranks: their communicator, this rank's replica, and the progress."""
+    """A rank's state among one set of ranks: their communicator, this rank's replica, and the
+    progress.
+    """
 
     comm: Communicator
     replica: Replica
@@ -51,7 +63,9 @@ class RankState(NamedTuple):
 
 @dataclass
 class Training:
-    """One rank's training in a run: the state that a step changes, and all that a recovery from failed ranks needs."""
+    """One rank's training in a run: the state that a step changes, and all that a recovery from
+    failed ranks needs.
+    """
 
     run: Run
     plan: TrainingPlan
@@ -84,7 +98,9 @@ class Training:
     taken_s: float = 0.0
     """The seconds in which this rank took its samples of the last step from the data set."""
     tokens: Tokens | None = None
-    """The tokenizer for --sample-bytes, if it was read before the run moved the files of --weights aside."""
+    """The tokenizer for --sample-bytes, if it was read before the run moved the files of --weights
+    aside.
+    """
     sample_buffer: Array = field(default_factory=lambda: np.empty(0))
     origins: Origins = field(init=False)
     model: ModelSettings = field(init=False)
@@ -115,7 +131,10 @@ class Training:
         self.privacy = plan.privacy
         self._give_state_to_run()
         xp = namespace(self.replica.params)
-        self.placed = self.dataset if plan.batching.augmentations else device.to_device(self.dataset, xp)  # the host augments
+        # the host augments
+        self.placed = (
+            self.dataset if plan.batching.augmentations else device.to_device(self.dataset, xp)
+        )
         self.resized()
         self.queued = queued_steps(plan, self.replica, self.progress, self.reporter)
         if self.queued is not None:
@@ -145,16 +164,24 @@ class Training:
 
     @property
     def has_begun(self) -> bool:
-        """Whether the run has a step, or has recovered from a failure in its first one, which a private run's ledger counts."""
+        """Whether the run has a step, or has recovered from a failure in its first one, which a
+        private run's ledger counts.
+        """
         return self.progress.step > 0 or self.failed_at > 0
 
     def is_due(self, step: int) -> bool:
-        """Return whether work for all ranks is due after this step: an evaluation, a checkpoint or the end."""
+        """Return whether work for all ranks is due after this step: an evaluation, a checkpoint or
+        the end.
+        """
         every = self.checkpointing.every_steps
         return step % self.per_epoch == 0 or step == self.total or (every > 0 and step % every == 0)
 
     def checkpoints_to_fit(self) -> int:
-        """Return for how many more checkpoints the store must have room; 0 if their size is unknown. Collective."""
+        """Return for how many more checkpoints the store must have room; 0 if their size is
+        unknown.
+
+        Collective.
+        """
         if self.plan.pruning is not None:  # it shrinks checkpoints by an unknown amount
             return 0
         # An old checkpoint goes when the new one is complete.
@@ -179,7 +206,9 @@ class Training:
         self.reporter.switch_ranks(state.replica, state.progress)
 
     def bind_source(self) -> None:
-        """Let the present ranks share the training samples. The other splits are read by index, which needs no ranks.
+        """Let the present ranks share the training samples.
+
+        The other splits are read by index, which needs no ranks.
 
         Collective.
         """
@@ -191,7 +220,9 @@ class Training:
         self.run.state = ReplicaState(self.plan.record, self.replica, self.progress)
 
     def resized(self) -> None:
-        """Drop the last evaluation, and allocate the buffer for this rank's samples, after the ranks have changed."""
+        """Drop the last evaluation, and allocate the buffer for this rank's samples, after the
+        ranks have changed.
+        """
         self.evaluated = None
         self.steps_until_sync = 1
         self.reserved_steps = 0
@@ -214,19 +245,33 @@ class Training:
         self.run.advance(self.progress.step, report.votes)
         if (balance := self.replica.balance) is not None:
             update_s = self.replica.update_s
-            if (samples_s := report.step_s - report.comm_s - update_s) > 0:  # unknown if a rank failed in the step
+            if (samples_s := report.step_s - report.comm_s - update_s) > 0:
+                # unknown if a rank failed in the step
                 balance.record(samples_s + self.taken_s, update_s, report.targets)
             if balance.rebalance(report.votes[signals.COUNT :].tolist()):
                 self.allocate()
         self.reporter.step(self.progress.step, self.schedule(self.progress.step - 1), report)
 
 
-def queued_steps(plan: TrainingPlan, replica: Replica, progress: Progress, reporter: Reporter | None) -> QueuedSteps | None:
-    """Return the maker of steps on a GPU; None on a CPU, or if the host needs each step's result at once."""
-    if plan.privacy is not None or not can_queue(replica, plan.strategy, plan.optimizer, plan.failures):
+def queued_steps(
+    plan: TrainingPlan, replica: Replica, progress: Progress, reporter: Reporter | None
+) -> QueuedSteps | None:
+    """Return the maker of steps on a GPU; None on a CPU, or if the host needs each step's result at
+    once.
+    """
+    if plan.privacy is not None or not can_queue(
+        replica, plan.strategy, plan.optimizer, plan.failures
+    ):
         return None
     prunes = plan.pruning is not None
-    return QueuedSteps(replica, progress, reporter, own_model=plan.model.is_own, zero=plan.parallelism.zero, prunes=prunes)
+    return QueuedSteps(
+        replica,
+        progress,
+        reporter,
+        own_model=plan.model.is_own,
+        zero=plan.parallelism.zero,
+        prunes=prunes,
+    )
 
 
 class RunTrainer:
@@ -247,13 +292,29 @@ class RunTrainer:
         self.total_steps = training.total
 
     def next_steps(self) -> range:
-        """Return the steps until an evaluation, a checkpoint or the end is due, or until about SYNC_INTERVAL_S have passed."""
+        """Return the steps until an evaluation, a checkpoint or the end is due, or until about
+        SYNC_INTERVAL_S have passed.
+        """
         latest = self.step + self._training.steps_until_sync
-        return range(self.step, next((end for end in range(self.step + 1, latest) if self._training.is_due(end)), latest))
+        return range(
+            self.step,
+            next(
+                (end for end in range(self.step + 1, latest) if self._training.is_due(end)), latest
+            ),
+        )
 
     def batch(self, step: int) -> Batch:
         """Return this rank's part of a step's global batch."""
-        return Batch(step, *batch_of(self.dataset, self._training.batching, self._replica, step, self._training.sample_buffer))
+        return Batch(
+            step,
+            *batch_of(
+                self.dataset,
+                self._training.batching,
+                self._replica,
+                step,
+                self._training.sample_buffer,
+            ),
+        )
 
     def allocate(self) -> None:
         """Allocate the buffer for this rank's samples again."""
@@ -266,7 +327,9 @@ class RunTrainer:
     def compute_and_update(self, batch: Batch) -> StepReport:
         """Make a step up to the update."""
         lr = self.learning_rate(batch.step)
-        return step.compute_and_update(self._replica, batch.x, batch.target, batch.samples, batch.step, lr)
+        return step.compute_and_update(
+            self._replica, batch.x, batch.target, batch.samples, batch.step, lr
+        )
 
     def publish(self, report: StepReport) -> StepReport:
         """Make the exchange that ends a step."""
@@ -278,16 +341,26 @@ class RunTrainer:
 
     def complete(self, reports: Sequence[StepReport], step_s: float) -> None:
         """Count and report these steps, and set the distance to the next sync point."""
-        self._training.steps_until_sync = max(1, min(int(SYNC_INTERVAL_S / max(step_s, 1e-6)), KEPT_STEPS // 2))
+        self._training.steps_until_sync = max(
+            1, min(int(SYNC_INTERVAL_S / max(step_s, 1e-6)), KEPT_STEPS // 2)
+        )
         for report in reports:
             self._training.completed(report)
 
 
 def batch_of(
-    dataset: Dataset, batching: Batching, replica: Replica, step: int, rows: Array, part: int | None = None
+    dataset: Dataset,
+    batching: Batching,
+    replica: Replica,
+    step: int,
+    rows: Array,
+    part: int | None = None,
 ) -> tuple[Array, Array, int]:
-    """Return this rank's samples and targets of a step, on the replica's device, and the number of samples in the
-    global batch. rows: see `sample_buffer`. part: the data-parallel rank whose samples of arrays to return instead.
+    """Return this rank's samples and targets of a step, on the replica's device, and the number of
+    samples in the global batch.
+
+    rows: see `sample_buffer`. part: the data-parallel rank whose samples of arrays to return
+    instead.
     """
     xp = namespace(replica.params)
     x, target, total = take_batch(dataset, batching, replica, step, rows, part)
@@ -295,17 +368,26 @@ def batch_of(
 
 
 def take_batch(
-    dataset: Dataset, batching: Batching, replica: Replica, step: int, rows: Array, part: int | None = None
+    dataset: Dataset,
+    batching: Batching,
+    replica: Replica,
+    step: int,
+    rows: Array,
+    part: int | None = None,
 ) -> tuple[Array, Array, int]:
     """Return what `batch_of` does, but in the library of the data."""
     own_part, parts = replica.role.portion
-    division = BatchDivision(batching.size, batching.seed, parts, replica.grain or 1, tuple(replica.shares))
+    division = BatchDivision(
+        batching.size, batching.seed, parts, replica.grain or 1, tuple(replica.shares)
+    )
     source = dataset.source()
     x, target, index, total = source.share(step, division, own_part if part is None else part, rows)
     if batching.augmentations:
         epoch = step // sharding.steps_per_epoch(len(source), batching.size)
         seeds = transforms.sample_seeds(batching.seed, epoch, to_host(index))
-        x = augment.augmented(batching.augmentations, x, seeds, dataset.shift, batching.channels_first)
+        x = augment.augmented(
+            batching.augmentations, x, seeds, dataset.shift, batching.channels_first
+        )
     if dataset.sample_weights is not None:
         target = beside_weights(target, dataset.sample_weights[index])
     return x, target, total

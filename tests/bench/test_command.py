@@ -20,7 +20,22 @@ from hpcai.errors import UsageError
 from tests import command, device, nodes
 
 ROOT = str(Path(__file__).parents[2])
-TINY = ("-b", "1K", "-e", "16K", "-f", "16", "-n", "1", "--width", "8", "--batch", "4", "--seconds", "100000")
+TINY = (
+    "-b",
+    "1K",
+    "-e",
+    "16K",
+    "-f",
+    "16",
+    "-n",
+    "1",
+    "--width",
+    "8",
+    "--batch",
+    "4",
+    "--seconds",
+    "100000",
+)
 
 
 def launches(test):
@@ -29,7 +44,9 @@ def launches(test):
 
 def bench(ranks, path, *arguments, program=("-m", "hpcai.bench"), **variables):
     """Return the exit code, the output with single spaces, the errors and the JSON."""
-    code, out, err = command.run(ranks, *TINY, "--json", path, *arguments, program=program, **variables)
+    code, out, err = command.run(
+        ranks, *TINY, "--json", path, *arguments, program=program, **variables
+    )
     assert path.exists(), err
     assert max(map(len, out.splitlines())) <= 100
     assert out.count("Verdict: ") == 1
@@ -39,7 +56,9 @@ def bench(ranks, path, *arguments, program=("-m", "hpcai.bench"), **variables):
 @launches
 def test_uneven_nodes(tmp_path):
     plot = ["--plot", tmp_path / "new/plot.png"] if find_spec("matplotlib") else []
-    code, out, err, results = bench(3, tmp_path / "new/out.json", "-d", "f64", "--symmetric", *plot, HPCAI_RANKS_PER_NODE="2")
+    code, out, err, results = bench(
+        3, tmp_path / "new/out.json", "-d", "f64", "--symmetric", *plot, HPCAI_RANKS_PER_NODE="2"
+    )
     assert code == 0, err
     assert "on 2 nodes of 1 to 2 ranks; the nodes are simulated on 1 host" in out
     assert results["version"] == 1
@@ -56,7 +75,9 @@ def test_uneven_nodes(tmp_path):
     chunked = [(1008, 42), (16368, 682)]
     for name, kind in KINDS.items():
         rows = [row for row in results["collectives"] if row["collective"] == name]
-        assert [(row["size"], row["count"]) for row in rows] == (chunked if kind.is_chunked else whole)
+        assert [(row["size"], row["count"]) for row in rows] == (
+            chunked if kind.is_chunked else whole
+        )
     first = results["collectives"][0]
     for side in (first["hpcai"], first["mpi"]):
         assert side["samples_s"] == [side["time_s"]]
@@ -65,8 +86,13 @@ def test_uneven_nodes(tmp_path):
 
     codecs = {row["compress"]: row for row in results["compression"]}
     errors = {name: row["error"] for name, row in codecs.items()}
-    assert errors == pytest.approx({"none": 0, "bf16": 0.0017, "int8": 0.007, "int4": 0.126}, rel=0.2, abs=1e-6)
-    assert (codecs["none"]["node_bytes"], codecs["bf16"]["node_bytes"]) == pytest.approx((16384, 8192), rel=0.01)  # padding
+    assert errors == pytest.approx(
+        {"none": 0, "bf16": 0.0017, "int8": 0.007, "int4": 0.126}, rel=0.2, abs=1e-6
+    )
+    # padding
+    assert (codecs["none"]["node_bytes"], codecs["bf16"]["node_bytes"]) == pytest.approx(
+        (16384, 8192), rel=0.01
+    )
     assert results["step"]["size"] == 4 * (785 * 8 + 9 * 8 + 9 * 10)
     assert sorted(os.listdir(tmp_path / "new")) == ["out.json", "plot.png"][: 1 + bool(plot)]
     if plot:
@@ -76,10 +102,15 @@ def test_uneven_nodes(tmp_path):
 @launches
 def test_planted_faults_are_counted_named_and_fail_the_run(tmp_path):
     program = ("-m", "tests.bench.faulty")
-    code, out, err, results = bench(2, tmp_path / "out.json", "--compress", "none,int4", program=program, PYTHONPATH=ROOT)
+    code, out, err, results = bench(
+        2, tmp_path / "out.json", "--compress", "none,int4", program=program, PYTHONPATH=ROOT
+    )
     assert code == 1
     assert err.count("hpcai.bench: error: expected no wrong value") == 1
-    wrong = {(row["collective"], row["size"]): (row["hpcai"]["wrong"], row["mpi"]["wrong"]) for row in results["collectives"]}
+    wrong = {
+        (row["collective"], row["size"]): (row["hpcai"]["wrong"], row["mpi"]["wrong"])
+        for row in results["collectives"]
+    }
     assert {place: counts for place, counts in wrong.items() if any(counts)} == {
         ("allreduce", 1024): (2, 0),
         ("allgather", 1024): (256, 0),
@@ -93,8 +124,13 @@ def test_planted_faults_are_counted_named_and_fail_the_run(tmp_path):
     assert results["step"]["hpcai"]["wrong"] > 1000
     assert results["link"] is None
     assert results["verdict"]["outcome"] == "wrong"
-    assert "hpcai gave wrong values in the all-reduce (first at 1 KiB), the all-gather (first at 1 KiB), --compress int4." in out
-    assert f"{results['mpi']['library']} gave wrong values in the all-to-all (first at 1 KiB)." in out
+    assert (
+        "hpcai gave wrong values in the all-reduce (first at 1 KiB), the all-gather (first at 1 "
+        "KiB), --compress int4." in out
+    )
+    assert (
+        f"{results['mpi']['library']} gave wrong values in the all-to-all (first at 1 KiB)." in out
+    )
 
 
 @launches
@@ -103,12 +139,19 @@ def test_planted_faults_are_counted_named_and_fail_the_run(tmp_path):
 def test_gpu_arrays_on_the_standin(is_aware, tmp_path):
     """Unless it is told to be aware, the stand-in crashes a rank whose MPI reads a GPU's address."""
     variables = {"STANDIN_FAULTS": "aware", "HPCAI_GPU_MPI": "1"} if is_aware else {}
-    variables |= {"PYTHONPATH": os.pathsep.join([device.STANDIN, ROOT]), "HPCAI_CACHE": str(tmp_path)}
+    variables |= {
+        "PYTHONPATH": os.pathsep.join([device.STANDIN, ROOT]),
+        "HPCAI_CACHE": str(tmp_path),
+    }
     arguments = ("--device", "cuda", "-b", "16K", "--compress", "int8")
     code, out, err, results = bench(2, tmp_path / "out.json", *arguments, **variables)
     assert code == 0, err
     assert results["wrong"] == {"hpcai": 0, "mpi": 0}
-    assert (len(results["collectives"]), len(results["compression"]), results["step"]["batch"]) == (5, 1, 4)
+    assert (len(results["collectives"]), len(results["compression"]), results["step"]["batch"]) == (
+        5,
+        1,
+        4,
+    )
     assert results["mpi"]["staged_through_host"] != is_aware
     assert ("staged through pinned host memory" in out) != is_aware
     assert "driver for CUDA" in results["machine"]["gpu"]
@@ -118,7 +161,11 @@ def test_gpu_arrays_on_the_standin(is_aware, tmp_path):
 
 @launches
 def test_one_rank_without_kernels(tmp_path):
-    program = ("-c", "import sys; sys.modules['hpcai._native'] = None; from hpcai.bench.__main__ import main; sys.exit(main())")
+    program = (
+        "-c",
+        "import sys; sys.modules['hpcai._native'] = None; from hpcai.bench.__main__ import main; "
+        "sys.exit(main())",
+    )
     code, out, err, results = bench(1, tmp_path / "out.json", program=program)
     assert code == 0, err
     assert "Verdict: one rank sends nothing" in out
@@ -128,10 +175,18 @@ def test_one_rank_without_kernels(tmp_path):
 
 @launches
 def test_memory_is_divided_among_the_ranks_of_a_host(tmp_path):
-    """Half of 224 KiB, for 2 ranks with 7 arrays each, allows 8 KiB. Simulated nodes share the host's memory."""
-    code = "import hpcai.core.memory as m; m.available = lambda: 224 << 10; from hpcai.bench.__main__ import main; main()"
+    """Half of 224 KiB, for 2 ranks with 7 arrays each, allows 8 KiB.
+
+    Simulated nodes share the host's memory.
+    """
+    code = (
+        "import hpcai.core.memory as m; m.available = lambda: 224 << 10; from hpcai.bench.__main__ "
+        "import main; main()"
+    )
     arguments = ("-b", "4K", "-f", "2", "--parts", "collectives,step", "--collectives", "broadcast")
-    _, out, _, results = bench(2, tmp_path / "out.json", *arguments, program=("-c", code), HPCAI_RANKS_PER_NODE="1")
+    _, out, _, results = bench(
+        2, tmp_path / "out.json", *arguments, program=("-c", code), HPCAI_RANKS_PER_NODE="1"
+    )
     assert [row["size"] for row in results["collectives"]] == [4096, 8192]
     assert results["left_out"]["broadcast"] == {"from_size": 16384, "reason": "memory"}
     assert results["step"] is None
@@ -143,7 +198,8 @@ def test_a_refusal_is_one_line_before_any_measurement(tmp_path):
     code, out, err = command.run(2, "--json", tmp_path, program=("-m", "hpcai.bench"))
     assert (code, out) == (2, "")
     assert [line for line in err.splitlines() if "hpcai" in line] == [
-        f"hpcai.bench: error: {tmp_path} is a folder, but must be a file to write; give another path"
+        f"hpcai.bench: error: {tmp_path} is a folder, but must be a file to write; give another "
+        "path"
     ]
 
 

@@ -1,4 +1,6 @@
-"""`python -m hpcai.bench --forecast`: its calls and bytes are a real run's, and its times are sums that can be checked by hand."""
+"""`python -m hpcai.bench --forecast`: its calls and bytes are a real run's, and its times are sums
+that can be checked by hand.
+"""
 
 import json
 from collections import Counter
@@ -43,14 +45,23 @@ def run(tmp_path, capsys):
 
     def run(own, training=""):
         path = tmp_path / "forecast.json"
-        assert forecast.main(["--forecast", *own.split(), "--json", str(path), "--", *training.split()]) == 0
+        assert (
+            forecast.main(
+                ["--forecast", *own.split(), "--json", str(path), "--", *training.split()]
+            )
+            == 0
+        )
         return json.loads(path.read_text()) | {"text": " ".join(capsys.readouterr().out.split())}
 
     return run
 
 
 def real_step(options, shape, monkeypatch):
-    """Train on threads. Return of the second step: rank 0's calls, each rank's bytes to other nodes, and whether it overlapped."""
+    """Train on threads.
+
+    Return of the second step: rank 0's calls, each rank's bytes to other nodes, and whether it
+    overlapped.
+    """
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(shape.per_node))
     monkeypatch.setenv("HPCAI_LOSSLESS", "0")
     calls = []
@@ -81,7 +92,11 @@ def real_step(options, shape, monkeypatch):
         replica = new_replica(options, dataset, comm)
         for step in range(2):
             x, target, samples = batch_of(
-                dataset, from_options.batching(options), replica, step, sample_buffer(dataset, options.batch, replica)
+                dataset,
+                from_options.batching(options),
+                replica,
+                step,
+                sample_buffer(dataset, options.batch, replica),
             )
             train_step(replica, x, target, samples, step, 1e-3)
             watched.add(comm.rank)
@@ -114,7 +129,9 @@ def test_calls_and_bytes_are_those_of_a_real_run(nodes, per_node, flags, monkeyp
     training = f"--batch 60 {flags}"
     options = parse(training.split())
     monkeypatch.setattr(host, "has_spare_core", lambda: False)
-    row = run(f"--nodes {nodes} --ranks-per-node {per_node} --compute-ms 1 --coding-ms 0", training)["rows"][0]
+    row = run(
+        f"--nodes {nodes} --ranks-per-node {per_node} --compute-ms 1 --coding-ms 0", training
+    )["rows"][0]
     rehearsal = StepRehearsal(
         planned.plan_of(options, sources.digits(), shape.ranks),
         sources.digits(),
@@ -125,11 +142,19 @@ def test_calls_and_bytes_are_those_of_a_real_run(nodes, per_node, flags, monkeyp
     recorded = rehearsal.trace(threads.alone()).all_calls
 
     calls, sent, overlaps = real_step(options, shape, monkeypatch)
-    assert [(call.kind, call.length, call.itemsize, ranks.ranks) for call, ranks, *_ in recorded] == calls
-    assert sum(forecast_cost.count(call, Constants()).work.sent_bytes for call in recorded) == sent[0] > 0
+    assert [
+        (call.kind, call.length, call.itemsize, ranks.ranks) for call, ranks, *_ in recorded
+    ] == calls
+    assert (
+        sum(forecast_cost.count(call, Constants()).work.sent_bytes for call in recorded)
+        == sent[0]
+        > 0
+    )
     assert (row["calls"], row["overlap"]) == (len(calls), overlaps)
     # The chunks of a node's rails differ by an element or a codec's block.
-    assert row["link_bytes"] == pytest.approx(sum(sent[rank] for rank in range(per_node)), rel=0.005 * (per_node > 1))
+    assert row["link_bytes"] == pytest.approx(
+        sum(sent[rank] for rank in range(per_node)), rel=0.005 * (per_node > 1)
+    )
 
 
 def test_a_step_is_the_sum_of_computing_latencies_bytes_and_folds(run):
@@ -138,11 +163,15 @@ def test_a_step_is_the_sum_of_computing_latencies_bytes_and_folds(run):
     assert (alone["step_s"], alone["communication_share"], alone["link_bytes"]) == (0.01, 0, 0)
     nbytes = two["link_bytes"]
     assert 4 * result["parameters"] < nbytes < 4 * result["parameters"] + 1000
-    communication_s = 3 * 100e-6 + nbytes * 1e-9 + nbytes / 2 * Constants().fold_byte_s  # the opening and two laps
+    # the opening and two laps
+    communication_s = 3 * 100e-6 + nbytes * 1e-9 + nbytes / 2 * Constants().fold_byte_s
     assert two["step_s"] == pytest.approx(0.01 + communication_s, rel=1e-4)
     assert two["communication_share"] == pytest.approx(communication_s / two["step_s"], rel=1e-4)
     assert result["text"].startswith("Forecast, not a measurement: mlp, 167,178 parameters")
-    assert "bandwidth: 8 Gbit/s a node in each direction, given - latency: 100 us, given" in result["text"]
+    assert (
+        "bandwidth: 8 Gbit/s a node in each direction, given - latency: 100 us, given"
+        in result["text"]
+    )
     assert "computing: given" in result["assumptions"]
 
 
@@ -150,13 +179,17 @@ def test_a_step_is_the_sum_of_computing_latencies_bytes_and_folds(run):
     ("seconds", "spare_core", "step_s"),
     [
         (1.0, True, 10 + 0.5 + 1),  # both early buckets are hidden
-        (1.0, False, 10 + 2 * (0.5 + 0.25 + HANDOVER_S) + 0.5 + 1),  # they take the core for coding and sending
-        (4.0, True, 4 + 2 * (0.5 + 4 + HANDOVER_S) + 1 + 0.5 + 4),  # the thread is busy from the first bucket on
+        # they take the core for coding and sending
+        (1.0, False, 10 + 2 * (0.5 + 0.25 + HANDOVER_S) + 0.5 + 1),
+        # the thread is busy from the first bucket on
+        (4.0, True, 4 + 2 * (0.5 + 4 + HANDOVER_S) + 1 + 0.5 + 4),
     ],
 )
 def test_early_buckets_hide_behind_backward(seconds, spare_core, step_s):
     early = (EarlyBucket(0.3, 4.0, 0.5, ("first",)), EarlyBucket(0.3, 6.0, 0.5, ("second",)))
-    trace = StepTrace(computing_s=10.0, backward_end_s=9.0, coding_s=0.5, calls=("last",), early=early)
+    trace = StepTrace(
+        computing_s=10.0, backward_end_s=9.0, coding_s=0.5, calls=("last",), early=early
+    )
     time = forecast_cost.step_time(trace, lambda call: CallTime(seconds, 0.25), spare_core)
     assert (time.step_s, time.communication_s) == pytest.approx((step_s, 3 * seconds))
 
@@ -170,15 +203,24 @@ def test_overlap_follows_the_cores_of_the_job_and_accumulation_shortens_it(run):
     spare_core = row(64)
     accumulated = row(64, "--micro-batches 4")
     assert (one_core["overlap"], spare_core["overlap"]) == (False, True)
-    hidden_s = [row["computing_s"] + row["communication_s"] - row["step_s"] for row in (one_core, spare_core, accumulated)]
+    hidden_s = [
+        row["computing_s"] + row["communication_s"] - row["step_s"]
+        for row in (one_core, spare_core, accumulated)
+    ]
     assert hidden_s[0] == pytest.approx(0, abs=1e-9)
-    assert 0 < hidden_s[2] < 1e-3 < hidden_s[1] < 4e-3  # backward takes 4 ms, that of the last micro-batch 1 ms
+    # backward takes 4 ms, that of the last micro-batch 1 ms
+    assert 0 < hidden_s[2] < 1e-3 < hidden_s[1] < 4e-3
 
 
 def test_the_link_comes_from_the_flags_then_the_file_then_the_tuning(run, tmp_path):
     def link(flags=""):
         found = run(f"--nodes 2 --compute-ms 1 {flags}")["link"]
-        return found["bytes_per_s"], found["latency_s"], found["bandwidth_source"].split()[0], found["latency_source"].split()[0]
+        return (
+            found["bytes_per_s"],
+            found["latency_s"],
+            found["bandwidth_source"].split()[0],
+            found["latency_source"].split()[0],
+        )
 
     assert link() == (pytest.approx(20e9), 2e-6, "assumed", "assumed")
     cost_model.save(Constants(message_s=3e-5, network_byte_s=0.25), "some MPI", WorldShape(4, 1, 4))
@@ -198,17 +240,22 @@ def test_memory_of_a_node_shrinks_with_zero_and_a_thousand_nodes_send_twice_the_
     assert (plain["batch"], plain["samples"]) == (32_000, 2)
     assert plain["link_bytes"] == pytest.approx(2 * gradient_bytes, rel=0.01)
     assert plain["memory_by_use"]["optimizer"] == pytest.approx(16 * 2 * gradient_bytes, rel=0.001)
-    assert sharded["memory_by_use"]["optimizer"] == pytest.approx(2 * gradient_bytes / 1000, rel=0.1)
+    assert sharded["memory_by_use"]["optimizer"] == pytest.approx(
+        2 * gradient_bytes / 1000, rel=0.1
+    )
     largest_array_bytes = 8 * 512 * 256  # each rank draws it in f64 at the start
     assert sharded["memory_bytes"] == sum(sharded["memory_by_use"].values())
-    assert plain["memory_bytes"] == pytest.approx(16 * (PROCESS_BYTES + 4 * gradient_bytes + largest_array_bytes), rel=1e-4)
+    assert plain["memory_bytes"] == pytest.approx(
+        16 * (PROCESS_BYTES + 4 * gradient_bytes + largest_array_bytes), rel=1e-4
+    )
     assert "full batches of 32,000, although these data have 1,438 samples" in result["assumptions"]
 
 
 def test_computing_is_measured_on_the_largest_share_even_of_few_data(monkeypatch):
     seen = []
     monkeypatch.setattr(
-        "hpcai.bench.forecast_step.train_step", lambda replica, x, target, *rest: seen.append((len(x), len(target)))
+        "hpcai.bench.forecast_step.train_step",
+        lambda replica, x, target, *rest: seen.append((len(x), len(target))),
     )
     plan = planned.plan_of(parse(["--batch", "6001"]), sources.digits(), 3)
     rehearsal = StepRehearsal(plan, sources.digits(), WorldShape(3, 1, 3), Constants(), RankSpeed())
@@ -236,10 +283,15 @@ def test_computing_is_measured_on_the_largest_share_even_of_few_data(monkeypatch
         ("--nodes 4 --link-file one_node.json", "got one_node.json, which has no link"),
         ("--nodes 4 --link-file absent.json", "got absent.json, which cannot be read"),
         ("--nodes 4 --cores-per-rank 4096", "or give --compute-ms"),
-        ("--nodes 4 --ranks-per-node 2 -- --hidden 99999,99999", "a node of 2 ranks would need at least 480 GB"),
+        (
+            "--nodes 4 --ranks-per-node 2 -- --hidden 99999,99999",
+            "a node of 2 ranks would need at least 480 GB",
+        ),
     ],
 )
-def test_a_refusal_is_one_line_that_names_the_cause(arguments, message, capsys, tmp_path, monkeypatch):
+def test_a_refusal_is_one_line_that_names_the_cause(
+    arguments, message, capsys, tmp_path, monkeypatch
+):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(memory, "machine", lambda: 10**10)
     (tmp_path / "one_node.json").write_text('{"link": null}')
@@ -255,10 +307,16 @@ def test_a_refusal_is_one_line_that_names_the_cause(arguments, message, capsys, 
 def test_under_a_launcher_the_link_and_the_node_are_measured(tmp_path):
     path = tmp_path / "forecast.json"
     arguments = ["--forecast", "--nodes", "64", "--ranks-per-node", "2", "--json", path]
-    code, out, error = command.run(4, *arguments, program=("-m", "hpcai.bench"), HPCAI_RANKS_PER_NODE="2")
+    code, out, error = command.run(
+        4, *arguments, program=("-m", "hpcai.bench"), HPCAI_RANKS_PER_NODE="2"
+    )
     assert code == 0, error
     assert out.count("Forecast, not a measurement") == 1
     result = json.loads(path.read_text())
-    assert result["link"]["bandwidth_source"] == result["link"]["latency_source"] == "measured on 2 nodes of 2 ranks"
+    assert (
+        result["link"]["bandwidth_source"]
+        == result["link"]["latency_source"]
+        == "measured on 2 nodes of 2 ranks"
+    )
     assert sum("measured with 2 ranks a node" in line for line in result["assumptions"]) == 1
     assert result["rows"][0]["step_s"] > result["rows"][0]["computing_s"] > 0

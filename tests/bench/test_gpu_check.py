@@ -1,4 +1,6 @@
-"""`make gpu-check` in small, on the simulated GPU, so that its first run on a GPU finds no typing errors."""
+"""`make gpu-check` in small, on the simulated GPU, so that its first run on a GPU finds no typing
+errors.
+"""
 
 import json
 import time
@@ -17,7 +19,14 @@ pytestmark = [
     pytest.mark.skipif(not native.is_native(), reason="native kernels are not built"),
 ]
 PARTS = {part.name: part for part in gpu_check.PARTS}
-ROWS = {"kernels": len(gpu_kernels.KERNELS) + 2, "threads": 1, "processes": 3, "training": 2, "mlp": 1, "gpt": 1}
+ROWS = {
+    "kernels": len(gpu_kernels.KERNELS) + 2,
+    "threads": 1,
+    "processes": 3,
+    "training": 2,
+    "mlp": 1,
+    "gpt": 1,
+}
 
 
 @pytest.mark.slow
@@ -25,7 +34,9 @@ ROWS = {"kernels": len(gpu_kernels.KERNELS) + 2, "threads": 1, "processes": 3, "
 def test_a_part_gives_its_rows(name, monkeypatch):
     monkeypatch.setenv("OMP_NUM_THREADS", "1")  # else bench.step sets it for all later tests
     xp = device.library("cupy")
-    rows, *_ = threads.run(1 + (name == "processes"), lambda comm: list(gpu_parts.PARTS[name](comm, xp, True)))
+    rows, *_ = threads.run(
+        1 + (name == "processes"), lambda comm: list(gpu_parts.PARTS[name](comm, xp, True))
+    )
     assert len(rows) == ROWS[name]
     assert all(row.what and row.measured and "nan" not in row.measured for row in rows), rows
 
@@ -50,7 +61,9 @@ def test_laws_hold_without_what_only_the_stand_in_has(tmp_path):
 def test_processes_meet(tmp_path, monkeypatch):
     """With NVIDIA's MPS, which is started and ended."""
     pretend(
-        monkeypatch, tmp_path / "tools", **{gpu_check.MPS: f'#!/bin/sh\necho "$@" $CUDA_MPS_PIPE_DIRECTORY >> {tmp_path}/mps\n'}
+        monkeypatch,
+        tmp_path / "tools",
+        **{gpu_check.MPS: f'#!/bin/sh\necho "$@" $CUDA_MPS_PIPE_DIRECTORY >> {tmp_path}/mps\n'},
     )
     _, table = checked("2 processes with MPS", tmp_path)
     assert "by IPC" in table
@@ -63,7 +76,9 @@ FAILING = {
     "import os; os.abort()": ["ended with exit code -6: "],
     "import time; time.sleep(60)": ["ended after 1 s, its limit"],
     f"print('{ROW}'); raise SystemExit('no GPU')": ["b", "ended with exit code 1: no GPU"],
-    "import os; raise SystemExit(os.environ['HPCAI_TIMEOUT_S'] + ' s for a wait')": ["ended with exit code 1: 18 s for a wait"],
+    "import os; raise SystemExit(os.environ['HPCAI_TIMEOUT_S'] + ' s for a wait')": [
+        "ended with exit code 1: 18 s for a wait"
+    ],
 }
 
 
@@ -74,7 +89,10 @@ def test_a_part_that_fails_is_a_row_and_the_next_one_runs(program, tmp_path):
         gpu_check.Part("y", ("-c", f"print('{ROW}')"), 30),
     ]
     for law in (False, True):
-        assert gpu_check.check([parts[0]._replace(law=law), parts[1]], time.time(), True, tmp_path) == law
+        assert (
+            gpu_check.check([parts[0]._replace(law=law), parts[1]], time.time(), True, tmp_path)
+            == law
+        )
         parts_written = json.loads((tmp_path / "gpu.json").read_text())["parts"]
         assert [row["measured"] for row in parts_written["x"]] == FAILING[program]
         assert [row["measured"] for row in parts_written["y"]] == ["b"]
@@ -88,10 +106,15 @@ def test_laws_that_were_not_tried_do_not_hold(tmp_path):
 def test_tools_are_put_before_a_part_where_they_are(tmp_path, monkeypatch):
     part = PARTS["memcheck"]._replace(command=("-c", "print('ran')"))
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert gpu_check.run(part, 9, True) == ([gpu_check.note_row("compute-sanitizer is not installed")], True)
+    assert gpu_check.run(part, 9, True) == (
+        [gpu_check.note_row("compute-sanitizer is not installed")],
+        True,
+    )
     monkeypatch.undo()
     pretend(
-        monkeypatch, tmp_path / "tools", **{"compute-sanitizer": '#!/bin/sh\necho "========= ERROR SUMMARY: 3 errors"; exit 9\n'}
+        monkeypatch,
+        tmp_path / "tools",
+        **{"compute-sanitizer": '#!/bin/sh\necho "========= ERROR SUMMARY: 3 errors"; exit 9\n'},
     )
     rows, fine = gpu_check.run(part, 9, True)
     assert not fine

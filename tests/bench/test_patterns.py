@@ -14,7 +14,9 @@ CHUNK = 256
 RESULTS = {
     "allreduce": lambda inputs, rank: inputs.sum(0).reshape(-1),
     "reduce_scatter": lambda inputs, rank: inputs.sum(0)[rank],
-    "allgather": lambda inputs, rank: np.concatenate([inputs[source, source] for source in range(len(inputs))]),
+    "allgather": lambda inputs, rank: np.concatenate(
+        [inputs[source, source] for source in range(len(inputs))]
+    ),
     "broadcast": lambda inputs, rank: inputs[0].reshape(-1),
     "alltoall": lambda inputs, rank: inputs[:, rank].reshape(-1),
 }
@@ -22,7 +24,9 @@ RESULTS = {
 
 
 def simulated(name, ranks, dtype=F32, op="sum"):
-    known = [KnownValues(KINDS[name], ranks * CHUNK, dtype, rank, ranks, op) for rank in range(ranks)]
+    known = [
+        KnownValues(KINDS[name], ranks * CHUNK, dtype, rank, ranks, op) for rank in range(ranks)
+    ]
     inputs = np.empty((ranks, ranks * CHUNK), dtype)
     for values, x in zip(known, inputs, strict=True):
         values.fill(x)
@@ -64,7 +68,8 @@ def test_every_dtype_and_operation_has_exact_results(op, dtype):
     known, inputs = simulated("allreduce", 3, DTYPES[dtype], op)
     result = getattr(inputs.astype(np.float64), op)(0).reshape(-1).astype(DTYPES[dtype])
     assert known[0].count_wrong(result) == 0
-    assert known[0].count_wrong(inputs[1].reshape(-1)) == (0 if op == "mean" else result.size)  # the middle rank has the mean
+    # the middle rank has the mean
+    assert known[0].count_wrong(inputs[1].reshape(-1)) == (0 if op == "mean" else result.size)
 
 
 def test_sums_of_16384_ranks_are_exact_in_f32_and_miss_no_rank():
@@ -81,5 +86,7 @@ def test_sums_of_16384_ranks_are_exact_in_f32_and_miss_no_rank():
 
 def test_sums_that_cannot_be_exact_are_refused():
     KnownValues(KINDS["allreduce"], 1, DTYPES["bf16"], 0, 64)
-    with pytest.raises(ValueError, match="expected at most 64 ranks for exact sums of bfloat16, got 65"):
+    with pytest.raises(
+        ValueError, match="expected at most 64 ranks for exact sums of bfloat16, got 65"
+    ):
         KnownValues(KINDS["allreduce"], 1, DTYPES["bf16"], 0, 65)

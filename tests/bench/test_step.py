@@ -10,12 +10,18 @@ from hpcai.nn import gpt
 def test_operations_equal_a_count_by_hand():
     loss = nn.softmax_cross_entropy()
     mlp = nn.mlp((5,), 3, loss, (7,))
-    assert step_limit.operations(mlp, np.zeros((11, 5), np.float32)) == 11 * 2 * (2 * 5 * 7 + 3 * 7 * 3)
+    assert step_limit.operations(mlp, np.zeros((11, 5), np.float32)) == 11 * 2 * (
+        2 * 5 * 7 + 3 * 7 * 3
+    )
     cnn = nn.cnn((4, 4), 3, loss, (2,), 5)
-    assert step_limit.operations(cnn, np.zeros((1, 4, 4), np.float32)) == 2 * (2 * 16 * 9 * 2 + 3 * (8 * 5 + 5 * 3))
+    assert step_limit.operations(cnn, np.zeros((1, 4, 4), np.float32)) == 2 * (
+        2 * 16 * 9 * 2 + 3 * (8 * 5 + 5 * 3)
+    )
     model = gpt.gpt(gpt.Shape(layers=1, width=8, heads=2, context=4, tokens=10))
     pairs = 4 + 3 + 2 + 1
-    assert step_limit.operations(model, np.zeros((1, 4), np.int64)) == 3 * 2 * (4 * (12 * 8 * 8 + 8 * 10) + 2 * pairs * 8)
+    assert step_limit.operations(model, np.zeros((1, 4), np.int64)) == 3 * 2 * (
+        4 * (12 * 8 * 8 + 8 * 10) + 2 * pairs * 8
+    )
 
 
 def test_ranks_get_cores_of_their_own_within_the_launchers_choice():

@@ -60,7 +60,9 @@ def test_a_time_is_the_slowest_ranks_mean_without_preparation():
     def program(comm):
         clock = FakeClock(1000.0 * comm.rank)
         sides = {"a": clock.taking(1 + comm.rank), "b": clock.taking(8 - comm.rank)}
-        rounds = timing.rounds_of(comm, sides, inner=4, uncounted=1, prepare={"a": clock.taking(100)}, clock=clock)
+        rounds = timing.rounds_of(
+            comm, sides, inner=4, uncounted=1, prepare={"a": clock.taking(100)}, clock=clock
+        )
         return list(itertools.islice(rounds, 2))
 
     assert threads.run(3, program) == [[{"a": 3, "b": 8}] * 2] * 3
@@ -89,12 +91,17 @@ def test_a_fast_network_gets_all_sizes_and_rounds():
     sweep, _ = sweep_of([4, 1 << 20], latency_s=1e-6, bytes_per_s=1e11)
     short, long = sweep.each()
     assert sweep.left_out is None
-    assert short.samples == {"a": [pytest.approx(1e-6, rel=1e-3)] * 20, "b": [pytest.approx(2e-6, rel=1e-3)] * 20}
+    assert short.samples == {
+        "a": [pytest.approx(1e-6, rel=1e-3)] * 20,
+        "b": [pytest.approx(2e-6, rel=1e-3)] * 20,
+    }
     assert short.calls == MAX_INNER
     assert long.calls == 290  # two turns of 5 ms, for calls of 11.5 and 23 us
 
 
-@pytest.mark.parametrize("wanted", [SIZES, [1 << 30], [4, 1 << 30]], ids=["all", "only the last", "a gap"])
+@pytest.mark.parametrize(
+    "wanted", [SIZES, [1 << 30], [4, 1 << 30]], ids=["all", "only the last", "a gap"]
+)
 @pytest.mark.parametrize("latency_s, bytes_per_s", [(1e-3, 1e5), (1e-3, 1e7), (0.2, 1e7)])
 def test_the_budget_holds_on_a_slow_network(wanted, latency_s, bytes_per_s):
     sweep, clock = sweep_of(wanted, 30, latency_s, bytes_per_s)
@@ -107,7 +114,8 @@ def test_the_budget_holds_on_a_slow_network(wanted, latency_s, bytes_per_s):
 
 def test_the_budget_is_used_for_the_largest_size_that_fits():
     sweep, _ = sweep_of(SIZES, 30, bytes_per_s=1e7)
-    assert sweep.largest().nbytes == 4 << 20  # its 18 single calls take 7.5 s; 16 MiB would take 30 s
+    # its 18 single calls take 7.5 s; 16 MiB would take 30 s
+    assert sweep.largest().nbytes == 4 << 20
 
 
 def test_ranks_with_different_clocks_decide_alike():
@@ -133,7 +141,10 @@ def test_wrong_values_at_a_size_that_is_not_reported_are_not_lost():
     sweep, _ = sweep_of(SIZES[:5], wrong_at=64)
     assert sweep.largest().wrong == {"a": 5}
     sweep, _ = sweep_of([1 << 20], wrong_at=16384)
-    assert [(row.nbytes, row.is_wrong) for row in sweep.each(probes_for([1 << 20]))] == [(16384, True), (1 << 20, False)]
+    assert [(row.nbytes, row.is_wrong) for row in sweep.each(probes_for([1 << 20]))] == [
+        (16384, True),
+        (1 << 20, False),
+    ]
 
 
 @pytest.mark.parametrize("wanted", [[1 << 32], [4, 1 << 30], [100_000, 900_001]])

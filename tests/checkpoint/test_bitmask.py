@@ -19,7 +19,9 @@ pytestmark = pytest.mark.usefixtures("clean_environment")
 
 
 @pytest.mark.parametrize(
-    "dtype", [np.float64, np.float32, np.float16, bfloat16, np.int64, np.int8], ids=lambda one: np.dtype(one).name
+    "dtype",
+    [np.float64, np.float32, np.float16, bfloat16, np.int64, np.int8],
+    ids=lambda one: np.dtype(one).name,
 )
 @pytest.mark.parametrize("size", [1, 7, 64, 1001])
 def test_elements_come_back_bit_for_bit(dtype, size):
@@ -53,12 +55,25 @@ def test_one_element_is_not_taken_for_two():
         shards.unpacked(np.float32(1).tobytes() + bytes([3, 0, 0, 0]), 8, np.dtype(np.float32), 1)
 
 
-FLAGS = ["--hidden", "64", "--optimizer", "adam", "--prune", "0.9", "--prune-end", "2", "--prune-every", "1"]
+FLAGS = [
+    "--hidden",
+    "64",
+    "--optimizer",
+    "adam",
+    "--prune",
+    "0.9",
+    "--prune-end",
+    "2",
+    "--prune-every",
+    "1",
+]
 
 
 @pytest.fixture(scope="module")
 def both(tmp_path_factory):
-    """The folder of a run with bitmasks and of the same run without; the environment is clean, as nothing else is set."""
+    """The folder of a run with bitmasks and of the same run without; the environment is clean, as
+    nothing else is set.
+    """
     folder = tmp_path_factory.mktemp("both")
     train(2, options(folder, *FLAGS, "--steps", "3"))
     with pytest.MonkeyPatch.context() as patch:
@@ -68,7 +83,9 @@ def both(tmp_path_factory):
 
 
 def test_a_pruned_run_has_smaller_checkpoints_with_the_same_content(both):
-    assert weights.stored_bytes(str(both / "run")) < 0.15 * weights.stored_bytes(str(both / "dense"))
+    assert weights.stored_bytes(str(both / "run")) < 0.15 * weights.stored_bytes(
+        str(both / "dense")
+    )
     actual = final(both)
     expected = final(both, "dense")
     assert actual.keys() == expected.keys()
@@ -81,7 +98,9 @@ def test_the_file_is_one_of_safetensors(both):
     (file,) = resume.newest(both / "run").glob("*.safetensors")
     tensors = load(file)
     expected = final(both)["params"]
-    nonzero = np.unpackbits(tensors["params/0.bitmask"], count=expected.size, bitorder="little").astype(bool)
+    nonzero = np.unpackbits(
+        tensors["params/0.bitmask"], count=expected.size, bitorder="little"
+    ).astype(bool)
     np.testing.assert_array_equal(nonzero, expected != 0)
     np.testing.assert_array_equal(tensors["params/0.compressed"], expected[nonzero])
 
@@ -112,6 +131,7 @@ def test_a_bitmask_of_other_elements_is_refused(both, tmp_path):
     shard["header"][1] = checksum(header)
     (folder / "manifest.json").write_bytes(sealed(json.dumps(fields)[:-1]))
     with pytest.raises(
-        CheckpointError, match=r"is corrupt: shard-.* has another number of elements than its bitmask, in params\[0:"
+        CheckpointError,
+        match=r"is corrupt: shard-.* has another number of elements than its bitmask, in params\[0:",
     ):
         format.read(folder)

@@ -13,26 +13,61 @@ from hpcai.inference.engine import Engine
 from hpcai.inference.model import restore
 from hpcai.nn import gpt, models
 
-FIRST_GPT = {"model": "gpt", "dtype": "f32", "layers": 1, "width": 8, "heads": 2, "context": 4, "norm": "layer", "tied": False}
+FIRST_GPT = {
+    "model": "gpt",
+    "dtype": "f32",
+    "layers": 1,
+    "width": 8,
+    "heads": 2,
+    "context": 4,
+    "norm": "layer",
+    "tied": False,
+}
 
 
 def test_fields_that_earlier_versions_lack_get_their_defaults():
     stored = StoredModel.parse(FIRST_GPT, None)
     assert stored.transformer == gpt.describe(gpt.Shape(layers=1, width=8, heads=2, context=4))
-    assert (stored.quantized, stored.group, stored.trained_quantized, stored.adapters) == ("", 0, "", None)
+    assert (stored.quantized, stored.group, stored.trained_quantized, stored.adapters) == (
+        "",
+        0,
+        "",
+        None,
+    )
     record = RunMetadata.parse({"ranks": 3, "provenance": None})
-    assert (record.mesh, record.parents, record.options, record.history) == ((3, 1, 1), (), None, ())
+    assert (record.mesh, record.parents, record.options, record.history) == (
+        (3, 1, 1),
+        (),
+        None,
+        (),
+    )
 
 
 def test_adapters():
-    lora = {"base": "digest", "lora_rank": 2, "lora_alpha": 4.0, "lora_targets": [], "lora_tokens": [7]}
-    assert StoredModel.parse(FIRST_GPT | lora, None).adapters == StoredAdapters(2, 4.0, (7,), "digest")
+    lora = {
+        "base": "digest",
+        "lora_rank": 2,
+        "lora_alpha": 4.0,
+        "lora_targets": [],
+        "lora_tokens": [7],
+    }
+    assert StoredModel.parse(FIRST_GPT | lora, None).adapters == StoredAdapters(
+        2, 4.0, (7,), "digest"
+    )
 
 
 @pytest.mark.slow
 def test_a_run_describes_itself(tmp_path):
     x = np.random.default_rng(0).normal(size=(40, 3)).astype(np.float32)
-    trained = hpcai.fit("mlp", (x, x[:, 0]), hpcai.comm.threads.alone(), hidden=(5,), epochs=1, batch=8, run_dir=tmp_path)
+    trained = hpcai.fit(
+        "mlp",
+        (x, x[:, 0]),
+        hpcai.comm.threads.alone(),
+        hidden=(5,),
+        epochs=1,
+        batch=8,
+        run_dir=tmp_path,
+    )
     reader = finding.newest(trained.checkpoint)
     stored = reader.described
     assert stored.spec.settings == {"hidden": (5,), "activation": "relu"}
@@ -45,7 +80,10 @@ def test_a_run_describes_itself(tmp_path):
 
 def test_an_own_model_is_not_taken_for_the_builtin_one_of_its_name(tmp_path):
     model = gpt.gpt(gpt.Shape(layers=1, width=8, heads=2, context=4))
-    arrays = {name: np.zeros(x.whole or x.shape, np.float32) for name, x in models.parameters(model).items()}
+    arrays = {
+        name: np.zeros(x.whole or x.shape, np.float32)
+        for name, x in models.parameters(model).items()
+    }
     identity = {"model": "gpt", "dtype": "f32", "hidden": [], "channels": [], "activation": "relu"}
     identity |= {"batch": 1, "optimizer": "adam", "reduction": "mean", "seed": 0}
     inputs = ModelInputs(shape=[4], classes=256, context=4, own_model=True)._asdict()

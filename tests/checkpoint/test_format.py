@@ -1,4 +1,6 @@
-"""Checkpoints: whatever is broken is named and left out, any ranks read what any ranks wrote, and writing never stops the run."""
+"""Checkpoints: whatever is broken is named and left out, any ranks read what any ranks wrote, and
+writing never stops the run.
+"""
 
 import errno
 import json
@@ -13,7 +15,17 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.checkpoint import boxes, finding, format, image, naming, retention, storage, weights, writer
+from hpcai.checkpoint import (
+    boxes,
+    finding,
+    format,
+    image,
+    naming,
+    retention,
+    storage,
+    weights,
+    writer,
+)
 from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
 from hpcai.core import arena
@@ -35,7 +47,16 @@ pytestmark = pytest.mark.usefixtures("clean_environment")
 KILLS = int(os.environ.get("HPCAI_TORTURE", "25"))
 SEED = int(os.environ.get("HPCAI_TORTURE_SEED", "0"))
 
-SMALL = ["--hidden", "16", "--checkpoint-steps", "3", "--compress", "int8", "--compress-smallest", "1"]
+SMALL = [
+    "--hidden",
+    "16",
+    "--checkpoint-steps",
+    "3",
+    "--compress",
+    "int8",
+    "--compress-smallest",
+    "1",
+]
 
 
 @pytest.fixture(autouse=True)
@@ -53,7 +74,9 @@ def started(ranks, chosen, folder):
             chosen,
             load(chosen, comm),
             comm,
-            resume.cut(from_options.origins(chosen), from_options.parallelism(chosen, comm.size), comm),
+            resume.cut(
+                from_options.origins(chosen), from_options.parallelism(chosen, comm.size), comm
+            ),
         )
         return (planned.restored(chosen, mine) or Progress()).step
 
@@ -83,10 +106,15 @@ def test_a_byte_that_changed_anywhere_is_noticed_and_the_older_one_taken(tmp_pat
         for at in [0, 9, len(whole) - 2, *rng.integers(0, len(whole), 4), *rng.integers(0, 600, 3)]:
             flipped(file, int(at))
             assert started(2, chosen, tmp_path / "run") == [3, 3], (file.name, at)
-            warnings_printed = [line for line in capsys.readouterr().err.splitlines() if "warning" in line]
+            warnings_printed = [
+                line for line in capsys.readouterr().err.splitlines() if "warning" in line
+            ]
             assert len(warnings_printed) == 1
             assert str(newer) in warnings_printed[0]
-            assert file.name in warnings_printed[0] or "its manifest does not say format" in warnings_printed[0]
+            assert (
+                file.name in warnings_printed[0]
+                or "its manifest does not say format" in warnings_printed[0]
+            )
             file.write_bytes(whole)
     assert started(2, chosen, tmp_path / "run") == [6, 6]
     flipped(older / "manifest.json", 20)
@@ -98,10 +126,15 @@ def test_all_broken_is_an_error_and_so_is_a_named_one(tmp_path):
     train(2, options(tmp_path, *SMALL, "--steps", "6"))
     older, newer = format.all_in(tmp_path / "run" / "checkpoints")
     (newer / "shard-00001-of-00002.safetensors").unlink()
-    with pytest.raises(CheckpointError, match=r"step-000000006 is corrupt: shard-00001-of-00002.safetensors is missing"):
+    with pytest.raises(
+        CheckpointError,
+        match=r"step-000000006 is corrupt: shard-00001-of-00002.safetensors is missing",
+    ):
         train(2, options(tmp_path, *SMALL, "--resume", str(newer)))
     os.truncate(older / "shard-00000-of-00002.safetensors", 5000)
-    with pytest.raises(CheckpointError, match="all 2 checkpoints are broken; the newest: .*step-000000006"):
+    with pytest.raises(
+        CheckpointError, match="all 2 checkpoints are broken; the newest: .*step-000000006"
+    ):
         train(2, options(tmp_path, *SMALL, "--resume", "auto"))
 
 
@@ -114,7 +147,10 @@ def test_a_newer_versions_checkpoint_is_named_and_neither_skipped_nor_moved(tmp_
         lambda: train(2, options(tmp_path, *SMALL, "--resume", str(newer))),
         lambda: finding.newest(str(tmp_path / "run")),
     ):
-        with pytest.raises(CheckpointError, match=r"step-000000006 was written by a newer version of hpcai: .*; update hpcai"):
+        with pytest.raises(
+            CheckpointError,
+            match=r"step-000000006 was written by a newer version of hpcai: .*; update hpcai",
+        ):
             use()
     assert format.all_in(tmp_path / "run" / "checkpoints") == [older, newer]
     train(2, options(tmp_path, *SMALL, "--resume", str(older), "--steps", "6"))
@@ -165,7 +201,10 @@ def random_layout(rng, shapes):
     parts = []
     at = 0
     for name in rng.permutation(list(shapes)):
-        cuts = [sorted(rng.integers(0, n + 1, 2)) if rng.random() < 0.5 else (0, n) for n in shapes[name]]
+        cuts = [
+            sorted(rng.integers(0, n + 1, 2)) if rng.random() < 0.5 else (0, n)
+            for n in shapes[name]
+        ]
         box = tuple((int(a), int(b)) for a, b in cuts)
         if all(a < b for a, b in box):
             parts.append(boxes.ArrayPart(str(name), shapes[name], box, at))
@@ -210,10 +249,16 @@ def test_only_the_intersection_of_two_layouts_is_copied(seed):
 
 BITWISE = {
     "tp, int4": (4, "--mesh dp=2,tp=2 --compress int4 --compress-smallest 1"),
-    "tp, pp, powersgd": (8, "--mesh dp=2,tp=2,pp=2 --micro-batches 2 --compress powersgd:2 --compress-smallest 1"),
+    "tp, pp, powersgd": (
+        8,
+        "--mesh dp=2,tp=2,pp=2 --micro-batches 2 --compress powersgd:2 --compress-smallest 1",
+    ),
     "three ranks, owners": (3, "--mesh dp=3 --batch 18 --compress int4 --compress-smallest 1"),
     "pp, clip": (4, "--mesh dp=2,pp=2 --micro-batches 2 --clip-norm 0.5"),
-    "interleaved, clip": (2, "--mesh pp=2 --layers 4 --micro-batches 2 --pipeline-schedule interleaved --clip-norm 0.5"),
+    "interleaved, clip": (
+        2,
+        "--mesh pp=2 --layers 4 --micro-batches 2 --pipeline-schedule interleaved --clip-norm 0.5",
+    ),
     "zero 3, clip": (3, "--mesh dp=3 --batch 18 --zero 3 --clip-norm 0.5"),
 }
 
@@ -234,8 +279,13 @@ def test_the_same_mesh_resumes_bit_for_bit_with_all_its_state(tmp_path, text, ca
         count = len(spans)
         layers = spans[-1].stop
         early = [*(slice(i, i + 1) for i in range(count - 1)), slice(count - 1, layers)]
-        late = [slice(0, layers - count + 1), *(slice(i, i + 1) for i in range(layers - count + 1, layers))]
-        monkeypatch.setattr(stages, "balanced_cut", lambda costs, count: late if spans == early else early)
+        late = [
+            slice(0, layers - count + 1),
+            *(slice(i, i + 1) for i in range(layers - count + 1, layers)),
+        ]
+        monkeypatch.setattr(
+            stages, "balanced_cut", lambda costs, count: late if spans == early else early
+        )
     train(ranks, options(tmp_path, *flags, "--resume", "auto", run="two"))
     one = final(tmp_path, "one")
     two = final(tmp_path, "two")
@@ -251,8 +301,15 @@ def test_residuals_are_restored_on_another_mesh(tmp_path, text):  # noqa: F811
     train(4, options(tmp_path, *flags, "--mesh", "dp=2,tp=2"))
     before = final(tmp_path)
     assert before["memories"].any(axis=1).all()
-    for ranks, mesh, dp in ((4, "dp=2,pp=2", 2), (2, "dp=2", 2), (4, "dp=4", 4), (2, "dp=1,tp=2", 1)):
-        chosen = options(tmp_path, *flags, "--mesh", mesh, "--micro-batches", "2", "--resume", "auto")
+    for ranks, mesh, dp in (
+        (4, "dp=2,pp=2", 2),
+        (2, "dp=2", 2),
+        (4, "dp=4", 4),
+        (2, "dp=1,tp=2", 1),
+    ):
+        chosen = options(
+            tmp_path, *flags, "--mesh", mesh, "--micro-batches", "2", "--resume", "auto"
+        )
 
         def program(comm, chosen=chosen):
             mine = new_replica(chosen, load(chosen, comm), comm)
@@ -264,36 +321,55 @@ def test_residuals_are_restored_on_another_mesh(tmp_path, text):  # noqa: F811
         threads.run(ranks, program)
         after = format.read(tmp_path / "again" / naming.name_of(6))[1].arrays
         assert len(after["memories"]) == dp
-        for name in ("params", "optimizer.mean"):  # both tensor ranks have stored the norms, which must count once
+        # both tensor ranks have stored the norms, which must count once
+        for name in ("params", "optimizer.mean"):
             np.testing.assert_array_equal(after[name], before[name], err_msg=f"{name} on {mesh}")
         whole = arena.layout(
-            {n: tuple(s) for n, s in format.read(resume.newest(tmp_path / "run"))[1].meta["identity"]["parameters"]}
+            {
+                n: tuple(s)
+                for n, s in format.read(resume.newest(tmp_path / "run"))[1].meta["identity"][
+                    "parameters"
+                ]
+            }
         )
         for slot in whole.slots:
             loaded, stored = (one["memories"][:, slot.start : slot.stop] for one in (after, before))
             if dp == 2 and loaded.any():
                 np.testing.assert_array_equal(loaded, stored, err_msg=slot.name)
             elif loaded.any():
-                np.testing.assert_allclose(loaded.mean(0), stored.mean(0), atol=1e-8, err_msg=slot.name)
+                np.testing.assert_allclose(
+                    loaded.mean(0), stored.mean(0), atol=1e-8, err_msg=slot.name
+                )
         assert any(after["memories"][0])
 
 
 CURVES = {
     "3, 2, 4 ranks": ([], [(3, []), (2, []), (4, [])]),
-    "3, 2, 4 ranks, shards": (["--optimizer", "momentum"], [(3, ["--zero", "3"]), (2, ["--zero", "1"]), (4, ["--zero", "2"])]),
+    "3, 2, 4 ranks, shards": (
+        ["--optimizer", "momentum"],
+        [(3, ["--zero", "3"]), (2, ["--zero", "1"]), (4, ["--zero", "2"])],
+    ),
 }
 MESHES = [(4, ["--mesh", "dp=4"]), (4, ["--mesh", "dp=2,tp=2"]), (2, ["--mesh", "pp=2"])]
 
 
 def losses(tmp_path, run):
-    return np.array([json.loads(line)["loss"] for line in (tmp_path / run / "metrics.jsonl").read_text().splitlines()])
+    return np.array(
+        [
+            json.loads(line)["loss"]
+            for line in (tmp_path / run / "metrics.jsonl").read_text().splitlines()
+        ]
+    )
 
 
 def continues(tmp_path, flags, stages, relative=1e-4):
     """Hundred steps on three worlds, against as many on the first."""
     train(stages[0][0], options(tmp_path, *flags, *stages[0][1], "--steps", "100", run="one"))
     for (ranks, more), steps in zip(stages, (30, 60, 100), strict=True):
-        train(ranks, options(tmp_path, *flags, *more, "--steps", str(steps), "--resume", "auto", run="two"))
+        train(
+            ranks,
+            options(tmp_path, *flags, *more, "--steps", str(steps), "--resume", "auto", run="two"),
+        )
     one = losses(tmp_path, "one")
     two = losses(tmp_path, "two")
     assert len(one) == len(two) == 100
@@ -314,7 +390,9 @@ def test_the_loss_goes_on_on_other_meshes(tmp_path, text):  # noqa: F811
 
 
 class Slow(LocalStore):
-    """A folder in which the writes of two ranks meet, and take a while, until `go` at least; it knows how many were under way."""
+    """A folder in which the writes of two ranks meet, and take a while, until `go` at least; it
+    knows how many were under way.
+    """
 
     now = most = 0
     lock = threading.Lock()
@@ -380,7 +458,9 @@ def failing(monkeypatch, number, steps):
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EROFS, errno.EIO])
-def test_a_write_that_fails_is_one_warning_and_the_next_interval_tries_again(tmp_path, number, monkeypatch, capsys):
+def test_a_write_that_fails_is_one_warning_and_the_next_interval_tries_again(
+    tmp_path, number, monkeypatch, capsys
+):
     failing(monkeypatch, number, {6, 9})
     train(2, options(tmp_path, *SMALL, "--steps", "12"))
     warnings_printed = [line for line in capsys.readouterr().err.splitlines() if "warning" in line]
@@ -390,7 +470,10 @@ def test_a_write_that_fails_is_one_warning_and_the_next_interval_tries_again(tmp
     assert "the last good checkpoint is" in warnings_printed[0]
     assert "step-000000003" in warnings_printed[1]
     assert [path.name for path in (tmp_path / "run" / "checkpoints").glob(".*")] == [".lock"]
-    assert [path.name for path in format.all_in(tmp_path / "run" / "checkpoints")] == ["step-000000003", "step-000000012"]
+    assert [path.name for path in format.all_in(tmp_path / "run" / "checkpoints")] == [
+        "step-000000003",
+        "step-000000012",
+    ]
 
 
 def test_a_last_checkpoint_that_cannot_be_written_is_an_error_on_all_ranks(tmp_path, monkeypatch):
@@ -399,12 +482,17 @@ def test_a_last_checkpoint_that_cannot_be_written_is_an_error_on_all_ranks(tmp_p
     from hpcai.train.loop import fit
 
     def program(comm):
-        with pytest.raises(CheckpointError, match=r"step-000000005 could not be written: rank 1: .*No space left"):
+        with pytest.raises(
+            CheckpointError, match=r"step-000000005 could not be written: rank 1: .*No space left"
+        ):
             fit(chosen, comm)
         return True
 
     assert threads.run(2, program) == [True, True]
-    assert sorted(path.name for path in (tmp_path / "run" / "checkpoints").iterdir()) == [".lock", "step-000000003"]
+    assert sorted(path.name for path in (tmp_path / "run" / "checkpoints").iterdir()) == [
+        ".lock",
+        "step-000000003",
+    ]
 
 
 def test_a_folder_that_nodes_do_not_share_is_refused_before_a_step(tmp_path, monkeypatch):
@@ -418,36 +506,58 @@ def test_a_folder_that_nodes_do_not_share_is_refused_before_a_step(tmp_path, mon
         )
 
     monkeypatch.setattr(RunFolder, "prepare", prepare)
-    with pytest.raises(CheckpointError, match=r"does not find shard-00001-of-00002.* file system that all nodes share"):
+    with pytest.raises(
+        CheckpointError,
+        match=r"does not find shard-00001-of-00002.* file system that all nodes share",
+    ):
         train(2, options(tmp_path, "--hidden", "16", "--steps", "3"))
     assert not (tmp_path / "run" / "metrics.jsonl").exists(), "no step was made"
     assert [*tmp_path.glob("*here/.writing*")] == []
 
 
-@pytest.mark.skipif(os.geteuid() != 0 or not Path("/proc/mounts").exists(), reason="mounts a small file system: needs root")
+@pytest.mark.skipif(
+    os.geteuid() != 0 or not Path("/proc/mounts").exists(),
+    reason="mounts a small file system: needs root",
+)
 def test_a_disk_that_fills_up_and_is_emptied_again(tmp_path, capsys):
     with owned.disk(tmp_path, "512k") as disk:
         if disk is None:
             pytest.skip("mount is not allowed here")
         flags = [*SMALL[:-4], "--keep-checkpoints", "1", "--checkpoint-dir", str(disk / "here")]
         train(2, options(tmp_path, *flags, "--steps", "3"))
-        (disk / "filler").write_bytes(b"x" * (os.statvfs(disk).f_bavail * os.statvfs(disk).f_frsize - 8192))
+        (disk / "filler").write_bytes(
+            b"x" * (os.statvfs(disk).f_bavail * os.statvfs(disk).f_frsize - 8192)
+        )
         with pytest.raises(
-            CheckpointError, match=r"expected room for 1 checkpoint of \d+.* kB in .*here, got .* free; make room, or"
+            CheckpointError,
+            match=r"expected room for 1 checkpoint of \d+.* kB in .*here, got .* free; make room, or",
         ):
             train(2, options(tmp_path, *flags, "--steps", "6", "--resume", "auto"))
-        assert sorted(path.name for path in (disk / "here").iterdir()) == [".lock", "step-000000003"]
+        assert sorted(path.name for path in (disk / "here").iterdir()) == [
+            ".lock",
+            "step-000000003",
+        ]
         (disk / "filler").unlink()
         capsys.readouterr()
         train(2, options(tmp_path, *flags, "--steps", "6", "--resume", "auto"))
         assert "warning" not in capsys.readouterr().err
-        assert sorted(path.name for path in (disk / "here").iterdir()) == [".lock", "step-000000006"]
+        assert sorted(path.name for path in (disk / "here").iterdir()) == [
+            ".lock",
+            "step-000000006",
+        ]
 
 
 @pytest.mark.slow
 def test_no_kill_while_checkpoints_are_written_loses_or_breaks_one(tmp_path):
     """HPCAI_TORTURE=1000 makes so many kills, HPCAI_TORTURE_SEED other ones."""
-    command = [sys.executable, "-m", "tests.train.torture", str(tmp_path / "checkpoints"), str(KILLS), str(SEED)]
+    command = [
+        sys.executable,
+        "-m",
+        "tests.train.torture",
+        str(tmp_path / "checkpoints"),
+        str(KILLS),
+        str(SEED),
+    ]
     done = subprocess.run(
         command,
         capture_output=True,
@@ -462,7 +572,11 @@ def test_no_kill_while_checkpoints_are_written_loses_or_breaks_one(tmp_path):
 
 def test_written_weights_keep_their_untrained_state(tmp_path, clean_environment):
     run = hpcai.fit("softmax", "digits", steps=1, run_dir=tmp_path / "run")
-    state = {"mean": np.arange(3, dtype=np.float32), "count": np.array(7), "mask": np.eye(2, dtype=bool)}
+    state = {
+        "mean": np.arange(3, dtype=np.float32),
+        "count": np.array(7),
+        "mask": np.eye(2, dtype=bool),
+    }
     path = weights.write(weights.read(run.checkpoint)._replace(untrained=state), tmp_path / "copy")
     for found in (weights.read(path).untrained, hpcai.load(path).parameters.untrained):
         assert found.keys() == state.keys()
@@ -486,9 +600,14 @@ def test_a_failure_to_remove_old_checkpoints_is_a_warning(capsys):
     assert capsys.readouterr().err == "hpcai: warning: the disk is read-only\n"
 
 
-def test_weights_without_the_form_of_their_samples_are_refused(tmp_path, monkeypatch, clean_environment):
+def test_weights_without_the_form_of_their_samples_are_refused(
+    tmp_path, monkeypatch, clean_environment
+):
     source = finding.newest(hpcai.fit("softmax", "digits", steps=1, run_dir=tmp_path).checkpoint)
     del source.meta["inputs"]
     monkeypatch.setattr(finding, "newest", lambda path: source)
-    with pytest.raises(CheckpointError, match="is of an earlier version, which did not store the form and scale of samples"):
+    with pytest.raises(
+        CheckpointError,
+        match="is of an earlier version, which did not store the form and scale of samples",
+    ):
         weights.read(source.path)

@@ -1,4 +1,7 @@
-"""What lies in a checkpoint's folder may be anything: links, FIFOs, folders, files of others. None is followed, none hangs, none is lost."""
+"""What lies in a checkpoint's folder may be anything: links, FIFOs, folders, files of others.
+
+None is followed, none hangs, none is lost.
+"""
 
 import json
 import os
@@ -57,24 +60,43 @@ def damage(kind):
         "/dev/zero": lambda path: (path.unlink(), path.symlink_to("/dev/zero")),
         "folder": lambda path: (path.unlink(), path.mkdir()),
         "link": lambda path: (path.rename(path.parent.parent / "away"), path.symlink_to("../away")),
-        "the older's": lambda path: shutil.copy(path.parent.parent / naming.name_of(3) / path.name, path),
+        "the older's": lambda path: shutil.copy(
+            path.parent.parent / naming.name_of(3) / path.name, path
+        ),
         "nothing": lambda path: path.unlink(),
         "empty": lambda path: path.write_bytes(b""),
         "a terabyte": lambda path: os.truncate(path, 1 << 40),
         "a part missing": lambda path: forge(path, lambda fields: fields["layouts"][0][1].pop()),
         "null": lambda path: forge(path, lambda fields: fields["meta"].update(progress=None)),
         "a path": lambda path: forge(
-            path, lambda fields: fields["shards"][0].update(file="../step-000000003/" + fields["shards"][0]["file"])
+            path,
+            lambda fields: fields["shards"][0].update(
+                file="../step-000000003/" + fields["shards"][0]["file"]
+            ),
         ),
     }[kind]
 
 
 @pytest.mark.parametrize(
     "kind",
-    ["FIFO", "/dev/zero", "folder", "link", "the older's", "nothing", "empty", "a terabyte", "a part missing", "null", "a path"],
+    [
+        "FIFO",
+        "/dev/zero",
+        "folder",
+        "link",
+        "the older's",
+        "nothing",
+        "empty",
+        "a terabyte",
+        "a part missing",
+        "null",
+        "a path",
+    ],
 )
 @pytest.mark.parametrize("file", ["manifest.json", "shard-00001-of-00002.safetensors"])
-def test_auto_takes_the_older_one_and_says_in_a_line_which_file_it_is(twice, tmp_path, capsys, kind, file):
+def test_auto_takes_the_older_one_and_says_in_a_line_which_file_it_is(
+    twice, tmp_path, capsys, kind, file
+):
     if kind in ("a part missing", "null", "a path") and file != "manifest.json":
         return
     shutil.copytree(twice / "run", tmp_path / "run")
@@ -85,7 +107,11 @@ def test_auto_takes_the_older_one_and_says_in_a_line_which_file_it_is(twice, tmp
     lines = [line for line in capsys.readouterr().err.splitlines() if "is skipped" in line]
     assert len(lines) == 1
     assert str(newer) in lines[0]
-    assert f"{file} is no regular file" in lines[0] if kind in ("FIFO", "/dev/zero", "folder", "link") else file in lines[0]
+    assert (
+        f"{file} is no regular file" in lines[0]
+        if kind in ("FIFO", "/dev/zero", "folder", "link")
+        else file in lines[0]
+    )
     with pytest.raises(CheckpointError, match=file):
         started(2, options(tmp_path, *SMALL, "--resume", str(newer)), tmp_path / "run")
 
@@ -95,7 +121,11 @@ def test_a_link_is_followed_if_named_but_not_within_a_store(twice, tmp_path):
     (tmp_path / "latest").symlink_to(store / naming.name_of(6))
     (tmp_path / "best").symlink_to("latest")
     assert format.read(tmp_path / "best")[0] == 6
-    assert started(2, options(tmp_path, *SMALL, "--resume", str(tmp_path / "latest"), run="none"), tmp_path / "none") == [6, 6]
+    assert started(
+        2,
+        options(tmp_path, *SMALL, "--resume", str(tmp_path / "latest"), run="none"),
+        tmp_path / "none",
+    ) == [6, 6]
     (tmp_path / naming.name_of(6)).symlink_to(store / naming.name_of(6))
     assert LocalStore(tmp_path).names() == []
     (tmp_path / "linked").symlink_to(store)
@@ -158,11 +188,16 @@ def test_old_checkpoints_go_also_where_the_spare_files_stay(tmp_path, monkeypatc
 
 
 def test_a_step_of_more_than_nine_digits_is_a_name_too():
-    assert naming.in_order([naming.name_of(10**12), naming.name_of(10**9), naming.name_of(10**16)]) == [
+    assert naming.in_order(
+        [naming.name_of(10**12), naming.name_of(10**9), naming.name_of(10**16)]
+    ) == [
         naming.name_of(10**9),
         naming.name_of(10**12),
     ]
-    assert naming.next_previous(["previous-" + "9" * 100, "previous-\u0663", "previous-2"]) == "previous-3"
+    assert (
+        naming.next_previous(["previous-" + "9" * 100, "previous-\u0663", "previous-2"])
+        == "previous-3"
+    )
 
 
 def theirs(tmp_path):
@@ -173,12 +208,22 @@ def theirs(tmp_path):
     (folder / "manifest.json").write_bytes(b"theirs")
     return (
         folder,
-        lambda: {p.name: p.read_bytes() for p in folder.iterdir()} == {SHARD: b"theirs" * 1000, "manifest.json": b"theirs"},
+        lambda: (
+            {p.name: p.read_bytes() for p in folder.iterdir()}
+            == {SHARD: b"theirs" * 1000, "manifest.json": b"theirs"}
+        ),
     )
 
 
 @pytest.mark.parametrize(
-    "linked", [".spare", ".writing-step-000000002", ".replaced-step-000000002", "step-000000002", ".writing-step-000000009"]
+    "linked",
+    [
+        ".spare",
+        ".writing-step-000000002",
+        ".replaced-step-000000002",
+        "step-000000002",
+        ".writing-step-000000009",
+    ],
 )
 def test_the_target_of_a_link_is_never_deleted(tmp_path, linked):
     folder, untouched = theirs(tmp_path)
@@ -197,12 +242,16 @@ def test_the_target_of_a_link_is_never_deleted(tmp_path, linked):
     store.set_aside([naming.name_of(4)])
     store.discard()
     assert untouched()
-    assert store.names() == [naming.name_of(step) for step in ([3] if linked == naming.name_of(2) else [2, 3])]
+    assert store.names() == [
+        naming.name_of(step) for step in ([3] if linked == naming.name_of(2) else [2, 3])
+    ]
     assert not [path for path in store.folder.iterdir() if path.name.startswith(".")]
 
 
 @pytest.mark.parametrize("link", ["symbolic", "hard", "FIFO", "folder"])
-def test_a_file_of_a_checkpoint_that_was_dropped_is_written_over_only_if_it_is_ours_alone(tmp_path, link):
+def test_a_file_of_a_checkpoint_that_was_dropped_is_written_over_only_if_it_is_ours_alone(
+    tmp_path, link
+):
     folder, untouched = theirs(tmp_path)
     store = LocalStore(tmp_path / "checkpoints")
     write(store, 1)
@@ -233,7 +282,9 @@ def test_files_of_others_in_a_checkpoint_outlive_it(tmp_path):
     store.write(naming.name_of(4), SHARD, memoryview(b"x"))
     assert store.commit(naming.name_of(4), b"manifest", [naming.name_of(2)]) == [naming.name_of(2)]
     store.discard()
-    assert sorted(str(path.relative_to(tmp_path)) for path in tmp_path.glob("*-00000000[12]/*")) == [
+    assert sorted(
+        str(path.relative_to(tmp_path)) for path in tmp_path.glob("*-00000000[12]/*")
+    ) == [
         "step-000000001/notes.txt",
         "step-000000002/plots",
     ]
@@ -249,7 +300,12 @@ def test_files_of_others_are_in_the_checkpoint_that_replaces_another(tmp_path, c
             killed.setattr(LocalStore, "_delete_replaced", lambda *_: None)
         write(store, 1, b"new")
     store.discard()
-    assert {path.name for path in tmp_path.glob("**/*")} == {naming.name_of(1), SHARD, "manifest.json", "notes.txt"}
+    assert {path.name for path in tmp_path.glob("**/*")} == {
+        naming.name_of(1),
+        SHARD,
+        "manifest.json",
+        "notes.txt",
+    }
     assert store.read(naming.name_of(1), SHARD) == b"new"
 
 
@@ -297,10 +353,13 @@ def test_a_folder_that_only_had_shards_without_a_manifest_goes_too_at_a_url(tmp_
     store.system.pipe_file(f"{store.root}/{naming.name_of(2)}/notes.txt", b"mine")
     store.discard(naming.name_of(1))
     store.discard(naming.name_of(2))
-    assert [name.rpartition("/")[2] for name in store.system.ls(store.root, detail=False)] == [naming.name_of(2)]
-    assert [name.rpartition("/")[2] for name in store.system.ls(f"{store.root}/{naming.name_of(2)}", detail=False)] == [
-        "notes.txt"
+    assert [name.rpartition("/")[2] for name in store.system.ls(store.root, detail=False)] == [
+        naming.name_of(2)
     ]
+    assert [
+        name.rpartition("/")[2]
+        for name in store.system.ls(f"{store.root}/{naming.name_of(2)}", detail=False)
+    ] == ["notes.txt"]
 
 
 @pytest.mark.timeout(20)
@@ -342,7 +401,9 @@ def test_no_more_of_a_manifest_is_read_than_it_may_have(tmp_path, monkeypatch, w
     requested = []
     write(store, 1)
     read = type(store).read
-    monkeypatch.setattr(type(store), "read", lambda self, *which: requested.append(which) or read(self, *which))
+    monkeypatch.setattr(
+        type(store), "read", lambda self, *which: requested.append(which) or read(self, *which)
+    )
     with pytest.raises(CheckpointError, match=r"manifest.json is damaged or of another version"):
         format.open_checkpoint(store, naming.name_of(1))
     assert requested == [(naming.name_of(1), "manifest.json", 0, manifest.LARGEST_BYTES + 1)]
@@ -372,7 +433,9 @@ def test_the_command_ends_in_one_line_for_a_manifest_that_is_a_fifo(twice, tmp_p
         "--resume",
         str(newer),
     ]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=150, cwd=Path(__file__).parents[2])
+    done = subprocess.run(
+        command, capture_output=True, text=True, timeout=150, cwd=Path(__file__).parents[2]
+    )
     assert done.returncode == 1
     assert "manifest.json is no regular file" in done.stderr
     assert "Traceback" not in done.stderr

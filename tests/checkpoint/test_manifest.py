@@ -1,4 +1,6 @@
-"""Manifests: no field is believed, every refusal names file and field, and what ranks wrote is read as it was."""
+"""Manifests: no field is believed, every refusal names file and field, and what ranks wrote is read
+as it was.
+"""
 
 import json
 import math
@@ -26,7 +28,9 @@ NAME = "step-000000002"
 
 
 OF_RANKS = Path(__file__).with_name("rank_shards") / "mesh" / NAME
-"""The run of `mutations.good` on one node, as the last writer of format 2 stored it: with a shard for each rank."""
+"""The run of `mutations.good` on one node, as the last writer of format 2 stored it: with a shard
+for each rank.
+"""
 
 
 @pytest.fixture(scope="module")
@@ -86,7 +90,12 @@ def test_violations_of_the_published_schema_are_refused(any_text):
     fields = json.loads(any_text + "}")
     refused = 0
     first = fields["shards"][0]
-    for shortened in (fields["layouts"], fields["layouts"][0][1], fields["shards"], first.get("runs") or first["spans"]):
+    for shortened in (
+        fields["layouts"],
+        fields["layouts"][0][1],
+        fields["shards"],
+        first.get("runs") or first["spans"],
+    ):
         del shortened[1:]  # the library is slow
     del fields["meta"]["provenance"]  # where any value fits
     for seed in range(120):
@@ -145,10 +154,17 @@ def kinds_of_fields(fields):
     seen = {}
     for path in mutations.places(fields):
         seen.setdefault(
-            tuple("*" if isinstance(key, int) and len(path) > 2 and i < len(path) - 1 else key for i, key in enumerate(path)),
+            tuple(
+                "*" if isinstance(key, int) and len(path) > 2 and i < len(path) - 1 else key
+                for i, key in enumerate(path)
+            ),
             path,
         )
-    return [path for path in seen.values() if path and all(not isinstance(key, int) or key < 6 for key in path)]
+    return [
+        path
+        for path in seen.values()
+        if path and all(not isinstance(key, int) or key < 6 for key in path)
+    ]
 
 
 @pytest.mark.parametrize("value", VALUES, ids=lambda value: value[:8])
@@ -166,11 +182,16 @@ def test_every_field_with_an_invalid_value_is_refused_by_name(any_text, value):
         else:
             inner[path[-1]] = "@"
         why = said(sealed(json.dumps(changed)[:-1].replace('"@"', value)))
-        field = "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in path).lstrip(".")
+        field = "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in path).lstrip(
+            "."
+        )
         if not field.startswith(tuple(FREE)):
             assert why, (field, value)
         if why and not isinstance(path[-1], int):
-            assert path[0] in why or path[-1] in why or value in ("9" * 5000, VALUES[-1]), (field, why)
+            assert path[0] in why or path[-1] in why or value in ("9" * 5000, VALUES[-1]), (
+                field,
+                why,
+            )
         tried += 1
     assert tried > 60
 
@@ -250,16 +271,27 @@ def optimizer_of_some(fields):
 
 FALSE = {
     "another step": (put("step", 3), "step is 3, in a checkpoint that is called step-000000002"),
-    "another step done": (put("meta", "progress", "step", 1), "meta.progress.step is 1, where step is 2"),
+    "another step done": (
+        put("meta", "progress", "step", 1),
+        "meta.progress.step is 1, where step is 2",
+    ),
     "epochs that were not": (
-        put("meta", "progress", "history", [{"step": 3, "loss": 1.0, "test_loss": 1, "test_accuracy": None}]),
+        put(
+            "meta",
+            "progress",
+            "history",
+            [{"step": 3, "loss": 1.0, "test_loss": 1, "test_accuracy": None}],
+        ),
         "meta.progress.history[0].step is 3; expected a step after 0, up to 2",
     ),
     "ranks": (put("meta", "ranks", 9), "meta.ranks is 9, where the mesh is 2 x 2 x 2"),
     "a mesh of others": (another_mesh, "layouts do not have each element of the parameter"),
     "layouts": (one_layout_less, "layouts has 3, where the mesh has 2 x 2 places"),
     "no layouts": (put("layouts", []), "layouts is a list of 0"),
-    "cut": (put("meta", "cut", [[0, 3], [2, 6]]), "meta.cut[1] is [2, 6]; expected layers from 3 on"),
+    "cut": (
+        put("meta", "cut", [[0, 3], [2, 6]]),
+        "meta.cut[1] is [2, 6]; expected layers from 3 on",
+    ),
     "cut of three": (put("meta", "cut", [[0, 3], [3, 4], [4, 6]]), "meta.cut has 3 stages"),
     "parameter twice": (
         put("meta", "identity", "parameters", 0, ["embedding.position", [8, 16]]),
@@ -301,27 +333,61 @@ FALSE = {
         "meta.encoding.hash_bits is missing",
     ),
     "a box of other dims": (put("layouts", 0, 1, 0, 2, [[0, 256]]), "layouts[0][1][0][2] is"),
-    "a part that lies elsewhere": (put("layouts", 0, 1, 1, 3, 2049), "layouts[0][1][1][3] is 2049; the part before ends at 2048"),
-    "a size of 4 G": (put("layouts", 0, 0, 1 << 32), "layouts[0][0] is 4294967296; its parts end at"),
-    "boxes that overlap": (swapped_layouts, "layouts do not have each element of the parameter 'embedding.token'"),
-    "a path": (put("shards", 0, "file", "../../etc/passwd"), "shards[0].file is '../../etc/passwd'; expected text like shard-"),
-    "an absolute path": (put("shards", 0, "file", "/etc/passwd"), "shards[0].file is '/etc/passwd'; expected text like shard-"),
+    "a part that lies elsewhere": (
+        put("layouts", 0, 1, 1, 3, 2049),
+        "layouts[0][1][1][3] is 2049; the part before ends at 2048",
+    ),
+    "a size of 4 G": (
+        put("layouts", 0, 0, 1 << 32),
+        "layouts[0][0] is 4294967296; its parts end at",
+    ),
+    "boxes that overlap": (
+        swapped_layouts,
+        "layouts do not have each element of the parameter 'embedding.token'",
+    ),
+    "a path": (
+        put("shards", 0, "file", "../../etc/passwd"),
+        "shards[0].file is '../../etc/passwd'; expected text like shard-",
+    ),
+    "an absolute path": (
+        put("shards", 0, "file", "/etc/passwd"),
+        "shards[0].file is '/etc/passwd'; expected text like shard-",
+    ),
     "another's file": (
         put("shards", 0, "file", "shard-00001-of-00008.safetensors"),
-        "shards[0].file is 'shard-00001-of-00008.safetensors'; the file of rank 0 is shard-00000-of-00008.safetensors",
+        "shards[0].file is 'shard-00001-of-00008.safetensors'; the file of rank 0 is "
+        "shard-00000-of-00008.safetensors",
     ),
     "a rank that is none": (put("shards", 0, "rank", 8), "shards[0].rank is 8, of 8 ranks"),
-    "another layout": (put("shards", 0, "layout", 1), "shards[0].layout is 1; the layout of rank 0 is 0"),
+    "another layout": (
+        put("shards", 0, "layout", 1),
+        "shards[0].layout is 1; the layout of rank 0 is 0",
+    ),
     "a shard less": (without_a_shard, "shards have"),
-    "a shard twice": (twice_a_shard, "shards[8].rank is 0, which is also the rank of an earlier shard"),
-    "memories of other elements": (memories_of_others, "shards have memories of layout 0 that cover different elements"),
-    "a larger file": (put("shards", 0, "bytes", 1 << 40), "shards[0].bytes is 1099511627776; its runs end at"),
+    "a shard twice": (
+        twice_a_shard,
+        "shards[8].rank is 0, which is also the rank of an earlier shard",
+    ),
+    "memories of other elements": (
+        memories_of_others,
+        "shards have memories of layout 0 that cover different elements",
+    ),
+    "a larger file": (
+        put("shards", 0, "bytes", 1 << 40),
+        "shards[0].bytes is 1099511627776; its runs end at",
+    ),
     "a longer header": (
         put("shards", 0, "header", 0, 1 << 40),
         "shards[0].header[0] is 1,099,511,627,776 bytes; expected",
     ),
-    "a run elsewhere": (put("shards", 0, "runs", 0, 4, 8), "shards[0].runs[0][4] is 8; the run before ends at"),
-    "a run of nothing": (put("shards", 0, "runs", 0, 1, 1 << 30), "shards[0].runs[0] has elements 1073741824 to"),
+    "a run elsewhere": (
+        put("shards", 0, "runs", 0, 4, 8),
+        "shards[0].runs[0][4] is 8; the run before ends at",
+    ),
+    "a run of nothing": (
+        put("shards", 0, "runs", 0, 1, 1 << 30),
+        "shards[0].runs[0] has elements 1073741824 to",
+    ),
     "a run of 4 TB": (
         put("shards", 0, "runs", 0, 2, 1 << 40),
         "shards[0].runs[0] has elements 0 to 1099511627776; expected 1 to",
@@ -329,14 +395,23 @@ FALSE = {
     "runs that overlap": (overlapping, "shards have memory.0 of layout 1"),
     "another dtype": (another_dtype, "shards have params as"),
     "parameters that end early": (parameters_that_end_early, "shards have "),
-    "more elements than there are": (put("shards", 0, "runs", 0, 6, 1 << 40), "shards[0].runs[0][6] is 1099511627776, of "),
-    "elements that are not in the file": (put("shards", 0, "runs", 0, 6, 1), "shards[0].runs[1][4] is"),
+    "more elements than there are": (
+        put("shards", 0, "runs", 0, 6, 1 << 40),
+        "shards[0].runs[0][6] is 1099511627776, of ",
+    ),
+    "elements that are not in the file": (
+        put("shards", 0, "runs", 0, 6, 1),
+        "shards[0].runs[1][4] is",
+    ),
     "optimizer state of some": (optimizer_of_some, "shards have optimizer."),
     "arrays of no kind": (
         put("shards", 0, "runs", 0, 0, "paramz"),
         "shards[0].runs[0][0] is 'paramz'; expected text like (params|",
     ),
-    "servers without workers": (put("meta", "servers", 2), "meta.servers is 2, where the mesh has dp=2"),
+    "servers without workers": (
+        put("meta", "servers", 2),
+        "meta.servers is 2, where the mesh has dp=2",
+    ),
     "servers with memories": (
         put("meta", "servers", 1),
         "shards have memories of 2 ranks of layout 0, where 1 compute gradients",
@@ -367,7 +442,9 @@ def span_of(array, *place_and_value):
     """An edit of one field of the first shard's span of this array."""
 
     def edit(fields):
-        put(*place_and_value)(next(span for span in fields["shards"][0]["spans"] if span[0] == array))
+        put(*place_and_value)(
+            next(span for span in fields["shards"][0]["spans"] if span[0] == array)
+        )
 
     return edit
 
@@ -383,26 +460,50 @@ def without(*path):
 
 FALSE_OF_NODES = {
     "no kind": (without("kind"), "kind is missing"),
-    "a kind that is none": (put("kind", "banana"), "kind is 'banana'; expected training or model or agent or embeddings"),
+    "a kind that is none": (
+        put("kind", "banana"),
+        "kind is 'banana'; expected training or model or agent or embeddings",
+    ),
     "an agent without its counters": (put("kind", "agent"), "meta.reinforcement is missing"),
     "tables without their info": (put("kind", "embeddings"), "meta.embeddings is missing"),
-    "a model of several layouts": (put("kind", "model"), "layouts has 4; expected 1 in a checkpoint of the kind model"),
+    "a model of several layouts": (
+        put("kind", "model"),
+        "layouts has 4; expected 1 in a checkpoint of the kind model",
+    ),
     "a training without its progress": (without("meta", "progress"), "meta.progress is missing"),
-    "a training without its batch": (without("meta", "identity", "batch"), "meta.identity.batch is missing"),
+    "a training without its batch": (
+        without("meta", "identity", "batch"),
+        "meta.identity.batch is missing",
+    ),
     "a shard less": (without("shards", 1), "shards have "),
-    "a shard twice": (twice_a_shard, "shards[3].file is 'shard-00000-of-00003.safetensors', which is also an earlier shard's"),
-    "a larger file": (put("shards", 0, "bytes", 1 << 40), "shards[0].bytes is 1099511627776; its runs end at"),
+    "a shard twice": (
+        twice_a_shard,
+        "shards[3].file is 'shard-00000-of-00003.safetensors', which is also an earlier shard's",
+    ),
+    "a larger file": (
+        put("shards", 0, "bytes", 1 << 40),
+        "shards[0].bytes is 1099511627776; its runs end at",
+    ),
     "a header past its limit": (
         put("shards", 0, "header", 0, (1 << 26) + 1),
         "shards[0].header[0] is 67108865; expected 67108864",
     ),
     "a layout that is none": (span_of("params", 1, 4), "shards[0].spans["),
-    "another dtype": (span_of("optimizer.mean", 2, "int32"), "shards have optimizer.mean as float32 and as int32"),
-    "elements beyond the layout": (span_of("params", 4, 1 << 40), "shards have params up to element 1099511627776, where"),
+    "another dtype": (
+        span_of("optimizer.mean", 2, "int32"),
+        "shards have optimizer.mean as float32 and as int32",
+    ),
+    "elements beyond the layout": (
+        span_of("params", 4, 1 << 40),
+        "shards have params up to element 1099511627776, where",
+    ),
     "more zeros than elements": (span_of("params", 7, 1 << 30), "shards[0].spans["),
     "copies of the parameters": (span_of("params", 8, [[0, 2, 1]]), "shards[0].spans["),
     "a residual of no rank": (span_of("memory", 8, []), "shards[0].spans["),
-    "a residual of a further rank": (span_of("memory", 8, [[0, 3, 1]]), "shards have 3 copies of memory of layout 0"),
+    "a residual of a further rank": (
+        span_of("memory", 8, [[0, 3, 1]]),
+        "shards have 3 copies of memory of layout 0",
+    ),
     "a residual of another rank": (
         span_of("memory", 8, [[0, 3, 2]]),
         "shards have 2 copies of memory of layout 0, numbered up to 2",
@@ -417,7 +518,9 @@ def test_inconsistent_kinds_and_spans_are_refused_by_name(of_nodes, case):
 
 
 def test_an_older_format_has_no_kind(text):
-    assert said(edited(text, put("kind", "training"))) == "has the field 'kind', which format 2 lacks"
+    assert (
+        said(edited(text, put("kind", "training"))) == "has the field 'kind', which format 2 lacks"
+    )
 
 
 def test_a_shard_for_each_rank_and_one_for_each_node_hold_the_same_arrays(of_nodes):
@@ -425,8 +528,12 @@ def test_a_shard_for_each_rank_and_one_for_each_node_hold_the_same_arrays(of_nod
     newer = mutations.parameters(of_nodes)
     assert older.keys() == newer.keys()
     for name in ("params", "optimizer.mean", "memories"):
-        old, new = (np.concatenate([side[key].ravel() for key in older if key.startswith(name)]) for side in (older, newer))
-        assert np.linalg.norm(new - old) < 0.05 * np.linalg.norm(old), name  # another processor may prune other weights
+        old, new = (
+            np.concatenate([side[key].ravel() for key in older if key.startswith(name)])
+            for side in (older, newer)
+        )
+        # another processor may prune other weights
+        assert np.linalg.norm(new - old) < 0.05 * np.linalg.norm(old), name
 
 
 def test_bytes_that_are_no_manifest_are_refused(text):
@@ -443,13 +550,21 @@ def test_bytes_that_are_no_manifest_are_refused(text):
         sealed("[1"): "is not JSON",
         sealed('{"format": 2' + "," * 10): "is not JSON",
         sealed(text + ', "more": ' + "9" * 5000): "has a number of thousands of digits",
-        sealed(re.sub('"loss_sum": [^,]*', '"loss_sum": 1e400', text)): "meta.progress.loss_sum is inf; expected number",
+        sealed(
+            re.sub('"loss_sum": [^,]*', '"loss_sum": 1e400', text)
+        ): "meta.progress.loss_sum is inf; expected number",
         sealed(text + ', "step": 2'): "has the field 'step' twice",
         sealed(text + ', "more": 2'): "has the unknown field 'more'",
         sealed(text.replace('"format": 2', '"format": 1')): "does not say format 2 to 6 but 1",
-        sealed(text.replace('"format": 2', '"format": 7')): "has format 7; this version reads formats up to 6",
-        text.replace('"format": 2', '"format": 7').encode(): "has format 7; this version reads formats up to 6",
-        sealed(text.replace('"format": 2', '"format": true')): "does not say format 2 to 6 but true",
+        sealed(
+            text.replace('"format": 2', '"format": 7')
+        ): "has format 7; this version reads formats up to 6",
+        text.replace(
+            '"format": 2', '"format": 7'
+        ).encode(): "has format 7; this version reads formats up to 6",
+        sealed(
+            text.replace('"format": 2', '"format": true')
+        ): "does not say format 2 to 6 but true",
         sealed(text.replace('"format": 2', '"format": 2.0')): "format is 2.0; expected 2",
         sealed(
             text.replace('"compress"', '"deep": ' + "[" * 40 + "]" * 40 + ', "compress"')
@@ -459,15 +574,20 @@ def test_bytes_that_are_no_manifest_are_refused(text):
         sealed(text + " " * manifest.LARGEST_BYTES): "more than 16,777,216 bytes",
     }.items():
         why = said(other)
-        assert words in why or (words == "deep" and ("levels of nested" in why or "unknown field" in why)), (words, why)
+        assert words in why or (
+            words == "deep" and ("levels of nested" in why or "unknown field" in why)
+        ), (words, why)
 
 
 def test_losses_that_are_not_finite_come_back_also_from_manifests_of_before(text):
-    progress = Progress(2, [{"step": 1, "loss": math.inf, "test_loss": math.nan, "test_accuracy": None}], 1.5, 3)
+    progress = Progress(
+        2, [{"step": 1, "loss": math.inf, "test_loss": math.nan, "test_accuracy": None}], 1.5, 3
+    )
     now = edited(text, put("meta", "progress", progress.fields()))
     before = sealed(
         text.replace(
-            json.dumps(Progress(2).fields())[:0] or '"history": []', '"history": [' + json.dumps(progress.history[0]) + "]"
+            json.dumps(Progress(2).fields())[:0] or '"history": []',
+            '"history": [' + json.dumps(progress.history[0]) + "]",
         )
     )
     assert b"NaN" in before
@@ -479,7 +599,9 @@ def test_losses_that_are_not_finite_come_back_also_from_manifests_of_before(text
 
 
 def test_checkpoints_of_before_are_read(tmp_path):
-    """The first of this format did not say how a pipeline was cut nor how gradients travelled, and padded shards to other sizes."""
+    """The first of this format did not say how a pipeline was cut nor how gradients travelled, and
+    padded shards to other sizes.
+    """
     expected = mutations.parameters(OF_RANKS)
     folder = tmp_path / NAME
     shutil.copytree(OF_RANKS, folder)
@@ -504,7 +626,8 @@ def test_a_manifest_that_no_reader_would_take_is_not_written(text, monkeypatch):
     fields = json.loads(text + "}")
     monkeypatch.setattr(manifest, "MAX_VALUES", 100)
     with pytest.raises(
-        CheckpointError, match=r"manifest.json would have .* values for 8 shards; expected at most 16,777,216 and 100$"
+        CheckpointError,
+        match=r"manifest.json would have .* values for 8 shards; expected at most 16,777,216 and 100$",
     ):
         manifest.write(fields)
     fields["meta"]["progress"]["loss_sum"] = math.nan
@@ -517,7 +640,10 @@ def test_a_checkpoint_that_does_not_fit_into_memory_is_one_line(good, monkeypatc
         raise MemoryError
 
     monkeypatch.setattr(format, "_joined_arrays", none)
-    with pytest.raises(CheckpointError, match="step-000000002 has .* bytes, for which there is not enough memory here"):
+    with pytest.raises(
+        CheckpointError,
+        match="step-000000002 has .* bytes, for which there is not enough memory here",
+    ):
         format.read(good)
 
 
@@ -540,16 +666,22 @@ def test_a_shard_whose_header_says_something_else_is_refused(good, tmp_path):
         how = mutations.lying(random.Random(seed), copy)
         if (copy / "manifest.json").read_bytes() == (good / "manifest.json").read_bytes():
             continue  # that shard has no such array
-        with pytest.raises(CheckpointError, match=r"shard-.* has a header that differs from manifest.json"):
+        with pytest.raises(
+            CheckpointError, match=r"shard-.* has a header that differs from manifest.json"
+        ):
             mutations.parameters(copy)
             pytest.fail(how)
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not Path("/proc/self/statm").exists(), reason="knows by /proc how much memory a process has")
+@pytest.mark.skipif(
+    not Path("/proc/self/statm").exists(), reason="knows by /proc how much memory a process has"
+)
 def test_mutated_checkpoints_take_little_memory(good, tmp_path):
     command = [sys.executable, "-m", "tests.train.mutations", str(good), "40", "1000"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=200, cwd=Path(__file__).parents[2])
+    done = subprocess.run(
+        command, capture_output=True, text=True, timeout=200, cwd=Path(__file__).parents[2]
+    )
     assert done.returncode == 0, done.stderr
     assert "refused" in done.stdout
 
@@ -567,13 +699,18 @@ def test_reading_a_manifest_takes_a_few_milliseconds(good):
 def test_a_base_model_without_the_settings_of_its_adapters_is_refused(text):
     fields = json.loads(text + "}")
     fields["meta"]["identity"]["base"] = "0" * 64
-    with pytest.raises(schema.SchemaError, match="names a base model, but lacks the settings of its adapters"):
+    with pytest.raises(
+        schema.SchemaError, match="names a base model, but lacks the settings of its adapters"
+    ):
         consistency.check(fields, NAME)
 
 
 def test_a_column_of_a_date_must_name_its_part(text):
     fields = json.loads(text + "}")
-    fields["meta"]["encoding"] = {"label": None, "columns": [{"name": "day", "kind": "category", "values": [], "date": "sold"}]}
+    fields["meta"]["encoding"] = {
+        "label": None,
+        "columns": [{"name": "day", "kind": "category", "values": [], "date": "sold"}],
+    }
     with pytest.raises(schema.SchemaError, match="is of a date, but does not name its part"):
         consistency.check(fields, NAME)
 
@@ -581,5 +718,7 @@ def test_a_column_of_a_date_must_name_its_part(text):
 def test_levels_that_the_shards_lack_are_refused(text):
     fields = json.loads(text + "}")
     fields["meta"]["levels"] = [["extra.weight", [2, 3], "int8"]]
-    with pytest.raises(schema.SchemaError, match=r"have 0 bytes of levels, where meta\.levels has 6"):
+    with pytest.raises(
+        schema.SchemaError, match=r"have 0 bytes of levels, where meta\.levels has 6"
+    ):
         manifest.decode(sealed(json.dumps(fields)[:-1]), NAME)

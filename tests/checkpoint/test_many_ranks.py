@@ -1,4 +1,8 @@
-"""Checkpoints of GPT-2 with ZeRO on thousands of ranks: what the ranks send each other, and who reads what. Nothing is allocated."""
+"""Checkpoints of GPT-2 with ZeRO on thousands of ranks: what the ranks send each other, and who
+reads what.
+
+Nothing is allocated.
+"""
 
 import itertools
 import pickle
@@ -25,12 +29,24 @@ NAME = naming.name_of(1)
 def gpt2(model):
     """Return the model's layout and its buckets."""
     layers, width, parameters = MODELS[model]
-    shapes = {"token": (50257, width), "position": (1024, width), "norm.scale": (width,), "norm.shift": (width,)}
-    matrices = {"qkv": (width, 3 * width), "out": (width, width), "up": (width, 4 * width), "down": (4 * width, width)}
+    shapes = {
+        "token": (50257, width),
+        "position": (1024, width),
+        "norm.scale": (width,),
+        "norm.shift": (width,),
+    }
+    matrices = {
+        "qkv": (width, 3 * width),
+        "out": (width, width),
+        "up": (width, 4 * width),
+        "down": (4 * width, width),
+    }
     for layer in range(layers):
         for name, shape in matrices.items():
             shapes |= {f"{layer}.{name}.weight": shape, f"{layer}.{name}.bias": shape[1:]}
-        shapes |= {f"{layer}.norm{i}.{name}": (width,) for i in (1, 2) for name in ("scale", "shift")}
+        shapes |= {
+            f"{layer}.norm{i}.{name}": (width,) for i in (1, 2) for name in ("scale", "shift")
+        }
     layout = arena.layout(shapes)
     assert sum(slot.stop - slot.start for slot in layout.slots) == parameters
     return layout, arena.buckets(layout, 4, BUCKET_BYTES)
@@ -42,7 +58,10 @@ def extents_of(rank, ranks, buckets):
     for bucket in buckets:
         chunk = schedule.split(bucket.stop - bucket.start, ranks, rank)
         if chunk.start < chunk.stop:
-            extents += [Extent(array, 0, "float32", bucket.start + chunk.start, bucket.start + chunk.stop) for array in ARRAYS]
+            extents += [
+                Extent(array, 0, "float32", bucket.start + chunk.start, bucket.start + chunk.stop)
+                for array in ARRAYS
+            ]
     return extents
 
 
@@ -56,20 +75,48 @@ def shards_of(ranks, per_node, buckets, header_bytes):
         first, after = first[first < after], after[first < after]
         elements = int((after - first).sum())
         spans = tuple(
-            ArraySpan(array, 0, "float32", int(first.min()), int(after.max()), elements, 4 * elements, 0) for array in ARRAYS
+            ArraySpan(
+                array, 0, "float32", int(first.min()), int(after.max()), elements, 4 * elements, 0
+            )
+            for array in ARRAYS
         )
         shards.append(
-            Shard(naming.shard(node, ranks // per_node), header_bytes + 12 * elements, header_bytes, NO_CHECKSUM, spans)
+            Shard(
+                naming.shard(node, ranks // per_node),
+                header_bytes + 12 * elements,
+                header_bytes,
+                NO_CHECKSUM,
+                spans,
+            )
         )
     return shards
 
 
 def meta_of(layout, ranks):
-    identity = {"model": "gpt", "hidden": [], "channels": [], "activation": "gelu", "batch": ranks, "optimizer": "adamw"}
-    identity |= {"reduction": "mean", "seed": 0, "dtype": "f32", "parameters": [[s.name, s.shape] for s in layout.slots]}
+    identity = {
+        "model": "gpt",
+        "hidden": [],
+        "channels": [],
+        "activation": "gelu",
+        "batch": ranks,
+        "optimizer": "adamw",
+    }
+    identity |= {
+        "reduction": "mean",
+        "seed": 0,
+        "dtype": "f32",
+        "parameters": [[s.name, s.shape] for s in layout.slots],
+    }
     progress = {"step": 1, "history": [], "loss_sum": 0.0, "samples": 0}
     mesh = {"dp": ranks, "tp": 1, "pp": 1}
-    return {"identity": identity, "progress": progress, "loss_scale": None, "mesh": mesh, "ranks": ranks, "counters": [[]]}
+    return {
+        "identity": identity,
+        "progress": progress,
+        "loss_scale": None,
+        "mesh": mesh,
+        "ranks": ranks,
+        "counters": [[]],
+    }
 
 
 @pytest.mark.slow
@@ -82,10 +129,16 @@ def test_the_manifest_and_the_values_that_ranks_send_grow_with_the_nodes(model, 
     plan, offsets = image.plan([extent for extents in by_rank for extent in extents])
     shards = shards_of(ranks, per_node, buckets, plan.runs[0].at)
     assert shards[-1] == plan.describe(shards[-1].file)
-    assert len(plan.runs) <= 3 * len(buckets) + plan.nbytes // image.RUN_BYTES, "the ranks' chunks are joined"
-    assert len(pickle.dumps(by_rank)) + len(pickle.dumps(offsets)) < 4 << 20, "sent once, within a node"
+    assert len(plan.runs) <= 3 * len(buckets) + plan.nbytes // image.RUN_BYTES, (
+        "the ranks' chunks are joined"
+    )
+    assert len(pickle.dumps(by_rank)) + len(pickle.dumps(offsets)) < 4 << 20, (
+        "sent once, within a node"
+    )
 
-    raw = manifest.encode(Manifest("training", 1, meta_of(layout, ranks), [format.whole_layout(layout)], shards))
+    raw = manifest.encode(
+        Manifest("training", 1, meta_of(layout, ranks), [format.whole_layout(layout)], shards)
+    )
     assert len(raw) < 80_000 + 400 * nodes
     reader = format.CheckpointReader(None, NAME, manifest.decode(raw, NAME))
     assert len(pickle.dumps(reader)) < 60_000 + 350 * nodes
@@ -98,10 +151,15 @@ def test_the_manifest_and_the_values_that_ranks_send_grow_with_the_nodes(model, 
 def test_every_run_is_dealt_to_one_rank_and_a_header_is_read_by_few(readers, per_node, monkeypatch):
     layout, buckets = gpt2("small")
     shards = shards_of(1024, per_node, buckets, 1 << 16)
-    reader = format.CheckpointReader(None, NAME, Manifest("training", 1, {}, [format.whole_layout(layout)], shards))
+    reader = format.CheckpointReader(
+        None, NAME, Manifest("training", 1, {}, [format.whole_layout(layout)], shards)
+    )
     runs = [StoredRun("params", i, i + 1, "float32", i, NO_CHECKSUM) for i in range(101)]
     monkeypatch.setattr(reader, "runs", lambda shard, array, layout: runs)
-    dealt = [list(assembly.dealt(reader, "params", 0, assembly.Readers(rank, readers))) for rank in range(readers)]
+    dealt = [
+        list(assembly.dealt(reader, "params", 0, assembly.Readers(rank, readers)))
+        for rank in range(readers)
+    ]
     taken = [(shard.file, run) for of_rank in dealt for shard, own in of_rank for run in own]
     assert taken == [(shard.file, run) for shard in shards for run in runs]
     portions = shards[0].spans[0].nbytes // assembly.MIN_PORTION_BYTES

@@ -1,4 +1,6 @@
-"""A config.json as transformers 4 wrote it, which most published models have, gives the scores that transformers computes."""
+"""A config.json as transformers 4 wrote it, which most published models have, gives the scores that
+transformers computes.
+"""
 
 import json
 
@@ -15,9 +17,18 @@ transformers = pytest.importorskip("transformers")
 pytestmark = pytest.mark.slow
 
 X = np.random.default_rng(0).integers(0, tiny.TOKENS, (1, tiny.POSITIONS))
-LLAMA3 = {"rope_type": "llama3", "factor": 8.0, "low_freq_factor": 1.0, "high_freq_factor": 4.0} | tiny.ORIGINAL
+LLAMA3 = {
+    "rope_type": "llama3",
+    "factor": 8.0,
+    "low_freq_factor": 1.0,
+    "high_freq_factor": 4.0,
+} | tiny.ORIGINAL
 YARN = {"type": "yarn", "factor": 3.0} | tiny.ORIGINAL
-PHI3 = {"max_position_embeddings": 192, "original_max_position_embeddings": tiny.POSITIONS, "rope_theta": 50.0}
+PHI3 = {
+    "max_position_embeddings": 192,
+    "original_max_position_embeddings": tiny.POSITIONS,
+    "rope_theta": 50.0,
+}
 FACTORS = {"short_factor": [1.0, 1.5, 2.0, 2.5], "long_factor": [2.0, 3.0, 4.0, 5.0]}
 GEMMA = {"head_dim": 12, "sliding_window": 5}
 GEMMA3 = GEMMA | {"sliding_window_pattern": 2, "rope_theta": 1000.0, "rope_local_base_freq": 20.0}
@@ -29,13 +40,31 @@ CONFIGS = {
     "dynamic": ("llama", {"rope_theta": 50.0, "rope_scaling": {"type": "dynamic", "factor": 4.0}}),
     "llama3": ("llama", {"rope_theta": 50.0, "rope_scaling": LLAMA3}),
     "yarn": ("qwen2", {"rope_theta": 100.0, "rope_scaling": YARN}),
-    "yarn untruncated": ("qwen2", {"rope_theta": 100.0, "rope_scaling": YARN | {"truncate": False, "beta_fast": 2.0}}),
-    "yarn mscale": ("qwen2", {"rope_theta": 100.0, "rope_scaling": YARN | {"mscale": 2.0, "mscale_all_dim": 0.5}}),
-    "yarn attention": ("qwen2", {"rope_theta": 100.0, "rope_scaling": YARN | {"attention_factor": 1.5}}),
-    "qwen window": ("qwen2", {"use_sliding_window": True, "sliding_window": 6, "max_window_layers": 1}),
-    "qwen window off": ("qwen2", {"use_sliding_window": False, "sliding_window": 6, "max_window_layers": 1}),
+    "yarn untruncated": (
+        "qwen2",
+        {"rope_theta": 100.0, "rope_scaling": YARN | {"truncate": False, "beta_fast": 2.0}},
+    ),
+    "yarn mscale": (
+        "qwen2",
+        {"rope_theta": 100.0, "rope_scaling": YARN | {"mscale": 2.0, "mscale_all_dim": 0.5}},
+    ),
+    "yarn attention": (
+        "qwen2",
+        {"rope_theta": 100.0, "rope_scaling": YARN | {"attention_factor": 1.5}},
+    ),
+    "qwen window": (
+        "qwen2",
+        {"use_sliding_window": True, "sliding_window": 6, "max_window_layers": 1},
+    ),
+    "qwen window off": (
+        "qwen2",
+        {"use_sliding_window": False, "sliding_window": 6, "max_window_layers": 1},
+    ),
     "mistral no window": ("mistral", {"sliding_window": None, "rope_theta": 50.0}),
-    "gemma gelu": ("gemma", {"head_dim": 12, "hidden_act": "gelu_pytorch_tanh", "hidden_activation": None}),
+    "gemma gelu": (
+        "gemma",
+        {"head_dim": 12, "hidden_act": "gelu_pytorch_tanh", "hidden_activation": None},
+    ),
     "gemma2": ("gemma2", GEMMA),
     "gemma3": ("gemma3_text", GEMMA3 | {"rope_scaling": {"rope_type": "linear", "factor": 4.0}}),
     "gemma3 defaults": ("gemma3_text", GEMMA | {"num_hidden_layers": 7}),
@@ -52,7 +81,9 @@ def test_an_older_config_gives_the_scores_of_transformers(tmp_path, name):
     (tmp_path / "config.json").write_text(older)
     config = transformers.AutoConfig.from_pretrained(tmp_path)
     torch.manual_seed(0)
-    theirs = transformers.AutoModelForCausalLM.from_config(config, attn_implementation="eager").eval()
+    theirs = transformers.AutoModelForCausalLM.from_config(
+        config, attn_implementation="eager"
+    ).eval()
     with torch.no_grad():
         for parameter in theirs.parameters():
             parameter += 0.15 * torch.randn_like(parameter)

@@ -1,4 +1,6 @@
-"""A folder of transformers or a name on the hub opens as a checkpoint; whatever is wrong with it takes one line."""
+"""A folder of transformers or a name on the hub opens as a checkpoint; whatever is wrong with it
+takes one line.
+"""
 
 import json
 import os
@@ -28,8 +30,19 @@ from hpcai.inference.engine import Engine
 from hpcai.inference.model import restore
 from hpcai.train.planning.files import read_options
 
-SIZES = {"vocab_size": 256, "hidden_size": 16, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 4}
-CONFIG = SIZES | {"model_type": "llama", "num_key_value_heads": 2, "max_position_embeddings": 4096, "eos_token_id": [2, 5]}
+SIZES = {
+    "vocab_size": 256,
+    "hidden_size": 16,
+    "intermediate_size": 8,
+    "num_hidden_layers": 1,
+    "num_attention_heads": 4,
+}
+CONFIG = SIZES | {
+    "model_type": "llama",
+    "num_key_value_heads": 2,
+    "max_position_embeddings": 4096,
+    "eos_token_id": [2, 5],
+}
 KEYS = "model.layers.0.self_attn.k_proj.weight"
 SHARDS = ("model-00001-of-00002.safetensors", "model-00002-of-00002.safetensors")
 MISSING = {"X-Error-Code": "EntryNotFound"}
@@ -39,7 +52,9 @@ def folder_of(folder, changed=(), **fields):
     """Write a Llama in two shards."""
     pieces = reader.translate(ModelConfig(CONFIG, "")).pieces
     rng = np.random.default_rng(0)
-    tensors = {piece.theirs: rng.standard_normal(piece.shape).astype(np.float16) for piece in pieces} | dict(changed)
+    tensors = {
+        piece.theirs: rng.standard_normal(piece.shape).astype(np.float16) for piece in pieces
+    } | dict(changed)
     files = {name: SHARDS[i % 2] for i, name in enumerate(tensors) if tensors[name] is not None}
     for shard in SHARDS:
         save_file({name: tensors[name] for name in files if files[name] == shard}, folder / shard)
@@ -61,7 +76,11 @@ def folder_of(folder, changed=(), **fields):
         ({}, {"is_causal": False}, "is_causal false"),
         ({}, {"model_type": "gpt2", "is_causal": False}, "is_causal false"),
         ({}, {"transformers_weights": "best.safetensors"}, "transformers_weights"),
-        ({}, {"model_type": "gemma3_text", "rope_parameters": {"rope_theta": 5}}, "an object for full_attention"),
+        (
+            {},
+            {"model_type": "gemma3_text", "rope_parameters": {"rope_theta": 5}},
+            "an object for full_attention",
+        ),
         ({}, {"hidden_size": None}, "hidden_size null; expected an integer"),
         ({}, {"num_hidden_layers": 10**9}, "num_hidden_layers .* to 1000"),
         ({}, {"num_hidden_layers": 2}, "1 block where config.json says num_hidden_layers 2"),
@@ -93,7 +112,9 @@ def test_an_unsupported_model_is_refused_by_name(tmp_path, changed, fields, word
 )
 def test_a_damaged_folder_is_refused(tmp_path, file, damage, words):
     folder_of(tmp_path)
-    (tmp_path / file).write_bytes(damage((tmp_path / file).read_bytes())) if damage else (tmp_path / file).unlink()
+    (tmp_path / file).write_bytes(damage((tmp_path / file).read_bytes())) if damage else (
+        tmp_path / file
+    ).unlink()
     with pytest.raises(CheckpointError, match=words):
         finding.newest(str(tmp_path))
 
@@ -102,7 +123,9 @@ def test_a_folder_with_two_versions_of_the_weights_is_refused(tmp_path):
     folder_of(tmp_path)
     (tmp_path / hub.INDEX).unlink()
     save_file({KEYS: np.zeros((8, 16), np.float32)}, tmp_path / "newer.safetensors")
-    with pytest.raises(CheckpointError, match=r"k_proj.weight in both model-.* and newer.safetensors"):
+    with pytest.raises(
+        CheckpointError, match=r"k_proj.weight in both model-.* and newer.safetensors"
+    ):
         finding.newest(str(tmp_path))
     (tmp_path / hub.ADAPTER).write_text("{}")
     with pytest.raises(CheckpointError, match="reads no adapters"):
@@ -110,11 +133,14 @@ def test_a_folder_with_two_versions_of_the_weights_is_refused(tmp_path):
 
 
 def test_a_rank_reads_only_its_part(tmp_path):
-    keys = np.concatenate([np.full((4, 16), np.nan), np.full((4, 16), 7.0)])  # reading the first head would fail
+    # reading the first head would fail
+    keys = np.concatenate([np.full((4, 16), np.nan), np.full((4, 16), 7.0)])
     source = finding.newest(folder_of(tmp_path, {KEYS: keys}))
     flat = np.zeros((4, 4, 16), np.float32)
     second_head = boxes.part("block1/attention/qkv.weight", (32, 16), [(16, 32), (0, 16)], 0)
-    source.fill(flat.reshape(-1), "params", FlatLayout(flat.size, (second_head,)), [slice(0, flat.size)])
+    source.fill(
+        flat.reshape(-1), "params", FlatLayout(flat.size, (second_head,)), [slice(0, flat.size)]
+    )
     assert (flat[2] == 7).all()
 
 
@@ -131,7 +157,8 @@ def test_the_digest_covers_every_element_and_the_config(tmp_path, monkeypatch, s
         head[128, 3] = value
         folder_of(tmp_path, {"lm_head.weight": head}, rms_norm_eps=epsilon)
         for shard in SHARDS:
-            os.utime(tmp_path / shard, (version, version))  # writes within one tick of the clock would get equal times
+            # writes within one tick of the clock would get equal times
+            os.utime(tmp_path / shard, (version, version))
         digests.append(finding.newest(str(tmp_path)).digest)
     assert len(set(digests)) == 3
     assert digests[0] == digests[3] == restore(str(tmp_path)).digest
@@ -150,24 +177,44 @@ def test_only_its_own_folder_has_the_files_of_a_pretrained_model(tmp_path):
 def test_weights_give_a_run_its_shape(tmp_path):
     arguments = ["--data", "text:book.txt", "--weights", folder_of(tmp_path)]
     options = read_options(arguments)
-    assert (options.model, options.layers, options.width, options.kv_heads, options.hidden_width) == ("llama", 1, 16, 2, 8)
+    assert (
+        options.model,
+        options.layers,
+        options.width,
+        options.kv_heads,
+        options.hidden_width,
+    ) == ("llama", 1, 16, 2, 8)
     assert read_options([*arguments, "--context", "32", "--width", "16"]).context == 32
-    for more, words in (("--width=32", "has --width 16, got 32"), ("--context=5000", "at most 4096"), ("--model=gpt", "llama")):
+    for more, words in (
+        ("--width=32", "has --width 16, got 32"),
+        ("--context=5000", "at most 4096"),
+        ("--model=gpt", "llama"),
+    ):
         with pytest.raises(UsageError, match=words):
             read_options([*arguments, more])
 
 
 def test_an_architecture_changes_only_the_settings_that_it_names(tmp_path):
-    arguments = ["--data", "text:book.txt", "--weights", folder_of(tmp_path, rope_theta=50.0, rms_norm_eps=0.1)]
+    arguments = [
+        "--data",
+        "text:book.txt",
+        "--weights",
+        folder_of(tmp_path, rope_theta=50.0, rms_norm_eps=0.1),
+    ]
     stored = json.loads(read_options(arguments).architecture)
     assert (stored["rope"]["rope_theta"], stored["epsilon"]) == (50, 0.1)
-    assert json.loads(read_options([*arguments, "--architecture", '{"window": 9}']).architecture) == stored | {"window": 9}
+    assert json.loads(
+        read_options([*arguments, "--architecture", '{"window": 9}']).architecture
+    ) == stored | {"window": 9}
 
 
 def test_too_little_memory_is_said_before_loading_with_what_would_fit(tmp_path, monkeypatch):
     path = folder_of(tmp_path, {KEYS: np.full((8, 16), np.nan)})
     monkeypatch.setattr(memory, "machine", lambda: 15_000)
-    with pytest.raises(UsageError, match=r"9,392 parameters .*: --quantize int8, or 3 such nodes .* a model of 3,7\d\d param"):
+    with pytest.raises(
+        UsageError,
+        match=r"9,392 parameters .*: --quantize int8, or 3 such nodes .* a model of 3,7\d\d param",
+    ):
         restore(path, quantize="")
 
 
@@ -184,14 +231,18 @@ def test_ranks_keep_calling_collectives_during_a_download(monkeypatch):
     monkeypatch.setattr(patience, "HEARTBEAT_S", 0.001)
     calls = threading.Semaphore(0)
     any_true = votes.any_true
-    monkeypatch.setattr(votes, "any_true", lambda comm, flag: calls.release() or any_true(comm, flag))
+    monkeypatch.setattr(
+        votes, "any_true", lambda comm, flag: calls.release() or any_true(comm, flag)
+    )
 
     def download():
         return all(calls.acquire(timeout=60) for _ in range(10))
 
     assert run_threads(2, lambda comm: comm.on_root(download, slow=True)) == [True, True]
     with pytest.raises(CheckpointError, match="does not exist"):
-        run_threads(2, lambda comm: comm.on_root(lambda: finding.newest("/no/such/model"), slow=True))
+        run_threads(
+            2, lambda comm: comm.on_root(lambda: finding.newest("/no/such/model"), slow=True)
+        )
 
 
 @pytest.mark.slow
@@ -201,12 +252,18 @@ def test_adapters_keep_their_commit_of_a_model_on_the_hub(tmp_path, monkeypatch,
         (tmp_path / commit).mkdir()
         folder_of(tmp_path / commit, changed)
     newest = ["first"]
-    monkeypatch.setattr(hub, "_small_files", lambda name: tmp_path / (name.partition("@")[2] or newest[-1]))
+    monkeypatch.setattr(
+        hub, "_small_files", lambda name: tmp_path / (name.partition("@")[2] or newest[-1])
+    )
     monkeypatch.setattr(hub, "download", lambda name, file, revision: tmp_path / revision / file)
     (tmp_path / "text.txt").write_text("to be or not " * 50)
-    run = fit(data="text:text.txt", weights="owner/tiny", lora_rank=1, context=8, steps=1, run_dir="lora")
+    run = fit(
+        data="text:text.txt", weights="owner/tiny", lora_rank=1, context=8, steps=1, run_dir="lora"
+    )
     newest.append("second")
-    assert all(np.array_equal(x, run.parameters[name]) for name, x in weights.read("lora").arrays.items())
+    assert all(
+        np.array_equal(x, run.parameters[name]) for name, x in weights.read("lora").arrays.items()
+    )
     peft.write("lora", tmp_path / "adapter")
     config = json.loads((tmp_path / "adapter" / hub.ADAPTER).read_text())
     assert (config["base_model_name_or_path"], config["revision"]) == ("owner/tiny", "first")
@@ -216,7 +273,21 @@ def test_a_mistyped_path_is_no_name_on_the_hub(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "models").mkdir()
     assert all(map(hub.is_name, ("Qwen/Qwen2.5-0.5B", "Qwen/Qwen3-4B@main")))
-    assert not any(map(hub.is_name, ("runs/gpt", "models/llama", "./a", "../a", "/a/b", "a/b/c", "gpt2", "a/step-000000010")))
+    assert not any(
+        map(
+            hub.is_name,
+            (
+                "runs/gpt",
+                "models/llama",
+                "./a",
+                "../a",
+                "/a/b",
+                "a/b/c",
+                "gpt2",
+                "a/step-000000010",
+            ),
+        )
+    )
 
 
 @pytest.mark.slow
@@ -231,14 +302,28 @@ def test_a_name_is_downloaded_from_the_hub_or_refused_in_one_line(tmp_path):
         def do_GET(self):
             asked.append(self.path)
             file = served / self.path.rpartition("/")[2]
-            status = 200 if self.path == "/" else 403 if "/tiny/" not in self.path else 200 if file.is_file() else 404
+            status = (
+                200
+                if self.path == "/"
+                else 403
+                if "/tiny/" not in self.path
+                else 200
+                if file.is_file()
+                else 404
+            )
             body = file.read_bytes() if status == 200 and file.is_file() else b""
             self.send_response(status)
-            headers = {"Content-Length": len(body), "ETag": f'"{sha256(body).hexdigest()}"', "X-Repo-Commit": "a" * 40}
+            headers = {
+                "Content-Length": len(body),
+                "ETag": f'"{sha256(body).hexdigest()}"',
+                "X-Repo-Commit": "a" * 40,
+            }
             if status == 404 and file.name == "chat_template.jinja":  # as a mirror answers
                 self.end_headers()
                 return
-            for name, value in (headers | {200: {}, 403: {"X-Error-Code": "GatedRepo"}, 404: MISSING}[status]).items():
+            for name, value in (
+                headers | {200: {}, 403: {"X-Error-Code": "GatedRepo"}, 404: MISSING}[status]
+            ).items():
                 self.send_header(name, str(value))
             self.end_headers()
             self.wfile.write(body * (self.command == "GET"))
@@ -252,12 +337,34 @@ def test_a_name_is_downloaded_from_the_hub_or_refused_in_one_line(tmp_path):
         threading.Thread(target=server.serve_forever, daemon=True).start()
         endpoint = f"http://127.0.0.1:{server.server_port}"
         assert urlopen(endpoint).status == 200
-        variables = {name: value for name, value in os.environ.items() if not name.startswith("HF_")}
-        variables |= {"HF_ENDPOINT": endpoint, "HF_HOME": str(tmp_path / "home"), "HF_HUB_DISABLE_TELEMETRY": "1"}
+        variables = {
+            name: value for name, value in os.environ.items() if not name.startswith("HF_")
+        }
+        variables |= {
+            "HF_ENDPOINT": endpoint,
+            "HF_HOME": str(tmp_path / "home"),
+            "HF_HUB_DISABLE_TELEMETRY": "1",
+        }
 
         def export(name, output, **more):
-            command = [sys.executable, "-m", "hpcai.export", name, "--to", "hf", "--output", str(tmp_path / output)]
-            return subprocess.run(command, env=variables | more, capture_output=True, text=True, timeout=100, check=False)
+            command = [
+                sys.executable,
+                "-m",
+                "hpcai.export",
+                name,
+                "--to",
+                "hf",
+                "--output",
+                str(tmp_path / output),
+            ]
+            return subprocess.run(
+                command,
+                env=variables | more,
+                capture_output=True,
+                text=True,
+                timeout=100,
+                check=False,
+            )
 
         assert export("owner/tiny", "first").returncode == 0
         refused = export("owner/gated", "second")
@@ -266,18 +373,24 @@ def test_a_name_is_downloaded_from_the_hub_or_refused_in_one_line(tmp_path):
     assert re.fullmatch(r".*no access .* HF_TOKEN\n", refused.stderr)
     assert any(path.endswith(SHARDS[1]) for path in asked)
     assert export("owner/tiny", "offline", HF_HUB_OFFLINE="1").returncode == 0
-    expected, actual = (weights.read(str(folder)).arrays for folder in (served, tmp_path / "offline"))
+    expected, actual = (
+        weights.read(str(folder)).arrays for folder in (served, tmp_path / "offline")
+    )
     assert all(np.array_equal(actual[name], x) for name, x in expected.items())
 
 
 def architecture_of(**fields):
-    return json.loads(reader.translate(ModelConfig(CONFIG | fields, "config.json")).options["architecture"])
+    return json.loads(
+        reader.translate(ModelConfig(CONFIG | fields, "config.json")).options["architecture"]
+    )
 
 
 def test_the_first_name_of_longrope_means_the_same():
     factors = {"short_factor": [1.0, 2.0], "long_factor": [3.0, 4.0]}
     first = architecture_of(model_type="phi3", rope_scaling={"type": "su"} | factors)
-    assert first == architecture_of(model_type="phi3", rope_parameters={"rope_type": "longrope"} | factors)
+    assert first == architecture_of(
+        model_type="phi3", rope_parameters={"rope_type": "longrope"} | factors
+    )
 
 
 def test_the_first_gemmas_mean_the_approximation_by_gelu():
@@ -290,7 +403,9 @@ def test_flags_and_types_of_layers_are_checked():
     with pytest.raises(CheckpointError, match="expected none for model_type mistral"):
         architecture_of(model_type="mistral", layer_types=["full_attention"])
     for types in (["full_attention"] * 2, ["linear_attention"], "full_attention"):
-        with pytest.raises(CheckpointError, match="full_attention or sliding_attention for each layer, 1 in all"):
+        with pytest.raises(
+            CheckpointError, match="full_attention or sliding_attention for each layer, 1 in all"
+        ):
             architecture_of(model_type="gemma2", layer_types=types)
 
 
@@ -304,20 +419,27 @@ def test_a_tensor_whose_bytes_do_not_fit_its_shape_is_refused(tmp_path):
     folder_of(tmp_path)
     shard = tmp_path / SHARDS[0]
     shard.write_bytes(shard.read_bytes().replace(b"[256,16]", b"[255,16]", 1))
-    with pytest.raises(CheckpointError, match=r"is damaged: .* has 8,192 bytes for the shape \(255, 16\)"):
+    with pytest.raises(
+        CheckpointError, match=r"is damaged: .* has 8,192 bytes for the shape \(255, 16\)"
+    ):
         finding.newest(str(tmp_path))
 
 
 def test_a_shard_that_a_rank_does_not_see_is_named(tmp_path):
     source = finding.newest(folder_of(tmp_path))
     (tmp_path / SHARDS[0]).unlink()
-    with pytest.raises(CheckpointError, match=f"{SHARDS[0]} is missing; all nodes must see the model's folder"):
+    with pytest.raises(
+        CheckpointError, match=f"{SHARDS[0]} is missing; all nodes must see the model's folder"
+    ):
         weights.arrays_of(source)
 
 
 def test_a_name_without_the_hubs_package_says_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "huggingface_hub", None)
-    with pytest.raises(CheckpointError, match=r"owner/tiny does not exist as a folder; .* pip install huggingface_hub"):
+    with pytest.raises(
+        CheckpointError,
+        match=r"owner/tiny does not exist as a folder; .* pip install huggingface_hub",
+    ):
         hub.download("owner/tiny", hub.CONFIG, None)
 
 
@@ -345,7 +467,14 @@ def test_the_stored_bytes_of_adapters_are_those_of_their_base_model(tmp_path, cl
     (tmp_path / "base").mkdir()
     (tmp_path / "text.txt").write_text("to be or not " * 50)
     base = folder_of(tmp_path / "base")
-    run = fit(data=f"text:{tmp_path / 'text.txt'}", weights=base, lora_rank=1, context=8, steps=1, run_dir=tmp_path / "lora")
+    run = fit(
+        data=f"text:{tmp_path / 'text.txt'}",
+        weights=base,
+        lora_rank=1,
+        context=8,
+        steps=1,
+        run_dir=tmp_path / "lora",
+    )
     assert weights.stored_bytes(run.checkpoint) == 2 * 9392  # f16
 
 
@@ -359,13 +488,21 @@ def test_a_revision_that_the_hub_lacks_is_named(monkeypatch):
         hub.download("owner/tiny@v9", hub.CONFIG, "v9")
 
 
-def test_too_little_memory_for_full_fine_tuning_suggests_adapters(tmp_path, monkeypatch, clean_environment):
+def test_too_little_memory_for_full_fine_tuning_suggests_adapters(
+    tmp_path, monkeypatch, clean_environment
+):
     (tmp_path / "base").mkdir()
     (tmp_path / "text.txt").write_text("to be or not " * 50)
     base = folder_of(tmp_path / "base")
     monkeypatch.setattr(memory, "machine", lambda: 15_000)
     with pytest.raises(UsageError, match="--lora-rank 8"):
-        fit(data=f"text:{tmp_path / 'text.txt'}", weights=base, context=8, steps=1, run_dir=tmp_path / "run")
+        fit(
+            data=f"text:{tmp_path / 'text.txt'}",
+            weights=base,
+            context=8,
+            steps=1,
+            run_dir=tmp_path / "run",
+        )
 
 
 def test_adapters_whose_model_has_left_the_hub_say_so(tmp_path, monkeypatch, clean_environment):
@@ -376,6 +513,10 @@ def test_adapters_whose_model_has_left_the_hub_say_so(tmp_path, monkeypatch, cle
     monkeypatch.setattr(hub, "download", lambda name, file, revision: tmp_path / revision / file)
     (tmp_path / "text.txt").write_text("to be or not " * 50)
     fit(data="text:text.txt", weights="owner/tiny", lora_rank=1, context=8, steps=1, run_dir="lora")
-    monkeypatch.setattr(hub, "_small_files", mock.Mock(side_effect=CheckpointError("owner/tiny is gone")))
-    with pytest.raises(CheckpointError, match="has only LoRA adapters, and their model owner/tiny is gone"):
+    monkeypatch.setattr(
+        hub, "_small_files", mock.Mock(side_effect=CheckpointError("owner/tiny is gone"))
+    )
+    with pytest.raises(
+        CheckpointError, match="has only LoRA adapters, and their model owner/tiny is gone"
+    ):
         weights.read("lora")

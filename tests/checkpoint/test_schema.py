@@ -1,4 +1,6 @@
-"""The validator of JSON Schema against the library jsonschema: what that refuses is refused, and fields are named."""
+"""The validator of JSON Schema against the library jsonschema: what that refuses is refused, and
+fields are named.
+"""
 
 import random
 
@@ -45,7 +47,12 @@ SCHEMAS = [
     {"enum": [1, 3]},
     {"type": "array", "minItems": 1, "maxItems": 1, "items": {"type": "integer"}},
     {"type": "array", "prefixItems": [{"type": "string"}, {"type": "integer"}]},
-    {"type": "object", "required": ["a"], "properties": {"a": {"const": 1}}, "additionalProperties": False},
+    {
+        "type": "object",
+        "required": ["a"],
+        "properties": {"a": {"const": 1}},
+        "additionalProperties": False,
+    },
     {
         "type": "array",
         "items": {"$ref": "#/$defs/one"},
@@ -66,17 +73,30 @@ def refused(rules, value):
 def test_the_validator_is_at_least_as_strict_as_jsonschema(rules):
     library = pytest.importorskip("jsonschema").Draft202012Validator(rules)
     rng = random.Random(0)
-    samples = [*VALUES, *([rng.choice(VALUES) for _ in range(rng.randrange(4))] for _ in range(100))]
+    samples = [
+        *VALUES,
+        *([rng.choice(VALUES) for _ in range(rng.randrange(4))] for _ in range(100)),
+    ]
     for value in samples:
         if not library.is_valid(value):
             assert refused(rules, value), value
         elif refused(rules, value):  # stricter, in what the module's docstring says
-            assert "1.0" in repr(value) or "nan" in repr(value) or "inf" in repr(value) or "\n" in str(value), value
+            assert (
+                "1.0" in repr(value)
+                or "nan" in repr(value)
+                or "inf" in repr(value)
+                or "\n" in str(value)
+            ), value
 
 
 @pytest.mark.parametrize(
     "rules, value",
-    [({"type": "number"}, float("inf")), ({"type": "number"}, float("nan")), ({"type": "integer"}, 1.0), (SCHEMAS[5], "a\n")],
+    [
+        ({"type": "number"}, float("inf")),
+        ({"type": "number"}, float("nan")),
+        ({"type": "integer"}, 1.0),
+        (SCHEMAS[5], "a\n"),
+    ],
     ids=str,
 )
 def test_ambiguous_values_are_refused(rules, value):
@@ -88,7 +108,10 @@ def test_a_message_has_the_field_its_value_and_the_expectation():
         "type": "object",
         "required": ["a"],
         "properties": {
-            "a": {"type": "array", "items": {"type": "object", "properties": {"b": {"type": "integer", "minimum": 3}}}}
+            "a": {
+                "type": "array",
+                "items": {"type": "object", "properties": {"b": {"type": "integer", "minimum": 3}}},
+            }
         },
         "additionalProperties": False,
     }
@@ -96,7 +119,10 @@ def test_a_message_has_the_field_its_value_and_the_expectation():
     assert refused(rules, {"a": [{}, {"b": 2}]}) == "a[1].b is 2; expected 3 or more"
     assert refused(rules, {"a": [{"b": "x" * 1000}]}).startswith("a[0].b is 'xxxx")
     assert len(refused(rules, {"a": [{"b": "x" * 1000}]})) < 150
-    assert refused(rules, {"a": 10**5000}) == f"a is a number of {(10**5000).bit_length()} bits; expected a list"
+    assert (
+        refused(rules, {"a": 10**5000})
+        == f"a is a number of {(10**5000).bit_length()} bits; expected a list"
+    )
     assert refused(rules, {"a": [], "new\n": 1}) == r"has the unknown field 'new\n'"
 
 

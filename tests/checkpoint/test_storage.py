@@ -37,7 +37,11 @@ def where(request, tmp_path):
         return request.getfixturevalue("bucket") + f"/{tmp_path.name}/checkpoints"
     if request.param == "memory":
         return f"memory://{tmp_path}/checkpoints"
-    return f"file://{tmp_path}/checkpoints" if request.param == "file" else str(tmp_path / "checkpoints")
+    return (
+        f"file://{tmp_path}/checkpoints"
+        if request.param == "file"
+        else str(tmp_path / "checkpoints")
+    )
 
 
 SERVER = """
@@ -55,10 +59,16 @@ def s3_server():
     pytest.importorskip("s3fs")
     pytest.importorskip("moto")
     process = subprocess.Popen(
-        [sys.executable, "-c", SERVER], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
+        [sys.executable, "-c", SERVER],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        text=True,
     )
     address = process.stdout.readline().strip()
-    assert address.startswith("http://127.0.0.1:"), "the server did not start, and without an address the client would ask Amazon"
+    assert address.startswith("http://127.0.0.1:"), (
+        "the server did not start, and without an address the client would ask Amazon"
+    )
     yield address
     process.communicate("\n", timeout=100)
 
@@ -73,7 +83,8 @@ def bucket(s3_server, monkeypatch):
         "AWS_DEFAULT_REGION": "us-east-1",
     }.items():
         monkeypatch.setenv(name, value)
-    fsspec.get_filesystem_class("s3").clear_instance_cache()  # an earlier test's client has other variables
+    # an earlier test's client has other variables
+    fsspec.get_filesystem_class("s3").clear_instance_cache()
     files = fsspec.filesystem("s3", skip_instance_cache=True)
     if not files.exists("bucket"):
         files.mkdir("bucket")
@@ -109,7 +120,9 @@ def test_superseded_ones_go_with_the_commit_or_are_left(where):
         store.write(naming.name_of(step), SHARD, memoryview(b"x"))
         gone = store.commit(naming.name_of(step), b"manifest", superseded)
     assert gone == ([naming.name_of(1)] if isinstance(store, LocalStore) else [])
-    assert store.names() == [naming.name_of(step) for step in (1, 2, 3) if naming.name_of(step) not in gone]
+    assert store.names() == [
+        naming.name_of(step) for step in (1, 2, 3) if naming.name_of(step) not in gone
+    ]
 
 
 @pytest.mark.parametrize("before, after", [(9000, 9000), (20_000, 5001), (100, 50_000)])
@@ -225,7 +238,11 @@ def test_a_checkpoint_of_the_same_name_is_replaced(where):
     for content in (b"old", b"newer"):
         store.write("step-000000001", SHARD, memoryview(content))
         store.commit("step-000000001", content)
-    assert store.read("step-000000001", SHARD) == store.read("step-000000001", naming.MANIFEST) == b"newer"
+    assert (
+        store.read("step-000000001", SHARD)
+        == store.read("step-000000001", naming.MANIFEST)
+        == b"newer"
+    )
 
 
 def test_a_crash_while_one_is_replaced_leaves_the_old_one(tmp_path, monkeypatch):
@@ -253,7 +270,9 @@ def test_a_crash_while_one_is_replaced_leaves_the_old_one(tmp_path, monkeypatch)
 @pytest.mark.parametrize("size", [0, 1, 4095, 4096, 4097, 300_000])
 @pytest.mark.parametrize("skip", [0, 1])
 @pytest.mark.parametrize("past_cache", [True, False])
-def test_every_byte_is_written_past_the_page_cache_or_through_it(tmp_path, size, skip, past_cache, monkeypatch):
+def test_every_byte_is_written_past_the_page_cache_or_through_it(
+    tmp_path, size, skip, past_cache, monkeypatch
+):
     """From a page's start, and from where the kernel refuses to go past the cache."""
     if not past_cache:
         monkeypatch.delattr(os, "O_DIRECT", raising=False)
@@ -273,17 +292,32 @@ def test_a_shard_ends_with_a_page_so_that_none_of_it_goes_through_the_cache(tmp_
     writer.copy(runs)
     writer.image.write(writer.retention.store, "step-1")
     content = (tmp_path / ".writing-step-1" / SHARD).read_bytes()
-    rest = -sum(array.nbytes for array in arrays.values()) % 8  # a safetensors header is padded to 8 bytes
+    # a safetensors header is padded to 8 bytes
+    rest = -sum(array.nbytes for array in arrays.values()) % 8
     assert len(content) % ALIGNED == (ALIGNED - rest) % ALIGNED
     actual = safetensors.load(content)
     assert all(actual[f"{name}/0"].tobytes() == array.tobytes() for name, array in arrays.items())
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("split", ["--mesh dp=3 --zero 3", "--mesh dp=3 --compress int8 --compress-smallest 1"])
-def test_a_run_on_a_url_goes_on_bit_for_bit_and_its_bytes_are_those_of_a_folder(tmp_path, bucket, split):
+@pytest.mark.parametrize(
+    "split", ["--mesh dp=3 --zero 3", "--mesh dp=3 --compress int8 --compress-smallest 1"]
+)
+def test_a_run_on_a_url_goes_on_bit_for_bit_and_its_bytes_are_those_of_a_folder(
+    tmp_path, bucket, split
+):
     url = f"{bucket}/{tmp_path.name}"
-    flags = ["--hidden", "16", "--steps", "9", "--keep-checkpoints", "1", "--checkpoint-steps", "6", *split.split()]
+    flags = [
+        "--hidden",
+        "16",
+        "--steps",
+        "9",
+        "--keep-checkpoints",
+        "1",
+        "--checkpoint-steps",
+        "6",
+        *split.split(),
+    ]
     train(3, options(tmp_path, *flags, run="one"))
     train(3, options(tmp_path, *flags, "--steps", "6", "--checkpoint-dir", url, run="two"))
     train(3, options(tmp_path, *flags, "--resume", "auto", "--checkpoint-dir", url, run="two"))
@@ -294,21 +328,36 @@ def test_a_run_on_a_url_goes_on_bit_for_bit_and_its_bytes_are_those_of_a_folder(
         assert store.read("step-000000009", file.name) == file.read_bytes()
     step, actual = format.read(f"{url}/step-000000009")
     assert step == 9
-    assert all(actual.arrays[name].tobytes() == array.tobytes() for name, array in final(tmp_path, "one").items())
-    train(2, options(tmp_path, *flags[:-2], "--steps", "12", "--mesh", "dp=2", "--resume", url, run="three"))
+    assert all(
+        actual.arrays[name].tobytes() == array.tobytes()
+        for name, array in final(tmp_path, "one").items()
+    )
+    train(
+        2,
+        options(
+            tmp_path, *flags[:-2], "--steps", "12", "--mesh", "dp=2", "--resume", url, run="three"
+        ),
+    )
     assert resume.newest(tmp_path / "three").name == "step-000000012"
 
 
 def test_a_fresh_run_does_not_mix_with_what_a_url_has(tmp_path):
     url = f"memory://{tmp_path}/there"
     train(1, options(tmp_path, "--steps", "2", "--checkpoint-dir", url))
-    with pytest.raises(CheckpointError, match="has checkpoints of an earlier run; continue that run with --resume auto"):
+    with pytest.raises(
+        CheckpointError,
+        match="has checkpoints of an earlier run; continue that run with --resume auto",
+    ):
         train(2, options(tmp_path, "--steps", "2", "--checkpoint-dir", url))
 
 
 def test_an_unwritable_store_is_one_error_before_training(tmp_path, bucket, monkeypatch):
     (tmp_path / "file").touch()
-    places = [f"{bucket}-that-is-not-there/run", "nothing://there", str(tmp_path / "file" / "below")]
+    places = [
+        f"{bucket}-that-is-not-there/run",
+        "nothing://there",
+        str(tmp_path / "file" / "below"),
+    ]
     for where in places:
         with pytest.raises((CheckpointError, UsageError)) as caught:
             train(2, options(tmp_path, "--steps", "2", "--checkpoint-dir", where))
@@ -331,7 +380,9 @@ def test_any_failure_of_a_remote_file_system_is_an_os_error():
     from hpcai.checkpoint.remote import RemoteStore
 
     store = RemoteStore("memory://failing")
-    store.system = mock.Mock(**{"cat_file.side_effect": RuntimeError("no answer"), "info.return_value": {"size": 5}})
+    store.system = mock.Mock(
+        **{"cat_file.side_effect": RuntimeError("no answer"), "info.return_value": {"size": 5}}
+    )
     with pytest.raises(OSError, match="memory://failing: RuntimeError: no answer"):
         store.read("step-000000001", "file", 4)
     assert store.read("step-000000001", "file", 5) == b""

@@ -1,4 +1,6 @@
-"""One shard for each node, whichever ranks it has; a resume that reads it once; and runs that are refused since they cannot save."""
+"""One shard for each node, whichever ranks it has; a resume that reads it once; and runs that are
+refused since they cannot save.
+"""
 
 import json
 import threading
@@ -9,7 +11,17 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.checkpoint import assembly, finding, format, image, manifest, naming, shards, weights, writer
+from hpcai.checkpoint import (
+    assembly,
+    finding,
+    format,
+    image,
+    manifest,
+    naming,
+    shards,
+    weights,
+    writer,
+)
 from hpcai.checkpoint.assembly import Destination, Readers
 from hpcai.checkpoint.contents import Manifest
 from hpcai.checkpoint.local import LocalStore
@@ -31,22 +43,37 @@ SIZE = 4000
 LAYOUT = format.whole_layout(arena.layout({"w": (SIZE,)}))
 BITS = np.random.default_rng(0).integers(0, 1 << 32, LAYOUT.size, np.uint32)
 BITS[:3] = 1 << 31, 0x7FA00001, 0  # -0.0, a signaling NaN, 0.0
-META = {"identity": {"model": "tables", "dtype": "f32", "optimizer": "sgd", "parameters": [["w", [SIZE]]]}, "embeddings": {}}
+META = {
+    "identity": {
+        "model": "tables",
+        "dtype": "f32",
+        "optimizer": "sgd",
+        "parameters": [["w", [SIZE]]],
+    },
+    "embeddings": {},
+}
 
 
 def chunks(comm):
     """Return this rank's chunk of each of three buckets."""
     buckets = [(0, 5), (5, 1500), (1500, LAYOUT.size)]
-    return [slice(start + comm.chunk(stop - start).start, start + comm.chunk(stop - start).stop) for start, stop in buckets]
+    return [
+        slice(start + comm.chunk(stop - start).start, start + comm.chunk(stop - start).stop)
+        for start, stop in buckets
+    ]
 
 
 def save(comm, folder):
     runs = [ArrayRun("params", chunk.start, BITS[chunk].view(np.float32)) for chunk in chunks(comm)]
-    return CheckpointWriter(comm, Retention(LocalStore(folder), 1)).save(Manifest("embeddings", 1, META, [LAYOUT]), runs)
+    return CheckpointWriter(comm, Retention(LocalStore(folder), 1)).save(
+        Manifest("embeddings", 1, META, [LAYOUT]), runs
+    )
 
 
 @pytest.mark.parametrize("hosts", [*LAYOUTS.values(), "aaaa", "abc"])
-def test_each_node_writes_one_file_that_safetensors_and_any_ranks_read(tmp_path, hosts, monkeypatch):
+def test_each_node_writes_one_file_that_safetensors_and_any_ranks_read(
+    tmp_path, hosts, monkeypatch
+):
     from safetensors.numpy import load_file
 
     monkeypatch.setattr(image, "RUN_BYTES", 1000)
@@ -58,14 +85,24 @@ def test_each_node_writes_one_file_that_safetensors_and_any_ranks_read(tmp_path,
     nodes = len(set(hosts))
     files = sorted((tmp_path / reader.name).glob("shard-*"))
     assert [file.name for file in files] == [naming.shard(node, nodes) for node in range(nodes)]
-    tensors = {int(name.removeprefix("params/")): x for file in files for name, x in load_file(file).items()}
+    tensors = {
+        int(name.removeprefix("params/")): x
+        for file in files
+        for name, x in load_file(file).items()
+    }
     assert b"".join(tensors[start].tobytes() for start in sorted(tensors)) == BITS.tobytes()
 
     def read(comm):
         share = assembly.read_share(reader, "params", LAYOUT, Readers(comm.rank, comm.size))
-        destinations = [Destination(chunk.start, np.ones(chunk.stop - chunk.start, np.float32)) for chunk in chunks(comm)]
+        destinations = [
+            Destination(chunk.start, np.ones(chunk.stop - chunk.start, np.float32))
+            for chunk in chunks(comm)
+        ]
         assembly.assemble(comm, share, destinations)
-        return all(array.tobytes() == BITS[start : start + array.size].tobytes() for start, array, _ in destinations)
+        return all(
+            array.tobytes() == BITS[start : start + array.size].tobytes()
+            for start, array, _ in destinations
+        )
 
     for ranks in (1, 2, 7):
         assert all(threads.run(ranks, read))
@@ -77,12 +114,17 @@ def test_the_ranks_of_a_node_without_shared_memory_write_a_file_each(tmp_path, m
     def program(comm):
         comm.split_by_node()
         comm.barrier()
-        monkeypatch.setattr(ThreadTransport, "shared", lambda self, n: None if self.size == 3 else shared(self, n))
+        monkeypatch.setattr(
+            ThreadTransport, "shared", lambda self, n: None if self.size == 3 else shared(self, n)
+        )
         comm.barrier()
         return save(comm, tmp_path)
 
     reader = finding.newest(on_nodes("aabbb", program)[0])
-    assert [shard.file for shard in reader.shards] == [naming.shard(0, 2), *(naming.shard(rank, 5) for rank in (2, 3, 4))]
+    assert [shard.file for shard in reader.shards] == [
+        naming.shard(0, 2),
+        *(naming.shard(rank, 5) for rank in (2, 3, 4)),
+    ]
     assert format.content(reader).arrays["params"].tobytes() == BITS.tobytes()
 
 
@@ -91,7 +133,8 @@ def test_a_writer_plans_again_when_one_rank_has_other_runs(tmp_path):
         writer = CheckpointWriter(comm, Retention(LocalStore(tmp_path), 3))
         for step, length in enumerate((4, 4, 9)):
             runs = [
-                ArrayRun("params", chunk.start, np.full(chunk.stop - chunk.start, step, np.float32)) for chunk in chunks(comm)
+                ArrayRun("params", chunk.start, np.full(chunk.stop - chunk.start, step, np.float32))
+                for chunk in chunks(comm)
             ]
             if comm.rank == 3:
                 runs.append(ArrayRun("untrained", 0, np.full(length, step, np.int8)))
@@ -108,7 +151,9 @@ def test_a_writer_plans_again_when_one_rank_has_other_runs(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("slow", ["write", "commit"])
-def test_a_store_that_is_slower_than_ranks_wait_for_each_other_is_waited_for(tmp_path, slow, monkeypatch):
+def test_a_store_that_is_slower_than_ranks_wait_for_each_other_is_waited_for(
+    tmp_path, slow, monkeypatch
+):
     real = getattr(LocalStore, slow)
     monkeypatch.setattr(LocalStore, slow, lambda *arguments: time.sleep(3) or real(*arguments))
 
@@ -121,7 +166,9 @@ def test_a_store_that_is_slower_than_ranks_wait_for_each_other_is_waited_for(tmp
 
 
 class Reads:
-    """Counts the bytes that are read from shards, and notes which ranks open manifests or list folders."""
+    """Counts the bytes that are read from shards, and notes which ranks open manifests or list
+    folders.
+    """
 
     def __init__(self, monkeypatch):
         self.bytes = []
@@ -137,7 +184,9 @@ class Reads:
             return content
 
         def noting(method):
-            return lambda *arguments: self.openers.add(threading.current_thread().name) or method(*arguments)
+            return lambda *arguments: (
+                self.openers.add(threading.current_thread().name) or method(*arguments)
+            )
 
         monkeypatch.setattr(LocalStore, "read", counting)
         monkeypatch.setattr(LocalStore, "files", noting(files))
@@ -146,16 +195,33 @@ class Reads:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "flags", ["--zero 1", "--zero 3", "--compress int8", "--compress powersgd:2", "--strategy gossip:ring", "--robust median"]
+    "flags",
+    [
+        "--zero 1",
+        "--zero 3",
+        "--compress int8",
+        "--compress powersgd:2",
+        "--strategy gossip:ring",
+        "--robust median",
+    ],
 )
-def test_a_resume_reads_the_checkpoint_once_and_only_rank_0_looks_for_it(tmp_path, flags, monkeypatch):
+def test_a_resume_reads_the_checkpoint_once_and_only_rank_0_looks_for_it(
+    tmp_path, flags, monkeypatch
+):
     flags = ["--hidden", "256", "--batch", "60", *flags.split()]
     on_nodes("aabbcc", lambda comm: fit(options(tmp_path, *flags, "--steps", "1"), comm))
     stored = sum(shard.nbytes for shard in finding.newest(str(tmp_path / "run")).shards)
     reads = Reads(monkeypatch)
-    for hosts, start in (("aabbcc", "--resume"), ("abab", "--resume"), ("aaaaabbbbb", "--resume"), ("abab", "--weights")):
+    for hosts, start in (
+        ("aabbcc", "--resume"),
+        ("abab", "--resume"),
+        ("aaaaabbbbb", "--resume"),
+        ("abab", "--weights"),
+    ):
         reads.bytes.clear()
-        chosen = options(tmp_path, *flags, "--steps", "1", start, str(tmp_path / "run"), run=hosts + start)
+        chosen = options(
+            tmp_path, *flags, "--steps", "1", start, str(tmp_path / "run"), run=hosts + start
+        )
         on_nodes(hosts, lambda comm, chosen=chosen: fit(chosen, comm))
         assert 0 < sum(reads.bytes) < 1.05 * stored, (hosts, start)
     assert reads.openers <= {"rank 0", "hpcai checkpoint", "hpcai slow work", "MainThread"}
@@ -165,27 +231,53 @@ def test_replicas_that_differ_resume_on_other_ranks_from_their_mean(tmp_path):
     flags = ["--hidden", "16", "--strategy", "gossip:ring", "--steps", "3"]
     train(4, options(tmp_path, *flags))
     reader = finding.newest(str(tmp_path / "run"))
-    own = np.array([reader.whole(f"replica.optimizer.mean.{rank}", 0) for rank in range(4)], np.float64)
+    own = np.array(
+        [reader.whole(f"replica.optimizer.mean.{rank}", 0) for rank in range(4)], np.float64
+    )
     assert np.ptp(own, axis=0).max() > 1e-3
 
     saved_again("aab", options(tmp_path, *flags, "--resume", "auto"), 3, tmp_path / "again")
     again = finding.newest(str(tmp_path / "again"))
     for rank in range(3):
-        np.testing.assert_allclose(again.whole(f"replica.optimizer.mean.{rank}", 0), own.mean(0), rtol=1e-6, atol=1e-12)
+        np.testing.assert_allclose(
+            again.whole(f"replica.optimizer.mean.{rank}", 0), own.mean(0), rtol=1e-6, atol=1e-12
+        )
 
 
 LOW_FILE_LIMIT = SimpleNamespace(RLIMIT_FSIZE=1, getrlimit=lambda kind: (2000, 2000))
 
 LIMITS = {
-    "the manifest": (manifest, "MAX_VALUES", 100, "could not save a checkpoint: manifest.json would have"),
-    "a header": (shards, "MAX_HEADER_BYTES", 100, "shard would have a header of .* expected at most 100: place consecutive"),
-    "a file": (writer, "resource", LOW_FILE_LIMIT, "limit of file size of at least .* got 2 kB; run `ulimit -f"),
-    "the disk": (LocalStore, "free_bytes", lambda store: 1000, r"expected room for 1 checkpoint of .* got 1 kB free"),
+    "the manifest": (
+        manifest,
+        "MAX_VALUES",
+        100,
+        "could not save a checkpoint: manifest.json would have",
+    ),
+    "a header": (
+        shards,
+        "MAX_HEADER_BYTES",
+        100,
+        "shard would have a header of .* expected at most 100: place consecutive",
+    ),
+    "a file": (
+        writer,
+        "resource",
+        LOW_FILE_LIMIT,
+        "limit of file size of at least .* got 2 kB; run `ulimit -f",
+    ),
+    "the disk": (
+        LocalStore,
+        "free_bytes",
+        lambda store: 1000,
+        r"expected room for 1 checkpoint of .* got 1 kB free",
+    ),
 }
 
 
 @pytest.mark.parametrize("limit", LIMITS)
-def test_a_run_that_could_not_save_is_refused_before_a_step_and_leaves_the_earlier_run(tmp_path, limit, monkeypatch):
+def test_a_run_that_could_not_save_is_refused_before_a_step_and_leaves_the_earlier_run(
+    tmp_path, limit, monkeypatch
+):
     train(1, options(tmp_path, "--hidden", "16", "--steps", "2"))
     before = final(tmp_path)
     *patch, words = LIMITS[limit]
@@ -194,7 +286,15 @@ def test_a_run_that_could_not_save_is_refused_before_a_step_and_leaves_the_earli
 
     def program(comm):
         with pytest.raises(CheckpointError, match=words):
-            hpcai.fit("mlp", "digits", comm, hidden=(8,), steps=3, run_dir=tmp_path / "run", after_step=steps.append)
+            hpcai.fit(
+                "mlp",
+                "digits",
+                comm,
+                hidden=(8,),
+                steps=3,
+                run_dir=tmp_path / "run",
+                after_step=steps.append,
+            )
 
     on_nodes("aab", program)
     monkeypatch.undo()
@@ -219,7 +319,9 @@ def test_room_is_needed_for_the_checkpoints_that_exist_at_once(tmp_path, flags, 
         train(1, options(tmp_path, "--hidden", "16", *flags.split()))
 
 
-def test_a_resumed_run_needs_room_for_one_more_checkpoint_and_none_if_no_step_is_left(tmp_path, monkeypatch):
+def test_a_resumed_run_needs_room_for_one_more_checkpoint_and_none_if_no_step_is_left(
+    tmp_path, monkeypatch
+):
     flags = ["--hidden", "16", "--checkpoint-steps", "1", "--resume", "auto"]
     train(1, options(tmp_path, *flags, "--steps", "2"))
     each = finding.newest(str(tmp_path / "run")).shards[0].nbytes
@@ -231,7 +333,9 @@ def test_a_resumed_run_needs_room_for_one_more_checkpoint_and_none_if_no_step_is
     assert train(1, options(tmp_path, *flags, "--steps", "9"))["steps"] == 9
 
 
-def test_each_kind_stores_only_its_own_fields_and_is_refused_by_name_where_another_is_expected(tmp_path, capsys):
+def test_each_kind_stores_only_its_own_fields_and_is_refused_by_name_where_another_is_expected(
+    tmp_path, capsys
+):
     gymnasium = pytest.importorskip("gymnasium")
     from hpcai import rl
     from hpcai.registry import changes
@@ -242,7 +346,13 @@ def test_each_kind_stores_only_its_own_fields_and_is_refused_by_name_where_anoth
     weights.write(weights.read(run.checkpoint), tmp_path / "model")
     tables = hpcai.Embeddings({"a": (9, 2)}, comm=alone)
     tables.save(tmp_path / "embeddings")
-    rl.ppo(rl.Environments("CartPole-v1", 2, alone), steps=8, rollout=4, batch=8, run_dir=tmp_path / "agent")
+    rl.ppo(
+        rl.Environments("CartPole-v1", 2, alone),
+        steps=8,
+        rollout=4,
+        batch=8,
+        run_dir=tmp_path / "agent",
+    )
     fields = {
         "model": {"identity", "inputs"},
         "embeddings": {"identity", "embeddings", "ranks"},
@@ -264,8 +374,18 @@ def test_each_kind_stores_only_its_own_fields_and_is_refused_by_name_where_anoth
             "agent": lambda folder=folder: rl.load(folder, gymnasium.make("CartPole-v1")),
         }
         for use in (use for expected, use in uses.items() if expected != kind):
-            with pytest.raises(CheckpointError, match=r"expected a checkpoint of .* got .* in |has parameters alone"):
+            with pytest.raises(
+                CheckpointError,
+                match=r"expected a checkpoint of .* got .* in |has parameters alone",
+            ):
                 use()
         for option in ("weights", "teacher") if kind in ("agent", "embeddings") else ():
             with pytest.raises(CheckpointError, match=r"got (an agent|tables|embedding tables)"):
-                hpcai.fit("softmax", "digits", alone, steps=1, run_dir=tmp_path / "x", **{option: str(folder)})
+                hpcai.fit(
+                    "softmax",
+                    "digits",
+                    alone,
+                    steps=1,
+                    run_dir=tmp_path / "x",
+                    **{option: str(folder)},
+                )

@@ -1,6 +1,9 @@
-"""`python circle.py`, on 4 ranks of two pretended nodes: waits in shared memory and for messages that close a circle, unless a rank that
-waits in shared memory moves its messages too. Rank 1 of a node comes to its node's collective after a message from the other node,
-which is sent after the other node's collective, which waits for the long message that rank 0 has begun to send."""
+"""`python circle.py`, on 4 ranks of two pretended nodes: waits in shared memory and for messages
+that close a circle, unless a rank that waits in shared memory moves its messages too.
+
+Rank 1 of a node comes to its node's collective after a message from the other node, which is sent
+after the other node's collective, which waits for the long message that rank 0 has begun to send.
+"""
 
 import numpy as np
 

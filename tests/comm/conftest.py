@@ -18,6 +18,8 @@ def ends(monkeypatch):
 
     monkeypatch.setattr(deadlines.os, "_exit", leave)
     monkeypatch.setattr(deadlines, "kill_launcher_later", lambda: done.append("last resort"))
-    monkeypatch.setattr(deadlines.watch, "kill_frozen", lambda activity: done.append(("end frozen", activity)))
+    monkeypatch.setattr(
+        deadlines.watch, "kill_frozen", lambda activity: done.append(("end frozen", activity))
+    )
     monkeypatch.setenv(ulfm.ENABLED, "0")
     return done

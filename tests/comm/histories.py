@@ -1,8 +1,9 @@
-"""`python -m tests.comm.histories COUNT [SEED]`: random collectives among processes, of which one is late, frozen, killed or
-interrupted.
+"""`python -m tests.comm.histories COUNT [SEED]`: random collectives among processes, of which one
+is late, frozen, killed or interrupted.
 
-Every call that succeeds must have the right result. No call may change a byte beside its array, and after a call that failed no
-byte may change at all. The time limit is so short that it also passes by chance; every outcome is checked alike.
+Every call that succeeds must have the right result. No call may change a byte beside its array, and
+after a call that failed no byte may change at all. The time limit is so short that it also passes
+by chance; every outcome is checked alike.
 """
 
 import collections
@@ -48,7 +49,12 @@ def until(condition):
 def signal_after(number, nanoseconds):
     """Have Linux send this process a signal, also one that no handler can catch; returns the timer."""
     timer = ctypes.c_void_p()
-    assert LIBC.timer_create(time.CLOCK_MONOTONIC, struct.pack("Pii48x", 0, number, 0), ctypes.byref(timer)) == 0
+    assert (
+        LIBC.timer_create(
+            time.CLOCK_MONOTONIC, struct.pack("Pii48x", 0, number, 0), ctypes.byref(timer)
+        )
+        == 0
+    )
     assert LIBC.timer_settime(timer, 0, struct.pack("4l", 0, 0, 0, nanoseconds), None) == 0
     return timer
 
@@ -61,7 +67,12 @@ def is_right(kind, x, rank, size, root):
     chunks = [split(x.size, size, owner) for owner in range(size)]
     inputs = [values(owner, x.size) for owner in range(size)]
     if kind in ("allgather", "alltoall"):
-        return (x == np.concatenate([inputs[r][chunks[r if kind == "allgather" else rank]] for r in range(size)])).all()
+        return (
+            x
+            == np.concatenate(
+                [inputs[r][chunks[r if kind == "allgather" else rank]] for r in range(size)]
+            )
+        ).all()
     defined = chunks[rank] if kind == "reduce_scatter" else slice(None)
     return (x == (inputs[root] if kind == "broadcast" else sum(inputs)))[defined].all()
 
@@ -74,7 +85,9 @@ class History:
         self.victim = rng.randrange(self.size)
         self.faulty_call = rng.randrange(CALLS - 1)
         self.slots = np.frombuffer(mmap.mmap(-1, self.size * native.slot_bytes()), np.uint8)
-        self.states, self.statuses = np.frombuffer(mmap.mmap(-1, 2 * self.size), np.uint8).reshape(2, -1)
+        self.states, self.statuses = np.frombuffer(mmap.mmap(-1, 2 * self.size), np.uint8).reshape(
+            2, -1
+        )
         self.file = os.memfd_create("heap")
         os.ftruncate(self.file, self.size * ELEMENTS * 4)
         self.heap = np.frombuffer(mmap.mmap(self.file, 0), np.int32).reshape(self.size, -1)
@@ -83,7 +96,10 @@ class History:
         return (np.delete(self.states, rank) >= state).all()
 
     def run(self):
-        """Start the ranks, and thaw a frozen one after all others have reused their memory. Returns whether all was right."""
+        """Start the ranks, and thaw a frozen one after all others have reused their memory.
+
+        Returns whether all was right.
+        """
         ranks = {self.start(rank): rank for rank in range(self.size)}
         right = True
         while ranks:
@@ -146,12 +162,15 @@ class History:
             assert is_right(kind, x, rank, self.size, root), f"a wrong result of {kind}"
             x[:] = UNTOUCHED
         self.states[rank] = RETURNED
-        if sys.getrefcount(x) > references:  # the kernels keep the array, since a rank that runs may be within a system call
+        if sys.getrefcount(x) > references:
+            # the kernels keep the array, since a rank that runs may be within a system call
             until(lambda: self.others_are(STOPPED, rank))
         x[:] = UNTOUCHED
         self.states[rank] = REUSED
         until(lambda: self.others_are(REUSED, rank))
-        assert all((memory == UNTOUCHED).all() for memory in buffers), f"memory of rank {rank} changed after {kind}"
+        assert all((memory == UNTOUCHED).all() for memory in buffers), (
+            f"memory of rank {rank} changed after {kind}"
+        )
 
     def call(self, kernels, rank, number, kind, x, root):
         def interrupt(number, frame):
@@ -167,13 +186,22 @@ class History:
         if fault and rank == self.victim:
             if fault in ("late", "interrupted"):
                 time.sleep(TIMEOUT_S * (0.5 + 1.5 * chance))
-            elif fault == "frozen" and chance > 0.5 and hasattr(PRELOADED, "freeze_before_next_write"):
+            elif (
+                fault == "frozen"
+                and chance > 0.5
+                and hasattr(PRELOADED, "freeze_before_next_write")
+            ):
                 PRELOADED.freeze_before_next_write()
             else:
                 time.sleep(0.005)  # the last rank to arrive begins its work at once
-                timer = signal_after(signal.SIGSTOP if fault == "frozen" else signal.SIGKILL, 1 + int(chance**2 * (x.size + 5e4)))
+                timer = signal_after(
+                    signal.SIGSTOP if fault == "frozen" else signal.SIGKILL,
+                    1 + int(chance**2 * (x.size + 5e4)),
+                )
         try:
-            return kernels.collective(checks.KINDS.index(kind), CODES[x.dtype], 0, 1, root, x, [number], self.size)
+            return kernels.collective(
+                checks.KINDS.index(kind), CODES[x.dtype], 0, 1, root, x, [number], self.size
+            )
         except KeyboardInterrupt:
             return node.INTERRUPTED
         finally:
@@ -190,7 +218,10 @@ def main(count, first_seed=0):
         outcomes[history.fault, node.STATUSES[history.statuses.max()]] += 1
     for (fault, status), times in sorted(outcomes.items()):
         print(f"{fault:12} {status:12} {times}")
-    print(f"{count - len(wrong)} of {count} histories were right", *([f"(wrong: seeds {wrong})"] if wrong else []))
+    print(
+        f"{count - len(wrong)} of {count} histories were right",
+        *([f"(wrong: seeds {wrong})"] if wrong else []),
+    )
     return bool(wrong)
 
 

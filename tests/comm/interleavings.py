@@ -1,4 +1,5 @@
-"""A host program in mpi4py with hpcai's calls between its own, in random orders that all ranks draw alike.
+"""A host program in mpi4py with hpcai's calls between its own, in random orders that all ranks draw
+alike.
 
 mpirun -n 3 python -m tests.comm.interleavings [FIRST_SEED] COUNT
 """
@@ -23,13 +24,23 @@ class Host:
         self.world = MPI.COMM_WORLD.Dup()
         self.comms = [self.world.Dup()]
         self.pending = []
-        self.window = MPI.Win.Create(np.zeros(1, np.int64), comm=self.world) if self.world.size > 1 else None
+        self.window = (
+            MPI.Win.Create(np.zeros(1, np.int64), comm=self.world) if self.world.size > 1 else None
+        )
         self.added = 0
 
     def run(self, seed):
         """Make one interleaving. The draws do not depend on the rank."""
         self.rng = random.Random(seed)
-        steps = [self.reduce, self.wildcard, self.host_collective, self.message_first, self.lock, self.beside, self.finish]
+        steps = [
+            self.reduce,
+            self.wildcard,
+            self.host_collective,
+            self.message_first,
+            self.lock,
+            self.beside,
+            self.finish,
+        ]
         steps += [self.reduce, *[self.renew] * (self.rng.random() < 0.25)]
         self.rng.shuffle(steps)
         for step in steps:
@@ -53,7 +64,11 @@ class Host:
         """Make a communicator by Dup, or by a Split that may leave ranks out and reverse them."""
         colors = [self.rng.choice([0, 0, 0, 1, self.MPI.UNDEFINED]) for _ in range(self.world.size)]
         key = self.rng.choice([1, -1]) * self.world.rank
-        self.comms.append(self.world.Dup() if self.rng.random() < 0.3 else self.world.Split(colors[self.world.rank], key))
+        self.comms.append(
+            self.world.Dup()
+            if self.rng.random() < 0.3
+            else self.world.Split(colors[self.world.rank], key)
+        )
 
     def drawn_sum(self, comm):
         """Return an array of this rank, its algorithm, and a function that checks the sum."""
@@ -61,7 +76,9 @@ class Host:
         dtype = self.rng.choice([np.float32, np.complex128, np.uint32])
         algorithm = self.rng.choice(["auto", "auto", "auto", "ring", "mpi"])
         base = self.rng.randrange(1000)
-        values = (np.arange(n) % 100 + base).astype(dtype) * (1 + 2j if dtype is np.complex128 else 1)
+        values = (np.arange(n) % 100 + base).astype(dtype) * (
+            1 + 2j if dtype is np.complex128 else 1
+        )
 
         def check(x):
             assert np.array_equal(x, values * (comm.size * (comm.size + 1) // 2))
@@ -83,7 +100,9 @@ class Host:
             assert ones[0] == comm.size
 
     def wildcard(self, comm):
-        """A receive from any rank with any tag, which would take any message that hpcai sent on this communicator."""
+        """A receive from any rank with any tag, which would take any message that hpcai sent on
+        this communicator.
+        """
         if comm:
             got = np.zeros(LONG, np.uint8)
             status = self.MPI.Status()
@@ -110,7 +129,9 @@ class Host:
         return self.rng.sample(range(self.world.size), 2) if self.world.size > 1 else (-1, -1)
 
     def message_first(self, _):
-        """A rank comes to hpcai's collective only after a long message, whose sender or receiver already waits in it."""
+        """A rank comes to hpcai's collective only after a long message, whose sender or receiver
+        already waits in it.
+        """
         (early, late), early_sends = self.drawn_pair(), self.rng.random() < 0.5
         x = np.full(2 * LONG, self.world.rank, np.int32)
         request = self.MPI.REQUEST_NULL

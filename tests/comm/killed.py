@@ -1,8 +1,12 @@
-"""`mpirun --with-ft ulfm -n 7 python killed.py SEED FILE`: rank after rank is killed in the midst of collectives, each time of another
-way, until two are left. Those that live must get RankFailed soon, while nobody writes into their arrays any more, and go on with right
-results. Each kill is a line in FILE, as the launcher may lose what ranks print when others end.
+"""`mpirun --with-ft ulfm -n 7 python killed.py SEED FILE`: rank after rank is killed in the midst
+of collectives, each time of another way, until two are left.
 
-The moment is drawn from the time that calls took before, so that it lies within the kernels as well as between calls.
+Those that live must get RankFailed soon, while nobody writes into their arrays any more, and go on
+with right results. Each kill is a line in FILE, as the launcher may lose what ranks print when
+others end.
+
+The moment is drawn from the time that calls took before, so that it lies within the kernels as well
+as between calls.
 """
 
 import contextlib
@@ -56,21 +60,26 @@ def exchanged_each(comm, x):
         return array
 
     arrays = [array.reshape(comm.size, -1) for array in (x, x.copy(), x.copy())]
-    return [array.copy() for array in comm.exchange_each(arrays, own)][2], comm.size * (comm.size + 1) // 2
+    return [array.copy() for array in comm.exchange_each(arrays, own)][2], comm.size * (
+        comm.size + 1
+    ) // 2
 
 
 CALLS = [allreduce, alltoall, broadcast, gathered_each, exchanged_each]
 
 
 def repeated(comm, call, x, until_s=0.0):
-    """Make the call three times, or for so long, and see that its results are right; returns the seconds of one."""
+    """Make the call three times, or for so long, and see that its results are right; returns the
+    seconds of one.
+    """
     count = 0
     began = time.monotonic()
     while count < 3 or time.monotonic() < began + until_s:
         x[:] = comm.rank + 1
         result, expected = call(comm, x)
         assert (result == expected).all(), (
-            f"{call.__name__} on {comm.size} ranks: {result[result != expected][:9]}, not {expected}"
+            f"{call.__name__} on {comm.size} ranks: {result[result != expected][:9]}, not "
+            f"{expected}"
         )
         count += 1
     return (time.monotonic() - began) / count
@@ -79,7 +88,8 @@ def repeated(comm, call, x, until_s=0.0):
 def struck(comm, call, x, victim, moment):
     """Have the rank `victim` killed while all make the call; returns about how long ago that was."""
     died = time.monotonic()
-    with contextlib.suppress(RankFailed):  # from the start: by messages the victim may be through while others still need it
+    # from the start: by messages the victim may be through while others still need it
+    with contextlib.suppress(RankFailed):
         took = repeated(comm, call, x)
         died = time.monotonic() + took * moment
         if comm.rank == victim:
@@ -136,7 +146,9 @@ def main(seed, report_file):
         if comm.rank == 0:
             with open(report_file, "a") as file:
                 print(
-                    f"{description}: rank {victim} killed, noticed after {noticed_s:.3f} s, shrunk in {took_s:.3f} s", file=file
+                    f"{description}: rank {victim} killed, noticed after {noticed_s:.3f} s, "
+                    f"shrunk in {took_s:.3f} s",
+                    file=file,
                 )
     return 0
 

@@ -1,6 +1,8 @@
-"""Ranks as threads whose messages are read where they lie, as late as MPI may do it: when the receiver waits for them.
+"""Ranks as threads whose messages are read where they lie, as late as MPI may do it: when the
+receiver waits for them.
 
-MPI copies short messages at once, and so does the transport of threads. Both hide an algorithm that writes into an array under way.
+MPI copies short messages at once, and so does the transport of threads. Both hide an algorithm that
+writes into an array under way.
 """
 
 import time
@@ -9,7 +11,9 @@ from hpcai.comm.transport import threads
 from hpcai.errors import RankFailed
 
 PATIENT = 20
-"""So often a rank looks for the message that it waits for before it takes others too, which their senders may wait for."""
+"""So often a rank looks for the message that it waits for before it takes others too, which their
+senders may wait for.
+"""
 
 
 class Sent:
@@ -59,6 +63,8 @@ class LateTransport(threads.ThreadTransport):
                 raise RankFailed("another rank failed")
             looks += 1
             time.sleep(0)
-            for (_, to, _), (_, started) in self.group._mailboxes.copy().items() if looks % PATIENT == 0 else ():
+            for (_, to, _), (_, started) in (
+                self.group._mailboxes.copy().items() if looks % PATIENT == 0 else ()
+            ):
                 if to == self.rank and started:
                     threads._Receive.done(started[0])

@@ -1,6 +1,9 @@
-"""The misuse matrix: calls that make no sense, or look as if. Each is refused by name, or right; none crashes, hangs or lies.
+"""The misuse matrix: calls that make no sense, or look as if.
 
-`mpirun -n 2 python -m tests.comm.misuse` runs all cells on real ranks and prints the matrix; tests run most of them on threads too.
+Each is refused by name, or right; none crashes, hangs or lies.
+
+`mpirun -n 2 python -m tests.comm.misuse` runs all cells on real ranks and prints the matrix; tests
+run most of them on threads too.
 """
 
 from __future__ import annotations
@@ -47,7 +50,14 @@ def cell(
     area: str, expected: str = "right", only_mpi: bool = False
 ) -> Callable[[Callable[[Any], object]], Callable[[Any], object]]:
     def add(call: Callable[[Any], object]) -> Callable[[Any], object]:
-        CELLS.append(Cell(f"{area}: {call.__name__.replace('_', ' ')}", call, tuple(expected.split()), only_mpi))
+        CELLS.append(
+            Cell(
+                f"{area}: {call.__name__.replace('_', ' ')}",
+                call,
+                tuple(expected.split()),
+                only_mpi,
+            )
+        )
         return call
 
     return add
@@ -136,13 +146,17 @@ cells(
     "shapes",
     "RankMismatch",
     other_shape=lambda c: c.allreduce(ones(4).reshape([(4,), (2, 2)][c.rank])),
-    other_shape_on_a_ring=lambda c: c.allreduce(ones(4).reshape([(4,), (2, 2)][c.rank]), algorithm="ring"),
+    other_shape_on_a_ring=lambda c: c.allreduce(
+        ones(4).reshape([(4,), (2, 2)][c.rank]), algorithm="ring"
+    ),
     turned=lambda c: c.allreduce(ones(6).reshape([(2, 3), (3, 2)][c.rank])),
     turned_broadcast=lambda c: c.broadcast(ones(6).reshape([(2, 3), (3, 2)][c.rank])),
     scalar_and_one=lambda c: c.allreduce(ones(1).reshape([(), (1,)][c.rank])),
     nothing_in_other_shapes=lambda c: c.allreduce(np.ones([(0, 3), (3, 0)][c.rank])),
     other_length=lambda c: c.allreduce(ones(4 + c.rank)),
-    other_shape_of_symmetric=lambda c: c.allreduce(c.symmetric_empty(4096).reshape([(4096,), (64, 64)][c.rank])),
+    other_shape_of_symmetric=lambda c: c.allreduce(
+        c.symmetric_empty(4096).reshape([(4096,), (64, 64)][c.rank])
+    ),
 )
 cells(
     "arguments",
@@ -240,9 +254,18 @@ def of_any_bytes(comm):
 def bool_or_and(comm):
     for algorithm in ("auto", "ring"):
         x = np.array([[0, 0, 1, 1], [0, 1, 0, 1]], bool)[comm.rank]
-        right(comm.allreduce(x.copy(), "max", algorithm=algorithm).tolist() == [False, True, True, True])
-        right(comm.allreduce(x.copy(), "min", algorithm=algorithm).tolist() == [False, False, False, True])
-        right(comm.reduce_scatter(x.copy(), "max", algorithm=algorithm).tolist() == [[False, True], [True, True]][comm.rank])
+        right(
+            comm.allreduce(x.copy(), "max", algorithm=algorithm).tolist()
+            == [False, True, True, True]
+        )
+        right(
+            comm.allreduce(x.copy(), "min", algorithm=algorithm).tolist()
+            == [False, False, False, True]
+        )
+        right(
+            comm.reduce_scatter(x.copy(), "max", algorithm=algorithm).tolist()
+            == [[False, True], [True, True]][comm.rank]
+        )
 
 
 @cell("arrays")
@@ -264,7 +287,10 @@ def algorithms(comm):
 @cell("values")
 def NaN_wins_a_maximum_alike_on_all_ranks(comm):
     for name, op, algorithm in (
-        (d, o, a) for d in ("f16", "bf16", "f32", "f64") for o in ("max", "min") for a in algorithms(comm)
+        (d, o, a)
+        for d in ("f16", "bf16", "f32", "f64")
+        for o in ("max", "min")
+        for a in algorithms(comm)
     ):
         for n in (3, 67, 5000):
             x = np.full(n, comm.rank, DTYPES[name])
@@ -287,7 +313,9 @@ def signed_zeros_and_marked_NaN_are_alike_on_all_ranks(comm):
             comm.allreduce(x, op, algorithm=algorithm)
             if algorithm == "mpi":
                 x[np.isnan(x)] = np.nan  # Intel MPI gives each rank another mark
-            right((x[0] == 0) and np.isnan(x[2]) and len(set(comm.allgather_object(x.tobytes()))) == 1)
+            right(
+                (x[0] == 0) and np.isnan(x[2]) and len(set(comm.allgather_object(x.tobytes()))) == 1
+            )
 
 
 # Messages.
@@ -474,7 +502,9 @@ cells(
     exchange_beside=lambda c: carried(c, lambda carrier: c.allgather_object(1)),
     message_beside=lambda c: carried(c, lambda carrier: c.isend(ones(4), 1 - c.rank)),
     another_beside=lambda c: carried(c, lambda carrier: Background().start(c.barrier)),
-    another_thread_gives=lambda c: carried(c, lambda carrier: elsewhere(lambda: carrier.start(c.barrier))),
+    another_thread_gives=lambda c: carried(
+        c, lambda carrier: elsewhere(lambda: carrier.start(c.barrier))
+    ),
     no_call=lambda c: Background().start(c.allreduce(np.ones(3))),
 )
 
@@ -531,7 +561,8 @@ def call_in_a_signal_handler(comm):
             signal.setitimer(signal.ITIMER_REAL, 0.5)
         else:
             time.sleep(1.5)
-        group.allreduce(x, algorithm="ring")  # waits in Python, where handlers run, if ranks do not share memory
+        # waits in Python, where handlers run, if ranks do not share memory
+        group.allreduce(x, algorithm="ring")
         group.allgather_object(1 if group.rank else time.sleep(0.4))
     finally:
         signal.signal(signal.SIGALRM, before)
@@ -597,8 +628,14 @@ cells(
     unpicklable_on_one=lambda c: c.allgather_object([1, threading.Lock()][c.rank]),
 )
 cells("allgather_object", "Preempted", error_with_a_code=lambda c: c.on_root(leaves))
-cells("allgather_object", "UsageError", call_in_the_work_of_the_root=lambda c: c.on_root(lambda: c.on_root(list)))
-cells("allgather_object", "ValueError", error_of_Python=lambda c: c.on_root(lambda: int("no number")))
+cells(
+    "allgather_object",
+    "UsageError",
+    call_in_the_work_of_the_root=lambda c: c.on_root(lambda: c.on_root(list)),
+)
+cells(
+    "allgather_object", "ValueError", error_of_Python=lambda c: c.on_root(lambda: int("no number"))
+)
 
 
 @cell("allgather_object")
@@ -647,7 +684,12 @@ for kind, misused in {
     "world": lambda c: hpcai.init().barrier(),
 }.items():
     CELLS.append(
-        Cell(f"fork: {kind} in a child", lambda c, call=misused: refused_in_a_fork(c, lambda: call(c)), ("UsageError",), True)
+        Cell(
+            f"fork: {kind} in a child",
+            lambda c, call=misused: refused_in_a_fork(c, lambda: call(c)),
+            ("UsageError",),
+            True,
+        )
     )
 
 
@@ -672,7 +714,9 @@ def child_that_exits_as_Python_does(comm):
 
 
 class EndsHere(BaseException):
-    """Carries how a forked child ends to the program's outermost frame, so that the interpreter ends with its hooks."""
+    """Carries how a forked child ends to the program's outermost frame, so that the interpreter
+    ends with its hooks.
+    """
 
 
 @cell("fork", only_mpi=True)
@@ -685,7 +729,10 @@ def workers_that_load_data(comm):
 
 @cell("fork", only_mpi=True)
 def ranks_as_threads_in_a_child(comm):
-    right(in_a_fork(lambda: right(threads.run(2, lambda c: c.allreduce(np.ones(2))[0]) == [2, 2])) == 0)
+    right(
+        in_a_fork(lambda: right(threads.run(2, lambda c: c.allreduce(np.ones(2))[0]) == [2, 2]))
+        == 0
+    )
     right(comm.allreduce(np.ones(3))[0] == 2)
 
 
@@ -696,7 +743,11 @@ def outcome(comm: Any, cell: Cell) -> str:
         verdict = text = "right"
     except (HpcaiError, TypeError, ValueError, AssertionError) as error:
         verdict, text = type(error).__name__, f"{type(error).__name__}: {error}"
-    return text if verdict in cell.expected and "\n" not in text else f"WRONG, expected {' or '.join(cell.expected)}: {text}"
+    return (
+        text
+        if verdict in cell.expected and "\n" not in text
+        else f"WRONG, expected {' or '.join(cell.expected)}: {text}"
+    )
 
 
 def hung(name: str) -> None:
@@ -707,7 +758,9 @@ def hung(name: str) -> None:
 
 
 def main() -> int:
-    """All cells, each on a group of its own; prints rank 0's outcomes, and the others' where they differ. 1 if one is wrong."""
+    """All cells, each on a group of its own; prints rank 0's outcomes, and the others' where they
+    differ. 1 if one is wrong.
+    """
     comm = hpcai.init()
     wrong = 0
     for cell in CELLS:

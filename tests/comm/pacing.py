@@ -1,4 +1,6 @@
-"""Makes short arrays travel as long ones do: in several blocks, along several rails, in many segments."""
+"""Makes short arrays travel as long ones do: in several blocks, along several rails, in many
+segments.
+"""
 
 from hpcai.comm import cost_model
 from hpcai.comm.algorithms import hierarchical, pairwise, table
@@ -7,9 +9,14 @@ from hpcai.comm.algorithms.schedule import Pacing
 
 def cut_finely(monkeypatch, segment_bytes, depth=3):
     build = table.build
-    monkeypatch.setattr(table, "build", lambda *given, **named: build(*given[:4], Pacing(segment_bytes, depth), **named))
+    monkeypatch.setattr(
+        table,
+        "build",
+        lambda *given, **named: build(*given[:4], Pacing(segment_bytes, depth), **named),
+    )
     monkeypatch.setattr(table, "RING_MESSAGE_BYTES", segment_bytes)
     monkeypatch.setattr(table, "HALVING_RAIL_BYTES", segment_bytes)
-    monkeypatch.setattr(cost_model, "terms", cost_model.terms.__wrapped__)  # what it counts now must not stay in its cache
+    # what it counts now must not stay in its cache
+    monkeypatch.setattr(cost_model, "terms", cost_model.terms.__wrapped__)
     for module in (hierarchical, pairwise):
         monkeypatch.setattr(module, "BLOCK_BYTES", 64 * segment_bytes)

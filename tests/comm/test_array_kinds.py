@@ -1,4 +1,6 @@
-"""Arrays as simulations have them: complex and unsigned elements, products, Fortran order, and mpi4py's operations."""
+"""Arrays as simulations have them: complex and unsigned elements, products, Fortran order, and
+mpi4py's operations.
+"""
 
 import itertools
 
@@ -17,15 +19,26 @@ SIZES = (0, 1, 2, 3, 17, 1001, 9001)
 
 def operations(name):
     """Return the operations for this dtype that tests/comm/test_collectives.py leaves out."""
-    return ["prod"] if name in DTYPES else ["sum", "mean", "prod"] if name.startswith("c") else list(UFUNCS)
+    return (
+        ["prod"]
+        if name in DTYPES
+        else ["sum", "mean", "prod"]
+        if name.startswith("c")
+        else list(UFUNCS)
+    )
 
 
 def drawn(ranks, n, name):
-    """Return a row for each rank. Integers cover their whole range, so that sums wrap and the top bit is set."""
+    """Return a row for each rank.
+
+    Integers cover their whole range, so that sums wrap and the top bit is set.
+    """
     dtype = (DTYPES | CPU_DTYPES)[name]
     rng = np.random.default_rng([ranks, n])
     if dtype.kind in "iu":
-        return rng.integers(np.iinfo(dtype).min, np.iinfo(dtype).max, (ranks, n), dtype, endpoint=True)
+        return rng.integers(
+            np.iinfo(dtype).min, np.iinfo(dtype).max, (ranks, n), dtype, endpoint=True
+        )
     real, imaginary = rng.uniform(0.5, 2, (2, ranks, n)) * rng.choice([-1, 1], (2, ranks, n))
     return (real + 1j * imaginary if dtype.kind == "c" else real).astype(dtype)
 
@@ -35,10 +48,14 @@ def assert_reduced(x, rows, op):
     if rows.dtype.kind not in "iu":
         exact = UFUNCS[op].reduce(rows.astype(np.complex128)) / (len(rows) if op == "mean" else 1)
         error = len(rows) * (2**-8 if x.itemsize == 2 else 2 * np.finfo(x.dtype).eps)
-        np.testing.assert_allclose(x.astype(np.complex128), exact, rtol=error, atol=0 if op == "prod" else 3 * error)
+        np.testing.assert_allclose(
+            x.astype(np.complex128), exact, rtol=error, atol=0 if op == "prod" else 3 * error
+        )
     elif op == "mean":
         totals = rows.astype(object).sum(0)
-        assert x.tolist() == [abs(total) // len(rows) * (1 if total > 0 else -1) for total in totals]
+        assert x.tolist() == [
+            abs(total) // len(rows) * (1 if total > 0 else -1) for total in totals
+        ]
     else:
         assert x.tolist() == UFUNCS[op].reduce(rows, dtype=rows.dtype).tolist()
 
@@ -50,10 +67,16 @@ def check_reductions(comm, name, algorithm, sizes=SIZES, make=np.copy):
         assert_reduced(x, rows, op)
         assert len(set(comm.allgather_object(x.tobytes()))) == 1
         if algorithm in ("auto", "ring"):
-            assert_reduced(comm.reduce_scatter(make(rows[comm.rank]), op, algorithm=algorithm), rows[:, comm.chunk(n)], op)
+            assert_reduced(
+                comm.reduce_scatter(make(rows[comm.rank]), op, algorithm=algorithm),
+                rows[:, comm.chunk(n)],
+                op,
+            )
 
 
-@pytest.mark.parametrize("way", ["staged", "attached", "symmetric", "ring", "halving_doubling", "hierarchical"])
+@pytest.mark.parametrize(
+    "way", ["staged", "attached", "symmetric", "ring", "halving_doubling", "hierarchical"]
+)
 @pytest.mark.parametrize("name", DTYPES | CPU_DTYPES)
 def test_reductions_equal_numpys_with_the_same_bytes_on_all_ranks(monkeypatch, name, way):
     monkeypatch.setenv("HPCAI_STAGED_BYTES", "0" if way == "attached" else "1000000000")
@@ -84,14 +107,18 @@ def test_processes_reduce_alike(comm, algorithm):
 
 
 def test_the_mean_of_short_integers_is_right_on_many_ranks():
-    means = threads.run(20, lambda comm: comm.allreduce(np.array([255, 19], np.uint8), "mean").tolist())
+    means = threads.run(
+        20, lambda comm: comm.allreduce(np.array([255, 19], np.uint8), "mean").tolist()
+    )
     assert means == [[255, 19]] * 20
 
 
 @pytest.mark.parametrize("algorithm", ["auto", "ring"])
 def test_an_infinite_part_leaves_the_other_part_of_a_mean(algorithm):
     def program(comm):
-        return comm.allreduce(np.array([complex(np.inf, comm.rank)]), "mean", algorithm=algorithm)[0]
+        return comm.allreduce(np.array([complex(np.inf, comm.rank)]), "mean", algorithm=algorithm)[
+            0
+        ]
 
     assert threads.run(3, program) == [complex(np.inf, 1)] * 3
 
@@ -102,9 +129,13 @@ def test_mpi4pys_operations_are_taken(comm):
 
     rows = drawn(comm.size, 10, "ui16")
     for op, name in ((MPI.SUM, "sum"), (MPI.PROD, "prod"), (MPI.MAX, "max"), (MPI.MIN, "min")):
-        assert_reduced(comm.allreduce(rows[comm.rank].copy(), op if comm.rank else name), rows, name)
+        assert_reduced(
+            comm.allreduce(rows[comm.rank].copy(), op if comm.rank else name), rows, name
+        )
         assert_reduced(comm.iallreduce(rows[comm.rank].copy(), op).wait(), rows, name)
-        assert_reduced(comm.reduce_scatter(rows[comm.rank].copy(), op=op), rows[:, comm.chunk(10)], name)
+        assert_reduced(
+            comm.reduce_scatter(rows[comm.rank].copy(), op=op), rows[:, comm.chunk(10)], name
+        )
     flags = [True, False, comm.rank == 0]
     assert comm.allreduce(np.array(flags), MPI.LOR).tolist() == [True, False, True]
     assert comm.allreduce(np.array(flags), MPI.LAND).tolist() == [True, False, comm.size == 1]
@@ -118,7 +149,10 @@ def field(rank, dtype=np.complex128, shape=(3, 4, 5)):
 
 
 @pytest.mark.parametrize("algorithm", ["auto", "ring"])
-@pytest.mark.parametrize("dtype, op", [(np.complex64, "sum"), (np.float16, "mean"), (np.int64, "mean"), (np.uint16, "mean")])
+@pytest.mark.parametrize(
+    "dtype, op",
+    [(np.complex64, "sum"), (np.float16, "mean"), (np.int64, "mean"), (np.uint16, "mean")],
+)
 def test_fortran_order_stays_and_changes_no_value(algorithm, dtype, op):
     def program(comm):
         for call in (
@@ -150,7 +184,9 @@ def test_messages_keep_fortran_order():
         assert x.tolist() == field(other).tolist()
         for receive in (comm.irecv, comm.receive):
             comm.send(field(comm.rank), other)
-            with pytest.raises(RankMismatch, match=r"Fortran-ordered complex128\[3, 4, 5\].*and the order"):
+            with pytest.raises(
+                RankMismatch, match=r"Fortran-ordered complex128\[3, 4, 5\].*and the order"
+            ):
                 receive(field(7).copy("C"), other).wait()
 
     threads.run(2, program)
@@ -169,7 +205,9 @@ def test_ranks_with_different_orders_get_an_error_and_no_transposed_values(kind,
 def test_the_advice_for_an_array_with_gaps_works():
     def program(comm):
         x = field(comm.rank)[1:, ::2]
-        with pytest.raises(ValueError, match=r"expected a contiguous array, got shape \(2, 2, 5\) with strides") as raised:
+        with pytest.raises(
+            ValueError, match=r"expected a contiguous array, got shape \(2, 2, 5\) with strides"
+        ) as raised:
             comm.allreduce(x)
         assert "pass y = x.copy(), and afterwards write x[...] = y" in str(raised.value)
         x[...] = comm.allreduce(x.copy())
@@ -179,10 +217,18 @@ def test_the_advice_for_an_array_with_gaps_works():
 
 
 @pytest.mark.parametrize(
-    "dtype, advice", [(np.clongdouble, "complex128"), (">c8", "complex64"), (np.longdouble, "float64"), (">u2", "uint16")]
+    "dtype, advice",
+    [
+        (np.clongdouble, "complex128"),
+        (">c8", "complex64"),
+        (np.longdouble, "float64"),
+        (">u2", "uint16"),
+    ],
 )
 def test_the_advice_for_another_dtype_keeps_the_values(dtype, advice):
-    assert f"convert with x.astype(np.{advice})" in str(checks.array_problem("allreduce", np.ones(2, dtype), "sum"))
+    assert f"convert with x.astype(np.{advice})" in str(
+        checks.array_problem("allreduce", np.ones(2, dtype), "sum")
+    )
 
 
 @pytest.mark.parametrize("op", ["max", "min"])

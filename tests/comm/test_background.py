@@ -83,7 +83,9 @@ def test_after_an_error_on_all_ranks_the_started_calls_still_run():
 
 
 @pytest.mark.parametrize("within_wait", [False, True])
-def test_after_an_error_of_one_rank_nothing_hangs_and_calls_are_refused_with_that_error(monkeypatch, within_wait):
+def test_after_an_error_of_one_rank_nothing_hangs_and_calls_are_refused_with_that_error(
+    monkeypatch, within_wait
+):
     monkeypatch.setattr(background, "ABANDON_TIMEOUT_S", 0.05)
     gates = [threading.Event(), threading.Event()]
     calls = []
@@ -91,7 +93,9 @@ def test_after_an_error_of_one_rank_nothing_hangs_and_calls_are_refused_with_tha
     def interrupted(carrier):
         real = carrier._idle.wait_for
         once = [ValueError("my own")]
-        carrier._idle.wait_for = lambda *rest: real(*rest) if not once else (_ for _ in ()).throw(once.pop())
+        carrier._idle.wait_for = lambda *rest: (
+            real(*rest) if not once else (_ for _ in ()).throw(once.pop())
+        )
         with pytest.raises(ValueError, match="my own"):
             carrier.wait()
 
@@ -104,7 +108,9 @@ def test_after_an_error_of_one_rank_nothing_hangs_and_calls_are_refused_with_tha
         else:
             runner.abandon(ValueError("my own"))
         for call in (lambda: comm.allreduce(np.ones(1)), lambda: runner.start(calls.append, 2)):
-            with pytest.raises(UsageError, match="after ValueError: my own; a call that a Background carries") as refused:
+            with pytest.raises(
+                UsageError, match="after ValueError: my own; a call that a Background carries"
+            ) as refused:
                 call()
             assert isinstance(refused.value.__cause__, ValueError)
         gates[comm.rank].set()
@@ -185,7 +191,10 @@ def test_reductions_go_on_beside_computation(monkeypatch, node):
     def program(comm):
         other = comm.split(0)
         xs = [np.full(1000, float(comm.rank + i)) for i in range(4)]
-        requests = [(other if i == 2 else comm).iallreduce(x, "max" if i == 3 else "sum") for i, x in enumerate(xs)]
+        requests = [
+            (other if i == 2 else comm).iallreduce(x, "max" if i == 3 else "sum")
+            for i, x in enumerate(xs)
+        ]
         with pytest.raises(UsageError, match="carries|Background"):
             comm.barrier()
         assert requests[1].wait() is xs[1]

@@ -1,4 +1,7 @@
-"""The argument checks without ranks: both sides of each limit. tests/comm/misuse.py makes such calls on ranks."""
+"""The argument checks without ranks: both sides of each limit.
+
+tests/comm/misuse.py makes such calls on ranks.
+"""
 
 import pickle
 
@@ -48,7 +51,14 @@ def test_memory_that_cannot_be_moved(x, error, words):
 
 
 @pytest.mark.parametrize(
-    "x", [np.zeros(3), np.zeros((2, 0)), np.zeros((4, 4), np.uint8), np.zeros(3, [("a", "i4")]), GAPS[:1, :1]]
+    "x",
+    [
+        np.zeros(3),
+        np.zeros((2, 0)),
+        np.zeros((4, 4), np.uint8),
+        np.zeros(3, [("a", "i4")]),
+        GAPS[:1, :1],
+    ],
 )
 def test_memory_that_can_be_moved(x):
     assert checks.memory_problem("send", x) is None
@@ -79,7 +89,10 @@ def test_a_peer_is_the_number_of_another_rank(peer):
     assert "of rank" not in problem
     assert repr(peer) in problem
     assert "the others are 0 to 3" in problem
-    assert (checks.peer_problem("send", peer, 0, 2, 4) is None) == (peer == 2 and checks.is_integer(peer))  # which does not wait
+    # which does not wait
+    assert (checks.peer_problem("send", peer, 0, 2, 4) is None) == (
+        peer == 2 and checks.is_integer(peer)
+    )
 
 
 def test_peers_and_lanes_that_are_right():
@@ -119,14 +132,18 @@ def test_roots_and_algorithms():
     for root in (0, 3, np.int32(2)):
         assert checks.choice_problem("broadcast", root, "auto", Transport, False) is None
     for root in (-1, 4, 1.0, True, None, "0"):
-        assert "is not one of 4 ranks, 0 to 3" in str(checks.choice_problem("broadcast", root, "auto", Transport, True))
+        assert "is not one of 4 ranks, 0 to 3" in str(
+            checks.choice_problem("broadcast", root, "auto", Transport, True)
+        )
     for algorithm in ALGORITHMS:
         assert checks.choice_problem("allreduce", 0, algorithm, Library, True, on_gpu=True) is None
         known = algorithm in ("auto", "node", "ring")
         assert (checks.choice_problem("allgather", 0, algorithm, Library, True) is None) == known
     assert "for arrays on GPUs" in str(checks.choice_problem("allreduce", 0, "nccl", Library, True))
     for algorithm in ("", "tree", None, 3, ["ring"]):
-        assert "unknown algorithm" in str(checks.choice_problem("allreduce", 0, algorithm, Library, True))
+        assert "unknown algorithm" in str(
+            checks.choice_problem("allreduce", 0, algorithm, Library, True)
+        )
     assert "needs MPI" in str(checks.choice_problem("allreduce", 0, "mpi", Transport, True))
     assert "share memory" in str(checks.choice_problem("allreduce", 0, "node", Library, False))
 
@@ -160,12 +177,17 @@ def test_calls_that_differ_have_keys_that_differ():
     assert checks.key(1, "allreduce", x, "sum", 0, "auto", ValueError()) != checks.key(
         2, "allreduce", x, "sum", 0, "auto", ValueError()
     )
-    assert max(checks.shape_code((2**40, 2**40, 2**40)), checks.shape_code((2**63 - 1,) * 9)) < 2**61
+    assert (
+        max(checks.shape_code((2**40, 2**40, 2**40)), checks.shape_code((2**63 - 1,) * 9)) < 2**61
+    )
 
 
 def test_a_call_in_words():
     x = np.zeros((2, 3), np.float32)
-    assert checks.describe("allreduce", x, "sum", 0, 7, "ring") == "allreduce of float32[2, 3] op sum by ring (call 7)"
+    assert (
+        checks.describe("allreduce", x, "sum", 0, 7, "ring")
+        == "allreduce of float32[2, 3] op sum by ring (call 7)"
+    )
     assert checks.describe("broadcast", x, "", 2, 1) == "broadcast of float32[2, 3] root 2 (call 1)"
     assert checks.describe("barrier", None, "", 0, 3) == "barrier (call 3)"
     assert checks.describe("leave", None, "", 0, 3) == "left (its program ended)"
@@ -196,7 +218,9 @@ class TakesTwoArguments(ValueError):
         super().__init__(text)
 
 
-@pytest.mark.parametrize("error", [PickledAsItsBase("no"), TakesTwoArguments("no", 3)], ids=["another type", "an error"])
+@pytest.mark.parametrize(
+    "error", [PickledAsItsBase("no"), TakesTwoArguments("no", 3)], ids=["another type", "an error"]
+)
 def test_an_error_that_pickle_does_not_restore_is_sent_as_its_name_and_text(error):
     received = pickle.loads(pickle.dumps(pickles.picklable_error(error)))
     assert type(received) is HpcaiError

@@ -1,4 +1,6 @@
-"""Ranks that wait in shared memory move their messages meanwhile, since a rank of another node may wait for one."""
+"""Ranks that wait in shared memory move their messages meanwhile, since a rank of another node may
+wait for one.
+"""
 
 from pathlib import Path
 

@@ -1,4 +1,6 @@
-"""The laws of collectives, with ranks as threads: every dtype, operation, awkward size and number of ranks."""
+"""The laws of collectives, with ranks as threads: every dtype, operation, awkward size and number
+of ranks.
+"""
 
 import itertools
 import os
@@ -13,7 +15,9 @@ from tests.comm.pacing import cut_finely
 from tests.laws import OPS, RANKS, SIZES, assert_reduced, shares
 
 
-@pytest.fixture(params=["ring", "ring in many segments", "node", "node by reach", "node on symmetric arrays"])
+@pytest.fixture(
+    params=["ring", "ring in many segments", "node", "node by reach", "node on symmetric arrays"]
+)
 def way(request, monkeypatch):
     """How collectives are carried out: (algorithm, what makes an array of given values)."""
     if "segments" in request.param:
@@ -41,7 +45,9 @@ def test_allreduce_equals_the_plain_reduction_with_the_same_bytes_on_all_ranks(n
     def program(comm):
         out = {}
         for n, op in itertools.product(SIZES, OPS):
-            out[n, op] = comm.allreduce(array(comm, shares(size, n, name)[comm.rank]), op, algorithm=algorithm)
+            out[n, op] = comm.allreduce(
+                array(comm, shares(size, n, name)[comm.rank]), op, algorithm=algorithm
+            )
         return out
 
     results = threads.run(size, program)
@@ -66,7 +72,8 @@ def test_reduce_scatter_then_allgather_is_allreduce(name, size, way):
             assert own.size == comm.chunk(n).stop - comm.chunk(n).start
             assert not own.size or np.shares_memory(own, x)
             comm.allgather(x, algorithm=algorithm)
-            if name != "bf16" or n <= 70:  # longer ones are reduced in blocks, whose chunks have other owners
+            if name != "bf16" or n <= 70:
+                # longer ones are reduced in blocks, whose chunks have other owners
                 assert x.tobytes() == comm.allreduce(y, op, algorithm=algorithm).tobytes()
 
     threads.run(size, program)
@@ -75,13 +82,24 @@ def test_reduce_scatter_then_allgather_is_allreduce(name, size, way):
 @pytest.mark.parametrize("size", RANKS)
 @pytest.mark.parametrize("name", DTYPES)
 def test_halving_and_doubling(name, size, monkeypatch):
-    """In messages so short that the longest array is hundreds; there with one operation, unless HPCAI_ALL=1."""
+    """In messages so short that the longest array is hundreds; there with one operation, unless
+    HPCAI_ALL=1.
+    """
     cut_finely(monkeypatch, 48)
     every = bool(os.environ.get("HPCAI_ALL"))
-    calls = [(n, op) for n, op in itertools.product(SIZES, OPS) if every or n < SIZES[-1] or op == OPS[size % len(OPS)]]
+    calls = [
+        (n, op)
+        for n, op in itertools.product(SIZES, OPS)
+        if every or n < SIZES[-1] or op == OPS[size % len(OPS)]
+    ]
 
     def program(comm):
-        return {(n, op): comm.allreduce(shares(size, n, name)[comm.rank], op, algorithm="halving_doubling") for n, op in calls}
+        return {
+            (n, op): comm.allreduce(
+                shares(size, n, name)[comm.rank], op, algorithm="halving_doubling"
+            )
+            for n, op in calls
+        }
 
     results = threads.run(size, program)
     for n, op in calls:
@@ -106,7 +124,9 @@ def test_allgather_takes_any_dtype(size, way):
 
 @pytest.mark.parametrize("shared", [False, True])
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
-def test_allgather_each_is_one_allgather_after_the_other_and_asks_one_ahead(size, shared, monkeypatch):
+def test_allgather_each_is_one_allgather_after_the_other_and_asks_one_ahead(
+    size, shared, monkeypatch
+):
     if not shared:
         monkeypatch.setenv("HPCAI_NODE", "0")
 
@@ -141,7 +161,11 @@ def test_exchange_each_runs_alltoall_own_and_allgather_on_each_array(size, share
     widths = (8, 0, 70_001, 3, 3)
 
     def rows(i, rank):
-        x = np.random.default_rng([i, rank]).integers(0, 256, (size, widths[i])).astype("f8" if i == 0 else np.uint8)
+        x = (
+            np.random.default_rng([i, rank])
+            .integers(0, 256, (size, widths[i]))
+            .astype("f8" if i == 0 else np.uint8)
+        )
         return x.reshape(size, 4, 2) if i == 0 else x
 
     def program(comm):
@@ -160,12 +184,17 @@ def test_exchange_each_runs_alltoall_own_and_allgather_on_each_array(size, share
             assert (came == [rows(i, rank)[comm.rank] for rank in range(size)]).all()
             x = np.zeros((size, 2 * widths[i]), np.uint8)
             assert came.shape == rows(i, 0).shape
-            x[comm.rank] = np.tile(came.reshape(size, -1).astype(np.uint8).sum(0, dtype=np.uint8), 2) + comm.rank
+            x[comm.rank] = (
+                np.tile(came.reshape(size, -1).astype(np.uint8).sum(0, dtype=np.uint8), 2)
+                + comm.rank
+            )
             return x
 
         for i, x in enumerate(comm.exchange_each(arrays(), own)):
             for rank in range(size):
-                expected = sum(rows(i, other)[rank].astype(int).ravel() for other in range(size)) + rank
+                expected = (
+                    sum(rows(i, other)[rank].astype(int).ravel() for other in range(size)) + rank
+                )
                 assert (x[rank] == np.tile(expected % 256, 2)).all()
             assert len(produced) == len(owned) == i + 1
             count += 1
@@ -181,24 +210,36 @@ def test_streams_of_two_communicators_may_run_beside_each_other(monkeypatch):
     def program(comm):
         def exchanged(group, start):
             arrays = (np.full((3, 5), start + 10 * i + group.rank) for i in range(4))
-            return group.exchange_each(arrays, lambda rows: np.repeat(rows.sum(0, keepdims=True), 3, 0))
+            return group.exchange_each(
+                arrays, lambda rows: np.repeat(rows.sum(0, keepdims=True), 3, 0)
+            )
 
         both = zip(exchanged(comm, 0), exchanged(comm.split(0), 1000), strict=True)
-        return [(int(first.min()), int(first.max()), int(other.min()), int(other.max())) for first, other in both]
+        return [
+            (int(first.min()), int(first.max()), int(other.min()), int(other.max()))
+            for first, other in both
+        ]
 
-    assert threads.run(3, program) == [[(30 * i + 3,) * 2 + (3003 + 30 * i,) * 2 for i in range(4)]] * 3
+    assert (
+        threads.run(3, program)
+        == [[(30 * i + 3,) * 2 + (3003 + 30 * i,) * 2 for i in range(4)]] * 3
+    )
 
 
 @pytest.mark.parametrize("size", RANKS)
 def test_alltoall_is_a_transposition(size, way, monkeypatch):
     algorithm, array = way
-    if algorithm == "ring":  # all-to-all has no ring, but goes by messages where the ranks share no memory
+    if algorithm == "ring":
+        # all-to-all has no ring, but goes by messages where the ranks share no memory
         monkeypatch.setenv("HPCAI_NODE", "0")
 
     def program(comm):
         for k, dtype in [*itertools.product((0, 1, 7, 100), ("f4", "u1", "S3")), (70_001, "f4")]:
             x = array(comm, (np.arange(size * k) + 1000 * comm.rank).astype(dtype).reshape(size, k))
-            expected = [(np.arange(size * k) + 1000 * r).astype(dtype).reshape(size, k)[comm.rank] for r in range(size)]
+            expected = [
+                (np.arange(size * k) + 1000 * r).astype(dtype).reshape(size, k)[comm.rank]
+                for r in range(size)
+            ]
             assert comm.alltoall(x) is x
             assert (x == np.array(expected).reshape(size, k)).all()
         with pytest.raises(ValueError, match="a row for each"):
@@ -244,7 +285,9 @@ def test_16_bit_sums_are_rounded_once(name):
     """A sum of many small values onto a large one: rounded at every step it would never move."""
 
     def program(comm):
-        x = np.full(5, 256.0 if comm.rank == 0 else 0.5 if name == "bf16" else 0.0625).astype(DTYPES[name])
+        x = np.full(5, 256.0 if comm.rank == 0 else 0.5 if name == "bf16" else 0.0625).astype(
+            DTYPES[name]
+        )
         return comm.allreduce(x)
 
     result = threads.run(7, program)[0].astype(np.float64)
@@ -253,7 +296,12 @@ def test_16_bit_sums_are_rounded_once(name):
 
 
 def test_the_mean_of_f16_does_not_overflow():
-    assert threads.run(3, lambda comm: comm.allreduce(np.full(4, 60000, np.float16), "mean"))[0].tolist() == [60000.0] * 4
+    assert (
+        threads.run(3, lambda comm: comm.allreduce(np.full(4, 60000, np.float16), "mean"))[
+            0
+        ].tolist()
+        == [60000.0] * 4
+    )
 
 
 @pytest.mark.parametrize("dtype", [np.int32, np.int64])
@@ -271,7 +319,10 @@ def test_the_mean_of_integers_is_right_where_their_sum_overflows(dtype):
             assert chunk.tolist() == expected[comm.chunk(x.size)]
 
     for size in (1, 2, 3, 5):
-        parts = [np.array([ends.max, ends.min, *rng.choice(values, 200).tolist()], dtype) for _ in range(size)]
+        parts = [
+            np.array([ends.max, ends.min, *rng.choice(values, 200).tolist()], dtype)
+            for _ in range(size)
+        ]
         sums = [sum(column) for column in zip(*(part.tolist() for part in parts), strict=True)]
         expected = [abs(total) // size * (1 if total > 0 else -1) for total in sums]
         threads.run(size, program)
@@ -279,7 +330,9 @@ def test_the_mean_of_integers_is_right_where_their_sum_overflows(dtype):
 
 def test_nan_and_infinity_reach_every_rank():
     def program(comm):
-        x = np.array([np.nan if comm.rank == 1 else 1.0, np.inf if comm.rank == 2 else 1.0, 1.0], np.float32)
+        x = np.array(
+            [np.nan if comm.rank == 1 else 1.0, np.inf if comm.rank == 2 else 1.0, 1.0], np.float32
+        )
         return comm.allreduce(x.copy(), "max"), comm.allreduce(x.copy(), "sum")
 
     for highest, total in threads.run(3, program):
@@ -291,7 +344,9 @@ def test_nan_and_infinity_reach_every_rank():
 @pytest.mark.parametrize("name", DTYPES)
 @pytest.mark.parametrize("size", [2, 3, 5])
 def test_every_path_on_a_node_gives_the_same_bytes(name, size, monkeypatch):
-    """Short messages, symmetric arrays, and ordinary ones by reach and through segments, cut anywhere: values are folded in the order of ranks."""
+    """Short messages, symmetric arrays, and ordinary ones by reach and through segments, cut
+    anywhere: values are folded in the order of ranks.
+    """
     n = 300_001
     rng = np.random.default_rng(0)
     parts = (rng.normal(size=(size, n)) * 1000).astype(DTYPES[name])
@@ -305,7 +360,11 @@ def test_every_path_on_a_node_gives_the_same_bytes(name, size, monkeypatch):
         comm.allreduce(y, "mean")
         for start in range(0, n, 100_000):
             comm.allreduce(z[start : start + 33], "mean")
-        return x.tobytes(), y.tobytes(), b"".join(z[s : s + 33].tobytes() for s in range(0, n, 100_000))
+        return (
+            x.tobytes(),
+            y.tobytes(),
+            b"".join(z[s : s + 33].tobytes() for s in range(0, n, 100_000)),
+        )
 
     results = []
     for staged in ("0", "1000000000"):
@@ -330,7 +389,9 @@ def test_across_nodes(name, size, per_node, monkeypatch):
         assert comm._memory is None
         out = {}
         for n, op in itertools.product(SIZES, OPS):
-            out[n, op] = comm.allreduce(shares(size, n, name)[comm.rank], op, algorithm="hierarchical")
+            out[n, op] = comm.allreduce(
+                shares(size, n, name)[comm.rank], op, algorithm="hierarchical"
+            )
         assert comm.split_by_node().size in (per_node, size % per_node)
         return out
 
@@ -367,7 +428,9 @@ def test_an_array_that_is_not_aligned_on_one_rank_is_reduced_as_others_are(algor
 @pytest.mark.parametrize("kind", ["allgather", "broadcast"])
 @pytest.mark.parametrize("begin", [0, 5, 63])
 def test_long_symmetric_arrays_are_copied_whole_wherever_they_begin(kind, begin):
-    """Parts of more than 8 MiB, which some processors copy past their cache; what lies beside the array stays."""
+    """Parts of more than 8 MiB, which some processors copy past their cache; what lies beside the
+    array stays.
+    """
     n = 2 * (8 << 20) + 4097
 
     def values(rank):

@@ -1,4 +1,6 @@
-"""How a command ends: an error of all ranks is one line and an exit code, and an error of some ranks is raised."""
+"""How a command ends: an error of all ranks is one line and an exit code, and an error of some
+ranks is raised.
+"""
 
 import pytest
 
@@ -19,7 +21,9 @@ def no_recovery(monkeypatch):
 
 
 def test_an_error_of_all_ranks_is_printed_once(capsys):
-    codes = threads.run(2, lambda comm: command.run_command("tool", raising(OSError("no space")), comm))
+    codes = threads.run(
+        2, lambda comm: command.run_command("tool", raising(OSError("no space")), comm)
+    )
     assert codes == [1, 1]
     assert capsys.readouterr().err == "tool: error: no space\n"
 
@@ -31,7 +35,9 @@ def test_a_stall_or_a_failed_rank_is_raised_although_all_ranks_have_it(kind, cap
     assert capsys.readouterr().err == ""
 
 
-@pytest.mark.parametrize("error, kind", [(DataError("too long"), DataError), (MemoryError("too long"), HpcaiError)])
+@pytest.mark.parametrize(
+    "error, kind", [(DataError("too long"), DataError), (MemoryError("too long"), HpcaiError)]
+)
 def test_a_rank_that_fails_alone_raises_its_own_error_and_not_the_mismatch(error, kind, capsys):
     def program(comm):
         if comm.rank == 0:

@@ -24,7 +24,10 @@ CALLS = pytest.mark.parametrize(
     "call, parts",
     [
         (lambda c: c.allreduce(np.ones(3 + c.rank)), ["float64[3]", "float64[4]"]),
-        (lambda c: c.allreduce(np.ones(3 + c.rank), algorithm="ring"), ["float64[3]", "float64[4]"]),
+        (
+            lambda c: c.allreduce(np.ones(3 + c.rank), algorithm="ring"),
+            ["float64[3]", "float64[4]"],
+        ),
         (lambda c: c.reduce_scatter(np.ones(3 + c.rank)), ["float64[3]", "float64[4]"]),
         (lambda c: c.allreduce(np.ones(3, [np.float32, np.int32][c.rank])), ["float32", "int32"]),
         (lambda c: c.allreduce(np.ones(3), ["sum", "max"][c.rank]), ["op sum", "op max"]),
@@ -34,26 +37,61 @@ CALLS = pytest.mark.parametrize(
         (lambda c: c.leave() if c.rank else c.allreduce(np.ones(3)), ["left", "allreduce"]),
         (lambda c: c.split(0) if c.rank else c.allgather_object(1), ["split", "allgather_object"]),
         (lambda c: c.split(0) if c.rank else c.split_by_node(), ["split", "split_by_node"]),
-        (lambda c: c.allgather_object(1) if c.rank else c.barrier(), ["allgather_object", "barrier"]),
+        (
+            lambda c: c.allgather_object(1) if c.rank else c.barrier(),
+            ["allgather_object", "barrier"],
+        ),
         (lambda c: c.on_root(int) if c.rank else c.barrier(), ["broadcast_object", "barrier"]),
-        (lambda c: c.alltoall(np.ones((2, 3 + c.rank))), ["alltoall of float64[2, 3]", "alltoall of float64[2, 4]"]),
-        (lambda c: c.alltoall(np.ones((2, 2))) if c.rank else c.allgather(np.ones((2, 2))), ["alltoall", "allgather"]),
+        (
+            lambda c: c.alltoall(np.ones((2, 3 + c.rank))),
+            ["alltoall of float64[2, 3]", "alltoall of float64[2, 4]"],
+        ),
+        (
+            lambda c: c.alltoall(np.ones((2, 2))) if c.rank else c.allgather(np.ones((2, 2))),
+            ["alltoall", "allgather"],
+        ),
         (lambda c: c.symmetric_empty(3 + c.rank), ["empty of float32[3]", "empty of float32[4]"]),
-        (lambda c: c.symmetric_empty(8 >> c.rank, ["f4", "f8"][c.rank]), ["empty of float32[8]", "empty of float64[4]"]),
-        (lambda c: c.symmetric_empty(3) if c.rank else c.allreduce(np.ones(3, "f4")), ["empty of", "allreduce of"]),
-        (lambda c: c.reduce_scatter(np.ones(4)) if c.rank else c.allreduce(np.ones(4)), ["reduce_scatter", "allreduce"]),
-        (lambda c: c.broadcast(np.ones(4)) if c.rank else c.allgather(np.ones(4)), ["broadcast", "allgather"]),
-        (lambda c: [*c.allgather_each([np.ones(4)])] if c.rank else c.allreduce(np.ones(4)), ["allgather", "allreduce"]),
-        (lambda c: [c.allreduce(np.ones(n)) for n in ([3, 4], [4, 3])[c.rank]], ["float64[3]", "float64[4]"]),
-        (lambda c: c.allreduce(np.ones(3), algorithm=["auto", "ring"][c.rank]), ["allreduce", "by ring"]),
-        (lambda c: c.allreduce(np.ones(3), algorithm=["halving_doubling", "ring"][c.rank]), ["by halving_doubling", "by ring"]),
+        (
+            lambda c: c.symmetric_empty(8 >> c.rank, ["f4", "f8"][c.rank]),
+            ["empty of float32[8]", "empty of float64[4]"],
+        ),
+        (
+            lambda c: c.symmetric_empty(3) if c.rank else c.allreduce(np.ones(3, "f4")),
+            ["empty of", "allreduce of"],
+        ),
+        (
+            lambda c: c.reduce_scatter(np.ones(4)) if c.rank else c.allreduce(np.ones(4)),
+            ["reduce_scatter", "allreduce"],
+        ),
+        (
+            lambda c: c.broadcast(np.ones(4)) if c.rank else c.allgather(np.ones(4)),
+            ["broadcast", "allgather"],
+        ),
+        (
+            lambda c: [*c.allgather_each([np.ones(4)])] if c.rank else c.allreduce(np.ones(4)),
+            ["allgather", "allreduce"],
+        ),
+        (
+            lambda c: [c.allreduce(np.ones(n)) for n in ([3, 4], [4, 3])[c.rank]],
+            ["float64[3]", "float64[4]"],
+        ),
+        (
+            lambda c: c.allreduce(np.ones(3), algorithm=["auto", "ring"][c.rank]),
+            ["allreduce", "by ring"],
+        ),
+        (
+            lambda c: c.allreduce(np.ones(3), algorithm=["halving_doubling", "ring"][c.rank]),
+            ["by halving_doubling", "by ring"],
+        ),
     ],
 )
 
 
 @CALLS
 @pytest.mark.parametrize("shared", ["0", "1"])
-def test_disagreement_in_a_part_of_the_ranks_names_them_by_their_numbers_in_the_world(call, parts, shared, monkeypatch):
+def test_disagreement_in_a_part_of_the_ranks_names_them_by_their_numbers_in_the_world(
+    call, parts, shared, monkeypatch
+):
     monkeypatch.setenv("HPCAI_NODE", shared)
 
     def program(comm):
@@ -102,7 +140,9 @@ def test_a_different_number_of_calls_is_noticed():
     ],
 )
 def test_a_bad_argument_on_one_rank_is_its_error_there_and_a_mismatch_elsewhere(x, op, kind, words):
-    errors = everywhere(2, lambda comm: comm.allreduce(x if comm.rank else np.ones(3), op if comm.rank else "sum"))
+    errors = everywhere(
+        2, lambda comm: comm.allreduce(x if comm.rank else np.ones(3), op if comm.rank else "sum")
+    )
     assert isinstance(errors[1], kind)
     assert words in str(errors[1])
     assert isinstance(errors[0], RankMismatch)
@@ -146,7 +186,11 @@ def test_split_groups_and_orders():
 
 
 def test_node_is_everyone_where_memory_is_shared():
-    assert threads.run(3, lambda comm: (comm.split_by_node().rank, comm.split_by_node().size)) == [(0, 3), (1, 3), (2, 3)]
+    assert threads.run(3, lambda comm: (comm.split_by_node().rank, comm.split_by_node().size)) == [
+        (0, 3),
+        (1, 3),
+        (2, 3),
+    ]
 
 
 def test_on_root_runs_once_and_raises_everywhere():
@@ -162,7 +206,9 @@ def test_on_root_runs_once_and_raises_everywhere():
     def fail():
         raise DataError("broken")
 
-    assert [str(error) for error in everywhere(3, lambda comm: comm.on_root(fail))] == ["broken"] * 3
+    assert [str(error) for error in everywhere(3, lambda comm: comm.on_root(fail))] == [
+        "broken"
+    ] * 3
 
 
 def test_on_all_returns_each_ranks_result_and_raises_everywhere():
@@ -226,11 +272,23 @@ def test_wait_statistics_come_from_shared_memory_and_else_from_the_transport(mon
     comm.transport.waiting_since = 3.0
     comm.transport.waited_s = 7.0
     assert (comm.shares_memory, comm.reaches, comm.notices_ends) == (False, False, True)
-    assert (comm.waiting_since, comm.waited_s, comm.missing(), comm.addresses(np.ones(3))) == (3.0, 7.0, None, None)
+    assert (comm.waiting_since, comm.waited_s, comm.missing(), comm.addresses(np.ones(3))) == (
+        3.0,
+        7.0,
+        None,
+        None,
+    )
     native = SimpleNamespace(waiting_since=5.0, waited_s=0.5, missing=lambda: [1], timeout_s=1.0)
-    comm._memory = SimpleNamespace(reaches=True, notices_ends=False, native=native, addresses=lambda x: [x.size])
+    comm._memory = SimpleNamespace(
+        reaches=True, notices_ends=False, native=native, addresses=lambda x: [x.size]
+    )
     assert (comm.shares_memory, comm.reaches, comm.notices_ends) == (True, True, False)
-    assert (comm.waiting_since, comm.waited_s, comm.missing(), comm.addresses(np.ones(3))) == (5.0, 7.5, [1], [3])
+    assert (comm.waiting_since, comm.waited_s, comm.missing(), comm.addresses(np.ones(3))) == (
+        5.0,
+        7.5,
+        [1],
+        [3],
+    )
     native.waiting_since = 0.0
     comm._memory.reaches = False
     comm._memory.notices_ends = True
@@ -245,7 +303,9 @@ def test_a_chunk_is_this_ranks_unless_another_is_named():
         for rank in (-1, comm.size, 1.0, True):
             with pytest.raises(ValueError, match=f"a rank from 0 to {comm.size - 1}"):
                 comm.chunk(3, rank)
-        assert [comm.chunk(7, rank) for rank in range(comm.size)] == comm.allgather_object(comm.chunk(7))
+        assert [comm.chunk(7, rank) for rank in range(comm.size)] == comm.allgather_object(
+            comm.chunk(7)
+        )
         return comm.chunk(0), comm.chunk(7, 0), comm.chunk(np.int64(7), np.int8(comm.size - 1))
 
     for none, first, last in threads.run(3, program):
@@ -259,7 +319,11 @@ def test_nodes_and_rails_are_found_once_and_follow_the_ranks_of_the_job(monkeypa
         cyclic = comm.split(0, comm.rank % 2)
         levels = cyclic.levels()
         assert levels is cyclic.levels()
-        return cyclic.layout.nodes, list(levels.node.transport.ranks), list(levels.rail.transport.ranks)
+        return (
+            cyclic.layout.nodes,
+            list(levels.node.transport.ranks),
+            list(levels.rail.transport.ranks),
+        )
 
     nodes = (range(0, 4, 2), range(1, 4, 2))
     assert threads.run(4, program) == [
@@ -271,8 +335,15 @@ def test_nodes_and_rails_are_found_once_and_follow_the_ranks_of_the_job(monkeypa
 
 
 def test_equal_keys_keep_the_order_and_others_change_it():
-    for keys, order in (((0, 0, 0), [0, 1, 2]), ((2, 1, 0), [2, 1, 0]), ((0, -1, 0), [1, 0, 2]), ((0, 5, 1), [0, 2, 1])):
-        results = threads.run(3, lambda comm, keys=keys: comm.split(0, keys[comm.rank]).allgather_object(comm.rank))
+    for keys, order in (
+        ((0, 0, 0), [0, 1, 2]),
+        ((2, 1, 0), [2, 1, 0]),
+        ((0, -1, 0), [1, 0, 2]),
+        ((0, 5, 1), [0, 2, 1]),
+    ):
+        results = threads.run(
+            3, lambda comm, keys=keys: comm.split(0, keys[comm.rank]).allgather_object(comm.rank)
+        )
         assert results == [order] * 3
 
 
@@ -292,7 +363,10 @@ def test_without_shared_memory_its_options_are_refused_and_the_ranks_go_on(monke
     monkeypatch.setenv("HPCAI_NODE", "0")
 
     def program(comm):
-        with pytest.raises(ValueError, match="staged_up_to is for ranks that share memory"), comm.staged_up_to(64):
+        with (
+            pytest.raises(ValueError, match="staged_up_to is for ranks that share memory"),
+            comm.staged_up_to(64),
+        ):
             pass
         with pytest.raises(ValueError, match='algorithm="node" needs ranks that share memory'):
             comm.allreduce(np.ones(2), algorithm="node")
@@ -303,6 +377,8 @@ def test_without_shared_memory_its_options_are_refused_and_the_ranks_go_on(monke
 
 def test_the_chunk_of_a_fortran_array_follows_c_order_and_is_read_only():
     values = np.arange(6.0).reshape(2, 3)
-    chunks = threads.run(2, lambda comm: comm.reduce_scatter(np.asfortranarray(values * (comm.rank + 1))))
+    chunks = threads.run(
+        2, lambda comm: comm.reduce_scatter(np.asfortranarray(values * (comm.rank + 1)))
+    )
     assert [chunk.tolist() for chunk in chunks] == [[0, 3, 6], [9, 12, 15]]
     assert not any(chunk.flags.writeable for chunk in chunks)

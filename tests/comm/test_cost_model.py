@@ -1,4 +1,6 @@
-"""The cost model: it recovers constants from times, chooses by them, and its cache survives what is not its own."""
+"""The cost model: it recovers constants from times, chooses by them, and its cache survives what is
+not its own.
+"""
 
 import json
 
@@ -36,7 +38,8 @@ def test_a_fit_recovers_the_constants_behind_measured_times():
 
 
 TERMS = [
-    # rounds, bytes over the network, bytes folded, calls and bytes on the node, calls and bytes of the library
+    # rounds, bytes over the network, bytes folded, calls and bytes on the node, calls and bytes of
+    # the library
     ("ring", SHAPE, [2 + 30, 16 + 3000, 1500, 2, 8, 0, 0]),
     ("halving_doubling", SHAPE, [2 + 4, 16 + 2400, 1200, 4, 8 + 3200, 0, 0]),
     ("hierarchical", SHAPE, [2 + 6, 16 + 2400, 1200, 4, 8 + 3200, 0, 0]),
@@ -50,7 +53,10 @@ TERMS = [
 
 @pytest.mark.parametrize("algorithm, shape, expected", TERMS)
 def test_cost_terms_equal_a_count_by_hand(algorithm, shape, expected):
-    """1600 bytes, so one rail. A sum begins with the opening's share: a round sends 8 bytes, and a node compares and is told."""
+    """1600 bytes, so one rail.
+
+    A sum begins with the opening's share: a round sends 8 bytes, and a node compares and is told.
+    """
     assert cost_model.terms(algorithm, 1600, shape) == pytest.approx(expected)
     constants = Constants(1e-3, 1e-5, 1e-7, 1e-4, 1e-6, 1e-2, 1e-8)
     assert cost_model.predict(algorithm, 1600, shape, constants) == pytest.approx(
@@ -61,15 +67,21 @@ def test_cost_terms_equal_a_count_by_hand(algorithm, shape, expected):
 def test_an_unmeasured_constant_keeps_its_default():
     rows = [("mpi", nbytes, 4e-5 + nbytes * 6e-9) for nbytes in (8, 1 << 12, 1 << 24)]
     fitted = cost_model.fit(rows, WorldShape(16, 1, 16))
-    np.testing.assert_allclose(fitted, Constants()._replace(library_call_s=4e-5, library_byte_s=6e-9), rtol=1e-9)
+    np.testing.assert_allclose(
+        fitted, Constants()._replace(library_call_s=4e-5, library_byte_s=6e-9), rtol=1e-9
+    )
 
 
 def test_a_fit_weighs_relative_errors():
-    """Times that no line explains: the fit is the line that numpy finds with weights of 1 / seconds."""
+    """Times that no line explains: the fit is the line that numpy finds with weights of 1 /
+    seconds.
+    """
     nbytes = np.array([8.0, 1e3, 1e5, 1e7])
     seconds = np.array([1e-5, 3e-5, 2e-4, 5e-3])
     byte_s, call_s = np.polyfit(nbytes, seconds, 1, w=1 / seconds)
-    fitted = cost_model.fit([("mpi", int(n), s) for n, s in zip(nbytes, seconds, strict=True)], SHAPE)
+    fitted = cost_model.fit(
+        [("mpi", int(n), s) for n, s in zip(nbytes, seconds, strict=True)], SHAPE
+    )
     assert fitted.library_call_s == pytest.approx(call_s, rel=1e-6)
     assert fitted.library_byte_s == pytest.approx(byte_s, rel=1e-6)
 
@@ -83,16 +95,23 @@ def test_a_negative_constant_is_dropped_and_the_others_are_refitted():
     assert cost_model._nonnegative(-np.abs(rows)).tolist() == [0, 0]
 
 
-@pytest.mark.parametrize("powers", [(0, 0, 0), (0, 40, -40), (60, 0, -60), (-60, 20, 30), (0, -40, 40), (-50, -50, 50)])
+@pytest.mark.parametrize(
+    "powers", [(0, 0, 0), (0, 40, -40), (60, 0, -60), (-60, 20, 30), (0, -40, 40), (-50, -50, 50)]
+)
 def test_units_of_the_constants_do_not_matter(powers):
-    """Two columns come out negative, (3, -0.5, -1): the same one is left out in whatever units they are counted."""
+    """Two columns come out negative, (3, -0.5, -1): the same one is left out in whatever units they
+    are counted.
+    """
     rng = np.random.default_rng(0)
     others = rng.uniform(0.1, 1, (30, 2))
     rows = np.column_stack([(1 + 0.5 * others[:, 0] + others[:, 1]) / 3, others])
     rows[:, 0] *= rng.uniform(0.9, 1.1, 30)
     units = 2.0 ** np.array(powers)
     np.testing.assert_allclose(
-        cost_model._nonnegative(rows * units) * units, cost_model._nonnegative(rows), rtol=1e-9, atol=1e-12
+        cost_model._nonnegative(rows * units) * units,
+        cost_model._nonnegative(rows),
+        rtol=1e-9,
+        atol=1e-12,
     )
 
 
@@ -112,7 +131,10 @@ def test_a_higher_latency_keeps_longer_arrays_in_few_rounds():
     fabric = Constants()
     ethernet = Constants(message_s=50e-6, network_byte_s=0.1e-9)
     shape = WorldShape(16, 4, 64)
-    assert [cost_model.choose(1 << 17, shape, constants) for constants in (fabric, ethernet)] == ["halving_doubling", "short"]
+    assert [cost_model.choose(1 << 17, shape, constants) for constants in (fabric, ethernet)] == [
+        "halving_doubling",
+        "short",
+    ]
     assert [cost_model.choose(1 << 23, shape, constants) for constants in (fabric, ethernet)] == [
         "hierarchical",
         "halving_doubling",
@@ -120,33 +142,49 @@ def test_a_higher_latency_keeps_longer_arrays_in_few_rounds():
 
 
 def test_the_ring_is_not_chosen_where_a_fast_link_would_rest_during_its_folds():
-    """On 1,024 nodes the chunks of 512 MiB are single segments. Many rails share the folds, and on a slow link they weigh little."""
+    """On 1,024 nodes the chunks of 512 MiB are single segments.
+
+    Many rails share the folds, and on a slow link they weigh little.
+    """
     one_rail = WorldShape(1024, 1, 1024)
     chosen = [cost_model.choose(mib << 20, one_rail, Constants()) for mib in (160, 512, 513)]
     assert chosen == ["halving_doubling", "halving_doubling", "hierarchical"]
     assert cost_model.choose(256 << 20, WorldShape(1024, 16, 16384), Constants()) == "hierarchical"
     assert cost_model.choose(256 << 20, one_rail, Constants(network_byte_s=1e-9)) == "hierarchical"
     assert cost_model.choose(4 << 20, WorldShape(8, 1, 8), Constants()) == "hierarchical"
-    by_kind = [cost_model.choose_for(Call(kind, 64 << 20, 4), one_rail, Constants()) for kind in ("reduce_scatter", "allgather")]
+    by_kind = [
+        cost_model.choose_for(Call(kind, 64 << 20, 4), one_rail, Constants())
+        for kind in ("reduce_scatter", "allgather")
+    ]
     assert by_kind == ["halving_doubling", "hierarchical"]
 
 
-def test_without_a_job_the_tuning_of_this_machine_with_the_most_nodes_is_taken(tmp_path, monkeypatch):
+def test_without_a_job_the_tuning_of_this_machine_with_the_most_nodes_is_taken(
+    tmp_path, monkeypatch
+):
     monkeypatch.setenv("HPCAI_CACHE", str(tmp_path))
     assert cost_model.load_nearest() is None
     elsewhere = "64 ranks, 64 nodes on another processor; some MPI"
-    tuning_cache.write(cost_model.FILE, {elsewhere: Constants(message_s=1.0, library_byte_s=1.0)._asdict()})
+    tuning_cache.write(
+        cost_model.FILE, {elsewhere: Constants(message_s=1.0, library_byte_s=1.0)._asdict()}
+    )
     assert cost_model.load_nearest() == (elsewhere, Constants(message_s=1.0))
     for nodes in (4, 16):
         cost_model.save(Constants(message_s=nodes), "some MPI", WorldShape(nodes, 1, nodes))
-    assert cost_model.load_nearest() == (cost_model.key("some MPI", WorldShape(16, 1, 16)), Constants(message_s=16))
+    assert cost_model.load_nearest() == (
+        cost_model.key("some MPI", WorldShape(16, 1, 16)),
+        Constants(message_s=16),
+    )
 
 
 @pytest.mark.parametrize("nodes", [2, 3, 5, 8, 64])
 @pytest.mark.parametrize("rails", [2, 3, 16])
 def test_all_ranks_of_a_node_carry_long_arrays(nodes, rails):
     """The ring would leave the link to one core of each node."""
-    for shape in (WorldShape(nodes, rails, nodes * rails), WorldShape(nodes, 0, nodes * rails + 1, rails)):
+    for shape in (
+        WorldShape(nodes, rails, nodes * rails),
+        WorldShape(nodes, 0, nodes * rails + 1, rails),
+    ):
         assert "ring" not in {cost_model.choose(1 << k, shape, Constants()) for k in (20, 26, 30)}
 
 
@@ -175,7 +213,11 @@ def test_entries_that_a_newer_version_has_written_stay():
     assert cost_model.load("some MPI", SHAPE) == (TRUE, "tuned")
     cost_model.save(TRUE, "another MPI", SHAPE)
     assert json.loads(path.read_text())["another machine"] == {"speed": 1}
-    assert cost_model.load("some MPI", SHAPE) == cost_model.load("another MPI", SHAPE) == (TRUE, "tuned")
+    assert (
+        cost_model.load("some MPI", SHAPE)
+        == cost_model.load("another MPI", SHAPE)
+        == (TRUE, "tuned")
+    )
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"a": 3}', '{"a": {"message_s": "fast"}}'])
@@ -185,7 +227,9 @@ def test_a_damaged_cache_is_ignored(text):
     assert cost_model.load("some MPI", SHAPE) == (Constants(), "untuned")
     cost_model.save(TRUE, "some MPI", SHAPE)
     assert cost_model.load("some MPI", SHAPE) == (TRUE, "tuned")
-    assert cost_model.key("some MPI", SHAPE) in json.loads(tuning_cache.cache_file(cost_model.FILE).read_text())
+    assert cost_model.key("some MPI", SHAPE) in json.loads(
+        tuning_cache.cache_file(cost_model.FILE).read_text()
+    )
 
 
 def test_all_ranks_choose_the_same_algorithm_and_a_variable_overrides_it(monkeypatch):

@@ -29,7 +29,9 @@ def test_a_body_that_meets_its_deadline_continues(how):
     assert run(how, 2, 1000) == (0, "in time\n", "")
 
 
-@pytest.mark.parametrize("how, code, words", [("native", 7, "too late\n"), ("numpy", 1, "Timeout (0:00:00.300000)!")])
+@pytest.mark.parametrize(
+    "how, code, words", [("native", 7, "too late\n"), ("numpy", 1, "Timeout (0:00:00.300000)!")]
+)
 def test_a_missed_deadline_ends_the_process(how, code, words):
     ended, out, err = run(how, 0.3, 100_000_000)
     assert (ended, out) == (code, "")

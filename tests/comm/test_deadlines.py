@@ -15,17 +15,23 @@ def running_out(ends, limit_s, code, monkeypatch, activity="the vote to end", st
     """Stay within `limited` until it has ended the process."""
     over = threading.Event()
     monkeypatch.setattr(deadlines, "MIN_START_TIMEOUT_S", start_s)
-    monkeypatch.setattr(deadlines.os, "_exit", lambda code: (ends.append(("exit", code)), over.set()))
+    monkeypatch.setattr(
+        deadlines.os, "_exit", lambda code: (ends.append(("exit", code)), over.set())
+    )
     with deadlines.collective_deadline(activity, code, limit_s):
         assert over.wait(20)
 
 
 @pytest.mark.parametrize("start_s, whole", [(0.4, "0.6"), (0.1, "0.4")])
-def test_a_collective_deadline_kills_frozen_ranks_and_then_exits(ends, monkeypatch, capsys, start_s, whole):
+def test_a_collective_deadline_kills_frozen_ranks_and_then_exits(
+    ends, monkeypatch, capsys, start_s, whole
+):
     running_out(ends, 0.2, 9, monkeypatch, start_s=start_s)
     assert ends == [("end frozen", "the vote to end"), "last resort", ("exit", 9)]
     err = capsys.readouterr().err
-    assert err.startswith(f"StallError: the vote to end did not end within {whole} s; a rank may be frozen")
+    assert err.startswith(
+        f"StallError: the vote to end did not end within {whole} s; a rank may be frozen"
+    )
     assert err.count(" called by ") == deadlines.SHOWN_FRAMES - 1 == 3
     assert "test_deadlines.py" in err
     assert "--resume auto" not in err
@@ -59,7 +65,9 @@ def test_the_deadline_defaults_to_twice_the_timeout(ends, monkeypatch, argument,
     monkeypatch.setattr(timeouts, "timeout_s", lambda: 3.0)
     monkeypatch.setattr(deadlines, "MIN_START_TIMEOUT_S", 2.0)
     monkeypatch.setattr(
-        deadlines, "threading", SimpleNamespace(Event=lambda: event, Thread=Thread, get_ident=threading.get_ident)
+        deadlines,
+        "threading",
+        SimpleNamespace(Event=lambda: event, Thread=Thread, get_ident=threading.get_ident),
     )
     with pytest.raises(Ended), deadlines.collective_deadline("all", 5, argument):
         pass
@@ -94,19 +102,29 @@ def test_a_body_that_meets_its_deadline_continues(ends, monkeypatch, in_time):
         ("bash", "Open MPI v5", False),
     ],
 )
-def test_only_open_mpis_launcher_is_ended_where_it_does_not_end_the_job(monkeypatch, launcher, library, starts):
+def test_only_open_mpis_launcher_is_ended_where_it_does_not_end_the_job(
+    monkeypatch, launcher, library, starts
+):
     started = []
     monkeypatch.setattr(deadlines.os, "getppid", lambda: 4711)
     monkeypatch.setattr(deadlines.host, "name", lambda pid: {4711: launcher}[pid])
     monkeypatch.setattr(deadlines.host, "started", lambda pid: {4711: "99"}[pid])
     monkeypatch.setattr(deadlines.library, "name", lambda: library)
     monkeypatch.setenv("PMIX_SERVER_TMPDIR", "folder of the job")
-    monkeypatch.setattr(deadlines.subprocess, "Popen", lambda command, **more: started.append((command, more)))
+    monkeypatch.setattr(
+        deadlines.subprocess, "Popen", lambda command, **more: started.append((command, more))
+    )
     deadlines.kill_launcher_later()
     assert len(started) == starts
     for command, more in started:
         assert command[:2] == ["sh", "-c"]
-        assert command[3:] == ["sh", "4711", "99", str(5 * deadlines.LAUNCHER_GRACE_S), "folder of the job"]
+        assert command[3:] == [
+            "sh",
+            "4711",
+            "99",
+            str(5 * deadlines.LAUNCHER_GRACE_S),
+            "folder of the job",
+        ]
         assert more["start_new_session"] is True
     assert deadlines.LAUNCHER_GRACE_S == 10
 
@@ -133,7 +151,9 @@ def test_a_deadline_uses_the_kernels_if_built_and_is_cancelled(monkeypatch, buil
         def call_off(self):
             did.append("off")
 
-    monkeypatch.setattr(deadlines.native, "kernels", lambda: SimpleNamespace(Deadline=Deadline) if built else None)
+    monkeypatch.setattr(
+        deadlines.native, "kernels", lambda: SimpleNamespace(Deadline=Deadline) if built else None
+    )
     later = SimpleNamespace(
         dump_traceback_later=lambda limit_s, exit: did.append((limit_s, exit)),
         cancel_dump_traceback_later=lambda: did.append("off"),

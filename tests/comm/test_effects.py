@@ -1,4 +1,6 @@
-"""The second communicator, the second call and the second lane have their own effect, and `done()` says what `wait()` does."""
+"""The second communicator, the second call and the second lane have their own effect, and `done()`
+says what `wait()` does.
+"""
 
 import threading
 import time
@@ -38,7 +40,12 @@ def test_two_communicators_of_the_same_ranks_keep_their_values_apart():
             results.append((along.allreduce(x)[0], across.allreduce(y, "max")[0]))
         inner = along.split(column // 2)  # one of one
         results.append((inner.size, inner.allreduce(np.array([1]))[0]))
-        results.append((across.broadcast(np.array([comm.rank]), 0)[0], along.broadcast(np.array([comm.rank]), 2)[0]))
+        results.append(
+            (
+                across.broadcast(np.array([comm.rank]), 0)[0],
+                along.broadcast(np.array([comm.rank]), 2)[0],
+            )
+        )
         results.append((along.on_root(lambda: comm.rank), across.on_root(lambda: comm.rank)))
         return results
 
@@ -47,7 +54,13 @@ def test_two_communicators_of_the_same_ranks_keep_their_values_apart():
         total = 30 * row + 3
         most = 10 + column
         size = 2 if column < 2 else 1
-        assert results == [(total, most), (2 * total, 2 * most), (size, size), (3 + column, 3 * row + 2), (3 * row, 3 + column)]
+        assert results == [
+            (total, most),
+            (2 * total, 2 * most),
+            (size, size),
+            (3 + column, 3 * row + 2),
+            (3 * row, 3 + column),
+        ]
 
 
 def test_groups_of_some_ranks_are_others_for_other_tags():
@@ -56,7 +69,10 @@ def test_groups_of_some_ranks_are_others_for_other_tags():
             return None
         first = comm.group([0, 2, 3])
         other = comm.group([3, 0, 2], tag=1)
-        sums = first.allreduce(np.array([comm.rank])), other.reduce_scatter(np.arange(3) * (comm.rank + 1))
+        sums = (
+            first.allreduce(np.array([comm.rank])),
+            other.reduce_scatter(np.arange(3) * (comm.rank + 1)),
+        )
         return first.rank, other.rank, sums[0][0], sums[1].tolist()
 
     assert hpcai.run_threads(4, program) == [(0, 1, 5, [8]), None, (1, 2, 5, [16]), (2, 0, 5, [0])]
@@ -125,7 +141,10 @@ def test_messages_keep_their_order_in_each_lane_and_are_there_when_done():
             polled(pending)
         return results
 
-    assert hpcai.run_threads(2, program) == [{i: 10 + i for i in range(4)}, {i: i for i in range(4)}]
+    assert hpcai.run_threads(2, program) == [
+        {i: 10 + i for i in range(4)},
+        {i: i for i in range(4)},
+    ]
 
 
 def test_a_timeout_applies_to_all_communicators_of_a_family():

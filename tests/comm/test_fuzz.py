@@ -1,11 +1,14 @@
-"""Random collectives under real MPI: kind, size, dtype, operation, algorithm, symmetric or not (or on some ranks), through segments or
-not, on sub-communicators too; a few of them are refused, since a rank calls something else.
+"""Random collectives under real MPI: kind, size, dtype, operation, algorithm, symmetric or not (or
+on some ranks), through segments or not, on sub-communicators too; a few of them are refused, since
+a rank calls something else.
 
-`make fuzz` runs 100,000 of them, with the ways between ranks forced on and off; the test suite some hundreds. All ranks draw the same
-calls from one seed. Rank 0 prints how many went which way (`pytest -rP`). Messages are tried by threads too, on a transport that reads late.
+`make fuzz` runs 100,000 of them, with the ways between ranks forced on and off; the test suite some
+hundreds. All ranks draw the same calls from one seed. Rank 0 prints how many went which way
+(`pytest -rP`). Messages are tried by threads too, on a transport that reads late.
 
-Long arrays repeat the numbers of PERIOD elements, which costs less than the collectives themselves. Chunks and segments begin elsewhere
-in a period, so a misplaced one is seen. All sums are exact, so their order does not matter.
+Long arrays repeat the numbers of PERIOD elements, which costs less than the collectives themselves.
+Chunks and segments begin elsewhere in a period, so a misplaced one is seen. All sums are exact, so
+their order does not matter.
 """
 
 import contextlib
@@ -30,12 +33,29 @@ PERIOD = 1021
 COUNT = int(os.environ.get("HPCAI_FUZZ", "400"))
 KINDS = ["allreduce"] * 8 + ["reduce_scatter", "allgather", "broadcast", "alltoall"] * 6
 KINDS += ["iallreduce", "allgather_each", "exchange_each"] * 2 + ["refused"]
-LENGTHS = [0, 1, 1, 7, 7, 100, 100, 100, *[2000] * 4, *[16_000] * 4, 50_000, 50_000, 150_000, 150_000]
+LENGTHS = [
+    0,
+    1,
+    1,
+    7,
+    7,
+    100,
+    100,
+    100,
+    *[2000] * 4,
+    *[16_000] * 4,
+    50_000,
+    50_000,
+    150_000,
+    150_000,
+]
 ALGORITHMS = ["auto"] * 3 + ["ring", "halving_doubling", "hierarchical", "mpi"]
 
 
 class Drawn(NamedTuple):
-    """One call; `symmetric` is "all", "some" or "none" of the ranks, `offset` where a symmetric array begins."""
+    """One call; `symmetric` is "all", "some" or "none" of the ranks, `offset` where a symmetric
+    array begins.
+    """
 
     kind: str
     name: str
@@ -50,7 +70,9 @@ class Drawn(NamedTuple):
 
 
 def draw(rng):
-    kind, name, op, n, more, symmetric, algorithm, offset, staged_bytes, root, seed = map(int, rng.integers(1 << 30, size=11))
+    kind, name, op, n, more, symmetric, algorithm, offset, staged_bytes, root, seed = map(
+        int, rng.integers(1 << 30, size=11)
+    )
     return Drawn(
         KINDS[kind % len(KINDS)],
         list(DTYPES)[name % len(DTYPES)],
@@ -66,7 +88,9 @@ def draw(rng):
 
 
 def fitted(drawn, ranks):
-    """The same call with an array that so many ranks can make: rows are alike, and the heap has room."""
+    """The same call with an array that so many ranks can make: rows are alike, and the heap has
+    room.
+    """
     n = min(drawn.n, HEAP // DTYPES[drawn.name].itemsize - 8)
     return drawn._replace(n=n - n % ranks * (drawn.kind in ("alltoall", "exchange_each")))
 
@@ -112,13 +136,22 @@ def test_random_collectives_equal_numpy(comm, monkeypatch, per_node):
         drawn = fitted(drawn, group.size)
         parts = parts_of(drawn, group.size)
         x = parts.of(group.rank)
-        if drawn.symmetric == "all" or (drawn.symmetric == "some" and (group.rank + drawn.seed) % 2):
-            x = heap[which][drawn.seed % 2].view(DTYPES[drawn.name])[drawn.offset : drawn.offset + drawn.n]
+        if drawn.symmetric == "all" or (
+            drawn.symmetric == "some" and (group.rank + drawn.seed) % 2
+        ):
+            x = heap[which][drawn.seed % 2].view(DTYPES[drawn.name])[
+                drawn.offset : drawn.offset + drawn.n
+            ]
             x[:] = parts.of(group.rank)
         ways[way(group, drawn, x.nbytes)] += 1
         if group.shares_memory:
-            group._memory.native.both_ways = drawn.seed % 2 == 0  # which not all processors have by default
-        with group.staged_up_to(drawn.staged_bytes) if group.shares_memory else contextlib.nullcontext():
+            # which not all processors have by default
+            group._memory.native.both_ways = drawn.seed % 2 == 0
+        with (
+            group.staged_up_to(drawn.staged_bytes)
+            if group.shares_memory
+            else contextlib.nullcontext()
+        ):
             call(group, drawn, x, parts)
     ways = comm.allgather_object(ways)[-1]  # the last rank is in all groups
     if comm.rank == 0:
@@ -138,7 +171,9 @@ def test_arrays_in_flight_are_not_written(size, monkeypatch):
             drawn = draw(rng)
             kind = ("exchange_each", "allgather_each", drawn.kind)[i % 3]
             algorithm = drawn.algorithm.replace("mpi", "ring")
-            drawn = fitted(drawn._replace(kind=kind, n=min(drawn.n, 16_000), algorithm=algorithm), size)
+            drawn = fitted(
+                drawn._replace(kind=kind, n=min(drawn.n, 16_000), algorithm=algorithm), size
+            )
             parts = parts_of(drawn, size)
             call(comm, drawn, parts.of(comm.rank), parts)
 
@@ -156,12 +191,16 @@ def call(group, drawn, x, parts):
             returned.wait()
         check_reduced(x, parts, slice(None), drawn)
     elif kind == "reduce_scatter":
-        check_reduced(group.reduce_scatter(x, op, algorithm=algorithm), parts, group.chunk(drawn.n), drawn)
+        check_reduced(
+            group.reduce_scatter(x, op, algorithm=algorithm), parts, group.chunk(drawn.n), drawn
+        )
     elif kind == "allgather":
         assert_same(group.allgather(x, algorithm=algorithm), gathered(group, parts))
     elif kind == "alltoall":
         group.alltoall(x.reshape(group.size, -1))
-        assert_same(x, np.concatenate([parts.of(rank, group.chunk(drawn.n)) for rank in range(group.size)]))
+        assert_same(
+            x, np.concatenate([parts.of(rank, group.chunk(drawn.n)) for rank in range(group.size)])
+        )
     elif kind == "broadcast":
         root = drawn.root % group.size
         assert_same(group.broadcast(x, root, algorithm=algorithm), parts.of(root))
@@ -174,28 +213,40 @@ def call(group, drawn, x, parts):
 def check_reduced(result, parts, part, drawn):
     """The first period equals numpy's, the others the first."""
     first = slice(part.start or 0, (part.start or 0) + min(PERIOD, result.size))
-    assert_reduced(result[:PERIOD], [parts.of(rank, first) for rank in range(len(parts.periods))], drawn.op, drawn.name)
+    assert_reduced(
+        result[:PERIOD],
+        [parts.of(rank, first) for rank in range(len(parts.periods))],
+        drawn.op,
+        drawn.name,
+    )
     assert_same(result[PERIOD:], result[:-PERIOD])
 
 
 def assert_same(result, expected):
     if not np.array_equal(result, expected):
-        np.testing.assert_array_equal(result, expected)  # which says where, and takes as long as a collective
+        # which says where, and takes as long as a collective
+        np.testing.assert_array_equal(result, expected)
 
 
 def gathered(group, parts):
-    return np.concatenate([parts.of(rank, group.chunk(parts.n, rank)) for rank in range(group.size)])
+    return np.concatenate(
+        [parts.of(rank, group.chunk(parts.n, rank)) for rank in range(group.size)]
+    )
 
 
 def refused(group, drawn, x):
-    """One rank calls with another operation: all are told, and nothing of it is left for the next call."""
+    """One rank calls with another operation: all are told, and nothing of it is left for the next
+    call.
+    """
     odd = drawn.root % group.size == group.rank
     with pytest.raises(RankMismatch) if group.size > 1 else contextlib.nullcontext():
         group.allreduce(x, OPS[(OPS.index(drawn.op) + odd) % len(OPS)])
 
 
 def stream(group, drawn, x, parts):
-    """One to four arrays in turn, in two places that take turns or in new ones that nobody keeps; owners have two places."""
+    """One to four arrays in turn, in two places that take turns or in new ones that nobody keeps;
+    owners have two places.
+    """
     places = (x, np.empty_like(x))
     owners = itertools.cycle((np.empty_like(x), np.empty_like(x)))
     count = 1 + drawn.root % 4
@@ -215,9 +266,15 @@ def stream(group, drawn, x, parts):
         return owned
 
     seen = 0
-    for i, result in enumerate(group.exchange_each(arrays(), largest) if exchanges else group.allgather_each(arrays())):
+    for i, result in enumerate(
+        group.exchange_each(arrays(), largest) if exchanges else group.allgather_each(arrays())
+    ):
         own_part = parts.rolled(i)
-        expected = np.max([own_part.of(rank) for rank in range(group.size)], 0) if exchanges else gathered(group, own_part)
+        expected = (
+            np.max([own_part.of(rank) for rank in range(group.size)], 0)
+            if exchanges
+            else gathered(group, own_part)
+        )
         assert_same(result.reshape(-1), expected)
         seen += 1
     assert seen == count
@@ -230,10 +287,16 @@ def way(group, drawn, nbytes):
         return "refused"
     if group.size == 1 or not nbytes:
         return "empty or of one rank"
-    if not group.shares_memory or (drawn.algorithm != "auto" and drawn.kind != "alltoall" and not streams):
+    if not group.shares_memory or (
+        drawn.algorithm != "auto" and drawn.kind != "alltoall" and not streams
+    ):
         return "by messages"
     if drawn.symmetric != "none" and nbytes > 512:
         return f"in symmetric arrays of {drawn.symmetric} ranks"
     if drawn.kind in ("allreduce", "iallreduce") and nbytes <= 8192:
         return "with the call"
-    return "by segments" if nbytes <= drawn.staged_bytes or not group.reaches else "by cross-memory attach"
+    return (
+        "by segments"
+        if nbytes <= drawn.staged_bytes or not group.reaches
+        else "by cross-memory attach"
+    )

@@ -1,4 +1,6 @@
-"""CUDA errors are raised as such and not as stalls; threads on several GPUs enable peer access or go through the host."""
+"""CUDA errors are raised as such and not as stalls; threads on several GPUs enable peer access or
+go through the host.
+"""
 
 import gc
 import importlib
@@ -24,7 +26,10 @@ pytestmark = device.only_standin
 
 @pytest.fixture
 def xp(monkeypatch):
-    """The stand-in with three GPUs. The watchdog thread sees no work, so that planted errors stay in the test."""
+    """The stand-in with three GPUs.
+
+    The watchdog thread sees no work, so that planted errors stay in the test.
+    """
     xp = device.library("cupy")
     monkeypatch.setattr(streams, "_watched", MagicMock())
     for name, value in (("devices", 3), ("peer_access", set()), ("errors", [])):
@@ -38,7 +43,11 @@ def test_queries_tell_pending_finished_and_failed_work_apart(xp, kind):
     stream = xp.cuda.Stream(non_blocking=True)
     with xp.cuda.machine.turn:  # holds the GPU back
         event = stream.record()
-        work = {"event": event, "stream": stream, "handle": peers._Query(xp.cuda.runtime, event.ptr)}[kind]
+        work = {
+            "event": event,
+            "stream": stream,
+            "handle": peers._Query(xp.cuda.runtime, event.ptr),
+        }[kind]
         assert not streams.is_done(work)
     stream.synchronize()
     assert streams.is_done(work)
@@ -56,7 +65,9 @@ def test_an_event_that_does_not_exist_is_an_error(xp):
 
 def test_the_watchdog_raises_an_error_before_the_limit_and_polls_only_pending_work_on_its_gpu(xp):
     with xp.cuda.Device(2):
-        finished, failing = (streams.WatchedWork(SimpleNamespace(timeout_s=1e9), xp.cuda.Event()) for _ in range(2))
+        finished, failing = (
+            streams.WatchedWork(SimpleNamespace(timeout_s=1e9), xp.cuda.Event()) for _ in range(2)
+        )
         with finished.giving("allreduce"), failing.giving("allreduce"):
             pass
         finished.event.synchronize()
@@ -79,7 +90,10 @@ def test_threads_on_several_gpus(xp, monkeypatch, fault):
         xp.cuda.Device(comm.rank % 2).use()
         return all_are_right(comm), comm._device.why
 
-    assert threads.run(3, program) == [(False, "rank 0: GPU 0 has no peer access to GPU 1") if fault else (True, "")] * 3
+    assert (
+        threads.run(3, program)
+        == [(False, "rank 0: GPU 0 has no peer access to GPU 1") if fault else (True, "")] * 3
+    )
     assert xp.cuda.machine.peer_access == (set() if fault else {(0, 1), (1, 0)})
 
 
@@ -88,7 +102,9 @@ def test_a_kernel_on_an_array_of_another_gpu_needs_peer_access(xp, monkeypatch):
         x = xp.full(5, 2, np.float32)
         other.synchronize()
     monkeypatch.setenv("STANDIN_FAULTS", "no_peer")
-    with pytest.raises(ValueError, match="expected arrays on the current GPU 0 or a peer of it, got one on GPU 1"):
+    with pytest.raises(
+        ValueError, match="expected arrays on the current GPU 0 or a peer of it, got one on GPU 1"
+    ):
         ops.fold_into(xp.ones(5, np.float32), x, "sum")
     monkeypatch.delenv("STANDIN_FAULTS")
     assert ops.fold_into(xp.ones(5, np.float32), x, "sum").tolist() == [3.0] * 5
@@ -96,7 +112,9 @@ def test_a_kernel_on_an_array_of_another_gpu_needs_peer_access(xp, monkeypatch):
 
 def test_all_ranks_raise_if_nccl_fails_to_make_an_id(xp, monkeypatch):
     nccl = importlib.import_module("cupy.cuda.nccl")
-    monkeypatch.setattr(nccl, "get_unique_id", MagicMock(side_effect=nccl.NcclError("NCCL_ERROR_SYSTEM_ERROR")))
+    monkeypatch.setattr(
+        nccl, "get_unique_id", MagicMock(side_effect=nccl.NcclError("NCCL_ERROR_SYSTEM_ERROR"))
+    )
 
     def program(comm):
         with pytest.raises(UsageError, match="rank 0: NCCL_ERROR_SYSTEM_ERROR"):
@@ -142,7 +160,9 @@ def test_the_events_of_a_dropped_communicator_last_until_all_ranks_have_dropped_
 def test_memory_stays_mapped_while_a_kernel_may_use_it():
     cuda = MagicMock()
     finished = SimpleNamespace(done=False)
-    release = partial(peers._release, cuda, np.zeros((2, 1)), 0, [], {1 << 21}, {1 << 22}, finished, None)
+    release = partial(
+        peers._release, cuda, np.zeros((2, 1)), 0, [], {1 << 21}, {1 << 22}, finished, None
+    )
     assert not release()
     assert not cuda.mock_calls
     finished.done = True

@@ -1,4 +1,6 @@
-"""GPU arrays between processes: by IPC, through the host if a driver refuses, and the messages about that."""
+"""GPU arrays between processes: by IPC, through the host if a driver refuses, and the messages
+about that.
+"""
 
 import threading
 import time
@@ -29,12 +31,24 @@ def all_are_right(comm):
             x = xp.asarray(values)
             y = comm.adopt(xp.asarray(values))
             comm.allreduce(expected, op)
-            for reduced in (comm.allreduce(x, op), comm.allreduce(y, op), comm.allreduce(y[:], "max")):
+            for reduced in (
+                comm.allreduce(x, op),
+                comm.allreduce(y, op),
+                comm.allreduce(y[:], "max"),
+            ):
                 assert reduced.get().tobytes() == expected.tobytes(), (name, n, op)
         whole = np.arange(comm.size * n).reshape(comm.size, n).astype(np.float32)
         for make in (xp.asarray, lambda x: comm.adopt(xp.asarray(x))):
-            assert (comm.allgather(make(np.where(np.arange(comm.size)[:, None] == comm.rank, whole, 0))).get() == whole).all()
-            assert (comm.broadcast(make(whole + comm.rank), comm.size - 1).get() == whole + comm.size - 1).all()
+            assert (
+                comm.allgather(
+                    make(np.where(np.arange(comm.size)[:, None] == comm.rank, whole, 0))
+                ).get()
+                == whole
+            ).all()
+            assert (
+                comm.broadcast(make(whole + comm.rank), comm.size - 1).get()
+                == whole + comm.size - 1
+            ).all()
             came = comm.alltoall(make(whole + 1000 * comm.rank)).get()
             assert (came == whole[comm.rank] + 1000 * np.arange(comm.size)[:, None]).all()
     return comm._device.peers is not None
@@ -107,7 +121,9 @@ FAULTS = {
 @needs_kernels
 @only_standin
 @pytest.mark.parametrize("fault", FAULTS)
-def test_if_a_driver_refuses_arrays_go_through_the_host_with_one_warning(comm, fault, monkeypatch, capfd):
+def test_if_a_driver_refuses_arrays_go_through_the_host_with_one_warning(
+    comm, fault, monkeypatch, capfd
+):
     monkeypatch.setenv("STANDIN_FAULTS", fault)
     monkeypatch.setattr(peers, "PROOF_S", 0.3)
     from hpcai.comm.gpu import device as gpu_device
@@ -138,7 +154,10 @@ print(x.get())  # where no time limit is
 @only_standin
 def test_an_event_that_is_lost_later_ends_the_job_with_a_line():
     code, _, stderr = run(
-        2, program=("-c", LOST.format(standin=device.STANDIN)), HPCAI_TIMEOUT_S="2", STANDIN_FAULTS="event_lost"
+        2,
+        program=("-c", LOST.format(standin=device.STANDIN)),
+        HPCAI_TIMEOUT_S="2",
+        STANDIN_FAULTS="event_lost",
     )
     assert code == 1
     assert "StallError: the GPU of rank" in stderr

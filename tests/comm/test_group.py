@@ -29,7 +29,17 @@ def test_only_the_members_make_a_group_over_mpi(comm):
 
 
 @pytest.mark.parametrize(
-    "ranks, tag", [((), 0), ((0, 0), 0), ((0, 9), 0), ((1,), 0), ((0,), -1), ((0,), 1 << 15), (3, 0), ((True,), 0)]
+    "ranks, tag",
+    [
+        ((), 0),
+        ((0, 0), 0),
+        ((0, 9), 0),
+        ((1,), 0),
+        ((0,), -1),
+        ((0,), 1 << 15),
+        (3, 0),
+        ((True,), 0),
+    ],
 )
 def test_invalid_members_and_tags_are_refused(ranks, tag):
     def program(comm):

@@ -61,8 +61,14 @@ def test_after_a_call_that_ended_half_way_there_are_no_more(monkeypatch):
         comm._execute = late
         with pytest.raises(Late):
             comm.allgather_object(1)
-        for call in (lambda: comm.allreduce(np.ones(3)), comm.barrier, lambda: comm.isend(np.ones(3), 1 - comm.rank)):
-            with pytest.raises(UsageError, match="after Late: by 3 s; that ended allgather_object half-way"):
+        for call in (
+            lambda: comm.allreduce(np.ones(3)),
+            comm.barrier,
+            lambda: comm.isend(np.ones(3), 1 - comm.rank),
+        ):
+            with pytest.raises(
+                UsageError, match="after Late: by 3 s; that ended allgather_object half-way"
+            ):
                 call()
 
     threads.run(2, program)

@@ -1,4 +1,6 @@
-"""hpcai on a host program's MPI communicators, within one job; test_shared_jobs.py starts and ends such jobs."""
+"""hpcai on a host program's MPI communicators, within one job; test_shared_jobs.py starts and ends
+such jobs.
+"""
 
 import ctypes
 import gc
@@ -34,7 +36,9 @@ def test_only_the_ranks_of_the_communicator_take_part(MPI, half):
         comm = hpcai.init(half)
         assert (comm.rank, comm.size) == (half.rank, half.size)
         assert comm.mpi is half
-        assert comm.allreduce(np.array([MPI.COMM_WORLD.rank]))[0] == sum(range(0, MPI.COMM_WORLD.size, 2))
+        assert comm.allreduce(np.array([MPI.COMM_WORLD.rank]))[0] == sum(
+            range(0, MPI.COMM_WORLD.size, 2)
+        )
 
 
 @pytest.mark.mpi
@@ -42,7 +46,14 @@ def test_handles_give_the_same_communicator(half):
     comm = hpcai.init(half)
     number = half.py2f()
     of_petsc = SimpleNamespace(tompi4py=lambda: half)
-    handles = [number, np.int32(number), np.array(number, np.int32), ctypes.c_int(number), ctypes.c_void_p(half.handle), of_petsc]
+    handles = [
+        number,
+        np.int32(number),
+        np.array(number, np.int32),
+        ctypes.c_int(number),
+        ctypes.c_void_p(half.handle),
+        of_petsc,
+    ]
     assert all(hpcai.init(handle) is comm for handle in (half, comm, *handles))
 
 

@@ -11,7 +11,15 @@ from hpcai.comm import deadlines, job
 from hpcai.comm.launch.launcher import Launch
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.watchdog import timeouts
-from hpcai.errors import CheckpointError, LaunchError, RankFailed, RankMismatch, RanksLost, StallError, UsageError
+from hpcai.errors import (
+    CheckpointError,
+    LaunchError,
+    RankFailed,
+    RankMismatch,
+    RanksLost,
+    StallError,
+    UsageError,
+)
 from tests.comm.ending import Ended
 
 
@@ -19,7 +27,9 @@ from tests.comm.ending import Ended
 def test_a_timeout_requests_a_restart_only_under_ulfm(monkeypatch, enabled):
     monkeypatch.setenv(ulfm.ENABLED, enabled)
     assert RanksLost.exit_code not in (0, 1, StallError("").exit_code)
-    assert job.exit_code(StallError("late")) == (RanksLost.exit_code if enabled == "1" else StallError("").exit_code)
+    assert job.exit_code(StallError("late")) == (
+        RanksLost.exit_code if enabled == "1" else StallError("").exit_code
+    )
     assert job.exit_code(ZeroDivisionError()) == 1
     assert job.exit_code(UsageError("wrong")) == UsageError("").exit_code
     assert job.exit_code(CheckpointError("none")) == CheckpointError("").exit_code
@@ -27,10 +37,13 @@ def test_a_timeout_requests_a_restart_only_under_ulfm(monkeypatch, enabled):
 
 
 @pytest.mark.parametrize("outlived, enabled", [(False, "0"), (True, "0"), (False, "1")])
-def test_where_ranks_have_failed_or_may_a_program_ends_after_a_vote(ends, monkeypatch, outlived, enabled):
+def test_where_ranks_have_failed_or_may_a_program_ends_after_a_vote(
+    ends, monkeypatch, outlived, enabled
+):
     requested = []
     world = SimpleNamespace(
-        leave=lambda: requested.append("leave"), transport=SimpleNamespace(all_agree=lambda fine: requested.append(fine))
+        leave=lambda: requested.append("leave"),
+        transport=SimpleNamespace(all_agree=lambda fine: requested.append(fine)),
     )
     monkeypatch.setattr(job._job, "world", world)
     monkeypatch.setattr(job._job, "replaced", outlived)
@@ -71,7 +84,9 @@ def launched(monkeypatch, folder, launch, library, world=1):
         monkeypatch.setattr(module, "launch", lambda: launch)
     version = (5 if "5" in library else 4, 0)
     return SimpleNamespace(
-        COMM_WORLD=SimpleNamespace(size=world), Get_library_version=lambda: library, Get_version=lambda: version
+        COMM_WORLD=SimpleNamespace(size=world),
+        Get_library_version=lambda: library,
+        Get_version=lambda: version,
     )
 
 
@@ -129,7 +144,11 @@ def test_mpich_without_pmix_is_refused_before_it_aborts(monkeypatch, tmp_path):
         (2, "MPI VERSION    : CRAY MPICH version 8.1.25.17 (ANL base 3.4a2)", False),
     ):
         MPI = launched(monkeypatch, tmp_path, Launch("Open MPI's mpirun", 0, size, size), library)
-        with pytest.raises(LaunchError, match="does not speak PMIx") if aborts else contextlib.nullcontext():
+        with (
+            pytest.raises(LaunchError, match="does not speak PMIx")
+            if aborts
+            else contextlib.nullcontext()
+        ):
             job.library._require_pmix(MPI)
 
 
@@ -143,7 +162,9 @@ def test_mpich_without_pmix_is_refused_before_it_aborts(monkeypatch, tmp_path):
         (0, 3, 1.0, "0", 15.0, 1),
     ],
 )
-def test_the_start_is_limited_as_waits_are_but_not_below_15_s(monkeypatch, rank, size, timeout_s, enabled, limit_s, code):
+def test_the_start_is_limited_as_waits_are_but_not_below_15_s(
+    monkeypatch, rank, size, timeout_s, enabled, limit_s, code
+):
     created = []
     for module in (job, job.arrival):
         monkeypatch.setattr(module, "launch", lambda: Launch("srun", rank, size, 10, rank % 10))
@@ -152,7 +173,10 @@ def test_the_start_is_limited_as_waits_are_but_not_below_15_s(monkeypatch, rank,
     monkeypatch.setenv(ulfm.ENABLED, enabled)
     job._deadline_of_start()
     assert created[0][:2] == (limit_s, code)
-    assert f"[rank {rank}] StallError: MPI did not start on all {size} ranks within {max(15.0, timeout_s):g} s" in created[0][2]
+    assert (
+        f"[rank {rank}] StallError: MPI did not start on all {size} ranks within "
+        f"{max(15.0, timeout_s):g} s" in created[0][2]
+    )
 
 
 def test_a_world_of_one_waits_for_nobody_at_its_start(monkeypatch):
@@ -180,8 +204,12 @@ def test_variables_that_make_no_sense_are_refused_first_by_rank_0(monkeypatch, r
 @pytest.fixture
 def hooks(monkeypatch):
     """What is registered for the end, and what the hooks did."""
-    done = SimpleNamespace(aborted=[], naps=[], left=[], forked=[], unregistered=[], order=[], finalized=False)
-    comm = SimpleNamespace(Abort=lambda code: (done.aborted.append(code), done.order.append("abort")))
+    done = SimpleNamespace(
+        aborted=[], naps=[], left=[], forked=[], unregistered=[], order=[], finalized=False
+    )
+    comm = SimpleNamespace(
+        Abort=lambda code: (done.aborted.append(code), done.order.append("abort"))
+    )
     done.world = SimpleNamespace(
         rank=2,
         size=3,
@@ -194,14 +222,24 @@ def hooks(monkeypatch):
     done.closed = []
     monkeypatch.setattr(job, "init", lambda: done.world)
     monkeypatch.setattr(job._job, "aborts", False)
-    monkeypatch.setattr(job.library, "load", lambda: SimpleNamespace(COMM_WORLD=comm, Is_finalized=lambda: done.finalized))
+    monkeypatch.setattr(
+        job.library,
+        "load",
+        lambda: SimpleNamespace(COMM_WORLD=comm, Is_finalized=lambda: done.finalized),
+    )
     monkeypatch.setattr(job.guard, "shut_all", done.closed.append)
     monkeypatch.setattr(deadlines, "kill_launcher_later", lambda: done.order.append("last resort"))
     monkeypatch.setattr(job, "time", SimpleNamespace(sleep=done.naps.append))
     monkeypatch.setattr(job.sys, "excepthook", sys.excepthook)
     monkeypatch.setattr(job.threading, "excepthook", threading.excepthook)
-    monkeypatch.setattr(job, "atexit", SimpleNamespace(register=done.left.append, unregister=done.unregistered.append))
-    monkeypatch.setattr(job.os, "register_at_fork", lambda after_in_child: done.forked.append(after_in_child))
+    monkeypatch.setattr(
+        job,
+        "atexit",
+        SimpleNamespace(register=done.left.append, unregister=done.unregistered.append),
+    )
+    monkeypatch.setattr(
+        job.os, "register_at_fork", lambda after_in_child: done.forked.append(after_in_child)
+    )
     monkeypatch.setenv(ulfm.ENABLED, "0")
     return done
 
@@ -218,11 +256,17 @@ def raised(error):
     "error, code, words",
     [
         (KeyboardInterrupt(), 130, ["[rank 2] interrupted"]),
-        (StallError("late\nby far"), StallError("").exit_code, ["[rank 2] StallError: late", "[rank 2] by far"]),
+        (
+            StallError("late\nby far"),
+            StallError("").exit_code,
+            ["[rank 2] StallError: late", "[rank 2] by far"],
+        ),
         (ZeroDivisionError("here"), 1, None),
     ],
 )
-def test_an_error_that_nobody_catches_ends_the_job_with_words_that_name_the_rank(hooks, capsys, error, code, words):
+def test_an_error_that_nobody_catches_ends_the_job_with_words_that_name_the_rank(
+    hooks, capsys, error, code, words
+):
     job._install_hooks(hooks.world)
     sys.excepthook(*raised(error))
     lines = capsys.readouterr().err.splitlines()
@@ -250,7 +294,9 @@ def test_ranks_print_errors_in_turn_within_4_s(hooks):
 @pytest.mark.parametrize("value", [ZeroDivisionError("there"), None])
 def test_an_uncaught_error_on_a_thread_ends_the_job(hooks, capsys, value):
     job._install_hooks(hooks.world)
-    threading.excepthook(SimpleNamespace(exc_type=ZeroDivisionError, exc_value=value, exc_traceback=None))
+    threading.excepthook(
+        SimpleNamespace(exc_type=ZeroDivisionError, exc_value=value, exc_traceback=None)
+    )
     assert hooks.aborted == [1]
     assert "ZeroDivisionError" in capsys.readouterr().err
 
@@ -298,7 +344,11 @@ def test_a_world_of_one_ends_as_any_program_but_for_errors_of_hpcai(hooks, capsy
     sys.excepthook(*raised(ZeroDivisionError()))
     monkeypatch.setattr(sys, "ps1", ">>> ", raising=False)
     sys.excepthook(*raised(UsageError("where people type")))
-    threading.excepthook(SimpleNamespace(exc_type=UsageError, exc_value=UsageError("on a thread"), exc_traceback=None))
+    threading.excepthook(
+        SimpleNamespace(
+            exc_type=UsageError, exc_value=UsageError("on a thread"), exc_traceback=None
+        )
+    )
     assert shown == [ZeroDivisionError, UsageError, UsageError]
 
 
@@ -319,7 +369,10 @@ def test_a_new_rank_takes_the_transport_of_all(monkeypatch):
     monkeypatch.setattr(job, "MpiTransport", lambda comm: ("transport", comm))
     assert job.merge_with_parents() == ("transport", "merged")
     assert merged == [True]
-    assert limited == [((60.0,), {"code": 0}), (("joining the others", RanksLost.exit_code, 30.0), {})]
+    assert limited == [
+        ((60.0,), {"code": 0}),
+        (("joining the others", RanksLost.exit_code, 30.0), {}),
+    ]
 
 
 def test_a_new_rank_whose_others_failed_meanwhile_is_no_failure(ends, monkeypatch):
@@ -332,13 +385,19 @@ def test_a_new_rank_whose_others_failed_meanwhile_is_no_failure(ends, monkeypatc
     assert ends == [("exit", 0)]
 
 
-@pytest.mark.parametrize("rank, native, words", [(0, False, True), (1, False, False), (0, True, False)])
-def test_a_start_gives_the_world_and_rank_0_says_what_is_slow(monkeypatch, capsys, rank, native, words):
+@pytest.mark.parametrize(
+    "rank, native, words", [(0, False, True), (1, False, False), (0, True, False)]
+)
+def test_a_start_gives_the_world_and_rank_0_says_what_is_slow(
+    monkeypatch, capsys, rank, native, words
+):
     did = []
     transport = SimpleNamespace(rank=rank)
     monkeypatch.setattr(job, "_check_environment", lambda: did.append("environment"))
     monkeypatch.setattr(job, "_deadline_of_start", contextlib.nullcontext)
-    monkeypatch.setattr(job.library, "load", lambda: SimpleNamespace(COMM_WORLD=SimpleNamespace(Dup=lambda: "dup")))
+    monkeypatch.setattr(
+        job.library, "load", lambda: SimpleNamespace(COMM_WORLD=SimpleNamespace(Dup=lambda: "dup"))
+    )
     monkeypatch.setattr(job.arrival, "of_job", contextlib.nullcontext)
     monkeypatch.setattr(job._job, "prepared", False)
     monkeypatch.setattr(job, "_adopt_world", lambda MPI: did.append("singletons"))
@@ -353,7 +412,15 @@ def test_a_start_gives_the_world_and_rank_0_says_what_is_slow(monkeypatch, capsy
     monkeypatch.setattr(job._job, "world", None)
     assert job.init() is transport
     assert job.init() is transport
-    assert did == ["environment", "singletons", "node", "watch", "hooks", "cores", *["unknown"] * (rank == 0)]
+    assert did == [
+        "environment",
+        "singletons",
+        "node",
+        "watch",
+        "hooks",
+        "cores",
+        *["unknown"] * (rank == 0),
+    ]
     assert ("native kernels are not built" in capsys.readouterr().err) is words
     hooked = []
     monkeypatch.setattr(job._job, "replaced", False)
@@ -381,7 +448,11 @@ def test_an_error_of_all_ranks_is_one_line_and_its_code(hooks, capsys, monkeypat
         sys.excepthook(*raised(error))
     stderr = capsys.readouterr().err
     assert hooks.order == (["last resort", "abort"] if alone else [])
-    assert stderr == ("[rank 0] UsageError: no such\n[rank 0] option\n" if alone else "UsageError: no such option\n")
+    assert stderr == (
+        "[rank 0] UsageError: no such\n[rank 0] option\n"
+        if alone
+        else "UsageError: no such option\n"
+    )
 
 
 @pytest.mark.parametrize("program", ["", 3])

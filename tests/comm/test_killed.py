@@ -1,4 +1,6 @@
-"""Ranks that are killed in the midst of collectives, under Open MPI; HPCAI_TORTURE=1000 kills so many."""
+"""Ranks that are killed in the midst of collectives, under Open MPI; HPCAI_TORTURE=1000 kills so
+many.
+"""
 
 import math
 import os
@@ -21,5 +23,14 @@ def test_survivors_continue_when_ranks_are_killed_within_collectives(seed, tmp_p
     report_file = tmp_path / "said"
     program = (str(Path(killed.__file__)),)
     report_file.touch()
-    code, _, err = run(killed.RANKS, seed, report_file, program=program, launcher=["--with-ft", "ulfm"], HPCAI_TIMEOUT_S="20")
-    assert (code, len(report_file.read_text().splitlines())) == (0, len(killed.WAYS)), report_file.read_text() + err
+    code, _, err = run(
+        killed.RANKS,
+        seed,
+        report_file,
+        program=program,
+        launcher=["--with-ft", "ulfm"],
+        HPCAI_TIMEOUT_S="20",
+    )
+    assert (code, len(report_file.read_text().splitlines())) == (0, len(killed.WAYS)), (
+        report_file.read_text() + err
+    )

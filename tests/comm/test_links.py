@@ -55,10 +55,15 @@ def test_short_calls_start_no_trial(monkeypatch):
     assert not timed
 
 
-@pytest.mark.parametrize(("eager", "expected"), [(0.9, links.EAGER_PACING), (1.1, None), ((1.02, 0.7), links.EAGER_PACING)])
+@pytest.mark.parametrize(
+    ("eager", "expected"),
+    [(0.9, links.EAGER_PACING), (1.1, None), ((1.02, 0.7), links.EAGER_PACING)],
+)
 def test_messages_get_the_faster_pacing(eager, expected, monkeypatch):
     made_up_trials(monkeypatch, eager=eager)
-    assert [chosen.messages.pacing for chosen in on_simulated_nodes(monkeypatch, after_a_long_call, 3)] == [expected] * 3
+    assert [
+        chosen.messages.pacing for chosen in on_simulated_nodes(monkeypatch, after_a_long_call, 3)
+    ] == [expected] * 3
 
 
 @needs_kernels
@@ -77,7 +82,11 @@ def test_a_first_call_of_4_mib_sends_a_small_multiple(gbit, most_mib, size, monk
     made_up_trials(monkeypatch, gbit)
     sent = []
     send = ThreadTransport.send
-    monkeypatch.setattr(ThreadTransport, "send", lambda self, x, *more: sent.append(x.nbytes) or send(self, x, *more))
+    monkeypatch.setattr(
+        ThreadTransport,
+        "send",
+        lambda self, x, *more: sent.append(x.nbytes) or send(self, x, *more),
+    )
     on_simulated_nodes(monkeypatch, lambda comm: after_a_long_call(comm, 1 << 20), size)
     beyond_two_nodes = 4 * (2 * (size - 1) / size - 1)
     assert 8 < sum(sent) / size / (1 << 20) < most_mib + 0.1 + beyond_two_nodes
@@ -111,18 +120,27 @@ def test_a_turn_takes_the_median_of_the_ranks_means_without_the_first(monkeypatc
     assert on_simulated_nodes(monkeypatch, program) == [3.0, 3.0]
 
 
-@pytest.mark.parametrize("depth", [links.EAGER_PACING.depth, links.CONNECTIONS_PACING.depth, links.TLS_PACING.depth])
-@pytest.mark.parametrize("kind", ["allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall"])
+@pytest.mark.parametrize(
+    "depth", [links.EAGER_PACING.depth, links.CONNECTIONS_PACING.depth, links.TLS_PACING.depth]
+)
+@pytest.mark.parametrize(
+    "kind", ["allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall"]
+)
 @pytest.mark.parametrize("algorithm", ["hierarchical", "halving_doubling"])
 def test_each_depth_gives_right_schedules_with_more_segments_than_slots(depth, kind, algorithm):
     layout = NodeLayout(range(3))
     call = Call(kind, 1500, 4)
-    symbolic.check(layout, call, [table.build(layout, rank, call, algorithm, Pacing(24, depth)) for rank in range(3)])
+    symbolic.check(
+        layout,
+        call,
+        [table.build(layout, rank, call, algorithm, Pacing(24, depth)) for rank in range(3)],
+    )
 
 
 @pytest.mark.parametrize("kind", ["allreduce", "reduce_scatter", "allgather", "broadcast"])
 @pytest.mark.parametrize(
-    ("algorithm", "hosts"), [("ring", "abc"), *(("hierarchical", hosts) for hosts in ("ab", "aabbcc", "abcabca"))]
+    ("algorithm", "hosts"),
+    [("ring", "abc"), *(("hierarchical", hosts) for hosts in ("ab", "aabbcc", "abcabca"))],
 )
 def test_calls_on_the_connections_send_right_and_receive_from_the_left(kind, algorithm, hosts):
     """The connections do not look at a message's peer."""
@@ -139,14 +157,25 @@ def test_calls_on_the_connections_send_right_and_receive_from_the_left(kind, alg
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(
     ("gbit", "connections", "is_chosen"),
-    [(10, 0.9, True), (10, 0.92, False), (10, (1.0, 0.8), True), (10, (0.9, 1.5), True), (10, (1.1, 0.2), False), (1, 0.5, True)],
+    [
+        (10, 0.9, True),
+        (10, 0.92, False),
+        (10, (1.0, 0.8), True),
+        (10, (0.9, 1.5), True),
+        (10, (1.1, 0.2), False),
+        (1, 0.5, True),
+    ],
 )
-def test_connections_must_be_faster_by_a_tenth(comm, gbit, connections, is_chosen, monkeypatch, capfd):
+def test_connections_must_be_faster_by_a_tenth(
+    comm, gbit, connections, is_chosen, monkeypatch, capfd
+):
     made_up_trials(monkeypatch, gbit, connections=connections)
     for _ in range(2):
         chosen = after_a_long_call(across_nodes(comm, monkeypatch))
         assert (chosen.connections is not None) == is_chosen
-    assert capfd.readouterr().err.count("travel over hpcai's own TCP connections on lo") == (is_chosen and comm.rank == 0)
+    assert capfd.readouterr().err.count("travel over hpcai's own TCP connections on lo") == (
+        is_chosen and comm.rank == 0
+    )
 
 
 @needs_kernels
@@ -158,7 +187,9 @@ def test_no_socket_is_opened_if_one_rank_has_a_reason(comm, reason, monkeypatch)
     if comm.rank == 1:
         monkeypatch.setattr(tcp_ring.host, "has_rdma", lambda: reason == "rdma")
         monkeypatch.setenv("HPCAI_CONNECTIONS", "0" if reason == "variable" else "1")
-    nodes = across_nodes(comm, monkeypatch, executor="python" if (reason, comm.rank) == ("python", 1) else "auto")
+    nodes = across_nodes(
+        comm, monkeypatch, executor="python" if (reason, comm.rank) == ("python", 1) else "auto"
+    )
     assert after_a_long_call(nodes).connections is None
     assert comm.rank > 0 or len(timed) == (1 if reason == "fast" else 4)
 
@@ -180,7 +211,9 @@ def test_long_calls_keep_the_fast_path(comm, connections, monkeypatch):
 @pytest.mark.parametrize(("per_node", "cyclic"), [(1, False), (2, False), (2, True), (3, False)])
 def test_every_way_gives_the_bytes_that_messages_give(comm, per_node, cyclic, monkeypatch):
     """Also when a call is repeated on the fast path. With 3 ranks a node some are on no rail."""
-    plain, connected, coded = (across_nodes(comm, monkeypatch, per_node, cyclic=cyclic) for _ in range(3))
+    plain, connected, coded = (
+        across_nodes(comm, monkeypatch, per_node, cyclic=cyclic) for _ in range(3)
+    )
     after_a_long_call(plain)
     monkeypatch.setattr(links, "CODED_BYTES", 64)
     with monkeypatch.context() as patch:
@@ -201,8 +234,13 @@ def test_every_way_gives_the_bytes_that_messages_give(comm, per_node, cyclic, mo
 @needs_kernels
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("is_allowed", [True, False])
-def test_the_longest_arrays_are_sent_without_a_copy_unless_one_rank_forbids_it(comm, is_allowed, monkeypatch):
-    """Each rank overwrites its array as soon as the call has returned. The ranks compare once more at its end."""
+def test_the_longest_arrays_are_sent_without_a_copy_unless_one_rank_forbids_it(
+    comm, is_allowed, monkeypatch
+):
+    """Each rank overwrites its array as soon as the call has returned.
+
+    The ranks compare once more at its end.
+    """
     if not native.kernels().Executor.has_zero_copy():
         pytest.skip("Linux forbids vmsplice here")
     made_up_trials(monkeypatch, connections=0.5)
@@ -227,13 +265,17 @@ def test_the_longest_arrays_are_sent_without_a_copy_unless_one_rank_forbids_it(c
 @needs_kernels
 @pytest.mark.mpi(min_size=2)
 def test_communicators_their_parts_and_a_second_thread(comm, monkeypatch):
-    """Each communicator has connections of its own; calls of several run in order on the thread that makes them."""
+    """Each communicator has connections of its own; calls of several run in order on the thread
+    that makes them.
+    """
     made_up_trials(monkeypatch, connections=0.5)
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
     groups = [comm.split(0), comm.split(0, -comm.rank), comm.split(comm.rank // 2)]
     for name in ("f32", "f16", "bf16"):
         arrays = [(np.arange(50_000) % 7 + member.rank).astype(DTYPES[name]) for member in groups]
-        requests = [member.iallreduce(x, algorithm="ring") for member, x in zip(groups, arrays, strict=True)]
+        requests = [
+            member.iallreduce(x, algorithm="ring") for member, x in zip(groups, arrays, strict=True)
+        ]
         for member, request in zip(groups, requests, strict=True):
             expected = (np.arange(50_000) % 7) * member.size + sum(range(member.size))
             assert (request.wait().astype(int) == expected).all()

@@ -27,7 +27,10 @@ def test_an_array_of_another_dtype_or_shape_is_refused_where_it_is_received(sent
             comm.isend(sent, 1).wait()
             comm.isend(np.arange(3.0), 1).wait()
             return None
-        with pytest.raises(RankMismatch, match="rank 1 receives .* from rank 0, which sent .*: dtype and shape must be the same"):
+        with pytest.raises(
+            RankMismatch,
+            match="rank 1 receives .* from rank 0, which sent .*: dtype and shape must be the same",
+        ):
             comm.irecv(expected.copy(), 0).wait()
         after = np.zeros(3)
         comm.irecv(after, 0).wait()
@@ -111,7 +114,14 @@ def pass_short_and_long_arrays(comm):
         flat = [some_bytes(length, rank) for length in LENGTHS + LENGTHS[::-1]]
         matrix = np.arange(6.0).reshape(2, 3) + rank
         times = np.array([rank, 7], "M8[s]")
-        return [*flat, matrix, np.asfortranarray(matrix), matrix.astype(bfloat16), np.array(rank + 0.5), times]
+        return [
+            *flat,
+            matrix,
+            np.asfortranarray(matrix),
+            matrix.astype(bfloat16),
+            np.array(rank + 0.5),
+            times,
+        ]
 
     for send in (comm.isend, comm.send):
         received = [np.zeros_like(x) for x in arrays(left)]
@@ -149,7 +159,10 @@ def test_a_short_array_takes_one_message_and_send_copies_any(length, messages):
     assert threads.run(1, program) == [messages]
 
 
-@pytest.mark.parametrize("sent, expected", [(8, 100_000), (100_000, 8), (INLINE_BYTES, INLINE_BYTES + 1), (100_000, 100_001)])
+@pytest.mark.parametrize(
+    "sent, expected",
+    [(8, 100_000), (100_000, 8), (INLINE_BYTES, INLINE_BYTES + 1), (100_000, 100_001)],
+)
 def test_a_mismatch_leaves_the_array_unchanged_and_the_next_message_intact(sent, expected):
     def program(comm):
         if comm.rank == 0:

@@ -1,4 +1,6 @@
-"""The misuse matrix (misuse.py) on threads as ranks, with and without shared memory, and in one launch under real MPI."""
+"""The misuse matrix (misuse.py) on threads as ranks, with and without shared memory, and in one
+launch under real MPI.
+"""
 
 import pytest
 

@@ -24,14 +24,22 @@ NUMBERS = [
     (np.float32(0.5), 0, 1.5),
     (math.inf, 1, 2.0),
 ]
-FUNCTIONS = {"sum": sum, "prod": math.prod, "max": max, "min": min, "mean": lambda values: sum(values) / len(values)}
+FUNCTIONS = {
+    "sum": sum,
+    "prod": math.prod,
+    "max": max,
+    "min": min,
+    "mean": lambda values: sum(values) / len(values),
+}
 
 
 @pytest.mark.parametrize("per_node", ["3", "2"])
 def test_numbers_of_any_types_reduce_as_in_python(monkeypatch, per_node):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", per_node)
     cases = list(itertools.product(NUMBERS, FUNCTIONS))
-    results = threads.run(3, lambda comm: [comm.allreduce(numbers[comm.rank], op) for numbers, op in cases])
+    results = threads.run(
+        3, lambda comm: [comm.allreduce(numbers[comm.rank], op) for numbers, op in cases]
+    )
     for (numbers, op), *of_ranks in zip(cases, *results, strict=True):
         plain = [number.item() if isinstance(number, np.generic) else number for number in numbers]
         expected = FUNCTIONS[op](plain)
@@ -58,7 +66,9 @@ def test_numpys_floats_keep_their_type(ranks):
 @pytest.mark.parametrize("other", [1.0, 10**30])
 def test_a_nan_wins(op, other):
     for rank in range(2):
-        results = threads.run(2, lambda comm, rank=rank: comm.allreduce(math.nan if comm.rank == rank else other, op))
+        results = threads.run(
+            2, lambda comm, rank=rank: comm.allreduce(math.nan if comm.rank == rank else other, op)
+        )
         assert all(map(math.isnan, results))
 
 
@@ -88,7 +98,9 @@ def test_habits_get_advice():
             comm.alltoall(np.ones(2), [1, 1])
         with pytest.raises(TypeError, match="use broadcast_object"):
             comm.broadcast({"a": 1} if comm.rank == 0 else None)
-        with pytest.raises(AttributeError, match="no bcast, which is mpi4py's name; use comm.broadcast_object"):
+        with pytest.raises(
+            AttributeError, match="no bcast, which is mpi4py's name; use comm.broadcast_object"
+        ):
             comm.bcast(1)
         assert not any(hasattr(comm, name) for name in habits.MPI4PY_NAMES)
 
@@ -99,7 +111,9 @@ def test_on_all_passes_any_error_on():
     def program(comm):
         with pytest.raises(ZeroDivisionError) as raised:
             comm.on_all(functools.partial(operator.truediv, 1, comm.rank - 1))
-        assert getattr(raised.value, "__notes__", []) == ([] if comm.rank == 1 else ["raised on rank 1"])
+        assert getattr(raised.value, "__notes__", []) == (
+            [] if comm.rank == 1 else ["raised on rank 1"]
+        )
         assert comm.allreduce(1) == 3
 
     threads.run(3, program)

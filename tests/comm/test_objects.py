@@ -16,8 +16,17 @@ from hpcai.errors import DataError, HpcaiError, RankMismatch, UsageError
 PICKLE_BYTES = 15
 """What pickle adds to a short bytes object."""
 
-BOUNDARIES = (objects.INLINE_BYTES, objects.ROOT_INLINE_BYTES, tree.INLINE_BYTES - tree.LENGTH_BYTES, tree.INLINE_BYTES)
-LENGTHS = [0, 300_001, *(boundary - PICKLE_BYTES + step for boundary in BOUNDARIES for step in (-3, -2, 0, 1))]
+BOUNDARIES = (
+    objects.INLINE_BYTES,
+    objects.ROOT_INLINE_BYTES,
+    tree.INLINE_BYTES - tree.LENGTH_BYTES,
+    tree.INLINE_BYTES,
+)
+LENGTHS = [
+    0,
+    300_001,
+    *(boundary - PICKLE_BYTES + step for boundary in BOUNDARIES for step in (-3, -2, 0, 1)),
+]
 
 
 def payload(rank, length):
@@ -36,18 +45,27 @@ def check_values(comm):
         assert comm.allreduce_object(own, operator.add) == b"".join(everyones)
         assert comm.transport.broadcast_object(own, root) == everyones[root]
         assert tree.allgather_object(comm.transport, own) == everyones
-    for values in ([3 - rank for rank in ranks], [-(2**70) * rank for rank in ranks], [True, *ranks][: comm.size]):
+    for values in (
+        [3 - rank for rank in ranks],
+        [-(2**70) * rank for rank in ranks],
+        [True, *ranks][: comm.size],
+    ):
         for combine in (max, min):
             result = comm.allreduce_object(values[comm.rank], combine)
             assert (result, type(result)) == (combine(values), type(combine(values)))
     assert votes.any_true(comm, comm.rank == comm.size - 1) is True
     assert votes.all_true(comm, comm.rank < comm.size - 1) is False
     assert votes.first(comm, comm.rank and f"of {comm.rank}") == ("of 1" if comm.size > 1 else None)
-    assert votes.distinct(comm.transport, comm.rank // 2) == {rank // 2: rank for rank in ranks[::2]}
+    assert votes.distinct(comm.transport, comm.rank // 2) == {
+        rank // 2: rank for rank in ranks[::2]
+    }
     own_list = [comm.rank]
     assert comm.allreduce_object(own_list, operator.iadd) == list(ranks)
     assert own_list == [comm.rank]
-    assert len(set(comm.allgather_object(comm.allreduce_object(0.1, lambda a, b: a + b + comm.rank)))) == 1
+    assert (
+        len(set(comm.allgather_object(comm.allreduce_object(0.1, lambda a, b: a + b + comm.rank))))
+        == 1
+    )
 
 
 def check_errors(comm):
@@ -87,7 +105,9 @@ def check_errors(comm):
     assert comm.on_all(lambda: comm.rank) == comm.rank
 
 
-@pytest.mark.parametrize("size, per_node, shared", [(1, 1, "1"), (3, 3, "1"), (5, 2, "1"), (5, 2, "0"), (4, 1, "1")])
+@pytest.mark.parametrize(
+    "size, per_node, shared", [(1, 1, "1"), (3, 3, "1"), (5, 2, "1"), (5, 2, "0"), (4, 1, "1")]
+)
 def test_values_and_errors_reach_all_threads(monkeypatch, size, per_node, shared):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
     monkeypatch.setenv("HPCAI_NODE", shared)
@@ -109,7 +129,10 @@ def test_a_sum_of_floats_does_not_depend_on_the_nodes(monkeypatch):
     expected = ((terms[0] + terms[1]) + (terms[2] + terms[3])) + (terms[4] + terms[5])
     for per_node in ("1", "3", "6"):
         monkeypatch.setenv("HPCAI_RANKS_PER_NODE", per_node)
-        assert threads.run(6, lambda comm: comm.allreduce_object(terms[comm.rank], operator.add)) == [expected] * 6
+        assert (
+            threads.run(6, lambda comm: comm.allreduce_object(terms[comm.rank], operator.add))
+            == [expected] * 6
+        )
 
 
 def test_an_allgather_limits_the_total_and_a_broadcast_nothing(monkeypatch):

@@ -1,4 +1,6 @@
-"""reduce, gather, scatter, allgatherv, alltoallv, out= and bit operations: against numpy on threads, and against mpi4py."""
+"""reduce, gather, scatter, allgatherv, alltoallv, out= and bit operations: against numpy on
+threads, and against mpi4py.
+"""
 
 import functools
 import math
@@ -28,7 +30,10 @@ UFUNCS = {
 
 
 class Case:
-    """Random arguments of all ranks, the same on each. The values are small integers, so that sums are exact in any order."""
+    """Random arguments of all ranks, the same on each.
+
+    The values are small integers, so that sums are exact in any order.
+    """
 
     def __init__(self, seed, size, lengths):
         rng = self._rng = np.random.default_rng(seed)
@@ -38,7 +43,9 @@ class Case:
         self.row = tuple(rng.choice([0, 1, 2, 3], rng.integers(3), p=[0.1, 0.3, 0.3, 0.3]).tolist())
         longest = int(rng.choice(lengths))
         self.equal = self._values(size, int(rng.integers(longest)))
-        self.counts = rng.integers(longest, size=(size, size)) * (rng.random((size, size)) < rng.choice([0.2, 0.7, 1]))
+        self.counts = rng.integers(longest, size=(size, size)) * (
+            rng.random((size, size)) < rng.choice([0.2, 0.7, 1])
+        )
         self.uneven = [self._values(total) for total in self.counts.sum(1)]
 
     def _values(self, *lengths):
@@ -71,7 +78,10 @@ def by_hpcai(comm, case):
 def by_numpy(rank, case):
     total = functools.reduce(UFUNCS[case.op], case.equal)
     total = (total != 0 if case.op.startswith("l") else total).astype(case.dtype)
-    parts = [np.split(x, counts.cumsum())[rank] for x, counts in zip(case.uneven, case.counts, strict=True)]
+    parts = [
+        np.split(x, counts.cumsum())[rank]
+        for x, counts in zip(case.uneven, case.counts, strict=True)
+    ]
     return [
         total if rank == case.root else None,
         total,
@@ -156,7 +166,9 @@ def test_threads_equal_numpy(monkeypatch, name):
 
 
 @pytest.mark.mpi
-@pytest.mark.parametrize("per_node, executor", [("", "auto"), ("1", "auto"), ("2", "auto"), ("2", "python")])
+@pytest.mark.parametrize(
+    "per_node, executor", [("", "auto"), ("1", "auto"), ("2", "auto"), ("2", "python")]
+)
 def test_processes_equal_mpi4py(comm, monkeypatch, per_node, executor):
     if comm.size == 1:
         pytest.skip("MPI leaves the operands of a logical operation on one rank as they are")
@@ -165,7 +177,9 @@ def test_processes_equal_mpi4py(comm, monkeypatch, per_node, executor):
     monkeypatch.setenv("HPCAI_EXECUTOR", executor)
     for key in (0, comm.rank % 2)[: 1 + (per_node == "2")]:
         group = comm.split(0, key)
-        check_cases(group, range(100, 125), [2, 30, 3000, 100_000], functools.partial(by_mpi4py, group.mpi))
+        check_cases(
+            group, range(100, 125), [2, 30, 3000, 100_000], functools.partial(by_mpi4py, group.mpi)
+        )
         group.mpi.Free()
 
 
@@ -187,7 +201,15 @@ def test_mpi4pys_operations_on_arrays_and_numbers(comm):
 @pytest.mark.parametrize("per_node", ["3", "2", "1"])
 def test_reduce_takes_the_types_of_allreduce(monkeypatch, per_node):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", per_node)
-    cases = [(bfloat16, "sum"), ("f2", "mean"), ("f4", "mean"), ("c8", "mean"), ("i1", "mean"), ("?", "lxor"), ("?", "band")]
+    cases = [
+        (bfloat16, "sum"),
+        ("f2", "mean"),
+        ("f4", "mean"),
+        ("c8", "mean"),
+        ("i1", "mean"),
+        ("?", "lxor"),
+        ("?", "band"),
+    ]
 
     def program(comm):
         for dtype, op in cases:
@@ -214,7 +236,10 @@ def test_any_strides_and_dtypes_and_an_out_that_overlaps():
         strided = np.zeros((6, 2))
         assert comm.scatter(grid[:2], out=strided[:, 0]).base is strided
         assert strided[:, 0].tolist() == grid[rank].tolist()
-        assert comm.reduce_scatter(grid.T, out=np.empty((3, 4))).tolist() == (2 * grid.T[3 * rank : 3 * rank + 3]).tolist()
+        assert (
+            comm.reduce_scatter(grid.T, out=np.empty((3, 4))).tolist()
+            == (2 * grid.T[3 * rank : 3 * rank + 3]).tolist()
+        )
         assert comm.alltoall(grid[:2], np.empty((2, 6))).tolist() == [grid[rank].tolist()] * 2
         assert comm.broadcast(grid + rank, 1, out=np.empty((4, 6)))[0, 0] == 1
         assert grid.sum() == 276
@@ -248,7 +273,9 @@ def test_counts_that_change_on_any_rank_need_few_schedules(monkeypatch):
         for step in range(30):
             lengths = [40, step, 0]
             x = np.arange(lengths[comm.rank])
-            assert_same(comm.allgatherv(x), np.concatenate([np.arange(length) for length in lengths]))
+            assert_same(
+                comm.allgatherv(x), np.concatenate([np.arange(length) for length in lengths])
+            )
             got = comm.alltoallv(x, [0, 0, len(x)])
             assert got.tolist() == ([*range(40), *range(step)] if comm.rank == 2 else [])
         assert len(comm.plans) == 4
@@ -279,23 +306,43 @@ DIFFERENT = {
     "dtypes": lambda comm: comm.allgatherv(ONES.astype(["f8", "i8"][comm.rank])),
     "rows": lambda comm: comm.alltoallv(ONES[:, comm.rank :], [1, 1]),
     "new calls": lambda comm: comm.gather(ONES) if comm.rank else comm.reduce(ONES),
-    "old and new calls": lambda comm: comm.allgatherv(ONES) if comm.rank else comm.allgather(np.zeros(2, np.int64)),
+    "old and new calls": lambda comm: (
+        comm.allgatherv(ONES) if comm.rank else comm.allgather(np.zeros(2, np.int64))
+    ),
     "a barrier": lambda comm: comm.gather(np.ones(100_000)) if comm.rank else comm.barrier(),
 }
 INVALID = {
     "counts that sum to len": lambda comm, is_wrong: comm.alltoallv(ONES, [1, 1 + is_wrong]),
-    "integers from 0, got -1": lambda comm, is_wrong: comm.alltoallv(ONES, [3, -1] if is_wrong else [1, 1]),
-    "a count for each of 2 ranks": lambda comm, is_wrong: comm.alltoallv(ONES, [2] if is_wrong else [1, 1]),
-    "sequence of integers": lambda comm, is_wrong: comm.alltoallv(ONES, None if is_wrong else [1, 1]),
+    "integers from 0, got -1": lambda comm, is_wrong: comm.alltoallv(
+        ONES, [3, -1] if is_wrong else [1, 1]
+    ),
+    "a count for each of 2 ranks": lambda comm, is_wrong: comm.alltoallv(
+        ONES, [2] if is_wrong else [1, 1]
+    ),
+    "sequence of integers": lambda comm, is_wrong: comm.alltoallv(
+        ONES, None if is_wrong else [1, 1]
+    ),
     "a row for each of 2 ranks": lambda comm, is_wrong: comm.scatter(ONES.T, 1),
-    r"out of float64\[3\], got": lambda comm, is_wrong: comm.scatter(ONES, out=np.empty(3 + is_wrong)),
-    r"out of float64\[4, 3\], got": lambda comm, is_wrong: comm.allgatherv(ONES, out=np.empty((4 + is_wrong, 3))),
-    r"out of float64\[2, 3\], got": lambda comm, is_wrong: comm.allreduce(ONES, out=np.empty((2, 3), "f4" if is_wrong else "f8")),
+    r"out of float64\[3\], got": lambda comm, is_wrong: comm.scatter(
+        ONES, out=np.empty(3 + is_wrong)
+    ),
+    r"out of float64\[4, 3\], got": lambda comm, is_wrong: comm.allgatherv(
+        ONES, out=np.empty((4 + is_wrong, 3))
+    ),
+    r"out of float64\[2, 3\], got": lambda comm, is_wrong: comm.allreduce(
+        ONES, out=np.empty((2, 3), "f4" if is_wrong else "f8")
+    ),
     "a first axis": lambda comm, is_wrong: comm.allgatherv(np.ones(() if is_wrong else 1)),
-    "Python objects": lambda comm, is_wrong: comm.gather(ONES.astype(object if is_wrong else float)),
+    "Python objects": lambda comm, is_wrong: comm.gather(
+        ONES.astype(object if is_wrong else float)
+    ),
     "root True": lambda comm, is_wrong: comm.gather(ONES, True if is_wrong else 1),
-    "integers or bools": lambda comm, is_wrong: comm.reduce(ONES.astype(float if is_wrong else int), "bor"),
-    r"gather\(send, out=recv\)": lambda comm, is_wrong: comm.gather(ONES, np.empty((2, 2, 3)) if is_wrong else 0),
+    "integers or bools": lambda comm, is_wrong: comm.reduce(
+        ONES.astype(float if is_wrong else int), "bor"
+    ),
+    r"gather\(send, out=recv\)": lambda comm, is_wrong: comm.gather(
+        ONES, np.empty((2, 2, 3)) if is_wrong else 0
+    ),
 }
 
 
@@ -332,8 +379,14 @@ def check_library(make, to_list, is_writable=True):
             "allgatherv": (comm.allgatherv(x[rank:]), [[1, 2], [3, 4], [3, 4]]),
             "alltoallv": (comm.alltoallv(x, [1, 1]), [to_list(x)[rank]] * 2),
             "scatter": (comm.scatter(None if rank else x), to_list(x)[rank]),
-            "gather": (comm.gather(x[rank]) if rank == 0 else comm.gather(x[rank]) or x, [[1, 2], [3, 4]]),
-            "reduce": (comm.reduce(x, "max") if rank == 0 else comm.reduce(x, "max") or x, [[1, 2], [3, 4]]),
+            "gather": (
+                comm.gather(x[rank]) if rank == 0 else comm.gather(x[rank]) or x,
+                [[1, 2], [3, 4]],
+            ),
+            "reduce": (
+                comm.reduce(x, "max") if rank == 0 else comm.reduce(x, "max") or x,
+                [[1, 2], [3, 4]],
+            ),
             "allreduce": (comm.allreduce(make([1, rank])), [2, 1]),
             "broadcast": (comm.broadcast(make([1, rank]), 1), [1, 1]),
         }
@@ -346,7 +399,9 @@ def check_library(make, to_list, is_writable=True):
             doubled = [[2, 4], [6, 8]]
             assert list(map(to_list, outs)) == [doubled, to_list(x), to_list(x), doubled]
         for name, (result, expected) in results.items():
-            assert (type(result), result.dtype, to_list(result)) == (type(x), x.dtype, expected), name
+            assert (type(result), result.dtype, to_list(result)) == (type(x), x.dtype, expected), (
+                name
+            )
         assert to_list(x) == [[1, 2], [3, 4]]
 
     threads.run(2, program)
@@ -356,7 +411,9 @@ def check_library(make, to_list, is_writable=True):
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_tensors_of_pytorch(dtype):
     torch = pytest.importorskip("torch")
-    check_library(lambda values: torch.tensor(values, dtype=getattr(torch, dtype)), torch.Tensor.tolist)
+    check_library(
+        lambda values: torch.tensor(values, dtype=getattr(torch, dtype)), torch.Tensor.tolist
+    )
 
     def program(comm):
         weight = torch.nn.Parameter(torch.full((2,), float(comm.rank)))
@@ -371,15 +428,21 @@ def test_tensors_of_pytorch(dtype):
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_arrays_of_jax(dtype):
     jax = pytest.importorskip("jax")
-    check_library(lambda values: jax.numpy.array(values, dtype), lambda x: x.tolist(), is_writable=False)
+    check_library(
+        lambda values: jax.numpy.array(values, dtype), lambda x: x.tolist(), is_writable=False
+    )
 
 
 @pytest.mark.slow
 def test_arrays_of_cupy():
     cupy = device.library("cupy")
-    check_library(lambda values: cupy.asarray(np.array(values, np.float32)), lambda x: x.get().tolist())
+    check_library(
+        lambda values: cupy.asarray(np.array(values, np.float32)), lambda x: x.get().tolist()
+    )
 
     def program(comm):
-        return comm.allreduce(cupy.asarray(np.array([5 + comm.rank], np.int32)), "bxor").get().tolist()
+        return (
+            comm.allreduce(cupy.asarray(np.array([5 + comm.rank], np.int32)), "bxor").get().tolist()
+        )
 
     assert threads.run(2, program) == [[3]] * 2

@@ -1,4 +1,6 @@
-"""Programs that use communicators beside what Python and mpi4py offer: each ends well, or with words that help."""
+"""Programs that use communicators beside what Python and mpi4py offer: each ends well, or with
+words that help.
+"""
 
 import pytest
 

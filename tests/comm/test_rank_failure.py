@@ -63,7 +63,9 @@ def test_a_rank_whose_split_from_newcomers_fails_votes_against():
     def split(color):
         raise RankFailed("as if")
 
-    transport = SimpleNamespace(revoke=lambda: revoked.append(True), all_agree=lambda fine: votes.append(fine) or fine)
+    transport = SimpleNamespace(
+        revoke=lambda: revoked.append(True), all_agree=lambda fine: votes.append(fine) or fine
+    )
     with pytest.raises(RankFailed, match="while the ranks that came later were separated"):
         job.release_newcomers(SimpleNamespace(split=split, transport=transport, size=3), False)
     assert votes == [False]
@@ -77,5 +79,8 @@ def test_all_ranks_but_the_spares_train(ranks, spares, training):
 
 @pytest.mark.parametrize("ranks, spares, more", [(2, 1, 1), (1, 3, 4)])
 def test_spares_must_leave_two_ranks_to_train(ranks, spares, more):
-    with pytest.raises(UsageError, match=f"--spare-ranks {spares} of {ranks} rank.*2 at least must train.*start {more} more"):
+    with pytest.raises(
+        UsageError,
+        match=f"--spare-ranks {spares} of {ranks} rank.*2 at least must train.*start {more} more",
+    ):
         training_ranks(ranks, spares)

@@ -19,6 +19,9 @@ def test_through_host_applies_own_between_the_exchange_and_the_gather():
 
     def program(comm):
         arrays = (np.array([[1.0], [2.0]]) * scale * (comm.rank + 1) for scale in (1, 10))
-        return [x.ravel().tolist() for x in retired.through_host(arrays, comm.exchange_each, sum_in_each_row)]
+        return [
+            x.ravel().tolist()
+            for x in retired.through_host(arrays, comm.exchange_each, sum_in_each_row)
+        ]
 
     assert threads.run(2, program) == [[[3, 6], [30, 60]]] * 2

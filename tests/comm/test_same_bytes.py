@@ -15,18 +15,23 @@ from hpcai.ops import native
 from hpcai.reduce.named import by_name
 
 MODES = {"x86_64": (7, 0x8040, 0x4000), "aarch64": (0, 1 << 24, 1 << 22)}
-"""The word of fenv_t with the mode, its bits that flush subnormal numbers, and its bits that round upwards."""
+"""The word of fenv_t with the mode, its bits that flush subnormal numbers, and its bits that round
+upwards.
+"""
 
 FLOATS = ("f16", "bf16", "f32", "f64")
 
 pytestmark = pytest.mark.skipif(
-    not native.is_native() or platform.machine() not in MODES, reason="needs the kernels on x86 or ARM"
+    not native.is_native() or platform.machine() not in MODES,
+    reason="needs the kernels on x86 or ARM",
 )
 
 
 @contextlib.contextmanager
 def other_mode(on):
-    """This thread flushes subnormal numbers, as after loading a library built with -ffast-math, and rounds upwards."""
+    """This thread flushes subnormal numbers, as after loading a library built with -ffast-math, and
+    rounds upwards.
+    """
     libm = ctypes.CDLL("libm.so.6")
     (word, flushes, upwards) = MODES[platform.machine()]
     before = (ctypes.c_uint32 * 8)()
@@ -46,7 +51,9 @@ def other_mode(on):
 def odd_values(rank, n, name):
     """Random bits, of which a third are subnormal numbers and a third are NaNs or infinite."""
     dtype = np.dtype(DTYPES[name])
-    bits = np.frombuffer(hashlib.shake_128(bytes([rank])).digest(n * dtype.itemsize), f"u{dtype.itemsize}").copy()
+    bits = np.frombuffer(
+        hashlib.shake_128(bytes([rank])).digest(n * dtype.itemsize), f"u{dtype.itemsize}"
+    ).copy()
     exponent, sign = np.array([np.inf, -0.0], dtype).view(bits.dtype)
     bits[::3] &= ~exponent
     bits[1::3] |= exponent
@@ -74,13 +81,18 @@ def digest_of_sums(comm, algorithm, changes_mode):
     ],
 )
 def test_sums_have_the_bits_that_every_compiler_and_processor_gives(size, algorithm, digest):
-    assert threads.run(size, lambda comm: digest_of_sums(comm, algorithm, comm.rank == 1)) == [digest] * size
+    assert (
+        threads.run(size, lambda comm: digest_of_sums(comm, algorithm, comm.rank == 1))
+        == [digest] * size
+    )
 
 
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("algorithm", ["auto", "ring", "halving_doubling", "mpi"])
 def test_the_mode_of_one_rank_changes_no_sum(comm, algorithm):
-    digests = [digest_of_sums(comm, algorithm, changes_mode) for changes_mode in (False, comm.rank == 0)]
+    digests = [
+        digest_of_sums(comm, algorithm, changes_mode) for changes_mode in (False, comm.rank == 0)
+    ]
     assert comm.allgather_object(digests) == [[digests[0]] * 2] * comm.size
 
 

@@ -91,8 +91,13 @@ def test_arrays_of_other_libraries_are_compared_by_their_bits(library):
     xp = pytest.importorskip(library)
     assert problems({"x": xp.ones(3)}, {"x": xp.ones(3)}) == [""] * 3
     assert all(problems({"x": xp.ones(3)}, {"x": xp.zeros(3)}))
-    assert all(problems({"x": xp.ones(3, dtype=xp.bfloat16)}, {"x": xp.zeros(3, dtype=xp.bfloat16)}))
-    assert problems({"x": xp.ones(3, dtype=xp.bfloat16)}, {"x": xp.ones(3, dtype=xp.bfloat16)}) == [""] * 3
+    assert all(
+        problems({"x": xp.ones(3, dtype=xp.bfloat16)}, {"x": xp.zeros(3, dtype=xp.bfloat16)})
+    )
+    assert (
+        problems({"x": xp.ones(3, dtype=xp.bfloat16)}, {"x": xp.ones(3, dtype=xp.bfloat16)})
+        == [""] * 3
+    )
     if library == "torch":
         assert problems({"x": xp.nn.Parameter(xp.ones(3))}, {"x": xp.ones(3)}) == [""] * 3
 

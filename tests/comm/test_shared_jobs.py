@@ -12,13 +12,19 @@ from tests.command import MPIRUN, end, end_with_this_process, environment, needs
 pytestmark = [needs_mpirun, pytest.mark.slow]
 
 ROOT = Path(__file__).parents[2]
-OPEN_MPI = MPIRUN.exists() and "Open MPI" in subprocess.run([MPIRUN, "--version"], capture_output=True, text=True).stdout
+OPEN_MPI = (
+    MPIRUN.exists()
+    and "Open MPI" in subprocess.run([MPIRUN, "--version"], capture_output=True, text=True).stdout
+)
 PRELUDE = """\
 import os, signal, sys, time
 import numpy as np
 def say(*words): os.write(1, (" ".join(map(str, words)) + "\\n").encode())
 """
-SHORT_START = "from hpcai.comm import arrival, deadlines; deadlines.MIN_START_TIMEOUT_S, arrival.EARLY_WARNING_S = 6, 0.1\n"
+SHORT_START = (
+    "from hpcai.comm import arrival, deadlines; deadlines.MIN_START_TIMEOUT_S, "
+    "arrival.EARLY_WARNING_S = 6, 0.1\n"
+)
 
 SOLVER = """
 from mpi4py import MPI
@@ -43,15 +49,26 @@ for program in hpcai.programs():
 
 @pytest.fixture
 def job(tmp_path):
-    """A function that runs programs, given as name=(ranks, source), in one job; it returns the exit code, stdout and stderr."""
+    """A function that runs programs, given as name=(ranks, source), in one job; it returns the exit
+    code, stdout and stderr.
+    """
 
     def run(launcher=(), variables=None, **programs):
         command = []
         for name, (ranks, source) in programs.items():
             (tmp_path / f"{name}.py").write_text(PRELUDE + textwrap.dedent(source))
             command += [":", "-n", str(ranks), sys.executable, f"{name}.py"]
-        how = {"env": environment(PYTHONPATH=str(ROOT), **variables or {}), "preexec_fn": end_with_this_process, "cwd": tmp_path}
-        pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+        how = {
+            "env": environment(PYTHONPATH=str(ROOT), **variables or {}),
+            "preexec_fn": end_with_this_process,
+            "cwd": tmp_path,
+        }
+        pipes = {
+            "stdin": subprocess.DEVNULL,
+            "stdout": subprocess.PIPE,
+            "stderr": subprocess.PIPE,
+            "text": True,
+        }
         process = subprocess.Popen([MPIRUN, *launcher, *command[1:]], **how, **pipes)
         try:
             out, err = process.communicate(timeout=100)
@@ -67,7 +84,10 @@ def test_a_solver_that_never_calls_hpcai_shares_the_job(job):
     code, out, err = job(solver=(1, SOLVER), mine=(2, LEARNER), other=(1, SOLVER))
     assert (code, err) == (0, "")
     listed = "[('solver', [0]), ('learner', [1, 2]), ('other', [3])]"
-    assert sorted(out.splitlines()) == [f"learner {rank} 2 2.0 True {listed}" for rank in (0, 1)] + ["solver got 2.0"] * 2
+    assert (
+        sorted(out.splitlines())
+        == [f"learner {rank} 2 2.0 True {listed}" for rank in (0, 1)] + ["solver got 2.0"] * 2
+    )
 
 
 @pytest.mark.skipif(OPEN_MPI, reason="its launcher tells every rank the programs' sizes")
@@ -81,7 +101,9 @@ def test_ranks_on_other_nodes_than_the_launcher_learn_the_programs_from_other_ra
         import hpcai
         say(hpcai.init(program="same").allreduce(np.ones(1))[0], [len(program.ranks) for program in hpcai.programs()])
     """
-    code, out, err = job(learner=(2, hidden), solver=(1, "from mpi4py import MPI" if seeing else hidden))
+    code, out, err = job(
+        learner=(2, hidden), solver=(1, "from mpi4py import MPI" if seeing else hidden)
+    )
     assert code == 0, err
     assert sorted(out.splitlines()) == ["1.0 [2, 1]"] * (not seeing) + ["2.0 [2, 1]"] * 2
 
@@ -98,7 +120,9 @@ def test_ranks_of_one_program_that_give_different_names_are_different_programs(j
     """
     code, out, err = job(both=(3, source))
     assert code == 0, err
-    assert sorted(out.splitlines()) == [f"{size} [('a', [0, 2]), ('b', [1])]" for size in (1.0, 2.0, 2.0)]
+    assert sorted(out.splitlines()) == [
+        f"{size} [('a', [0, 2]), ('b', [1])]" for size in (1.0, 2.0, 2.0)
+    ]
 
 
 def test_a_pending_receive_of_the_program_takes_no_message_of_the_start(job):
@@ -109,12 +133,20 @@ def test_a_pending_receive_of_the_program_takes_no_message_of_the_start(job):
         say(hpcai.init(program="learner").allreduce(np.ones(1))[0], request.Test())
         request.Cancel(); request.Wait()
     """
-    assert job(solver=(1, "from mpi4py import MPI"), learner=(2, source))[:2] == (0, "2.0 False\n" * 2)
+    assert job(solver=(1, "from mpi4py import MPI"), learner=(2, source))[:2] == (
+        0,
+        "2.0 False\n" * 2,
+    )
 
 
 def test_a_command_runs_as_one_program_of_a_job(job, tmp_path):
-    train = "os.environ['HPCAI_PROGRAM'] = 'learner'; from hpcai.train.__main__ import main; sys.exit(main({!r}.split()))"
-    code, _, err = job(solver=(1, "from mpi4py import MPI"), learner=(2, train.format("--steps 2 --run-dir run")))
+    train = (
+        "os.environ['HPCAI_PROGRAM'] = 'learner'; from hpcai.train.__main__ import main; "
+        "sys.exit(main({!r}.split()))"
+    )
+    code, _, err = job(
+        solver=(1, "from mpi4py import MPI"), learner=(2, train.format("--steps 2 --run-dir run"))
+    )
     assert code == 0, err
     assert (tmp_path / "run/summary.json").exists()
     code, _, err = job(solver=(1, SOLVER), learner=(2, train.format("--steps many")))
@@ -146,7 +178,10 @@ def test_predict_and_serve_run_on_a_hosts_communicator_and_return_to_the_host(jo
 
 @pytest.mark.parametrize(
     "start, label",
-    [("hpcai.init(program='learner')", "[learner rank 0]"), ("from mpi4py import MPI; hpcai.init(MPI.COMM_SELF)", "[rank 1]")],
+    [
+        ("hpcai.init(program='learner')", "[learner rank 0]"),
+        ("from mpi4py import MPI; hpcai.init(MPI.COMM_SELF)", "[rank 1]"),
+    ],
 )
 def test_an_error_of_the_only_learner_rank_ends_the_solver(job, start, label):
     code, _, err = job(solver=(1, SOLVER), learner=(1, f"import hpcai\n{start}\n1 / 0"))
@@ -155,7 +190,10 @@ def test_an_error_of_the_only_learner_rank_ends_the_solver(job, start, label):
 
 
 def test_an_error_that_all_learner_ranks_have_ends_the_solver(job):
-    code, _, err = job(solver=(1, SOLVER), learner=(2, "import hpcai; hpcai.init(program='learner'); hpcai.fit(steps=-1)"))
+    code, _, err = job(
+        solver=(1, SOLVER),
+        learner=(2, "import hpcai; hpcai.init(program='learner'); hpcai.fit(steps=-1)"),
+    )
     assert code != 0
     assert "[learner rank 0] UsageError" in err
 
@@ -163,7 +201,12 @@ def test_an_error_that_all_learner_ranks_have_ends_the_solver(job):
 @pytest.mark.parametrize("victim", ["solver", "learner"])
 def test_a_killed_rank_ends_the_other_program(job, victim):
     dies = "os.kill(os.getpid(), signal.SIGKILL)"
-    solver = f"from mpi4py import MPI\nMPI.COMM_WORLD.recv()\n{dies if victim == 'solver' else ''}\ntime.sleep(1000)"
+    solver = (
+        "from mpi4py import MPI\n"
+        "MPI.COMM_WORLD.recv()\n"
+        f"{dies if victim == 'solver' else ''}\n"
+        "time.sleep(1000)"
+    )
     learner = f"""
         import hpcai
         comm = hpcai.init(program="learner")
@@ -186,32 +229,50 @@ def test_under_ulfm_the_program_that_stays_is_told_and_goes_on(job, victim):
         except MPI.Exception as error: time.sleep(1); say("told", error.Get_error_class() == MPI.ERR_PROC_FAILED)
     """
     meeting = textwrap.dedent(meeting).format(victim)
-    learner = f"import hpcai\nfrom mpi4py import MPI\ncomm = hpcai.init(program='learner')\n{meeting}"
+    learner = (
+        f"import hpcai\nfrom mpi4py import MPI\ncomm = hpcai.init(program='learner')\n{meeting}"
+    )
     learner += "say('sum', comm.allreduce(np.ones(1))[0])"
     options = ["--with-ft", "ulfm", "--mca", "coll", "^han", "--mca", "btl", "^sm"]
-    _, out, err = job(options, solver=(1, meeting + "os._exit(0)"), learner=(2 if victim == "solver" else 1, learner))
+    _, out, err = job(
+        options,
+        solver=(1, meeting + "os._exit(0)"),
+        learner=(2 if victim == "solver" else 1, learner),
+    )
     assert sorted(out.splitlines()) == ["sum 2.0"] * 2 * (victim == "solver") + ["told True"], err
 
 
 @pytest.mark.parametrize(
     "call, words",
     [
-        ("hpcai.init()", "The job has 2 programs (rank 0: learner; rank 1: solver); for this program's ranks alone call"),
-        ("hpcai.init(MPI.COMM_WORLD)", "hpcai.init(comm) waited 6 s for the 2 ranks of the communicator"),
+        (
+            "hpcai.init()",
+            "The job has 2 programs (rank 0: learner; rank 1: solver); for this program's ranks "
+            "alone call",
+        ),
+        (
+            "hpcai.init(MPI.COMM_WORLD)",
+            "hpcai.init(comm) waited 6 s for the 2 ranks of the communicator",
+        ),
     ],
 )
 def test_ranks_that_never_call_hpcai_are_told_from_ranks_that_are_not_there(job, call, words):
     learner = f"from mpi4py import MPI; import hpcai\n{SHORT_START}{call}"
     code, _, err = job(variables={"HPCAI_TIMEOUT_S": "1"}, learner=(1, learner), solver=(1, SOLVER))
     assert code != 0
-    assert "They are there and have started MPI, but on some of them the program never called hpcai.init" in err
+    assert (
+        "They are there and have started MPI, but on some of them the program never called "
+        "hpcai.init" in err
+    )
     assert words in err
     assert "hpcai: rank 0 has waited" in err
 
 
 def test_ranks_that_do_not_start_mpi_are_not_there(job):
     learner = f"import hpcai\n{SHORT_START}hpcai.init()"
-    code, _, err = job(variables={"HPCAI_TIMEOUT_S": "1"}, learner=(1, learner), solver=(1, "time.sleep(1000)"))
+    code, _, err = job(
+        variables={"HPCAI_TIMEOUT_S": "1"}, learner=(1, learner), solver=(1, "time.sleep(1000)")
+    )
     assert code != 0
     assert "Some ranks are not there" in err
     assert "never called" not in err
@@ -238,7 +299,10 @@ def test_a_wait_for_a_rank_whose_program_has_ended_stops_long_before_the_timeout
 
 
 def test_a_stall_asks_only_the_communicators_ranks_and_tells_its_communicators_apart(job):
-    source = f"{TEAM}other.limit_waits(1000); comm.limit_waits(2); (other if comm.rank else comm).barrier()"
+    source = (
+        f"{TEAM}other.limit_waits(1000); comm.limit_waits(2); (other if comm.rank else "
+        "comm).barrier()"
+    )
     code, _, err = job(variables={"HPCAI_NODE": "0"}, host=(3, source))
     assert code != 0
     assert "for rank 1, which did not come" in err
@@ -246,7 +310,9 @@ def test_a_stall_asks_only_the_communicators_ranks_and_tells_its_communicators_a
 
 
 def test_mpi_finalize_is_the_hosts(job):
-    """The host starts MPI by its C library, as a program that embeds Python does, and uses it after hpcai's end."""
+    """The host starts MPI by its C library, as a program that embeds Python does, and uses it after
+    hpcai's end.
+    """
     source = f"""
         import atexit, ctypes, glob
         library = ctypes.CDLL(sorted(glob.glob(sys.prefix + "/lib/libmpi.so.[0-9][0-9]"))[0], ctypes.RTLD_GLOBAL)
@@ -280,7 +346,11 @@ def test_after_the_hosts_finalize_calls_are_refused(job):
     """
     code, out, err = job(host=(2, source))
     assert (code, err) == (0, "")
-    for words in ("with several communicators", "allreduce after MPI_Finalize", "MPI has ended in this process"):
+    for words in (
+        "with several communicators",
+        "allreduce after MPI_Finalize",
+        "MPI has ended in this process",
+    ):
         assert out.count(words) == 2
 
 
@@ -300,7 +370,9 @@ def test_a_wait_of_the_whole_job_moves_the_programs_own_messages(job):
 @pytest.mark.parametrize("start", ["os.environ['HPCAI_PROGRAM'] = 'learner'", "hpcai.init(team)"])
 def test_pytorch_takes_the_programs_ranks(job, start):
     pytest.importorskip("torch")
-    split = "from mpi4py import MPI\nteam = MPI.COMM_WORLD.Split(MPI.COMM_WORLD.Get_attr(MPI.APPNUM))\n"
+    split = (
+        "from mpi4py import MPI\nteam = MPI.COMM_WORLD.Split(MPI.COMM_WORLD.Get_attr(MPI.APPNUM))\n"
+    )
     learner = f"""
         import hpcai, torch, torch.distributed as dist
         {start}
@@ -316,7 +388,9 @@ def test_pytorch_takes_the_programs_ranks(job, start):
 
 def test_pytorch_variables_are_the_programs_before_a_group_is_made(job):
     pytest.importorskip("torch")
-    split = "from mpi4py import MPI\nteam = MPI.COMM_WORLD.Split(MPI.COMM_WORLD.Get_attr(MPI.APPNUM))\n"
+    split = (
+        "from mpi4py import MPI\nteam = MPI.COMM_WORLD.Split(MPI.COMM_WORLD.Get_attr(MPI.APPNUM))\n"
+    )
     learner = """
         import hpcai, hpcai.torch, hpcai.torch.horovod as hvd
         comm = hpcai.init(team)

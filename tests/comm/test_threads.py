@@ -26,5 +26,7 @@ def test_every_wait_ends_at_the_timeout(monkeypatch, node, call_name):
         "exchange": lambda comm: comm.allgather_object(comm.rank),
         "split": lambda comm: comm.split(0),
     }
-    with pytest.raises(StallError, match=r"rank [02] waited 1 s in .* for rank 1, which did not come"):
+    with pytest.raises(
+        StallError, match=r"rank [02] waited 1 s in .* for rank 1, which did not come"
+    ):
         threads.run(3, lambda comm: calls[call_name](comm) if comm.rank != 1 else None)

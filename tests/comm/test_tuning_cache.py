@@ -6,7 +6,9 @@ import platform
 from hpcai.comm import tuning_cache
 
 
-def test_a_machine_is_named_by_its_processor_and_without_proc_by_its_architecture(monkeypatch, tmp_path):
+def test_a_machine_is_named_by_its_processor_and_without_proc_by_its_architecture(
+    monkeypatch, tmp_path
+):
     cpuinfo = tmp_path / "cpuinfo"
     monkeypatch.setattr(tuning_cache, "Path", lambda path: cpuinfo)
     assert tuning_cache.machine() == f"{platform.machine()}, {os.cpu_count()} cores"

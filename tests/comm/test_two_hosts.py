@@ -1,4 +1,7 @@
-"""Across a real link: two network namespaces with a slow link between them, under Open MPI. Needs root and iproute2."""
+"""Across a real link: two network namespaces with a slow link between them, under Open MPI.
+
+Needs root and iproute2.
+"""
 
 import os
 import shutil
@@ -41,11 +44,30 @@ sys.stdout.write(f"fine {comm.rank}\\n")
 
 
 def refused():
-    if not MPIRUN.exists() or "Open MPI" not in subprocess.run([MPIRUN, "--version"], capture_output=True, text=True).stdout:
+    if (
+        not MPIRUN.exists()
+        or "Open MPI"
+        not in subprocess.run([MPIRUN, "--version"], capture_output=True, text=True).stdout
+    ):
         return "needs Open MPI"
     if os.geteuid() or not shutil.which("ip") or not shutil.which("tc"):
         return "needs root and iproute2"
-    probe = subprocess.run(["unshare", "--net", "--uts", "ip", "link", "add", "hp0", "type", "veth", "peer", "name", "hp1"])
+    probe = subprocess.run(
+        [
+            "unshare",
+            "--net",
+            "--uts",
+            "ip",
+            "link",
+            "add",
+            "hp0",
+            "type",
+            "veth",
+            "peer",
+            "name",
+            "hp1",
+        ]
+    )
     return "" if probe.returncode == 0 else "network namespaces are not allowed here"
 
 
@@ -83,7 +105,9 @@ def test_every_algorithm_across_a_link(per_host, speedup, tmp_path):
     program = tmp_path / "program.py"
     program.write_text(PROGRAM)
     lines = across(per_host, program, speedup).splitlines()
-    assert sorted(line for line in lines if line.startswith("fine")) == [f"fine {rank}" for rank in range(2 * per_host)]
+    assert sorted(line for line in lines if line.startswith("fine")) == [
+        f"fine {rank}" for rank in range(2 * per_host)
+    ]
 
 
 COUNTING = """
@@ -114,21 +138,36 @@ def test_the_interfaces_count_the_bytes_that_the_counter_predicts(speedup, tmp_p
     algorithm = cost_model.choose_for(call, table.WorldShape.of(layout), cost_model.Constants())
     program = tmp_path / "program.py"
     program.write_text(COUNTING)
-    lines = [line.split() for line in across(2, program, speedup).splitlines() if line.startswith("sent")]
+    lines = [
+        line.split() for line in across(2, program, speedup).splitlines() if line.startswith("sent")
+    ]
     assert len(lines) == 4
     for _, node, sent in lines:
-        counted = counter.bytes_leaving(layout, int(node), lambda rank: table.build(layout, rank, call, algorithm))
+        counted = counter.bytes_leaving(
+            layout, int(node), lambda rank: table.build(layout, rank, call, algorithm)
+        )
         assert counted <= int(sent) <= 1.07 * counted
 
 
 def test_reproducible_training_gives_the_same_bits_across_a_link_as_on_one_rank(tmp_path):
     if why := refused():
         pytest.skip(why)
-    train = ("-m", "hpcai.train", "--compress", "reproducible", "--steps", "100", "--hidden", "64,32")
+    train = (
+        "-m",
+        "hpcai.train",
+        "--compress",
+        "reproducible",
+        "--steps",
+        "100",
+        "--hidden",
+        "64,32",
+    )
     assert run(1, *train[2:], "--run-dir", tmp_path / "0")[0] == 0
     for per_host in (1, 2):
         across(per_host, *train, "--run-dir", tmp_path / str(per_host))
-    first, *others = (format.read(resume.newest(tmp_path / name))[1].arrays for name in ("0", "1", "2"))
+    first, *others = (
+        format.read(resume.newest(tmp_path / name))[1].arrays for name in ("0", "1", "2")
+    )
     for other in others:
         assert all(array.tobytes() == other[name].tobytes() for name, array in first.items())
 
@@ -164,7 +203,9 @@ def struck(tmp_path, epochs, stall_s=4, **how):
         run_folder,
     ]
     process = started(1, "-m", "hpcai.train", *flags, LIMIT_S="280", STRIKE=str(sign), **how)
-    wait_for(lambda: process.poll() is not None or (run_folder.exists() and resume.newest(run_folder)))
+    wait_for(
+        lambda: process.poll() is not None or (run_folder.exists() and resume.newest(run_folder))
+    )
     sign.touch()
     try:
         _, err = process.communicate(timeout=120)  # hangs if it takes longer
@@ -187,10 +228,21 @@ def test_a_link_that_stays_cut_ends_the_job_and_names_the_missing_ranks(tmp_path
 
 
 def test_a_lost_host_ends_the_job_and_the_run_goes_on_elsewhere(tmp_path):
-    """Open MPI's launcher ends with 0 then, which is why the batch script looks whether all nodes are there (slurm/)."""
+    """Open MPI's launcher ends with 0 then, which is why the batch script looks whether all nodes
+    are there (slurm/).
+    """
     struck(tmp_path, 5000, KILL="1")
     step = int(resume.newest(tmp_path / "run").name.split("-")[1])
-    flags = ["--hidden", "64", "--steps", step + 5, "--resume", "auto", "--run-dir", tmp_path / "run"]
+    flags = [
+        "--hidden",
+        "64",
+        "--steps",
+        step + 5,
+        "--resume",
+        "auto",
+        "--run-dir",
+        tmp_path / "run",
+    ]
     code, _, err = run(2, "--checkpoint-steps", "0", *flags)
     assert code == 0, err
     assert int(resume.newest(tmp_path / "run").name.split("-")[1]) == step + 5
@@ -207,13 +259,22 @@ time.sleep(1000)
 @pytest.mark.parametrize("name", ["TERM", "INT", "HUP", "KILL"])
 @pytest.mark.parametrize("early", [True, False])
 def test_a_signal_at_any_time_leaves_nothing_behind(tmp_path, name, early):
-    """While namespaces are made, or while ranks are at work. After SIGKILL processes end, and the next start removes the rest."""
+    """While namespaces are made, or while ranks are at work.
+
+    After SIGKILL processes end, and the next start removes the rest.
+    """
     if why := refused():
         pytest.skip(why)
     folder = tmp_path / "temporary"
     folder.mkdir()
     process = started(1, "-c", WAITING, tmp_path, LIMIT_S="200", TMPDIR=str(folder))
-    wait_for(lambda: namespaces(process) if early else (tmp_path / "0").exists() and (tmp_path / "1").exists())
+    wait_for(
+        lambda: (
+            namespaces(process)
+            if early
+            else (tmp_path / "0").exists() and (tmp_path / "1").exists()
+        )
+    )
     below = descendants(process.pid)
     process.send_signal(signal.Signals[f"SIG{name}"])
     process.communicate(timeout=100)
@@ -222,7 +283,10 @@ def test_a_signal_at_any_time_leaves_nothing_behind(tmp_path, name, early):
     if name == "KILL":
         assert namespaces(process)
         subprocess.run(
-            ["bash", SCRIPT, "no rate", "1", "true"], capture_output=True, timeout=100, env=environment(TMPDIR=str(folder))
+            ["bash", SCRIPT, "no rate", "1", "true"],
+            capture_output=True,
+            timeout=100,
+            env=environment(TMPDIR=str(folder)),
         )
     assert not namespaces(process)
     assert not list(folder.iterdir())

@@ -1,8 +1,10 @@
-"""examples/numba_cuda_codec.py for test_numba_cuda.py, which runs this file in processes of its own.
+"""examples/numba_cuda_codec.py for test_numba_cuda.py, which runs this file in processes of its
+own.
 
-`--compress THIS_FILE:make` is the example's codec, and `python THIS_FILE laws` or `compile` checks it. With
-NUMBA_ENABLE_CUDASIM=1 Numba's simulator runs the kernels. It knows neither streams nor device memory, so a launch copies cupy's
-arrays to the host and back; it fails if a GPU would run it on another stream than cupy's, or let the host wait.
+`--compress THIS_FILE:make` is the example's codec, and `python THIS_FILE laws` or `compile` checks
+it. With NUMBA_ENABLE_CUDASIM=1 Numba's simulator runs the kernels. It knows neither streams nor
+device memory, so a launch copies cupy's arrays to the host and back; it fails if a GPU would run it
+on another stream than cupy's, or let the host wait.
 """
 
 import importlib
@@ -20,7 +22,8 @@ import numpy as np
 from hpcai.compress.codec import add_decoded, encode_keeping, payload_bytes
 from tests.compress import two_bits
 
-importlib.import_module("_numba_cuda_redirector")  # its .pth file is not read from a folder in PYTHONPATH
+# its .pth file is not read from a folder in PYTHONPATH
+importlib.import_module("_numba_cuda_redirector")
 cuda: Any = importlib.import_module("numba.cuda")
 assert cuda.implementation == "NVIDIA"
 
@@ -49,7 +52,9 @@ def bridge_simulator():
 
         def launch(*arguments):
             assert stream == ("external", cupy.cuda.get_current_stream().ptr)
-            assert all(isinstance(x, (View, np.generic)) for x in arguments), "Numba would copy an array, or wait for it"
+            assert all(isinstance(x, (View, np.generic)) for x in arguments), (
+                "Numba would copy an array, or wait for it"
+            )
             on_host = [x.array.get() if isinstance(x, View) else x for x in arguments]
             with one_launch:
                 configure(kernel, (blocks, threads))(*on_host)
@@ -91,7 +96,8 @@ def check_laws():
     for n in (0, 1, 63, 256, 257, 600):
         x = rng.standard_t(3, n).astype(np.float32)
         decoded = check_against_oracle(x)
-        assert n == 0 or np.linalg.norm(x - decoded) < 0.7 * np.linalg.norm(x)  # error feedback needs less than 1
+        # error feedback needs less than 1
+        assert n == 0 or np.linalg.norm(x - decoded) < 0.7 * np.linalg.norm(x)
     parts = [check_against_oracle(part) for part in (x[: codec.cut], x[codec.cut :])]
     np.testing.assert_array_equal(np.concatenate(parts), decoded)
 
@@ -111,12 +117,17 @@ def check_compiles():
     types = importlib.import_module("numba.cuda.types")
     floats = types.float32[::1]
     octets = types.uint8[::1]
-    signatures = {"encode_kernel": (floats, octets, floats), "add_kernel": (floats, floats, octets, types.float32)}
+    signatures = {
+        "encode_kernel": (floats, octets, floats),
+        "add_kernel": (floats, floats, octets, types.float32),
+    }
     for name, signature in signatures.items():
         for capability in ((7, 5), (9, 0)):
             ptx, _ = cuda.compile_ptx(example[name].py_func, types.void(*signature), cc=capability)
             assert ".entry" in ptx
-            assert not re.findall(r"\.f64|\.local", ptx), f"{name} computes in f64, or keeps arrays outside registers"
+            assert not re.findall(r"\.f64|\.local", ptx), (
+                f"{name} computes in f64, or keeps arrays outside registers"
+            )
 
 
 if __name__ == "__main__":

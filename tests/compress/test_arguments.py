@@ -27,9 +27,16 @@ def as_long(under_test):
     """Arrays one shorter or longer of which payloads have the same form."""
 
     def form(n):
-        return [(part.shape, part.dtype) for part in under_test.encode(np.ones(n, np.float32), under_test.init(x()))[0]]
+        return [
+            (part.shape, part.dtype)
+            for part in under_test.encode(np.ones(n, np.float32), under_test.init(x()))[0]
+        ]
 
-    return {("out", f"first dim {fault}") for fault, n in (("short", N - 1), ("long", N + 1)) if form(n) == form(N)}
+    return {
+        ("out", f"first dim {fault}")
+        for fault, n in (("short", N - 1), ("long", N + 1))
+        if form(n) == form(N)
+    }
 
 
 def with_payload(way, out, **passed):
@@ -44,10 +51,18 @@ def gathered(arrays):
 def test_arrays_that_are_not_flat_f32_are_refused(name):
     under_test = CODECS[name]
     alone = {("x", fault) for fault in ("first dim short", "first dim long", "empty")}
-    assert_checked(lambda x: under_test.encode(x, under_test.init(np.zeros(N, np.float32))), {"x": x()}, right=alone)
+    assert_checked(
+        lambda x: under_test.encode(x, under_test.init(np.zeros(N, np.float32))),
+        {"x": x()},
+        right=alone,
+    )
     if under_test.keep is not None:
         state = under_test.init(x())
-        assert_checked(lambda x, memory: under_test.keep(x, memory, state), {"x": x(), "memory": x(1)}, writes=["memory"])
+        assert_checked(
+            lambda x, memory: under_test.keep(x, memory, state),
+            {"x": x(), "memory": x(1)},
+            writes=["memory"],
+        )
 
 
 @pytest.mark.parametrize("name", CODECS)
@@ -63,7 +78,13 @@ def test_payloads_of_another_form_are_refused(name):
     for way in (under_test.put, under_test.add):
         if way is not None:
             call = partial(with_payload, way)
-            assert_checked(call, {"out": x(), **payload}, writes=["out"], limits=limits, right=as_long(under_test))
+            assert_checked(
+                call,
+                {"out": x(), **payload},
+                writes=["out"],
+                limits=limits,
+                right=as_long(under_test),
+            )
 
 
 @pytest.mark.parametrize("name", CODECS)
@@ -85,7 +106,9 @@ def test_every_codec_is_tried_here():
         name
         for module in (cast, quantize, random_k, sign, top_k)
         for name, value in vars(module).items()
-        if inspect.isfunction(value) and value.__module__ == module.__name__ and value.__annotations__.get("return") == "Codec"
+        if inspect.isfunction(value)
+        and value.__module__ == module.__name__
+        and value.__annotations__.get("return") == "Codec"
     }
     assert {name for name in factories if not name.startswith("_")} == {
         "bf16",

@@ -1,4 +1,6 @@
-"""The laws of codecs: shape and dtype come back, zeros are finite, payloads are as long as promised, the residual keeps the error."""
+"""The laws of codecs: shape and dtype come back, zeros are finite, payloads are as long as
+promised, the residual keeps the error.
+"""
 
 import numpy as np
 import pytest
@@ -26,7 +28,9 @@ CODECS = {
     "top_k all": top_k.top_k(1.0),
     "random_k": random_k.random_k(0.1),
 }
-EVERYWHERE = CODECS | {f"{name} on a device": device.across(codec) for name, codec in CODECS.items()}
+EVERYWHERE = CODECS | {
+    f"{name} on a device": device.across(codec) for name, codec in CODECS.items()
+}
 MORE_SIZES = (*SIZES, 255, 256, 257, 60_000)
 
 
@@ -82,7 +86,9 @@ def test_the_residual_keeps_the_encoding_error(name):
         memory = data(n, 1) / 4
         total = x + memory
         payload, _ = encode_keeping(codec, x, memory, codec.init(x))
-        np.testing.assert_allclose(codec.decode(payload, n).astype(np.float64) + memory, total, rtol=1e-5, atol=1e-6)
+        np.testing.assert_allclose(
+            codec.decode(payload, n).astype(np.float64) + memory, total, rtol=1e-5, atol=1e-6
+        )
 
 
 @pytest.mark.parametrize("name", EVERYWHERE)
@@ -103,7 +109,12 @@ def test_payloads_are_as_long_as_promised_whatever_the_values(name):
         "top_k all": 8 * n,
         "random_k": (64 * 4 + 4) * 94,
     }[name.removesuffix(" on a device").removesuffix(" stochastic")]
-    for x in (data(n), np.zeros(n, np.float32), np.full(n, np.nan, np.float32), np.arange(n, dtype=np.float32)):
+    for x in (
+        data(n),
+        np.zeros(n, np.float32),
+        np.full(n, np.nan, np.float32),
+        np.arange(n, dtype=np.float32),
+    ):
         assert payload_bytes(codec.encode(x, codec.init(x))[0]) == promised
 
 
@@ -118,9 +129,22 @@ def test_a_nan_is_not_lost(name):
 
 
 def test_top_k_equals_the_sorted_choice_and_ties_go_to_the_lowest_index():
-    for n, ratio in ((1, 0.01), (3, 0.5), (1000, 0.01), (200_000, 0.001), (200_000, 0.01), (200_000, 0.3)):
+    for n, ratio in (
+        (1, 0.01),
+        (3, 0.5),
+        (1000, 0.01),
+        (200_000, 0.001),
+        (200_000, 0.01),
+        (200_000, 0.3),
+    ):
         k = max(1, round(ratio * n))
-        for x in (data(n), np.zeros(n, np.float32), np.round(data(n)), np.full(n, -2, np.float32), np.sort(data(n))):
+        for x in (
+            data(n),
+            np.zeros(n, np.float32),
+            np.round(data(n)),
+            np.full(n, -2, np.float32),
+            np.sort(data(n)),
+        ):
             expected = np.sort(np.lexsort((np.arange(n), -np.abs(x)))[:k])
             index, value = top_k.largest(x, k)
             np.testing.assert_array_equal(index, expected)
@@ -157,18 +181,29 @@ def test_the_sum_of_payloads_decodes_to_the_sum_of_decodes(name):
 
 
 def test_a_codec_of_ones_own_needs_two_functions():
-    own = Codec("halves", lambda x, state: ((x[::2].copy(),), state), lambda payload, n: np.repeat(payload[0], 2)[:n])
+    own = Codec(
+        "halves",
+        lambda x, state: ((x[::2].copy(),), state),
+        lambda payload, n: np.repeat(payload[0], 2)[:n],
+    )
     x = data(101)
     memory = np.zeros(101, np.float32)
     payload, _ = encode_keeping(own, x, memory, own.init(x))
     np.testing.assert_allclose(own.decode(payload, 101) + memory, x, atol=1e-6)
 
 
-WHOLE = Codec("integers", lambda x, state: ((np.trunc(x),), state + 1), lambda payload, n: payload[0], init=lambda x: 0)
+WHOLE = Codec(
+    "integers",
+    lambda x, state: ((np.trunc(x),), state + 1),
+    lambda payload, n: payload[0],
+    init=lambda x: 0,
+)
 
 
 def test_a_custom_codec_adds_the_residual_once_and_keeps_the_exact_error():
-    """Three arrays, by hand, in numbers that f32 has: truncated are 1.75, -0.75 and 2.25, then what these leave and more."""
+    """Three arrays, by hand, in numbers that f32 has: truncated are 1.75, -0.75 and 2.25, then what
+    these leave and more.
+    """
     memory = np.float32([0.5, -0.25, -0.75])
     state = 0
     for x, sent, left in (
@@ -200,13 +235,50 @@ def test_ratios_that_make_no_sense_are_refused():
 
 COUNTS = [
     # one at least, all at most
-    *[(1, 0.01, 1), (10, 0.01, 1), (49, 0.01, 1), (2, 0.25, 1), (10, 1.0, 10), (1, 1.0, 1), (7, 0.999, 7), (5000, 1.0, 5000)],
+    *[
+        (1, 0.01, 1),
+        (10, 0.01, 1),
+        (49, 0.01, 1),
+        (2, 0.25, 1),
+        (10, 1.0, 10),
+        (1, 1.0, 1),
+        (7, 0.999, 7),
+        (5000, 1.0, 5000),
+    ],
     # the nearest, near one and far from it, below a thousand elements and above
-    *[(1000, 0.0126, 13), (1000, 0.0123, 12), (1000, 0.00346, 3), (1000, 0.00354, 4), (10, 0.14, 1), (10, 0.16, 2)],
-    *[(2000, 0.00135, 3), (2000, 0.00115, 2), (60_000, 0.001264, 76), (60_000, 0.001256, 75), (100_000, 0.0002, 20)],
+    *[
+        (1000, 0.0126, 13),
+        (1000, 0.0123, 12),
+        (1000, 0.00346, 3),
+        (1000, 0.00354, 4),
+        (10, 0.14, 1),
+        (10, 0.16, 2),
+    ],
+    *[
+        (2000, 0.00135, 3),
+        (2000, 0.00115, 2),
+        (60_000, 0.001264, 76),
+        (60_000, 0.001256, 75),
+        (100_000, 0.0002, 20),
+    ],
     # of two that are as near the even one: ratios that f64 has exactly
-    *[(2, 0.75, 2), (3, 0.5, 2), (5, 0.5, 2), (7, 0.5, 4), (10, 0.25, 2), (14, 0.25, 4), (20, 0.125, 2), (28, 0.125, 4)],
-    *[(5001, 0.5, 2500), (5003, 0.5, 2502), (65_540, 0.125, 8192), (65_548, 0.125, 8194), (2**16 + 2, 0.25, 16_384)],
+    *[
+        (2, 0.75, 2),
+        (3, 0.5, 2),
+        (5, 0.5, 2),
+        (7, 0.5, 4),
+        (10, 0.25, 2),
+        (14, 0.25, 4),
+        (20, 0.125, 2),
+        (28, 0.125, 4),
+    ],
+    *[
+        (5001, 0.5, 2500),
+        (5003, 0.5, 2502),
+        (65_540, 0.125, 8192),
+        (65_548, 0.125, 8194),
+        (2**16 + 2, 0.25, 16_384),
+    ],
 ]
 
 
@@ -222,7 +294,9 @@ def test_top_k_keeps_the_nearest_whole_number_and_one_at_least(n, ratio, kept):
     assert np.count_nonzero(memory) == n - kept
 
 
-@pytest.mark.parametrize("n, ratio, kept", [(blocks, ratio, kept) for blocks, ratio, kept in COUNTS if blocks < 1001])
+@pytest.mark.parametrize(
+    "n, ratio, kept", [(blocks, ratio, kept) for blocks, ratio, kept in COUNTS if blocks < 1001]
+)
 def test_random_k_keeps_the_nearest_whole_number_of_blocks_and_one_at_least(n, ratio, kept):
     """The last of n blocks has one element."""
     x = np.ones(64 * (n - 1) + 1, np.float32)
@@ -230,7 +304,9 @@ def test_random_k_keeps_the_nearest_whole_number_of_blocks_and_one_at_least(n, r
     (values, drawn), _ = codec.encode(x, codec.init(x))
     assert (values.shape, drawn.shape) == ((kept, 64), (kept,))
     assert len(set(drawn.tolist())) == kept
-    assert np.count_nonzero(codec.decode((values, drawn), x.size)) == 64 * kept - 63 * (n - 1 in drawn)
+    assert np.count_nonzero(codec.decode((values, drawn), x.size)) == 64 * kept - 63 * (
+        n - 1 in drawn
+    )
 
 
 def test_of_nothing_nothing_is_kept():
@@ -250,4 +326,7 @@ def test_only_a_stochastic_codec_rounds_at_random_by_seed_and_step(make):
     assert bytes_of(make(), 0) == bytes_of(make(), 1) == bytes_of(make(seed=1), 0)
     seeded = make(stochastic=True, seed=1)
     assert bytes_of(seeded, 0) == bytes_of(make(stochastic=True, seed=1), 0) != bytes_of(make(), 0)
-    assert len({bytes_of(seeded, 0), bytes_of(seeded, 1), bytes_of(make(stochastic=True, seed=2), 0)}) == 3
+    assert (
+        len({bytes_of(seeded, 0), bytes_of(seeded, 1), bytes_of(make(stochastic=True, seed=2), 0)})
+        == 3
+    )

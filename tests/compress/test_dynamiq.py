@@ -1,4 +1,6 @@
-"""dynamiq: bits go where they lower the error most, and the error does not grow with the number of ranks."""
+"""dynamiq: bits go where they lower the error most, and the error does not grow with the number of
+ranks.
+"""
 
 import itertools
 
@@ -14,7 +16,11 @@ from hpcai.reduce.named import by_name, codec_by_name
 def uneven(seed, blocks=200):
     """Values whose scale differs between blocks, as between the rows of a gradient."""
     scales = np.exp(np.random.default_rng(0).normal(size=(blocks, 1)))
-    return (scales * np.random.default_rng([1, seed]).normal(size=(blocks, 256))).astype(np.float32).ravel()
+    return (
+        (scales * np.random.default_rng([1, seed]).normal(size=(blocks, 256)))
+        .astype(np.float32)
+        .ravel()
+    )
 
 
 def decoded(codec, x):
@@ -38,11 +44,16 @@ def test_no_other_widths_have_a_smaller_predicted_error(planes):
     shares = np.full((6, 16), 255, np.uint8)
     shares[2, 1:] = 9
     squares = (tops.astype(np.float64) ** 2 * (shares.astype(np.float64) ** 2).sum(1))[[0, 2, 3, 4]]
-    candidates = np.array([widths for widths in itertools.product(range(2, 9), repeat=4) if sum(widths) <= planes])
+    candidates = np.array(
+        [widths for widths in itertools.product(range(2, 9), repeat=4) if sum(widths) <= planes]
+    )
     widths = dynamiq._widths(tops, shares, planes)
     assert widths[1] == widths[5] == 0
     assert widths.sum() == min(planes, 32)
-    predicted = [(squares / (2.0 ** (some - 1) - 1) ** 2).sum(-1).min() for some in (widths[[0, 2, 3, 4]], candidates)]
+    predicted = [
+        (squares / (2.0 ** (some - 1) - 1) ** 2).sum(-1).min()
+        for some in (widths[[0, 2, 3, 4]], candidates)
+    ]
     assert predicted[0] == pytest.approx(predicted[1], rel=1e-12)
 
 
@@ -60,14 +71,18 @@ def test_zeros_stay_zeros_and_a_small_block_beside_large_ones_keeps_its_largest_
 def test_a_value_that_is_not_finite_spoils_only_its_block(value):
     x = uneven(0, 3)
     x[300] = value
-    assert np.flatnonzero(~np.isfinite(decoded(dynamiq.dynamiq(), x))).tolist() == list(range(256, 512))
+    assert np.flatnonzero(~np.isfinite(decoded(dynamiq.dynamiq(), x))).tolist() == list(
+        range(256, 512)
+    )
 
 
 def test_the_error_of_a_mean_does_not_grow_with_the_ranks():
     def mean_error(size):
         reducer = by_name("dynamiq", size, feedback=False)
         xs = [uneven(rank, 1200) for rank in range(size)]
-        means = threads.run(size, lambda comm: reducer.reduce(xs[comm.rank].copy(), comm, reducer.init(xs[0])).mean)
+        means = threads.run(
+            size, lambda comm: reducer.reduce(xs[comm.rank].copy(), comm, reducer.init(xs[0])).mean
+        )
         return error(means[0], np.mean(xs, 0))
 
     assert mean_error(12) < 1.2 * mean_error(3) < 0.005
@@ -77,7 +92,9 @@ def test_the_name_takes_the_bits():
     assert by_name("dynamiq", 4).name == "dynamiq:5, error feedback"
     assert codec_by_name("dynamiq:3").name == "dynamiq:3"
     for bits in ("2", "9", "4.5", "-5", "05", "five", " 5", "5:5"):
-        with pytest.raises(UsageError, match=f"expected 3 to 8 bits, as in dynamiq:5; got 'dynamiq:{bits}'"):
+        with pytest.raises(
+            UsageError, match=f"expected 3 to 8 bits, as in dynamiq:5; got 'dynamiq:{bits}'"
+        ):
             by_name(f"dynamiq:{bits}", 2)
     for bits in (2, 9, 5.0, "5", True, None):
         with pytest.raises(ValueError, match="expected bits to be an integer from 3 to 8, got"):

@@ -1,6 +1,8 @@
-"""The example of a codec in Numba CUDA compiles, equals its oracle, obeys the codecs' laws and trains.
+"""The example of a codec in Numba CUDA compiles, equals its oracle, obeys the codecs' laws and
+trains.
 
-`make numba-cuda-test` installs numba-cuda for these tests. Without a real GPU, Numba's simulator runs the kernels.
+`make numba-cuda-test` installs numba-cuda for these tests. Without a real GPU, Numba's simulator
+runs the kernels.
 """
 
 import importlib.util
@@ -17,7 +19,9 @@ from tests import command, device
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(importlib.util.find_spec("numba_cuda") is None, reason="numba-cuda is not installed"),
+    pytest.mark.skipif(
+        importlib.util.find_spec("numba_cuda") is None, reason="numba-cuda is not installed"
+    ),
 ]
 EXAMPLE = Path(__file__).with_name("numba_cuda_example.py")
 ORACLE = Path(__file__).with_name("two_bits.py")
@@ -33,7 +37,13 @@ def variables(simulated):
 
 def check(what, simulated):
     environment = command.environment(**variables(simulated))
-    done = subprocess.run([sys.executable, EXAMPLE, what], env=environment, capture_output=True, text=True, timeout=300)
+    done = subprocess.run(
+        [sys.executable, EXAMPLE, what],
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=300,
+    )
     assert done.returncode == 0, done.stderr
 
 
@@ -48,8 +58,13 @@ def test_the_codec_equals_its_oracle_and_obeys_the_laws():
 @command.needs_mpirun
 def test_two_ranks_on_gpus_train_as_with_the_oracle_on_cpus(tmp_path):
     def metrics(name, codec):
-        flags = f"--model softmax --steps 3 --compress {codec}:make --compress-smallest 1 --device {name}"
-        code, _, err = command.run(2, *flags.split(), "--run-dir", tmp_path / name, limit=300, **variables(not device.REAL))
+        flags = (
+            f"--model softmax --steps 3 --compress {codec}:make --compress-smallest 1 --device "
+            f"{name}"
+        )
+        code, _, err = command.run(
+            2, *flags.split(), "--run-dir", tmp_path / name, limit=300, **variables(not device.REAL)
+        )
         assert code == 0, err
         lines = map(json.loads, (tmp_path / name / "metrics.jsonl").read_text().splitlines())
         return [(line["loss"], line["grad_norm"]) for line in lines]

@@ -12,7 +12,8 @@ def encode(x, state):
     blocks = np.pad(x, (0, -x.size % 256)).reshape(-1, 4, 64)
     counts = np.minimum(256, x.size - 256 * np.arange(len(blocks))).astype(np.float32)
     terms = np.abs(blocks) / counts[:, None, None]
-    scales = terms.cumsum(1)[:, -1].cumsum(1)[:, -1].copy()  # cumsum adds in order, as the kernel does
+    # cumsum adds in order, as the kernel does
+    scales = terms.cumsum(1)[:, -1].cumsum(1)[:, -1].copy()
     is_large = np.abs(blocks) > np.float32(1.25) * scales[:, None, None]
     codes = (((blocks < 0) + 2 * is_large) << SHIFTS).sum(1)
     return (scales, codes.astype(np.uint8).reshape(-1)), state

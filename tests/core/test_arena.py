@@ -30,7 +30,11 @@ def test_buckets_go_from_the_end_and_cover_everything_once(bucket_bytes):
     starts = {slot.start for slot in where.slots}
     assert all(cut.start in starts for cut in cuts)
     for cut in cuts[:-1]:
-        slots = [slot for slot in where.slots if cut.start <= slot.start < cut.stop and slot.stop > slot.start]
+        slots = [
+            slot
+            for slot in where.slots
+            if cut.start <= slot.start < cut.stop and slot.stop > slot.start
+        ]
         assert (cut.stop - cut.start) * 4 >= bucket_bytes
         assert len(slots) == 1 or (cut.stop - slots[1].start) * 4 < bucket_bytes
 

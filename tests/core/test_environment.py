@@ -47,14 +47,30 @@ def test_an_invalid_value_is_an_error_with_variable_value_and_expectation(name, 
 
 @pytest.mark.parametrize("value", ["", "0.5", "30", " 30 ", "1e6"])
 def test_values_that_make_sense_or_are_empty_pass(value):
-    environment.check({"HPCAI_TIMEOUT_S": value, "HPCAI_NODE": "", "HPCAI_LANES": "v3", "HPCAI_DATA": "/nowhere", "OTHER": "x"})
+    environment.check(
+        {
+            "HPCAI_TIMEOUT_S": value,
+            "HPCAI_NODE": "",
+            "HPCAI_LANES": "v3",
+            "HPCAI_DATA": "/nowhere",
+            "OTHER": "x",
+        }
+    )
 
 
 @pytest.mark.parametrize(
-    "name, near", [("HPCAI_LANE", "HPCAI_LANES"), ("HPCAI_TIMEOUT", "HPCAI_TIMEOUT_S"), ("HPCAI_OPTIMISER", "HPCAI_OPTIMIZER")]
+    "name, near",
+    [
+        ("HPCAI_LANE", "HPCAI_LANES"),
+        ("HPCAI_TIMEOUT", "HPCAI_TIMEOUT_S"),
+        ("HPCAI_OPTIMISER", "HPCAI_OPTIMIZER"),
+    ],
 )
 def test_a_variable_that_nothing_reads_is_named_with_the_nearest(name, near):
-    assert environment.unknown({name: "1", "HPCAI_SEED": "3", "HPCAI_CONFIG": ""}) == f"nothing reads {name} ({near}?)"
+    assert (
+        environment.unknown({name: "1", "HPCAI_SEED": "3", "HPCAI_CONFIG": ""})
+        == f"nothing reads {name} ({near}?)"
+    )
     assert environment.unknown({"HPCAI_SEED": "3", "HPCAI_NODE": "0"}) == ""
 
 
@@ -62,20 +78,30 @@ def test_every_variable_that_is_read_is_declared():
     read = set()
     for folder in ("hpcai", "kernels", "tests", "slurm", "bench"):
         for path in (PROJECT / folder).rglob("*"):
-            if path.suffix in (".py", ".cpp", ".hpp", ".sh", ".sbatch") and path.name != "test_environment.py":
+            if (
+                path.suffix in (".py", ".cpp", ".hpp", ".sh", ".sbatch")
+                and path.name != "test_environment.py"
+            ):
                 text = path.read_text()
-                read |= set(re.findall(r"(?:environ[^\n]{0,12}|getenv\(|\$\{?)[\"']?HPCAI_([A-Z_]+)", text))
+                read |= set(
+                    re.findall(r"(?:environ[^\n]{0,12}|getenv\(|\$\{?)[\"']?HPCAI_([A-Z_]+)", text)
+                )
     options = {name.upper() for name in parser.Options.__dataclass_fields__}
     assert {"LANES", "REACH", "SITE", "CACHE"} <= read
     assert read - {"OPTION"} <= set(environment.VARIABLES) | options
 
 
 def test_the_names_of_training_options_are_those_of_the_dataclass():
-    assert sorted(environment.TRAIN_OPTIONS) == sorted([*Options.__dataclass_fields__, *RENAMED, "config"])
+    assert sorted(environment.TRAIN_OPTIONS) == sorted(
+        [*Options.__dataclass_fields__, *RENAMED, "config"]
+    )
 
 
 def test_listed_algorithms_and_launchers_exist():
-    assert environment.ALGORITHMS[2:] == (*sorted(table.ALGORITHMS, key=environment.ALGORITHMS.index), "nccl")
+    assert environment.ALGORITHMS[2:] == (
+        *sorted(table.ALGORITHMS, key=environment.ALGORITHMS.index),
+        "nccl",
+    )
     assert all(environment.VARIABLES["LAUNCHER"].is_valid(name) for name in script.LAUNCHERS)
 
 
@@ -98,12 +124,16 @@ def test_an_invalid_switch_is_named(clean_environment, monkeypatch):
         parser.parse([])
 
 
-def test_programs_refuse_invalid_variables_and_name_unknown_ones(clean_environment, monkeypatch, capsys):
+def test_programs_refuse_invalid_variables_and_name_unknown_ones(
+    clean_environment, monkeypatch, capsys
+):
     monkeypatch.setenv("HPCAI_LANE", "v3")
     monkeypatch.setenv("HPCAI_LANES", "x")
     environment.warn_unknown.cache_clear()
     assert submit(["--dry-run"]) == 2
-    assert capsys.readouterr().err == "hpcai.submit: error: HPCAI_LANES is 'x'; expected v3 or none\n"
+    assert (
+        capsys.readouterr().err == "hpcai.submit: error: HPCAI_LANES is 'x'; expected v3 or none\n"
+    )
     for program in ("hpcai.train", "hpcai.doctor"):
         done = subprocess.run([sys.executable, "-m", program], capture_output=True, text=True)
         assert done.returncode == 2
@@ -113,7 +143,9 @@ def test_programs_refuse_invalid_variables_and_name_unknown_ones(clean_environme
     assert "hpcai.submit: nothing reads HPCAI_LANE (HPCAI_LANES?)\n" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("seconds", [math.nan, math.inf, -math.inf, -1, 0, 1e300, "3", True, None, [3]])
+@pytest.mark.parametrize(
+    "seconds", [math.nan, math.inf, -math.inf, -1, 0, 1e300, "3", True, None, [3]]
+)
 def test_an_invalid_time_limit_is_refused(seconds, monkeypatch):
     monkeypatch.setattr(timeouts.policy, "limit_s", None)
     with pytest.raises(UsageError, match="set_timeout expected a number of seconds above 0"):

@@ -13,7 +13,13 @@ from tests.command import environment
 
 
 def summary(spec):
-    return spec and (spec.name, spec.origin, spec.cached, type(spec.loader), spec.submodule_search_locations)
+    return spec and (
+        spec.name,
+        spec.origin,
+        spec.cached,
+        type(spec.loader),
+        spec.submodule_search_locations,
+    )
 
 
 def test_the_finder_agrees_with_pythons_own(tmp_path):
@@ -42,7 +48,12 @@ def test_the_finder_agrees_with_pythons_own(tmp_path):
 
 def test_the_finder_is_only_for_the_folders_of_hpcai():
     assert isinstance(importing._finder_for(f"{PACKAGE_DIR}/core"), importing.ListedFolder)
-    for path in (os.path.dirname(PACKAGE_DIR), f"{PACKAGE_DIR}2", f"{PACKAGE_DIR}/absent", f"{PACKAGE_DIR}/errors.py"):
+    for path in (
+        os.path.dirname(PACKAGE_DIR),
+        f"{PACKAGE_DIR}2",
+        f"{PACKAGE_DIR}/absent",
+        f"{PACKAGE_DIR}/errors.py",
+    ):
         with pytest.raises(ImportError):
             importing._finder_for(path)
 
@@ -58,7 +69,15 @@ def test_the_finder_is_only_for_the_folders_of_hpcai():
 )
 def test_only_the_first_rank_writes_bytecode(tmp_path, variables, writes):
     (tmp_path / "own.py").touch()
-    kept = {name: value for name, value in environment().items() if name not in importing.RANK_VARIABLES}
+    kept = {
+        name: value for name, value in environment().items() if name not in importing.RANK_VARIABLES
+    }
     kept |= {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": ""}
-    subprocess.run([sys.executable, "-c", "import hpcai, own"], cwd=tmp_path, env=kept | variables, check=True, timeout=60)
+    subprocess.run(
+        [sys.executable, "-c", "import hpcai, own"],
+        cwd=tmp_path,
+        env=kept | variables,
+        check=True,
+        timeout=60,
+    )
     assert (tmp_path / "__pycache__").exists() == writes

@@ -29,7 +29,10 @@ def run(folder, *statements, stderr=subprocess.PIPE):
 def test_without_a_configuration_warnings_are_printed(capsys):
     log.warn("the disk is full")
     log.notice("it takes the CPU", "hpcai.train")
-    assert capsys.readouterr() == ("", "hpcai: warning: the disk is full\nhpcai.train: it takes the CPU\n")
+    assert capsys.readouterr() == (
+        "",
+        "hpcai: warning: the disk is full\nhpcai.train: it takes the CPU\n",
+    )
 
 
 def test_a_warning_does_not_import_logging(tmp_path):
@@ -39,21 +42,42 @@ def test_a_warning_does_not_import_logging(tmp_path):
 SETUPS = {
     "none": ("", PLAIN, ""),
     "a file": (TO_FILE, "", LOGGED),
-    "a handler of hpcai": ("logging.getLogger('hpcai').addHandler(logging.FileHandler('log'))", "", "5% are left\n"),
+    "a handler of hpcai": (
+        "logging.getLogger('hpcai').addHandler(logging.FileHandler('log'))",
+        "",
+        "5% are left\n",
+    ),
     "stderr": ("logging.basicConfig()", LOGGED, ""),
     "a file of errors": (f"{TO_FILE}; logging.root.handlers[0].setLevel('ERROR')", PLAIN, ""),
     "a level": ("logging.getLogger('hpcai').setLevel('ERROR')", "", ""),
-    "a filter": ("logging.getLogger('hpcai.torch').addFilter(lambda record: 'left' not in record.getMessage())", "", ""),
+    "a filter": (
+        "logging.getLogger('hpcai.torch').addFilter(lambda record: 'left' not in "
+        "record.getMessage())",
+        "",
+        "",
+    ),
     "no propagation": (f"{TO_FILE}; logging.getLogger('hpcai').propagate = False", PLAIN, ""),
-    "dictConfig after the import": (f"logging.config.dictConfig(dict(version=1)); {TO_FILE}", "", LOGGED),
-    "dictConfig after a warning": (f"{WARN}; logging.config.dictConfig(dict(version=1))", PLAIN * 2, ""),
+    "dictConfig after the import": (
+        f"logging.config.dictConfig(dict(version=1)); {TO_FILE}",
+        "",
+        LOGGED,
+    ),
+    "dictConfig after a warning": (
+        f"{WARN}; logging.config.dictConfig(dict(version=1))",
+        PLAIN * 2,
+        "",
+    ),
 }
 
 
 @pytest.mark.parametrize("name", SETUPS)
 def test_a_warning_follows_the_programs_configuration(tmp_path, name):
     setup, printed, logged = SETUPS[name]
-    assert run(tmp_path, "import logging.config, hpcai.core.log", setup, WARN) == (0, printed, logged)
+    assert run(tmp_path, "import logging.config, hpcai.core.log", setup, WARN) == (
+        0,
+        printed,
+        logged,
+    )
 
 
 LIBRARIES = {
@@ -69,15 +93,27 @@ LIBRARIES = {
 def test_a_librarys_logging_neither_swallows_nor_doubles_a_warning(tmp_path, library):
     pytest.importorskip(library)
     code, printed, logged = run(
-        tmp_path, "import logging", WARN, LIBRARIES[library], WARN, "logging.root.handlers.clear()", TO_FILE, WARN
+        tmp_path,
+        "import logging",
+        WARN,
+        LIBRARIES[library],
+        WARN,
+        "logging.root.handlers.clear()",
+        TO_FILE,
+        WARN,
     )
     assert (code, printed.count("5% are left"), logged) == (0, 2, LOGGED)
 
 
-@pytest.mark.parametrize("setup", ["", "sys.stderr.close()", "sys.stderr = None", "logging.basicConfig(); sys.stderr.close()"])
+@pytest.mark.parametrize(
+    "setup",
+    ["", "sys.stderr.close()", "sys.stderr = None", "logging.basicConfig(); sys.stderr.close()"],
+)
 def test_a_broken_stderr_changes_no_exit_code(tmp_path, setup):
     with open("/dev/full", "w") as full:
-        assert run(tmp_path, "import logging, sys", setup, WARN, "sys.exit(85)", stderr=full)[0] == 85
+        assert (
+            run(tmp_path, "import logging, sys", setup, WARN, "sys.exit(85)", stderr=full)[0] == 85
+        )
 
 
 def test_no_warning_is_printed_past_logging():
@@ -88,7 +124,11 @@ def test_no_warning_is_printed_past_logging():
         if "sys.stderr" not in source:
             continue
         for call in ast.walk(ast.parse(source)):
-            if isinstance(call, ast.Call) and ast.unparse(call.func) in ("print", "sys.stderr.write") and call.args:
+            if (
+                isinstance(call, ast.Call)
+                and ast.unparse(call.func) in ("print", "sys.stderr.write")
+                and call.args
+            ):
                 text = ast.unparse(call.args[0]).lstrip("f")[1:]
                 if "warning: " in text or (text.startswith("hpcai: ") and "error: " not in text):
                     printed.add("/".join(path.parts[-2:]))

@@ -22,7 +22,9 @@ def test_the_folder_is_private_whatever_the_umask(tmp_path):
     assert node_disk.private_folder(tmp_path / "new") == folder
 
 
-@pytest.mark.parametrize("fault", ["link", "file", "open", "open parent", "owner", "owner of parent"])
+@pytest.mark.parametrize(
+    "fault", ["link", "file", "open", "open parent", "owner", "owner of parent"]
+)
 def test_a_folder_that_others_could_fill_is_not_used(tmp_path, monkeypatch, fault):
     parent = tmp_path / "disk"
     folder = node_disk.private_folder(parent)
@@ -45,7 +47,11 @@ def test_a_folder_that_others_could_fill_is_not_used(tmp_path, monkeypatch, faul
 
 def test_the_file_system_of_a_path(tmp_path):
     mounts = tmp_path / "mounts"
-    mounts.write_text("/dev/a / ext4 rw 0 0\nx /my\\040home autofs rw 0 0\n10.0.0.1:/h /my\\040home lustre rw 0 0\n")
+    mounts.write_text(
+        "/dev/a / ext4 rw 0 0\n"
+        "x /my\\040home autofs rw 0 0\n"
+        "10.0.0.1:/h /my\\040home lustre rw 0 0\n"
+    )
     assert node_disk.file_system(Path("/my home/env"), mounts) == "lustre"
     assert node_disk.file_system(Path("/my homework"), mounts) == "ext4"
     assert node_disk.file_system(Path("/"), tmp_path / "absent") == ""
@@ -53,9 +59,20 @@ def test_the_file_system_of_a_path(tmp_path):
 
 def test_the_nearest_mount_decides_whether_a_folder_is_shared(tmp_path):
     mounts = tmp_path / "mounts"
-    mounts.write_text("a / ext4 rw 0 0\nb /my\\040work lustre rw 0 0\nc /my\\040work/ssd xfs rw 0 0\nd /homes nfs4 rw 0 0\n")
+    mounts.write_text(
+        "a / ext4 rw 0 0\n"
+        "b /my\\040work lustre rw 0 0\n"
+        "c /my\\040work/ssd xfs rw 0 0\n"
+        "d /homes nfs4 rw 0 0\n"
+    )
     folders = ["/my work/x", "/homes", "/my work/ssd/x", "/homes2", "/"]
-    assert [node_disk.is_shared(Path(folder), mounts) for folder in folders] == [True, True, False, False, False]
+    assert [node_disk.is_shared(Path(folder), mounts) for folder in folders] == [
+        True,
+        True,
+        False,
+        False,
+        False,
+    ]
 
 
 def test_a_shared_tmpdir_is_passed_over(tmp_path, monkeypatch):
@@ -67,9 +84,13 @@ def test_a_shared_tmpdir_is_passed_over(tmp_path, monkeypatch):
 def test_a_killed_holder_releases_its_lock(tmp_path):
     lock = tmp_path / "lock"
     program = (
-        "import sys\nfrom hpcai.core import node_disk\nwith node_disk.locked(sys.argv[1], 0): print(flush=True); sys.stdin.read()"
+        "import sys\n"
+        "from hpcai.core import node_disk\n"
+        "with node_disk.locked(sys.argv[1], 0): print(flush=True); sys.stdin.read()"
     )
-    with subprocess.Popen([sys.executable, "-c", program, lock], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+    with subprocess.Popen(
+        [sys.executable, "-c", program, lock], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as holder:
         holder.stdout.readline()
         with node_disk.locked(lock, 0.1) as is_held:
             assert not is_held

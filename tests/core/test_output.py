@@ -23,7 +23,17 @@ with unfailing("stdout", "stderr"):
     sys.exit(85)
 """
 
-TRAINING = ["-m", "hpcai.train", "--model", "softmax", "--steps", "2", "--checkpoint-steps", "0", "--run-dir"]
+TRAINING = [
+    "-m",
+    "hpcai.train",
+    "--model",
+    "softmax",
+    "--steps",
+    "2",
+    "--checkpoint-steps",
+    "0",
+    "--run-dir",
+]
 
 
 @pytest.mark.slow
@@ -32,7 +42,9 @@ def test_unwritable_output_does_not_end_a_program(tmp_path, streams):
     buffered = environment(PYTHONUNBUFFERED="")
     for words, code in ((["-c", PROGRAM], 85), ([*TRAINING, str(tmp_path / "run")], 0)):
         shell = f'set -o pipefail; "$@" {streams}'
-        done = subprocess.run(["bash", "-c", shell, "bash", sys.executable, *words], env=buffered, timeout=100)
+        done = subprocess.run(
+            ["bash", "-c", shell, "bash", sys.executable, *words], env=buffered, timeout=100
+        )
         assert done.returncode == code
     assert (tmp_path / "run" / "summary.json").exists()
 
@@ -40,7 +52,9 @@ def test_unwritable_output_does_not_end_a_program(tmp_path, streams):
 def test_a_sleeping_reader_does_not_block_a_program():
     """As a pager, or a terminal after Ctrl-S; what came before is there when it wakes."""
     words = [sys.executable, "-c", PROGRAM]
-    with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment(), text=True) as process:
+    with subprocess.Popen(
+        words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment(), text=True
+    ) as process:
         assert process.wait(100) == 85
         assert process.stdout.read().startswith("out" * 5000 + "\nout")
         assert process.stderr.read().startswith("err" * 5000 + "\nerr")

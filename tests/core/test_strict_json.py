@@ -68,7 +68,11 @@ def test_a_run_whose_test_loss_is_not_finite(tmp_path, monkeypatch, capsys, regr
     pytest.importorskip("matplotlib")
     x = np.random.default_rng(0).normal(size=(40, 3))
     np.savez(tmp_path / "d.npz", x=x, y=x[:, 0] if regression else np.arange(40) % 2)
-    quantities = {"test_mae": float("inf"), "test_rmse": float("nan"), "test_r2": float("nan")} if regression else {}
+    quantities = (
+        {"test_mae": float("inf"), "test_rmse": float("nan"), "test_r2": float("nan")}
+        if regression
+        else {}
+    )
     actual = Evaluation(float("inf"), None if regression else 0.5, quantities, [], None)
     monkeypatch.setattr(epoch, "evaluate", lambda mine, dataset: actual)
     flags = [

@@ -17,12 +17,16 @@ MPICC = command.MPIRUN.with_name("mpicc")
 STRICT = ("-Wall", "-Wextra", "-Werror", "-pedantic")
 ULFM = ("--with-ft", "ulfm", "--prtemca", "state_base_recoverable", "1")
 
-needs_ulfm = pytest.mark.skipif(not command.MPIRUN.with_name("ompi_info").exists(), reason="needs Open MPI")
+needs_ulfm = pytest.mark.skipif(
+    not command.MPIRUN.with_name("ompi_info").exists(), reason="needs Open MPI"
+)
 
 
 @pytest.fixture(scope="session")
 def solver(tmp_path_factory):
-    """Return a function from "c", "fortran", "python" or a file of C or Fortran to the solver's command."""
+    """Return a function from "c", "fortran", "python" or a file of C or Fortran to the solver's
+    command.
+    """
     folder = tmp_path_factory.mktemp("solvers")
     run = functools.partial(subprocess.run, check=True, cwd=folder)
 
@@ -37,8 +41,31 @@ def solver(tmp_path_factory):
         if is_fortran:
             source = PROGRAMS / "grid.f90" if language == "fortran" else Path(language)
             run([MPICC, "-c", "-x", "c", "-DHPCAI_FORTRAN", INCLUDE / "hpcai.h", "-o", "hpcai_c.o"])
-            run(["gfortran", "-c", "-std=f2018", "-Wall", "-Werror", "-fcheck=all", INCLUDE / "hpcai.f90", source])
-            run([MPICC, PROGRAMS / "bindings.c", "hpcai_c.o", "hpcai.o", f"{source.stem}.o", "-lgfortran", "-lm", "-o", target])
+            run(
+                [
+                    "gfortran",
+                    "-c",
+                    "-std=f2018",
+                    "-Wall",
+                    "-Werror",
+                    "-fcheck=all",
+                    INCLUDE / "hpcai.f90",
+                    source,
+                ]
+            )
+            run(
+                [
+                    MPICC,
+                    PROGRAMS / "bindings.c",
+                    "hpcai_c.o",
+                    "hpcai.o",
+                    f"{source.stem}.o",
+                    "-lgfortran",
+                    "-lm",
+                    "-o",
+                    target,
+                ]
+            )
         else:
             source = PROGRAMS / "grid.c" if language == "c" else language
             run([MPICC, "-std=c99", "-O2", *STRICT, f"-I{INCLUDE}", source, "-o", target, "-lm"])
@@ -48,6 +75,11 @@ def solver(tmp_path_factory):
 
 
 def job(learners, scenario, arguments, *programs, **more):
-    """Run programs/learner.py beside other programs, each (ranks, command). Return the exit code, stdout and stderr."""
+    """Run programs/learner.py beside other programs, each (ranks, command).
+
+    Return the exit code, stdout and stderr.
+    """
     others = [word for ranks, words in programs for word in (":", "-n", ranks, *words)]
-    return command.run(learners, scenario, arguments, *others, program=(PROGRAMS / "learner.py",), **more)
+    return command.run(
+        learners, scenario, arguments, *others, program=(PROGRAMS / "learner.py",), **more
+    )

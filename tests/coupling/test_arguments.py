@@ -1,4 +1,6 @@
-"""The arguments of a channel and the declarations of a solver, against an MPI whose other end is scripted."""
+"""The arguments of a channel and the declarations of a solver, against an MPI whose other end is
+scripted.
+"""
 
 import atexit
 import struct
@@ -70,7 +72,10 @@ def test_a_channel_refuses_groups_that_the_job_does_not_have():
 
 def test_a_channel_needs_the_ranks_of_a_learner_that_agree():
     def program(comm):
-        with pytest.raises(UsageError, match="group_size: expected the same on all ranks, got 1 on rank 0 and 2 on rank 1"):
+        with pytest.raises(
+            UsageError,
+            match="group_size: expected the same on all ranks, got 1 on rank 0 and 2 on rank 1",
+        ):
             channel.Channel(comm, group_size=1 + comm.rank)
 
     threads.run(2, program)

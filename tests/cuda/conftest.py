@@ -16,7 +16,9 @@ def nothing_is_written_beside_arrays():
 
 @pytest.fixture(params=[2, 1000], ids=lambda count: f"{count} blocks")
 def xp(request, monkeypatch):
-    """The device's library, with kernels of at most so many blocks, and each array before a guard page."""
+    """The device's library, with kernels of at most so many blocks, and each array before a guard
+    page.
+    """
     monkeypatch.setattr(launches, "_resident", lambda *_: request.param)
     with devices.guarded():
         yield devices.library("cupy")

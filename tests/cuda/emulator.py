@@ -3,8 +3,9 @@
     module = compiled([CUDA / "fold.cu"])
     module.launch("fold_sum_f32", 4, 256, [acc, x, n], seed=1)
 
-An argument is an array of numpy (its address is passed), an address or other integer of 64 bits as an int, or a scalar of numpy
-of just the parameter's type, as for cupy's RawKernel. What was compiled is kept in build/emulated.
+An argument is an array of numpy (its address is passed), an address or other integer of 64 bits as
+an int, or a scalar of numpy of just the parameter's type, as for cupy's RawKernel. What was
+compiled is kept in build/emulated.
 """
 
 from __future__ import annotations
@@ -32,7 +33,16 @@ HEADER = Path(__file__).with_name("emulator.hpp")
 KEPT = ROOT / "build/emulated"
 COMPILER = shutil.which(os.environ.get("CXX", "c++"))
 ALIGNED = ("-fsanitize=alignment", "-fno-sanitize-recover=alignment")
-FLAGS = ("-std=c++17", "-O1", "-fPIC", "-ffp-contract=off", "-fno-gnu-unique", "-fvisibility=hidden", "-w", *ALIGNED)
+FLAGS = (
+    "-std=c++17",
+    "-O1",
+    "-fPIC",
+    "-ffp-contract=off",
+    "-fno-gnu-unique",
+    "-fvisibility=hidden",
+    "-w",
+    *ALIGNED,
+)
 ENTRY = re.compile(r"__attribute__\(\(emulated_kernel\)\)\s*void\s+(\w+)\s*\(")
 EXPORTS = """
 extern "C" __attribute__((visibility("default"))) const emulated::Row emulated_rows[] = {{{rows} {{}}}};
@@ -72,7 +82,10 @@ class _Launch(ctypes.Structure):
 
 
 class Kernel(NamedTuple):
-    """row: the address of its entry in the library. parameters: of each its kind, such as "P" or "f", and its bytes."""
+    """row: the address of its entry in the library.
+
+    parameters: of each its kind, such as "P" or "f", and its bytes.
+    """
 
     row: int
     parameters: list[tuple[str, int]]
@@ -93,16 +106,46 @@ class Module:
             self.kernels[row.name.decode()] = Kernel(ctypes.addressof(row), parameters)
             row = _Row.from_address(ctypes.addressof(row) + ctypes.sizeof(row))
 
-    def launch(self, name: str, grid: Any, block: Any, arguments: Sequence[Any], shared_bytes: int = 0, seed: int = 0) -> None:
-        """Run grid x block threads of kernel `name`. Raises RuntimeError where a GPU would hang or compute anything."""
+    def launch(
+        self,
+        name: str,
+        grid: Any,
+        block: Any,
+        arguments: Sequence[Any],
+        shared_bytes: int = 0,
+        seed: int = 0,
+    ) -> None:
+        """Run grid x block threads of kernel `name`.
+
+        Raises RuntimeError where a GPU would hang or compute anything.
+        """
         if shared_bytes:
             raise ValueError("the emulator has only shared memory of fixed size")
-        self.run(name, _three(grid), _three(block), packed(name, self.kernels[name].parameters, arguments), seed)
+        self.run(
+            name,
+            _three(grid),
+            _three(block),
+            packed(name, self.kernels[name].parameters, arguments),
+            seed,
+        )
 
-    def run(self, name: str, grid: Any, block: Any, values: Sequence[bytes], seed: int, spans: Any = None) -> None:
-        """Launch with three dimensions each, and the bytes of the arguments. spans: a ctypes array of Span."""
+    def run(
+        self,
+        name: str,
+        grid: Any,
+        block: Any,
+        values: Sequence[bytes],
+        seed: int,
+        spans: Any = None,
+    ) -> None:
+        """Launch with three dimensions each, and the bytes of the arguments.
+
+        spans: a ctypes array of Span.
+        """
         addresses = (ctypes.c_char_p * len(values))(*values)
-        launch = _Launch(self.kernels[name].row, grid, block, addresses, seed, spans, len(spans or ()))
+        launch = _Launch(
+            self.kernels[name].row, grid, block, addresses, seed, spans, len(spans or ())
+        )
         with _one_launch:
             failed = self._launch(ctypes.byref(launch))
         if failed:
@@ -111,11 +154,15 @@ class Module:
 
 def compiled(files: Sequence[Path], macros: Mapping[str, str] | None = None) -> Module:
     """The kernels of these files, compiled with these macros."""
-    return compiled_text("".join(f'#include "{file}"\n' for file in files), tuple((macros or {}).items()))
+    return compiled_text(
+        "".join(f'#include "{file}"\n' for file in files), tuple((macros or {}).items())
+    )
 
 
 @functools.cache
-def compiled_text(text: str, macros: tuple[tuple[str, str], ...] = (), include: tuple[Path, ...] = (INCLUDE, CUDA)) -> Module:
+def compiled_text(
+    text: str, macros: tuple[tuple[str, str], ...] = (), include: tuple[Path, ...] = (INCLUDE, CUDA)
+) -> Module:
     """The kernels of this text. Its headers are looked for in `include`."""
     assert COMPILER, "the emulator needs a C++ compiler"
     flags = [
@@ -125,7 +172,11 @@ def compiled_text(text: str, macros: tuple[tuple[str, str], ...] = (), include: 
         f"-include{HEADER}",
     ]
     text = subprocess.run(
-        [COMPILER, *flags, "-E", "-P", "-xc++", "-"], input=text, text=True, check=True, stdout=subprocess.PIPE
+        [COMPILER, *flags, "-E", "-P", "-xc++", "-"],
+        input=text,
+        text=True,
+        check=True,
+        stdout=subprocess.PIPE,
     ).stdout
     text += exports({name: name for name in ENTRY.findall(text)}, "emulated::launch_on_fibers")
     return Module(built(text, (*FLAGS, "-shared", "-xc++-cpp-output")))
@@ -133,7 +184,9 @@ def compiled_text(text: str, macros: tuple[tuple[str, str], ...] = (), include: 
 
 def exports(kernels: Mapping[str, str], launcher: str) -> str:
     """Return the text through which a Module finds kernels. kernels: C++ expressions by name."""
-    rows = "".join(f'emulated::Entry<&::{kernel}>::row("{name}"), ' for name, kernel in kernels.items())
+    rows = "".join(
+        f'emulated::Entry<&::{kernel}>::row("{name}"), ' for name, kernel in kernels.items()
+    )
     return EXPORTS.format(rows=rows, launcher=launcher)
 
 
@@ -143,11 +196,18 @@ def built(text: str, flags: Sequence[str]) -> Path:
 
 
 def compile_into(path: Path, text: str, flags: Sequence[str]) -> None:
-    """Compile a text. Raises: RuntimeError with the compiler's message; the text is then kept beside `path`."""
-    done = subprocess.run([str(COMPILER), *flags, "-", "-o", str(path)], input=text, text=True, capture_output=True)
+    """Compile a text.
+
+    Raises: RuntimeError with the compiler's message; the text is then kept beside `path`.
+    """
+    done = subprocess.run(
+        [str(COMPILER), *flags, "-", "-o", str(path)], input=text, text=True, capture_output=True
+    )
     if done.returncode:
         path.with_suffix(".failed").write_text(text)
-        raise RuntimeError(f"the host's compiler refuses {path.with_suffix('.failed')}:\n{done.stderr[:4000]}")
+        raise RuntimeError(
+            f"the host's compiler refuses {path.with_suffix('.failed')}:\n{done.stderr[:4000]}"
+        )
 
 
 def digest(content: object) -> str:
@@ -155,7 +215,10 @@ def digest(content: object) -> str:
 
 
 def kept(content: object, suffix: str, make: Callable[[Path], None]) -> Path:
-    """Return the file that `make` writes for this content. Of the processes and threads that need it, one makes it."""
+    """Return the file that `make` writes for this content.
+
+    Of the processes and threads that need it, one makes it.
+    """
     path = KEPT / (digest(content) + suffix)
     if not path.exists():
         KEPT.mkdir(parents=True, exist_ok=True)
@@ -172,15 +235,22 @@ def _three(size: Any) -> tuple[int, ...]:
     return (*given, 1, 1)[:3]
 
 
-def packed(name: str, parameters: Sequence[tuple[str, int]], arguments: Sequence[Any]) -> list[bytes]:
-    """Return the bytes of the arguments. Raises: TypeError unless each has just its parameter's type."""
+def packed(
+    name: str, parameters: Sequence[tuple[str, int]], arguments: Sequence[Any]
+) -> list[bytes]:
+    """Return the bytes of the arguments.
+
+    Raises: TypeError unless each has just its parameter's type.
+    """
     if len(arguments) != len(parameters):
         raise TypeError(f"{name} takes {len(parameters)} arguments, got {len(arguments)}")
     values = []
     for place, ((kind, size), argument) in enumerate(zip(parameters, arguments, strict=True)):
         value = _bytes_of(argument, kind)
         if value is None or len(value) != size:
-            raise TypeError(f"{name}: expected argument {place} of kind {kind}{size}, got {argument!r:.60}")
+            raise TypeError(
+                f"{name}: expected argument {place} of kind {kind}{size}, got {argument!r:.60}"
+            )
         values.append(value)
     return values
 

@@ -11,11 +11,14 @@ import pytest
 from tests import device as devices
 from tests.cuda import emulator, pages
 
-needs_compiler = pytest.mark.skipif(emulator.COMPILER is None, reason="the emulator needs a C++ compiler")
+needs_compiler = pytest.mark.skipif(
+    emulator.COMPILER is None, reason="the emulator needs a C++ compiler"
+)
 
 
 def shapes(warps: bool = False) -> Iterator[tuple[int, int, int, int, int]]:
-    """(elements, elements before the array in a line of 16 bytes, blocks, threads of a block, seed).
+    """(elements, elements before the array in a line of 16 bytes, blocks, threads of a block,
+    seed).
 
     Grids are smaller and larger than what there is to do. warps: blocks are whole warps.
     """
@@ -32,7 +35,9 @@ made: list[tuple[np.ndarray, int, int]] = []
 
 
 def placed(x: np.ndarray, offset: int = 0) -> np.ndarray:
-    """A copy that begins `offset` elements behind a multiple of 16 bytes, between marked bytes, in the last 16 before a guard page."""
+    """A copy that begins `offset` elements behind a multiple of 16 bytes, between marked bytes, in
+    the last 16 before a guard page.
+    """
     skipped = offset * x.itemsize
     used = pages.rounded_up(skipped + x.nbytes, 16)
     size = pages.rounded_up(64 + used, mmap.PAGESIZE)
@@ -48,7 +53,9 @@ def placed(x: np.ndarray, offset: int = 0) -> np.ndarray:
 
 def intact() -> bool:
     """Whether nothing was written beside the arrays."""
-    return all((raw[:begin] == MARK).all() and (raw[end:] == MARK).all() for raw, begin, end in made)
+    return all(
+        (raw[:begin] == MARK).all() and (raw[end:] == MARK).all() for raw, begin, end in made
+    )
 
 
 def on_device(xp, x, offset):
@@ -61,7 +68,9 @@ def on_device(xp, x, offset):
 
 
 def placements(xp, arguments):
-    """Yield copies on the device: that begin at a guard page, that are not aligned, and that end at a guard page."""
+    """Yield copies on the device: that begin at a guard page, that are not aligned, and that end at
+    a guard page.
+    """
     for side, offset, is_exact in (("begin", 0, False), ("end", 1, False), ("end", 0, True)):
         copies = []
         for x in arguments:
@@ -78,11 +87,15 @@ def assert_same(xp, operation, arguments, written, exact=False, loose=1e-5):
         expected = operation(*here)
         results = [(device_arrays[at], here[at]) for at in written]
         if isinstance(expected, (tuple, float)):
-            results += zip(*(x if isinstance(x, tuple) else (x,) for x in (actual, expected)), strict=True)
+            results += zip(
+                *(x if isinstance(x, tuple) else (x,) for x in (actual, expected)), strict=True
+            )
         for a, b in results:
             a = devices.off(a)
             b = np.asarray(b)
             if exact:
                 np.testing.assert_array_equal(a, b)
             else:
-                np.testing.assert_allclose(a, b, rtol=loose, atol=loose * max(1.0, np.abs(b).max(initial=0)))
+                np.testing.assert_allclose(
+                    a, b, rtol=loose, atol=loose * max(1.0, np.abs(b).max(initial=0))
+                )

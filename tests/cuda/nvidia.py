@@ -1,7 +1,9 @@
-"""What NVIDIA's compiler makes of the CUDA kernels, which needs no GPU: whether registers suffice, and how wide loads are.
+"""What NVIDIA's compiler makes of the CUDA kernels, which needs no GPU: whether registers suffice,
+and how wide loads are.
 
-NVRTC compiles, as for cupy. Machine code for further architectures comes from the same PTX if the CUDA toolkit is here, whose ptxas
-must not be older than NVRTC; else NVRTC compiles for each, which takes twice as long.
+NVRTC compiles, as for cupy. Machine code for further architectures comes from the same PTX if the
+CUDA toolkit is here, whose ptxas must not be older than NVRTC; else NVRTC compiles for each, which
+takes twice as long.
 """
 
 from __future__ import annotations
@@ -28,11 +30,16 @@ class Made(NamedTuple):
     ptx: dict[str, str]
     """Kernel -> its PTX."""
     spilled: dict[int, dict[str, int]]
-    """Architecture -> kernel -> bytes of registers that did not fit, and of arrays that were not held in registers."""
+    """Architecture -> kernel -> bytes of registers that did not fit, and of arrays that were not
+    held in registers.
+    """
 
 
 def nvrtc_library(volta: bool = False) -> Path | None:
-    """NVRTC of PyPI's nvidia-cuda-nvrtc. volta: of nvidia-cuda-nvrtc-cu12 only, since CUDA 13 cannot compile for sm_70."""
+    """NVRTC of PyPI's nvidia-cuda-nvrtc.
+
+    volta: of nvidia-cuda-nvrtc-cu12 only, since CUDA 13 cannot compile for sm_70.
+    """
     for package in ("nvidia.cuda_nvrtc",) if volta else ("nvidia.cu13", "nvidia.cuda_nvrtc"):
         actual = importlib.util.find_spec(package) if importlib.util.find_spec("nvidia") else None
         for folder in actual.submodule_search_locations or [] if actual else []:
@@ -68,9 +75,16 @@ def _compiled(file: str, target: str) -> tuple[str, str]:
     """PTX, and what was said about the machine code if the target is a real architecture."""
     nvrtc = _nvrtc(target.endswith("_70"))
     program = ctypes.c_void_p()
-    options = [option.encode() for option in (*compiled.options(file), f"-arch={target}", "--ptxas-options=-v")]
-    nvrtc.nvrtcCreateProgram(ctypes.byref(program), (CUDA / file).read_bytes(), file.encode(), 0, None, None)
-    failed = nvrtc.nvrtcCompileProgram(program, len(options), (ctypes.c_char_p * len(options))(*options))
+    options = [
+        option.encode()
+        for option in (*compiled.options(file), f"-arch={target}", "--ptxas-options=-v")
+    ]
+    nvrtc.nvrtcCreateProgram(
+        ctypes.byref(program), (CUDA / file).read_bytes(), file.encode(), 0, None, None
+    )
+    failed = nvrtc.nvrtcCompileProgram(
+        program, len(options), (ctypes.c_char_p * len(options))(*options)
+    )
     logs = _text(nvrtc, "ProgramLog", program)
     assert not failed, logs
     assert "warning" not in re.sub(r".*Architectures prior to .* are deprecated.*", "", logs), logs
@@ -82,7 +96,9 @@ def _assembled(ptx: str, architecture: int) -> str:
     if not shutil.which("ptxas"):
         return ""
     command = ["ptxas", "-v", f"-arch=sm_{architecture}", "-o", "/dev/null", "/dev/stdin"]
-    done = subprocess.run(command, input=ptx, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    done = subprocess.run(
+        command, input=ptx, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    )
     if "Unsupported .version" in done.stdout:
         return ""
     assert done.returncode == 0, done.stdout

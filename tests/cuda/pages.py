@@ -16,7 +16,14 @@ MAP_FIXED = 0x10
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.mmap.restype = ctypes.c_ssize_t
-_libc.mmap.argtypes = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long
+_libc.mmap.argtypes = (
+    ctypes.c_void_p,
+    ctypes.c_size_t,
+    ctypes.c_int,
+    ctypes.c_int,
+    ctypes.c_int,
+    ctypes.c_long,
+)
 _libc.mprotect.argtypes = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int
 _libc.munmap.argtypes = ctypes.c_void_p, ctypes.c_size_t
 
@@ -28,7 +35,9 @@ def rounded_up(size: int, unit: int) -> int:
 def map_guarded(size: int, protection: int, file: int | None = None) -> int:
     """Return the address of a mapping of whole pages: of a file, or of new memory."""
     anonymous = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
-    address = _checked(_libc.mmap(None, size + 2 * GUARD_BYTES, CLOSED, anonymous, -1, 0)) + GUARD_BYTES
+    address = (
+        _checked(_libc.mmap(None, size + 2 * GUARD_BYTES, CLOSED, anonymous, -1, 0)) + GUARD_BYTES
+    )
     if file is None:
         protect(address, size, protection)
     else:

@@ -1,4 +1,6 @@
-"""The kernels of layers on f16 and bf16 arrays give the results of the CPU's f32 operations, rounded once."""
+"""The kernels of layers on f16 and bf16 arrays give the results of the CPU's f32 operations,
+rounded once.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +24,20 @@ def placed(xp, x, offset):
     """Return a copy on the device that begins `offset` elements behind a multiple of 16 bytes."""
     if not isinstance(x, np.ndarray):
         return x
-    return xp.asarray(np.concatenate([np.zeros(offset, x.dtype), x.reshape(-1)]))[offset:].reshape(x.shape)
+    return xp.asarray(np.concatenate([np.zeros(offset, x.dtype), x.reshape(-1)]))[offset:].reshape(
+        x.shape
+    )
 
 
 def assert_rounded(xp, operation, arguments, written):
-    """Compare an operation on the device with the CPU's on f32 copies. written: the places of its outputs."""
-    here = [x.astype(np.float32 if x.itemsize == 2 else x.dtype) if isinstance(x, np.ndarray) else x for x in arguments]
+    """Compare an operation on the device with the CPU's on f32 copies.
+
+    written: the places of its outputs.
+    """
+    here = [
+        x.astype(np.float32 if x.itemsize == 2 else x.dtype) if isinstance(x, np.ndarray) else x
+        for x in arguments
+    ]
     expected = operation(*here)
     for offset in (0, 1):
         there = [placed(xp, x, offset) for x in arguments]
@@ -38,7 +48,9 @@ def assert_rounded(xp, operation, arguments, written):
         for a, b in results:
             rounding = float(ml_dtypes.finfo(a.dtype).eps) / 2 if a.itemsize == 2 else 0
             largest = max(1.0, np.abs(b).max())
-            np.testing.assert_allclose(devices.off(a).astype(np.float64), b, rtol=rounding + 1e-5, atol=1e-5 * largest)
+            np.testing.assert_allclose(
+                devices.off(a).astype(np.float64), b, rtol=rounding + 1e-5, atol=1e-5 * largest
+            )
 
 
 @halves
@@ -61,11 +73,20 @@ def test_rows(xp, shape, half):
     assert_rounded(xp, ops.dropout_into, [dy, x, 2**63 + 5, 2**40 + 3, 0.3], [0])
     for shift, offset in ((bias, 0.0), (None, 1.0)):
         centered = shift is not None
-        assert_rounded(xp, ops.layer_norm_into, [dy, mean, inverse, x, weight, shift, 1e-5, offset], [0, 1, 2])
+        assert_rounded(
+            xp, ops.layer_norm_into, [dy, mean, inverse, x, weight, shift, 1e-5, offset], [0, 1, 2]
+        )
         middle = mean * centered
-        assert_rounded(xp, ops.layer_norm_backward_into, [x, dy, x, middle, inverse, weight, centered, offset], [0])
+        assert_rounded(
+            xp,
+            ops.layer_norm_backward_into,
+            [x, dy, x, middle, inverse, weight, centered, offset],
+            [0],
+        )
         into = [sums, sums if centered else None]
-        assert_rounded(xp, ops.layer_norm_gradients_into, [*into, dy, x, middle, inverse], range(1 + centered))
+        assert_rounded(
+            xp, ops.layer_norm_gradients_into, [*into, dy, x, middle, inverse], range(1 + centered)
+        )
 
 
 @halves
@@ -78,7 +99,9 @@ def test_embeddings_and_cross_entropy(xp, shape, half):
     positions = normal(4, columns)
     tokens = rng.integers(0, 14, rows)
     labels = rng.integers(0, columns, rows)
-    assert_rounded(xp, ops.embed_into, [x, tokens, table.astype(half), 3, positions.astype(half)], [0])
+    assert_rounded(
+        xp, ops.embed_into, [x, tokens, table.astype(half), 3, positions.astype(half)], [0]
+    )
     assert_rounded(xp, ops.embed_gradients_into, [table, positions, x, tokens, 3], [0, 1])
     sums = np.linspace(1, 2, rows)
     top = x.astype(np.float32).max(1)

@@ -1,4 +1,6 @@
-"""The codecs of kernels/cuda/codecs.cu equal the CPU's, bit for bit, on hard values, odd lengths and unaligned starts."""
+"""The codecs of kernels/cuda/codecs.cu equal the CPU's, bit for bit, on hard values, odd lengths
+and unaligned starts.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,16 @@ def test_encode_and_decode(kernels, form, with_memory, key):
         got = placed(scales * 0, offset)
         bytes_ = placed(packed * 0, offset)
         bad = np.zeros(1, np.uint32)
-        arguments = [x, 0 if memory is None else memory, n, got, bytes_, key is not None, np.uint32(key or 0), bad]
+        arguments = [
+            x,
+            0 if memory is None else memory,
+            n,
+            got,
+            bytes_,
+            key is not None,
+            np.uint32(key or 0),
+            bad,
+        ]
         kernels.launch(f"encode_{form}", grid, block, arguments, seed=seed)
         np.testing.assert_array_equal(got, scales)
         np.testing.assert_array_equal(bytes_, packed)
@@ -47,8 +58,16 @@ def test_encode_and_decode(kernels, form, with_memory, key):
 
         for operation, weight in (("decode", 1.0), ("add", 1 / 3)):
             out = placed(values("normal", n, 2), offset)
-            reference_value = codecs.decode_blocks_into(out.copy(), scales, packed, form, weight, operation == "add")
-            kernels.launch(f"{operation}_{form}", grid, block, [out, n, got, bytes_, np.float32(weight)], seed=seed)
+            reference_value = codecs.decode_blocks_into(
+                out.copy(), scales, packed, form, weight, operation == "add"
+            )
+            kernels.launch(
+                f"{operation}_{form}",
+                grid,
+                block,
+                [out, n, got, bytes_, np.float32(weight)],
+                seed=seed,
+            )
             np.testing.assert_array_equal(out, reference_value)
 
 
@@ -62,7 +81,8 @@ extern "C" __global__ void warp_max(unsigned* x) { x[threadIdx.x] = hpcai::Warp:
 @pytest.mark.slow
 def test_before_sm_80_every_lane_gets_the_maximum_from_any_lane():
     x = np.random.default_rng(0).integers(0, 2**31, (32, 32), np.uint32)
-    x[np.diag_indices(32)] += np.uint32(2**31)  # warp i has its maximum in lane i; a signed comparison would miss it
+    # warp i has its maximum in lane i; a signed comparison would miss it
+    x[np.diag_indices(32)] += np.uint32(2**31)
     expected = np.repeat(x.max(1), 32)
     compiled_text(WARP_MAX, (("__CUDA_ARCH__", "750"),)).launch("warp_max", 1, 1024, [x])
     np.testing.assert_array_equal(x.ravel(), expected)

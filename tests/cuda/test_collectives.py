@@ -1,4 +1,6 @@
-"""The kernels of kernels/cuda/collectives.cu equal numpy at all alignments, and write no byte beside their own."""
+"""The kernels of kernels/cuda/collectives.cu equal numpy at all alignments, and write no byte
+beside their own.
+"""
 
 from __future__ import annotations
 
@@ -33,20 +35,33 @@ def addresses(rows: np.ndarray) -> np.ndarray:
 
 @pytest.mark.parametrize("name", DTYPES)
 def test_fold_pair(kernels, name):
-    for (code, op), (n, offset, grid, block, seed) in itertools.product(enumerate(("sum", "max", "min", "prod")), shapes()):
+    for (code, op), (n, offset, grid, block, seed) in itertools.product(
+        enumerate(("sum", "max", "min", "prod")), shapes()
+    ):
         left = placed(hard(name, n, 1), offset)
         right = placed(hard(name, n, 2), offset * (1 + code % 2))
         divisor = 3 if op == "sum" else 1
-        expected = layers.divide_into(layers.fold_into(left.astype(accumulation_dtype(left.dtype)), right, op), divisor)
+        expected = layers.divide_into(
+            layers.fold_into(left.astype(accumulation_dtype(left.dtype)), right, op), divisor
+        )
         out = right if seed % 2 else left
-        kernels.launch(f"fold_pair_{name}", grid, block, [out, left, right, n, np.int32(code), divisor], seed=seed)
+        kernels.launch(
+            f"fold_pair_{name}",
+            grid,
+            block,
+            [out, left, right, n, np.int32(code), divisor],
+            seed=seed,
+        )
         assert_same(out, expected.astype(out.dtype))
 
 
 def test_copy_spans(kernels):
     places = list(itertools.product((0, 1, 4, 15), (0, 1, 4, 15), (0, 1, 17, 700)))
     out, x = random_bytes(2, 720 * len(places))
-    spans = np.array([(720 * i + to, 720 * i + source, nbytes) for i, (to, source, nbytes) in enumerate(places)], np.int64)
+    spans = np.array(
+        [(720 * i + to, 720 * i + source, nbytes) for i, (to, source, nbytes) in enumerate(places)],
+        np.int64,
+    )
     expected = out.copy()
     for to, source, nbytes in spans:
         expected[to : to + nbytes] = x[source : source + nbytes]
@@ -59,11 +74,21 @@ def test_spans_are_widened_and_narrowed(kernels, name):
     x = hard("f32", 100, 3)
     half = np.zeros(100, DTYPES[name])
     wide = np.zeros(100, np.float32)
-    kernels.launch(f"narrow_spans_{name}", 1, 32, [half, x, np.array([[2, 0, 280], [150, 280, 12]], np.int64), 2, 32])
+    kernels.launch(
+        f"narrow_spans_{name}",
+        1,
+        32,
+        [half, x, np.array([[2, 0, 280], [150, 280, 12]], np.int64), 2, 32],
+    )
     expected = np.zeros_like(half)
     expected[1:71], expected[75:78] = x[:70].astype(half.dtype), x[70:73].astype(half.dtype)
     assert_same(half, expected)
-    kernels.launch(f"widen_spans_{name}", 1, 32, [wide, half, np.array([[4, 2, 140], [300, 150, 6]], np.int64), 2, 32])
+    kernels.launch(
+        f"widen_spans_{name}",
+        1,
+        32,
+        [wide, half, np.array([[4, 2, 140], [300, 150, 6]], np.int64), 2, 32],
+    )
     assert_same(wide, half.astype(np.float32))
 
 
@@ -83,5 +108,10 @@ def test_swap_rows(kernels, offset, row_bytes):
     rows = slice(offset, offset + 3 * row_bytes)
     expected[:, rows] = ranks[:, rows].reshape(3, 3, -1).transpose(1, 0, 2).reshape(3, -1)
     for rank in range(3):
-        kernels.launch("swap_rows", 1, 32, [addresses(ranks), np.int32(3), np.int32(rank), offset, row_bytes, 32])
+        kernels.launch(
+            "swap_rows",
+            1,
+            32,
+            [addresses(ranks), np.int32(3), np.int32(rank), offset, row_bytes, 32],
+        )
     assert (ranks == expected).all()

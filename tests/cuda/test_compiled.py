@@ -26,7 +26,9 @@ def module(monkeypatch):
 
 
 def test_a_cached_binary_is_reused_until_a_header_changes(module, monkeypatch, tmp_path):
-    shutil.copytree(compiled.source_folder(), tmp_path / "kernels", ignore=shutil.ignore_patterns("cpu"))
+    shutil.copytree(
+        compiled.source_folder(), tmp_path / "kernels", ignore=shutil.ignore_patterns("cpu")
+    )
     monkeypatch.setattr(compiled, "source_folder", lambda: tmp_path / "kernels")
     monkeypatch.setenv("CUPY_CACHE_DIR", str(tmp_path / "kept"))
     module()

@@ -63,13 +63,17 @@ def test_a_wrong_mask_is_named(module):
     out = np.zeros(64, np.int32)
     module.launch("sums", 1, 64, [out, np.uint32(0xFFFFFFFF)])
     assert out.tolist() == [496] * 32 + [1520] * 32
-    with pytest.raises(RuntimeError, match="mask 0000ffff, in which lane .. is not|which is not in mask 0000ffff"):
+    with pytest.raises(
+        RuntimeError, match="mask 0000ffff, in which lane .. is not|which is not in mask 0000ffff"
+    ):
         module.launch("sums", 1, 32, [out, np.uint32(0xFFFF)])
     module.launch("sums", 1, 32, [out, np.uint32(0xFFFFFFFF)])  # as if nothing had been
 
 
 def test_waiting_for_finished_threads_is_reported(module):
-    with pytest.raises(RuntimeError, match="waits in __syncthreads for ever; 40 of 64 threads have ended"):
+    with pytest.raises(
+        RuntimeError, match="waits in __syncthreads for ever; 40 of 64 threads have ended"
+    ):
         module.launch("early", 1, 64, [np.zeros(1, np.int32)])
 
 
@@ -87,7 +91,9 @@ def test_a_load_of_16_bytes_at_a_wrong_address_is_named(module):
     begin = -x.ctypes.data % 16 // 4
     module.launch("four", 1, 1, [out, x[begin:]])
     assert out[0] == begin + 3
-    with pytest.raises(RuntimeError, match="thread 0: uses memory at .*, which is no multiple of 16"):
+    with pytest.raises(
+        RuntimeError, match="thread 0: uses memory at .*, which is no multiple of 16"
+    ):
         module.launch("four", 1, 1, [out, x[begin + 1 :]])
 
 

@@ -1,4 +1,6 @@
-"""Folds and casts of kernels/cuda/fold.cu equal the CPU's, bit for bit, on hard values, odd lengths and unaligned starts."""
+"""Folds and casts of kernels/cuda/fold.cu equal the CPU's, bit for bit, on hard values, odd lengths
+and unaligned starts.
+"""
 
 from __future__ import annotations
 
@@ -37,10 +39,12 @@ def test_fold(kernels, name):
 
 @pytest.mark.parametrize("name", DTYPES)
 def test_fold_ranks(kernels, name):
-    """In the order of ranks, into all arrays or all but the last, in the given elements alone; also where the arrays begin at
-    different places.
+    """In the order of ranks, into all arrays or all but the last, in the given elements alone; also
+    where the arrays begin at different places.
     """
-    for (code, op), ranks, (n, offset, grid, block, seed) in itertools.product(enumerate(OPS), (2, 3), shapes()):
+    for (code, op), ranks, (n, offset, grid, block, seed) in itertools.product(
+        enumerate(OPS), (2, 3), shapes()
+    ):
         xs = [placed(hard(name, n, rank), offset * (1 + rank % 2)) for rank in range(ranks)]
         start = n // 5
         stop = n - n // 7
@@ -54,7 +58,16 @@ def test_fold_ranks(kernels, name):
         for expected in expectations[:written]:
             expected[start:stop] = acc[start:stop].astype(expected.dtype)
         places = np.array([x.__array_interface__["data"][0] for x in xs], np.uint64)
-        arguments = [places, np.int32(written), places, np.int32(ranks), np.int32(code), divisor, start, stop]
+        arguments = [
+            places,
+            np.int32(written),
+            places,
+            np.int32(ranks),
+            np.int32(code),
+            divisor,
+            start,
+            stop,
+        ]
         kernels.launch(f"fold_ranks_{name}", grid, block, arguments, seed=seed)
         for x, expected in zip(xs, expectations, strict=True):
             assert_same(x, expected)
@@ -87,7 +100,13 @@ def test_casts(kernels, name):
         assert_same(memory, kept)
         for add, operation in enumerate(("put", "add")):
             expected = layers.widen_scaled_into(wide.copy(), half, 0.3, bool(add))
-            kernels.launch(f"{operation}_scaled_{name}", grid, block, [wide, half, n, np.float32(0.3)], seed=seed)
+            kernels.launch(
+                f"{operation}_scaled_{name}",
+                grid,
+                block,
+                [wide, half, n, np.float32(0.3)],
+                seed=seed,
+            )
             assert_same(wide, expected)
 
 
@@ -105,4 +124,9 @@ def test_every_16_bit_value_widens_and_comes_back(kernels, name):
 def test_the_accumulator_may_be_the_operand(kernels):
     x = np.arange(1001, dtype=np.float32)
     kernels.launch("fold_f32", 3, 64, [x, x, x.size, np.int32(0)])
-    assert native.fold_into(np.arange(1001, dtype=np.float32), np.arange(1001, dtype=np.float32), "sum").tolist() == x.tolist()
+    assert (
+        native.fold_into(
+            np.arange(1001, dtype=np.float32), np.arange(1001, dtype=np.float32), "sum"
+        ).tolist()
+        == x.tolist()
+    )

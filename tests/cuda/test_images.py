@@ -32,7 +32,8 @@ def garbage(*shape, dtype=F32):
 def on_gpu(xp, operation, arguments, place):
     """Return the arguments after a call on the device.
 
-    place: arrays "begin" or "end" at a guard page, or lie "unaligned", one element behind a multiple of 16 bytes.
+    place: arrays "begin" or "end" at a guard page, or lie "unaligned", one element behind a
+    multiple of 16 bytes.
     """
     moved = list(arguments)
     memories = {}
@@ -54,22 +55,30 @@ def on_gpu(xp, operation, arguments, place):
 
 
 def check(xp, operation, *arguments, reference=None, tolerance=0.0):
-    """Compare all arrays after a call on the device with those after a call on the CPU, and return the latter.
+    """Compare all arrays after a call on the device with those after a call on the CPU, and return
+    the latter.
 
     The CPU computes with 16-bit arrays in f32. Their results may differ by one rounding more.
     """
-    expected = [x.astype(F32 if x.itemsize == 2 else x.dtype) if isinstance(x, np.ndarray) else x for x in arguments]
+    expected = [
+        x.astype(F32 if x.itemsize == 2 else x.dtype) if isinstance(x, np.ndarray) else x
+        for x in arguments
+    ]
     (reference or operation)(*expected)
     for place in ("begin", "end", "unaligned"):
         for actual, wanted in zip(on_gpu(xp, operation, arguments, place), expected, strict=True):
             if not isinstance(actual, np.ndarray):
                 continue
             if not tolerance:
-                np.testing.assert_array_equal(actual.astype(F32), wanted.astype(actual.dtype).astype(F32))
+                np.testing.assert_array_equal(
+                    actual.astype(F32), wanted.astype(actual.dtype).astype(F32)
+                )
                 continue
             rounding = {"bfloat16": 2.0**-8, "float16": 2.0**-11}.get(actual.dtype.name, 0.0)
             largest = np.abs(wanted[np.isfinite(wanted)]).max(initial=1)
-            np.testing.assert_allclose(actual.astype(F32), wanted, rtol=tolerance + rounding, atol=tolerance * largest)
+            np.testing.assert_allclose(
+                actual.astype(F32), wanted, rtol=tolerance + rounding, atol=tolerance * largest
+            )
     return expected
 
 
@@ -77,11 +86,21 @@ def check(xp, operation, *arguments, reference=None, tolerance=0.0):
 def test_a_batch_has_the_bits_of_the_cpu(xp, dtype):
     for columns in (1, 7, 300):
         rows = np.random.default_rng(0).uniform(0, 256, (5, columns)).clip(128) - 128
-        check(xp, ops.gather_into, garbage(4, columns), rows.astype(dtype), np.array([4, 0, 4, 2]), 1 / 255, -0.3)
+        check(
+            xp,
+            ops.gather_into,
+            garbage(4, columns),
+            rows.astype(dtype),
+            np.array([4, 0, 4, 2]),
+            1 / 255,
+            -0.3,
+        )
 
 
 def test_an_index_outside_the_rows_gives_nan(xp):
-    out, *_ = on_gpu(xp, ops.gather_into, [garbage(3, 8), normal(2, 8), np.array([2, 1, -1]), 1.0, 0.0], "end")
+    out, *_ = on_gpu(
+        xp, ops.gather_into, [garbage(3, 8), normal(2, 8), np.array([2, 1, -1]), 1.0, 0.0], "end"
+    )
     assert np.isnan(out).all(1).tolist() == [True, False, True]
 
 
@@ -107,7 +126,17 @@ def test_im2col_and_col2im_have_the_bits_of_the_cpu(xp, shape, kernel, pad, stri
     cols = normal(len(x) * h * w, kernel * kernel * shape[3])
     check(xp, ops.im2col_into, cols, x, kernel, pad, stride, reference=layers.im2col_into)
     check(xp, ops.col2im_into, x, cols, kernel, pad, stride)
-    check(xp, ops.col2im_into, x, cols, kernel, pad, stride, reference=layers.col2im_into, tolerance=1e-6)
+    check(
+        xp,
+        ops.col2im_into,
+        x,
+        cols,
+        kernel,
+        pad,
+        stride,
+        reference=layers.col2im_into,
+        tolerance=1e-6,
+    )
 
 
 def check_convolution(xp, shape, outputs, kernel, pad, stride, groups, pool=1, dtype=F32):
@@ -119,11 +148,33 @@ def check_convolution(xp, shape, outputs, kernel, pad, stride, groups, pool=1, d
     winner = garbage(*dy.shape, dtype=np.uint8) if pool > 1 else None
     sizes = kernel, pad, stride, groups, pool
     arguments = garbage(*dy.shape, dtype=dtype), x, weight, bias, *sizes, winner, pool > 1
-    y, *_, winner, relu = check(xp, ops.conv2d_into, *arguments, reference=images.conv2d_into, tolerance=1e-5)
+    y, *_, winner, relu = check(
+        xp, ops.conv2d_into, *arguments, reference=images.conv2d_into, tolerance=1e-5
+    )
     kept = winner, y if relu else None
     gradients = garbage(*weight.shape), garbage(outputs)
-    check(xp, ops.conv2d_gradients_into, *gradients, dy, x, *sizes, *kept, reference=images.conv2d_gradients_into, tolerance=1e-5)
-    check(xp, ops.conv2d_backward_into, x, dy, weight, *sizes, *kept, reference=images.conv2d_backward_into, tolerance=1e-5)
+    check(
+        xp,
+        ops.conv2d_gradients_into,
+        *gradients,
+        dy,
+        x,
+        *sizes,
+        *kept,
+        reference=images.conv2d_gradients_into,
+        tolerance=1e-5,
+    )
+    check(
+        xp,
+        ops.conv2d_backward_into,
+        x,
+        dy,
+        weight,
+        *sizes,
+        *kept,
+        reference=images.conv2d_backward_into,
+        tolerance=1e-5,
+    )
 
 
 @pytest.mark.parametrize(
@@ -148,16 +199,27 @@ def check_pooling(xp, shape, size, dtype=F32):
     x.reshape(-1)[1::5] = -np.inf
     dy = normal(len(x), shape[1] // size, shape[2] // size, shape[3], seed=1).astype(dtype)
     _, winner, *_ = check(xp, ops.max_pool_into, dy, garbage(*dy.shape, dtype=np.uint8), x, size)
-    check(xp, ops.max_pool_backward_into, x, dy, winner, size, reference=layers.max_pool_backward_into)
+    check(
+        xp, ops.max_pool_backward_into, x, dy, winner, size, reference=layers.max_pool_backward_into
+    )
     for rows, columns in ((size, size), (2, 1), shape[1:3]):
         dy = normal(len(x), shape[1] // rows, shape[2] // columns, shape[3], seed=1).astype(dtype)
-        check(xp, ops.avg_pool_into, dy, normal(*shape).astype(dtype), rows, columns, tolerance=1e-6)
+        check(
+            xp, ops.avg_pool_into, dy, normal(*shape).astype(dtype), rows, columns, tolerance=1e-6
+        )
         check(xp, ops.avg_pool_backward_into, x, dy, rows, columns)
 
 
 @pytest.mark.parametrize(
     ("shape", "size"),
-    [((2, 4, 4, 8), 2), ((3, 7, 11, 5), 3), ((1, 17, 33, 36), 16), ((2, 3, 2, 1), 1), ((2, 2, 5, 4), 3), ((0, 6, 6, 4), 2)],
+    [
+        ((2, 4, 4, 8), 2),
+        ((3, 7, 11, 5), 3),
+        ((1, 17, 33, 36), 16),
+        ((2, 3, 2, 1), 1),
+        ((2, 2, 5, 4), 3),
+        ((0, 6, 6, 4), 2),
+    ],
 )
 def test_pooling_with_ties_and_nans(xp, shape, size):
     check_pooling(xp, shape, size)
@@ -172,12 +234,19 @@ def test_the_first_of_equal_values_wins_as_in_the_reference(xp):
 def check_norm(xp, x, groups, tolerance=1e-5):
     n = len(x)
     c = x.shape[3]
-    dy, weight, bias = (normal(*shape, seed=seed).astype(x.dtype) for seed, shape in enumerate((x.shape, (c,), (c,)), 1))
+    dy, weight, bias = (
+        normal(*shape, seed=seed).astype(x.dtype)
+        for seed, shape in enumerate((x.shape, (c,), (c,)), 1)
+    )
 
     def checked(name, *arguments):
-        return check(xp, getattr(ops, name), *arguments, reference=getattr(images, name), tolerance=tolerance)
+        return check(
+            xp, getattr(ops, name), *arguments, reference=getattr(images, name), tolerance=tolerance
+        )
 
-    _, mean, inverse, *_ = checked("group_norm_into", dy, garbage(n, c), garbage(n, c), x, weight, bias, groups)
+    _, mean, inverse, *_ = checked(
+        "group_norm_into", dy, garbage(n, c), garbage(n, c), x, weight, bias, groups
+    )
     checked("group_norm_gradients_into", garbage(n, c), garbage(n, c), dy, x, mean, inverse)
     checked("group_norm_summed_gradients_into", garbage(c), garbage(c), dy, x, mean, inverse)
     checked("group_norm_backward_into", x, dy, x, mean, inverse, weight, groups)
@@ -211,7 +280,9 @@ def test_the_norm_of_an_image_has_the_same_bits_in_any_batch(xp):
 
     def normalized(x, place):
         moments = garbage(len(x), 8)
-        return on_gpu(xp, ops.group_norm_into, [x, moments, moments, x, weight, weight, 2], place)[0]
+        return on_gpu(xp, ops.group_norm_into, [x, moments, moments, x, weight, weight, 2], place)[
+            0
+        ]
 
     np.testing.assert_array_equal(normalized(x[2:], "unaligned"), normalized(x, "end")[2:])
 

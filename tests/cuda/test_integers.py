@@ -24,7 +24,9 @@ def test_lanes(xp, kind):
         scales = integers.block_tops_into(tops, x, memory) / np.float32(60)
         for lane in (np.uint8, np.uint16):
             lanes = np.random.default_rng(n).integers(0, 200, n).astype(lane)
-            assert_same(xp, integers.encode_lanes_into, [lanes, scales, memory, 63], [0, 2], exact=True)
+            assert_same(
+                xp, integers.encode_lanes_into, [lanes, scales, memory, 63], [0, 2], exact=True
+            )
             assert_same(xp, integers.decode_lanes_into, [x, lanes, scales, 63, 2], [0], exact=True)
 
 

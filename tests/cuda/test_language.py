@@ -1,4 +1,6 @@
-"""Kernels of attention and of Llama-type models give what their operations give on numpy, in each type of storage."""
+"""Kernels of attention and of Llama-type models give what their operations give on numpy, in each
+type of storage.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,9 @@ from tests import device as devices
 from tests.cuda.launched import assert_same, needs_compiler, on_device
 
 pytestmark = needs_compiler
-HALVES = pytest.mark.parametrize(("dtype", "loose"), [(DTYPES["bf16"], 2**-7), (DTYPES["f16"], 2**-10)], ids=["bf16", "f16"])
+HALVES = pytest.mark.parametrize(
+    ("dtype", "loose"), [(DTYPES["bf16"], 2**-7), (DTYPES["f16"], 2**-10)], ids=["bf16", "f16"]
+)
 
 
 def normal(*shape, seed=0):
@@ -25,10 +29,18 @@ def targets(windows, context, length):
 
 
 def spans_of(windows, context, length):
-    return ops.spans_into(np.empty((windows * context, 2), np.int32), targets(windows, context, length)) if length else None
+    return (
+        ops.spans_into(
+            np.empty((windows * context, 2), np.int32), targets(windows, context, length)
+        )
+        if length
+        else None
+    )
 
 
-@pytest.mark.parametrize(("context", "length"), [(1, 2), (31, 1), (32, 5), (33, 1000), (300, 70), (130, 9)])
+@pytest.mark.parametrize(
+    ("context", "length"), [(1, 2), (31, 1), (32, 5), (33, 1000), (300, 70), (130, 9)]
+)
 def test_spans_are_those_of_the_packing(xp, context, length):
     target = targets(3, context, length)
     expected = [
@@ -57,7 +69,14 @@ def test_rows_with_negative_labels_do_not_count(library):
     def evaluated(xp, logits, labels):
         dy = xp.empty_like(logits)
         (sums, picked) = xp.empty((2, len(logits)))
-        ops.exponentials_into(dy, sums, picked, logits, ops.row_max_into(xp.empty(len(logits), np.float32), logits), labels)
+        ops.exponentials_into(
+            dy,
+            sums,
+            picked,
+            logits,
+            ops.row_max_into(xp.empty(len(logits), np.float32), logits),
+            labels,
+        )
         ops.cross_entropy_backward_into(dy, sums, labels, 0, 0.5)
         return devices.off((dy, *ops.cross_entropy_totals(sums, picked)))
 
@@ -72,7 +91,15 @@ def test_rows_with_negative_labels_do_not_count(library):
 
 @pytest.mark.parametrize(
     ("context", "heads", "width", "length"),
-    [(1, 1, 1, 0), (5, 2, 3, 2), (33, 1, 16, 0), (40, 2, 24, 9), (70, 1, 64, 0), (9, 1, 100, 0), (3, 1, 260, 2)],
+    [
+        (1, 1, 1, 0),
+        (5, 2, 3, 2),
+        (33, 1, 16, 0),
+        (40, 2, 24, 9),
+        (70, 1, 64, 0),
+        (9, 1, 100, 0),
+        (3, 1, 260, 2),
+    ],
 )
 def test_attention(xp, context, heads, width, length):
     rows = 2 * context
@@ -121,8 +148,17 @@ def test_attention_skips_the_tiles_that_no_query_of_a_block_sees(packed):
     x = normal(context, 1, 3, 4)
     x[:50, :, -1] = np.nan
     target = np.where(np.arange(context) == 59, END, 7)[None]
-    settings = (xp.asarray(ops.spans_into(np.empty((context, 2), np.int32), target)), 0) if packed else (None, 5)
-    y = ops.gqa_into(xp.empty((context, 4), np.float32), xp.empty((1, 1, context), np.float32), xp.asarray(x), *settings)
+    settings = (
+        (xp.asarray(ops.spans_into(np.empty((context, 2), np.int32), target)), 0)
+        if packed
+        else (None, 5)
+    )
+    y = ops.gqa_into(
+        xp.empty((context, 4), np.float32),
+        xp.empty((1, 1, context), np.float32),
+        xp.asarray(x),
+        *settings,
+    )
     assert np.isfinite(devices.off(y)[64:]).all()
 
 
@@ -140,7 +176,8 @@ def test_gates_scales_and_caps(xp, shape):
 
 
 @pytest.mark.parametrize(
-    ("kv_heads", "members", "width", "half"), [(1, 3, 2, 1), (2, 5, 41, 19), (3, 4, 16, 4), (5, 3, 256, 128)]
+    ("kv_heads", "members", "width", "half"),
+    [(1, 3, 2, 1), (2, 5, 41, 19), (3, 4, 16, 4), (5, 3, 256, 128)],
 )
 def test_rotations_have_the_same_bits(xp, kv_heads, members, width, half):
     x = normal(10, kv_heads, members, width)
@@ -166,16 +203,26 @@ def test_norms_of_heads(xp, shape):
 
 
 def assert_rounded(operation, arguments, written, dtype, loose):
-    """Compare an operation on a device's 16-bit arrays with the one in f32. Arrays of `dtype` are widened for the host."""
+    """Compare an operation on a device's 16-bit arrays with the one in f32.
+
+    Arrays of `dtype` are widened for the host.
+    """
     xp = devices.library("cupy")
     for offset in (0, 1):
         there = [on_device(xp, x, offset) for x in arguments]
-        here = [x.astype(np.float32 if x.dtype == dtype else x.dtype) if isinstance(x, np.ndarray) else x for x in arguments]
+        here = [
+            x.astype(np.float32 if x.dtype == dtype else x.dtype)
+            if isinstance(x, np.ndarray)
+            else x
+            for x in arguments
+        ]
         operation(*there)
         operation(*here)
         for at in written:
             tolerance = loose if arguments[at].dtype == dtype else 1e-5
-            np.testing.assert_allclose(devices.off(there[at]).astype(np.float32), here[at], rtol=tolerance, atol=1e-5)
+            np.testing.assert_allclose(
+                devices.off(there[at]).astype(np.float32), here[at], rtol=tolerance, atol=1e-5
+            )
 
 
 @HALVES
@@ -186,7 +233,13 @@ def test_attention_rounds_16_bit_results_once(dtype, loose, width):
     norms = normal(2, 1, 5)
     flat = x.reshape(10, -1)
     assert_rounded(ops.attention_into, [dy, norms, flat, 1], [0, 1], dtype, loose)
-    assert_rounded(ops.gqa_backward_into, [x, dy, dy, norms + 3, x, spans_of(2, 5, 3), 3, 2.0], [0], dtype, loose)
+    assert_rounded(
+        ops.gqa_backward_into,
+        [x, dy, dy, norms + 3, x, spans_of(2, 5, 3), 3, 2.0],
+        [0],
+        dtype,
+        loose,
+    )
 
 
 @HALVES

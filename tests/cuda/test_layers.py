@@ -1,6 +1,8 @@
-"""Kernels of layers and optimizers give what their operations give on numpy: the same bits where the order of operations is fixed.
+"""Kernels of layers and optimizers give what their operations give on numpy: the same bits where
+the order of operations is fixed.
 
-They run as in training, through the operations on a device's arrays, with odd shapes, arrays that begin anywhere, and few and many blocks.
+They run as in training, through the operations on a device's arrays, with odd shapes, arrays that
+begin anywhere, and few and many blocks.
 """
 
 from __future__ import annotations
@@ -29,8 +31,19 @@ def test_optimizers_have_the_same_bits(xp, n):
     assert_same(xp, ops.momentum_into, [p, g, m, 0.1, 0.9, 0.5, 0.01], [0, 2], exact=True)
     assert_same(xp, ops.nesterov_into, [p, g, m, 0.1, 0.9, 0.5, 0.01], [0, 2], exact=True)
     for decoupled in (False, True):
-        assert_same(xp, ops.adam_into, [p, g, m, v, 0.1, 0.9, 0.99, 1e-8, 0.2, 0.1, 0.5, 0.01, decoupled], [0, 2, 3], exact=True)
-    assert_same(xp, ops.lamb_direction_into, [u, p, g, m, v, 0.9, 0.99, 1e-8, 0.2, 0.1, 0.5, 0.01], [0, 3, 4])
+        assert_same(
+            xp,
+            ops.adam_into,
+            [p, g, m, v, 0.1, 0.9, 0.99, 1e-8, 0.2, 0.1, 0.5, 0.01, decoupled],
+            [0, 2, 3],
+            exact=True,
+        )
+    assert_same(
+        xp,
+        ops.lamb_direction_into,
+        [u, p, g, m, v, 0.9, 0.99, 1e-8, 0.2, 0.1, 0.5, 0.01],
+        [0, 3, 4],
+    )
     assert_same(xp, ops.lamb_step_into, [p, u, 0.3], [0], exact=True)
 
 
@@ -63,10 +76,22 @@ def test_rows(xp, shape):
     assert_same(xp, ops.gelu_into, [dy, x], [0])
     assert_same(xp, ops.gelu_backward_into, [dy, dy + 1, x], [0])
     for shift in (bias, None):
-        assert_same(xp, ops.layer_norm_into, [dy, mean, inverse, x, weight, shift], [0, 1, 2], loose=1e-4)
+        assert_same(
+            xp, ops.layer_norm_into, [dy, mean, inverse, x, weight, shift], [0, 1, 2], loose=1e-4
+        )
         middle = mean if shift is not None else mean * 0
-        assert_same(xp, ops.layer_norm_backward_into, [x + 1, dy, x, middle, inverse, weight, shift is not None], [0])
-        assert_same(xp, ops.layer_norm_gradients_into, [weight, shift, dy, x, middle, inverse], [0] if shift is None else [0, 1])
+        assert_same(
+            xp,
+            ops.layer_norm_backward_into,
+            [x + 1, dy, x, middle, inverse, weight, shift is not None],
+            [0],
+        )
+        assert_same(
+            xp,
+            ops.layer_norm_gradients_into,
+            [weight, shift, dy, x, middle, inverse],
+            [0] if shift is None else [0, 1],
+        )
 
 
 @pytest.mark.parametrize("shape", SHAPES)
@@ -81,7 +106,9 @@ def test_cross_entropy(xp, shape):
     assert_same(xp, ops.softmax_cross_entropy_into, [x + 1, x, labels, 0.5], [0])
     assert_same(xp, ops.weighted_softmax_cross_entropy_into, [x + 1, x, labels, weights, 0.5], [0])
     top = x.max(1)
-    assert_same(xp, ops.exponentials_into, [x + 1, sums, sums + 1, x, top, labels + 2, 3], [0, 1, 2])
+    assert_same(
+        xp, ops.exponentials_into, [x + 1, sums, sums + 1, x, top, labels + 2, 3], [0, 1, 2]
+    )
     assert_same(xp, ops.cross_entropy_backward_into, [x, sums, labels + 2, 3, 0.5], [0], exact=True)
 
 
@@ -96,7 +123,9 @@ def test_embeddings_and_dropout_have_the_same_bits(xp, shape):
     for places in (positions, None):
         assert_same(xp, ops.embed_into, [y, tokens, table, 3, places], [0], exact=True)
         written = [0] if places is None else [0, 1]
-        assert_same(xp, ops.embed_gradients_into, [table, places, y, tokens, 3], written, exact=True)
+        assert_same(
+            xp, ops.embed_gradients_into, [table, places, y, tokens, 3], written, exact=True
+        )
     assert_same(xp, ops.dropout_into, [y * 0, y, 2**63 + 5, 2**40 + 3, 0.3], [0], exact=True)
 
 

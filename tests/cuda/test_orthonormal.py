@@ -27,5 +27,7 @@ def test_columns_of_all_matrices_become_orthonormal(xp, columns):
 
 def test_lengths_that_do_not_fit_are_refused(xp):
     for p in (np.zeros((3, 2), np.float32), xp.zeros((3, 2), np.float32)):
-        with pytest.raises(ValueError, match=r"lengths with the sum 3, the rows of p, got \[2, 2\]"):
+        with pytest.raises(
+            ValueError, match=r"lengths with the sum 3, the rows of p, got \[2, 2\]"
+        ):
             ops.orthonormalise_into(p, [2, 2])

@@ -1,4 +1,6 @@
-"""The kernels that write and read the rows of collectives give the bits of the CPU's codecs, and touch nothing beside their arrays."""
+"""The kernels that write and read the rows of collectives give the bits of the CPU's codecs, and
+touch nothing beside their arrays.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,9 @@ from tests.ops.test_blocks import values
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::RuntimeWarning")]
 
-CODECS = {name: make() for name, make in PLAIN.items()} | {f"groups of {bits}": dynamiq.dynamiq(bits) for bits in (3, 8)}
+CODECS = {name: make() for name, make in PLAIN.items()} | {
+    f"groups of {bits}": dynamiq.dynamiq(bits) for bits in (3, 8)
+}
 
 
 @pytest.fixture(autouse=True)
@@ -32,14 +36,17 @@ def empty_rows(xp, count, nbytes):
 
 
 def assert_coded_as_on_the_cpu(xp, codec, x, count):
-    scale, residual = np.float32(1 / 3), x[::-1] * np.float32(0.01)  # constant blocks stay equal, and so tie
+    # constant blocks stay equal, and so tie
+    scale, residual = np.float32(1 / 3), x[::-1] * np.float32(0.01)
     residual[x == 0] = 0
     chunks = [owned_chunk(x.size, count, row) for row in range(count)]
     own = xp.asarray(x)
     kept = xp.asarray(residual)
     out = xp.empty(x.size, np.float32)
     coder = row_coder_for(codec, own)
-    rows = empty_rows(xp, count, max(coder.payload_bytes(chunk.stop - chunk.start) for chunk in chunks))
+    rows = empty_rows(
+        xp, count, max(coder.payload_bytes(chunk.stop - chunk.start) for chunk in chunks)
+    )
     coder.encode(rows, own, kept, True, 1 / 3)
     coder.decode(out, rows)
 
@@ -54,14 +61,21 @@ def assert_coded_as_on_the_cpu(xp, codec, x, count):
 
 @pytest.mark.parametrize("name", CODECS)
 def test_each_chunk_is_coded_in_its_row(xp, name):
-    for kind, n, count in (("normal", 4_608, 3), ("magnitudes", 1_301, 2), ("constant", 2_048, 1), ("not finite", 513, 5)):
+    for kind, n, count in (
+        ("normal", 4_608, 3),
+        ("magnitudes", 1_301, 2),
+        ("constant", 2_048, 1),
+        ("not finite", 513, 5),
+    ):
         assert_coded_as_on_the_cpu(xp, CODECS[name], values(kind, n), count)
 
 
 @pytest.mark.parametrize("kind", ["normal", "constant"])
 def test_groups_share_their_bits_within_a_span(kind):
     n = dynamiq.SPAN + 700
-    x = values(kind, n) * np.repeat(np.exp2(np.arange(n // 256 + 1) % 7), 256)[:n].astype(np.float32)
+    x = values(kind, n) * np.repeat(np.exp2(np.arange(n // 256 + 1) % 7), 256)[:n].astype(
+        np.float32
+    )
     x[512:1024] = 0
     assert_coded_as_on_the_cpu(device.library("cupy"), dynamiq.dynamiq(5), x, 1)
 

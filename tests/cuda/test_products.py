@@ -21,11 +21,20 @@ LAYOUTS = {
     "contiguous": lambda x, move: move(x),
     "transposed": lambda x, move: move(np.ascontiguousarray(x.T)).T,
     "some columns": lambda x, move: move(np.hstack([x, x, x]))[:, x.shape[1] : 2 * x.shape[1]],
-    "some columns, transposed": lambda x, move: move(np.ascontiguousarray(np.vstack([x, x]).T))[:, len(x) :].T,
+    "some columns, transposed": lambda x, move: (
+        move(np.ascontiguousarray(np.vstack([x, x]).T))[:, len(x) :].T
+    ),
 }
 """Each returns the matrix x on the device, in a layout that cuBLAS reads in place."""
 
-TYPES = [("f32", "f32"), ("f64", "f64"), ("bf16", "bf16"), ("bf16", "f32"), ("f16", "f16"), ("f16", "f32")]
+TYPES = [
+    ("f32", "f32"),
+    ("f64", "f64"),
+    ("bf16", "bf16"),
+    ("bf16", "f32"),
+    ("f16", "f16"),
+    ("f16", "f32"),
+]
 """Of the factors, and of the result."""
 
 
@@ -44,11 +53,17 @@ def exact(a, b):
 
 
 def kinds_of(recorded):
-    return [call.name if call.kind == "gemm" else call.kind for call in recorded if call.kind != "allocation"]
+    return [
+        call.name if call.kind == "gemm" else call.kind
+        for call in recorded
+        if call.kind != "allocation"
+    ]
 
 
 @pytest.mark.parametrize(("factors", "result"), TYPES)
-@pytest.mark.parametrize(("m", "k", "n"), [(5, 7, 3), (1, 4, 6), (6, 1, 2), (3, 5, 1), (3, 0, 2), (0, 3, 2)])
+@pytest.mark.parametrize(
+    ("m", "k", "n"), [(5, 7, 3), (1, 4, 6), (6, 1, 2), (3, 5, 1), (3, 0, 2), (0, 3, 2)]
+)
 def test_a_product_with_its_bias_is_rounded_once(xp, factors, result, m, k, n):
     a = integers(factors, m, k)
     b = integers(factors, k, n, seed=1)
@@ -64,7 +79,9 @@ def test_a_product_with_its_bias_is_rounded_once(xp, factors, result, m, k, n):
 def test_a_factor_without_contiguous_rows_or_columns_is_copied(xp):
     a = integers("f32", 6, 8)
     b = integers("f32", 4, 3)
-    out = ops.matmul_into(xp.empty((3, 3), np.float32), xp.asarray(a)[::2, ::2], xp.asarray(b)[::-1])
+    out = ops.matmul_into(
+        xp.empty((3, 3), np.float32), xp.asarray(a)[::2, ::2], xp.asarray(b)[::-1]
+    )
     np.testing.assert_array_equal(out.get(), exact(a[::2, ::2], b[::-1]))
 
 
@@ -100,7 +117,10 @@ def test_the_host_refuses_16_bits_that_a_gpu_has_taken(xp):
 def test_sizes_beyond_32_bits_are_refused(xp):
     x = xp.asarray(integers("f32", 1, 1))
     with pytest.raises(ValueError, match=r"below 2\*\*31"):
-        cublas.gemm(xp.empty((1, 1), np.float32), *(xp.ndarray(shape, np.float32, x.data) for shape in [(1, 2**31), (2**31, 1)]))
+        cublas.gemm(
+            xp.empty((1, 1), np.float32),
+            *(xp.ndarray(shape, np.float32, x.data) for shape in [(1, 2**31), (2**31, 1)]),
+        )
 
 
 @devices.only_standin
@@ -130,15 +150,22 @@ def product_with_calls(xp, dtype):
     b = integers(dtype, 3, 7, seed=1)
     bias = integers(dtype, 3)
     with devices.calls() as calls:
-        out = ops.matmul_into(xp.empty((5, 3), DTYPES[dtype]), xp.asarray(a), xp.asarray(b).T, xp.asarray(bias))
-    return out.get(), exact(a, b.T) + bias.astype(np.float64), [call.name for call in calls if call.kind == "gemm"]
+        out = ops.matmul_into(
+            xp.empty((5, 3), DTYPES[dtype]), xp.asarray(a), xp.asarray(b).T, xp.asarray(bias)
+        )
+    return (
+        out.get(),
+        exact(a, b.T) + bias.astype(np.float64),
+        [call.name for call in calls if call.kind == "gemm"],
+    )
 
 
 @devices.only_standin
 @pytest.mark.parametrize("dtype", ["bf16", "f32"])
 def test_a_gpu_before_ampere_multiplies_in_f32_in_place_of_bf16_and_tf32(xp, monkeypatch, dtype):
     devices.pretend_capability(monkeypatch, "75")
-    with ThreadPoolExecutor(1, initializer=USE_TF32.set, initargs=[True]) as thread:  # whose handle is new
+    # whose handle is new
+    with ThreadPoolExecutor(1, initializer=USE_TF32.set, initargs=[True]) as thread:
         actual, expected, products = thread.submit(product_with_calls, xp, dtype).result()
     np.testing.assert_array_equal(actual, expected.astype(DTYPES[dtype]))
     assert products == ["a=0 b=0 c=0 compute=68"]

@@ -39,12 +39,17 @@ def top_indices(x, k):
     return np.sort(np.lexsort((np.arange(x.size), -magnitude))[:k])
 
 
-@pytest.mark.parametrize("kind", ["normal", "magnitudes", "constant", "zeros", "tiny", "ties", "not finite"])
+@pytest.mark.parametrize(
+    "kind", ["normal", "magnitudes", "constant", "zeros", "tiny", "ties", "not finite"]
+)
 def test_the_k_largest(kernels, kind):
-    for seed, (n, k) in enumerate([(1, 1), (5, 3), (4096, 41), (9001, 1), (9001, 90), (9001, 5000), (9001, 9001)]):
+    for seed, (n, k) in enumerate(
+        [(1, 1), (5, 3), (4096, 41), (9001, 1), (9001, 90), (9001, 5000), (9001, 9001)]
+    ):
         x = values(kind, n)
         offset = seed % 4
-        index, value = chosen(kernels, placed(x, offset), None, k, 1 + seed % 4, seed)  # fewer and more blocks than tiles
+        # fewer and more blocks than tiles
+        index, value = chosen(kernels, placed(x, offset), None, k, 1 + seed % 4, seed)
         np.testing.assert_array_equal(index, top_indices(x, k))
         np.testing.assert_array_equal(value, x[index])
 
@@ -63,7 +68,9 @@ def test_with_a_residual(kernels):
 def test_scatter_and_gather_by_index(kernels):
     out = np.arange(100, dtype=np.float32)
     index = np.array([3, 99, 50, 100, 2**32 - 1], np.uint32)
-    kernels.launch("scatter_add", 2, 32, [out, 99, index, np.ones(5, np.float32), 5, np.float32(0.5)])
+    kernels.launch(
+        "scatter_add", 2, 32, [out, 99, index, np.ones(5, np.float32), 5, np.float32(0.5)]
+    )
     assert np.flatnonzero(out != np.arange(100)).tolist() == [3, 50]
     assert out[[3, 50]].tolist() == [3.5, 50.5]
     kernels.launch("scatter_zero", 2, 32, [out, 100, index, 5])

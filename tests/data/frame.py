@@ -17,7 +17,12 @@ class Frame:
         if isinstance(key, str):
             return self.found[key]
         names = self.columns if isinstance(key, slice) else key
-        return Frame(**{name: self.found[name][key] if isinstance(key, slice) else self.found[name] for name in names})
+        return Frame(
+            **{
+                name: self.found[name][key] if isinstance(key, slice) else self.found[name]
+                for name in names
+            }
+        )
 
     def __len__(self):
         return len(next(iter(self.found.values())))

@@ -1,4 +1,6 @@
-"""The tokenizer's words and merges: against plain references, against Hugging Face's trainer, and on any number of ranks."""
+"""The tokenizer's words and merges: against plain references, against Hugging Face's trainer, and
+on any number of ranks.
+"""
 
 import gzip
 import json
@@ -49,19 +51,27 @@ def train(ranks, output, *arguments):
 
 def plain_words(text):
     """GPT-2's pattern on each line, with classes that list the text's own characters."""
-    letter, number, space = ("".join(c for c in {*text, *"a0 "} if unicodedata.category(c)[0] == kind) for kind in "LNZ")
+    letter, number, space = (
+        "".join(c for c in {*text, *"a0 "} if unicodedata.category(c)[0] == kind) for kind in "LNZ"
+    )
     space += "\t\n\v\f\r\x85"
     pattern = (
-        f"'s|'t|'re|'ve|'m|'ll|'d| ?[{letter}]+| ?[{number}]+| ?[^{space}{letter}{number}]+|[{space}]+(?![^{space}])|[{space}]+"
+        f"'s|'t|'re|'ve|'m|'ll|'d| ?[{letter}]+| ?[{number}]+| "
+        f"?[^{space}{letter}{number}]+|[{space}]+(?![^{space}])|[{space}]+"
     )
-    return [word for line in re.findall("[^\n]*\n|[^\n]+", text) for word in re.findall(pattern, line)]
+    return [
+        word for line in re.findall("[^\n]*\n|[^\n]+", text) for word in re.findall(pattern, line)
+    ]
 
 
 def plain_merges(text, most, min_frequency):
     """Count all pairs anew for each merge."""
     tokens = list(bpe.ALPHABET)
     merges = []
-    counts = [([bpe._BYTES.index(byte) for byte in word.encode()], count) for word, count in Counter(plain_words(text)).items()]
+    counts = [
+        ([bpe._BYTES.index(byte) for byte in word.encode()], count)
+        for word, count in Counter(plain_words(text)).items()
+    ]
     while len(merges) < most:
         pairs = Counter()
         for word, count in counts:
@@ -90,14 +100,24 @@ def test_parts_that_are_cut_at_any_byte_have_each_word_once(piece_bytes, tmp_pat
     monkeypatch.setattr(words, "PIECE_BYTES", piece_bytes)
     texts = [random_text(1, 60), "", random_text(2, 30), random_text(3, 40)]
     for name, text in zip(("a", "b", "c.gz", "d"), texts, strict=True):
-        (tmp_path / name).write_bytes(gzip.compress(text.encode()) if name == "c.gz" else text.encode())
+        (tmp_path / name).write_bytes(
+            gzip.compress(text.encode()) if name == "c.gz" else text.encode()
+        )
     (tmp_path / ".hidden").write_text("not counted")
     sizes = words.listing([tmp_path])
     expected = Counter(word for text in texts for word in plain_words(text))
     total = sum(size for _, size in sizes)
     for cut in range(0, total, 1 if piece_bytes > 1 else 9):
         parts = slice(0, cut), slice(cut, cut + 3), slice(cut + 3, total + 3)
-        assert Counter(word for part in parts for text in words.texts(sizes, part) for word in words.split(text)) == expected
+        assert (
+            Counter(
+                word
+                for part in parts
+                for text in words.texts(sizes, part)
+                for word in words.split(text)
+            )
+            == expected
+        )
 
 
 @pytest.mark.slow
@@ -105,7 +125,13 @@ def test_parts_that_are_cut_at_any_byte_have_each_word_once(piece_bytes, tmp_pat
 def test_merges_equal_those_of_counting_anew(ranks, min_frequency, tmp_path):
     for length in (1, 5, 1500):
         (tmp_path / "a.txt").write_text(text := random_text(ranks, length), newline="")
-        model = train(ranks, tmp_path / "t.json", tmp_path / "a.txt", "--vocab-size=400", f"--min-frequency={min_frequency}")
+        model = train(
+            ranks,
+            tmp_path / "t.json",
+            tmp_path / "a.txt",
+            "--vocab-size=400",
+            f"--min-frequency={min_frequency}",
+        )
         assert model["merges"] == plain_merges(text, 144, min_frequency)
 
 
@@ -116,18 +142,29 @@ def test_mpi_ranks_learn_the_same_merges(comm, tmp_path):
     text = random_text(0, 1500)
     comm.on_root(lambda: (folder / "a.txt").write_text(text, newline=""))
     train_on(comm, folder / "a.txt", "--vocab-size=300", "--output", folder / "t.json")
-    assert json.loads((folder / "t.json").read_text())["model"]["merges"] == plain_merges(text, 44, 1)
+    assert json.loads((folder / "t.json").read_text())["model"]["merges"] == plain_merges(
+        text, 44, 1
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "ranks, size, min_frequency, special", [(1, 512, 1, []), (3, 4096, 2, ["<s>", "</s>"]), (4, 32768, 1, [])]
+    "ranks, size, min_frequency, special",
+    [(1, 512, 1, []), (3, 4096, 2, ["<s>", "</s>"]), (4, 32768, 1, [])],
 )
-def test_vocabulary_merges_and_tokens_equal_those_of_hugging_face(ranks, size, min_frequency, special, tmp_path):
+def test_vocabulary_merges_and_tokens_equal_those_of_hugging_face(
+    ranks, size, min_frequency, special, tmp_path
+):
     tokenizers = pytest.importorskip("tokenizers")
     (tmp_path / "a.txt").write_text(text := random_text(size, 100_000) + "<s>a</s>" * 9, newline="")
-    paths = [str(path) for path in (tmp_path / "a.txt", *Path(hpcai.__file__).parent.glob("comm/*.py"))]
-    options = [f"--vocab-size={size}", f"--min-frequency={min_frequency}", *(f"--special-token={token}" for token in special)]
+    paths = [
+        str(path) for path in (tmp_path / "a.txt", *Path(hpcai.__file__).parent.glob("comm/*.py"))
+    ]
+    options = [
+        f"--vocab-size={size}",
+        f"--min-frequency={min_frequency}",
+        *(f"--special-token={token}" for token in special),
+    ]
     model = train(ranks, tmp_path / "t.json", *paths, *options)
     theirs = tokenizers.ByteLevelBPETokenizer()
     theirs.train(paths, size, min_frequency, show_progress=False, special_tokens=special)
@@ -143,12 +180,21 @@ def test_vocabulary_merges_and_tokens_equal_those_of_hugging_face(ranks, size, m
 def test_every_assigned_character_is_of_the_kind_that_hugging_face_knows():
     tokenizers = pytest.importorskip("tokenizers")
     characters = [
-        chr(point) for point in range(1, 0x20000) if unicodedata.category(chr(point)) not in ("Cn", "Cs") and point != 10
+        chr(point)
+        for point in range(1, 0x20000)
+        if unicodedata.category(chr(point)) not in ("Cn", "Cs") and point != 10
     ]
     kinds = words._kinds(np.array([*map(ord, characters)])).tolist()
     splitter = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
-    for kind, example in {words._LETTER: "a", words._NUMBER: "0", words._SPACE: "\t", words._OTHER: "!"}.items():
-        text = example + "".join(character for character, own in zip(characters, kinds, strict=True) if own == kind)
+    for kind, example in {
+        words._LETTER: "a",
+        words._NUMBER: "0",
+        words._SPACE: "\t",
+        words._OTHER: "!",
+    }.items():
+        text = example + "".join(
+            character for character, own in zip(characters, kinds, strict=True) if own == kind
+        )
         assert len(splitter.pre_tokenize_str(text)) == 1, example
 
 
@@ -171,7 +217,9 @@ def test_every_assigned_character_is_of_the_kind_that_hugging_face_knows():
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_bad_input_is_an_error_on_all_ranks_and_writes_nothing(content, options, error, message, tmp_path, monkeypatch):
+def test_bad_input_is_an_error_on_all_ranks_and_writes_nothing(
+    content, options, error, message, tmp_path, monkeypatch
+):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(words, "PIECE_BYTES", 100)
     monkeypatch.setattr(words, "LONGEST_BYTES", 1000)

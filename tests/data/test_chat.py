@@ -12,14 +12,20 @@ from hpcai.errors import CheckpointError, UsageError
 
 pytest.importorskip("jinja2")
 
-TURNS = "{% for m in messages %}<{{ m.role }}>{{ m.content }}{{ eos_token }}{% endfor %}{% if add_generation_prompt %}<assistant>{% endif %}"
+TURNS = (
+    "{% for m in messages %}<{{ m.role }}>{{ m.content }}{{ eos_token }}{% endfor %}{% if "
+    "add_generation_prompt %}<assistant>{% endif %}"
+)
 SYSTEM_LAST = """{{ bos_token }}
 {%- for m in messages if m.role != 'system' -%}
   {%- if m.role == 'user' -%}
     [{% if loop.last and messages[0].role == 'system' %}{{ messages[0].content }}: {% endif %}{{ m.content }}]
   {%- else %}{{ m.content | trim }}{{ eos_token }}{% endif -%}
 {%- endfor %}"""
-FORGETS = "{% for m in messages %}<{{ m.role }}>{{ m.content if loop.last else m.content.split('|')[-1] }}{{ eos_token }}{% endfor %}{% if add_generation_prompt %}<assistant>{% endif %}"
+FORGETS = (
+    "{% for m in messages %}<{{ m.role }}>{{ m.content if loop.last else m.content.split('|')[-1] "
+    "}}{{ eos_token }}{% endfor %}{% if add_generation_prompt %}<assistant>{% endif %}"
+)
 EVERYTHING = """{% set seen = namespace(count=0) %}
 {% macro head(role) %}<{{ role | upper }}>{% endmacro %}
 {% for m in messages %}
@@ -45,16 +51,24 @@ TALK = [
 
 def find(folder, **files):
     for name, content in files.items():
-        (folder / {"template": chat.TEMPLATE_FILE, "config": chat.CONFIG_FILE, "special": chat.SPECIAL_FILE}[name]).write_bytes(
-            content if isinstance(content, bytes) else json.dumps(content).encode()
-        )
+        (
+            folder
+            / {
+                "template": chat.TEMPLATE_FILE,
+                "config": chat.CONFIG_FILE,
+                "special": chat.SPECIAL_FILE,
+            }[name]
+        ).write_bytes(content if isinstance(content, bytes) else json.dumps(content).encode())
     return chat.find(str(folder / "checkpoints" / "step-1"))
 
 
 def test_a_template_is_found_in_each_of_its_forms(tmp_path):
     assert find(tmp_path) is None
     assert find(tmp_path, config={"eos_token": "$"}) is None
-    named = [{"name": "tool_use", "template": "no"}, {"name": "default", "template": "{{ bos_token }}{{ eos_token }}"}]
+    named = [
+        {"name": "tool_use", "template": "no"},
+        {"name": "default", "template": "{{ bos_token }}{{ eos_token }}"},
+    ]
     config = {"chat_template": named, "eos_token": {"content": "$"}, "add_bos_token": True}
     assert find(tmp_path, config=config, special={"bos_token": "^"}).render(TALK) == "^$"
     assert find(tmp_path).render(TALK, tools=[{"name": "add"}]) == "no"
@@ -64,7 +78,11 @@ def test_a_template_is_found_in_each_of_its_forms(tmp_path):
 
 
 def test_an_answer_also_ends_at_the_special_token_that_closes_it(tmp_path):
-    template = find(tmp_path, template=TURNS.replace("{{ eos_token }}", " #\n").encode(), config={"eos_token": "$"})
+    template = find(
+        tmp_path,
+        template=TURNS.replace("{{ eos_token }}", " #\n").encode(),
+        config={"eos_token": "$"},
+    )
     assert bytes(template.end_tokens(BYTES)) == b"$"
     assert bytes(template.end_tokens(BYTES._replace(special=frozenset(b"#$")))) == b"$#"
 
@@ -87,12 +105,18 @@ def test_damaged_files_are_refused(tmp_path, files, message):
 @pytest.mark.parametrize(
     ("source", "message"),
     [
-        ("{{ raise_exception('roles must\nalternate') }}", "refuses these messages: roles must alternate"),
+        (
+            "{{ raise_exception('roles must\nalternate') }}",
+            "refuses these messages: roles must alternate",
+        ),
         ("{{ ''.__class__.__mro__ }}", "unsafe"),
         ("{{ messages.pop() }}", "unsafe"),
         ("{% include 'other' %}", "no loader"),
         ("{% macro f() %}{{ f() }}{% endmacro %}{{ f() }}", "recursion"),
-        ("{% for a in range(99999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}", "takes more than 0.3 s"),
+        (
+            "{% for a in range(99999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}",
+            "takes more than 0.3 s",
+        ),
         ("{{ (messages | length) ** (10 ** 9) > 0 }}", "takes more than 0.3 s"),
         ("{{ messages[0].role.center(10 ** 10) }}", "MiB of memory"),
         ("{{ messages[0].role * 3000000 }}", "writes more than"),
@@ -108,7 +132,9 @@ def test_a_template_is_confined_and_the_next_one_works(source, message, monkeypa
 
 def test_the_time_limit_holds_if_the_caller_ignores_and_blocks_its_signal(monkeypatch):
     monkeypatch.setattr(chat, "MAX_SECONDS", 0.02)
-    slow = chat.ChatTemplate("{% for a in range(999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}")
+    slow = chat.ChatTemplate(
+        "{% for a in range(999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}"
+    )
     chat._SANDBOX.release()  # the next process inherits both settings
     handler = signal.signal(signal.SIGPROF, signal.SIG_IGN)
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGPROF])
@@ -120,7 +146,9 @@ def test_the_time_limit_holds_if_the_caller_ignores_and_blocks_its_signal(monkey
         signal.signal(signal.SIGPROF, handler)
 
 
-@pytest.mark.parametrize("messages", [[], ["hello"], [{"content": "a"}], [{"role": "user", "content": object()}]])
+@pytest.mark.parametrize(
+    "messages", [[], ["hello"], [{"content": "a"}], [{"role": "user", "content": object()}]]
+)
 def test_other_things_than_messages_are_refused(messages):
     with pytest.raises(UsageError, match="expected"):
         chat.ChatTemplate(TURNS).render(messages)
@@ -129,11 +157,14 @@ def test_other_things_than_messages_are_refused(messages):
 def test_each_thread_gets_its_own_text():
     template = chat.ChatTemplate("{{ number }}")
     with ThreadPoolExecutor(4) as pool:
-        assert [*pool.map(lambda number: int(template.render(TALK, number=number)), range(40))] == [*range(40)]
+        assert [*pool.map(lambda number: int(template.render(TALK, number=number)), range(40))] == [
+            *range(40)
+        ]
 
 
 @pytest.mark.parametrize(
-    ("source", "answers"), [(TURNS, "hm|Ja <b>$ja$"), (SYSTEM_LAST, "hm|Ja <b>$ja$"), (FORGETS, "Ja <b>$ja$")]
+    ("source", "answers"),
+    [(TURNS, "hm|Ja <b>$ja$"), (SYSTEM_LAST, "hm|Ja <b>$ja$"), (FORGETS, "Ja <b>$ja$")],
 )
 def test_the_mask_has_the_answers_and_their_ends(source, answers):
     template = chat.ChatTemplate(source, SPECIAL)
@@ -153,22 +184,38 @@ def test_texts_and_tokens_equal_those_of_transformers():
     transformers = pytest.importorskip("transformers")
     hub = pytest.importorskip("huggingface_hub")
     try:
-        folder = hub.snapshot_download("HuggingFaceTB/SmolLM2-135M-Instruct", allow_patterns=["*token*.json", "config.json"])
+        folder = hub.snapshot_download(
+            "HuggingFaceTB/SmolLM2-135M-Instruct", allow_patterns=["*token*.json", "config.json"]
+        )
     except Exception as error:
         pytest.skip(f"the hub does not give the tokenizer: {error}")
     theirs = transformers.AutoTokenizer.from_pretrained(folder)
     template = chat.find(folder)
     tokens = text.of_file(chat.finding.find_file(folder, text.FILE))
-    odd = [{"role": "user", "content": ' \t日本 🙂 {{ 1 }} <|im_end|> "a" & \r\n', "name": None, "reasoning": "so"}]
+    odd = [
+        {
+            "role": "user",
+            "content": ' \t日本 🙂 {{ 1 }} <|im_end|> "a" & \r\n',
+            "name": None,
+            "reasoning": "so",
+        }
+    ]
     for messages in (TALK, TALK[1:], TALK[:2], odd):
-        assert [*template.prompt(tokens, messages)] == theirs.apply_chat_template(messages, add_generation_prompt=True)[
-            "input_ids"
-        ]
+        assert [*template.prompt(tokens, messages)] == theirs.apply_chat_template(
+            messages, add_generation_prompt=True
+        )["input_ids"]
         for source in (template.source, TURNS, SYSTEM_LAST, FORGETS, EVERYTHING):
             for opened in (False, True):
                 expected = theirs.apply_chat_template(
-                    messages, chat_template=source, add_generation_prompt=opened, tokenize=False, mood="calm"
+                    messages,
+                    chat_template=source,
+                    add_generation_prompt=opened,
+                    tokenize=False,
+                    mood="calm",
                 )
-                assert template._replace(source=source).render(messages, opened, mood="calm") == expected
+                assert (
+                    template._replace(source=source).render(messages, opened, mood="calm")
+                    == expected
+                )
     encoded, mask = template.with_answer_mask(tokens, TALK)
     assert tokens.decode(encoded[mask].tolist()) == "hm|Ja <b><|im_end|>\nja<|im_end|>\n"

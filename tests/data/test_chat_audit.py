@@ -31,14 +31,21 @@ CALLS = {
         "{% if m.tool_calls and loop.last %}{{ raise_exception('no result') }}{% endif %}"
         + with_calls("{{ c.function.arguments | tojson }}")
     ),
-    "either": template(with_calls("{% set a = c.function.arguments %}{{ a if a is string else a | tojson }}")),
-    "pairs": template(with_calls("{% for k, v in c.function.arguments | items %}{{ {k: v} | tojson }}{% endfor %}")),
+    "either": template(
+        with_calls("{% set a = c.function.arguments %}{{ a if a is string else a | tojson }}")
+    ),
+    "pairs": template(
+        with_calls(
+            "{% for k, v in c.function.arguments | items %}{{ {k: v} | tojson }}{% endfor %}"
+        )
+    ),
     "null content": template(
-        "{% if m.content is none %}{% for c in m.tool_calls %}{{ c.function.name }}{{ c.function.arguments | tojson }}"
-        "{% endfor %}{% else %}{{ m.content }}{% endif %}"
+        "{% if m.content is none %}{% for c in m.tool_calls %}{{ c.function.name }}{{ "
+        "c.function.arguments | tojson }}{% endfor %}{% else %}{{ m.content }}{% endif %}"
     ),
     "results need calls": template(
-        "{% if m.role == 'tool' and not messages[loop.index0 - 1].tool_calls %}{{ raise_exception('no call') }}{% endif %}"
+        "{% if m.role == 'tool' and not messages[loop.index0 - 1].tool_calls %}{{ "
+        "raise_exception('no call') }}{% endif %}"
         + with_calls("{{ c.function.arguments | tojson }}")
     ),
 }
@@ -47,15 +54,24 @@ TEMPLATES = CALLS | {
     "no system": template("{{ m.content | trim if m.role != 'system' }}"),
     "no results": template("{% if m.role != 'tool' %}" + with_calls("") + "{% endif %}"),
     "forgets": template(
-        "{{ m.reasoning_content if loop.last }}{{ m.content if loop.last else m.content.split('</think>')[-1] }}"
+        "{{ m.reasoning_content if loop.last }}{{ m.content if loop.last else "
+        "m.content.split('</think>')[-1] }}"
     ),
-    "names": template("{{ m.name | upper }}{{ m.thinking }}{{ m.content }}", "{{ documents | tojson }}{{ mood }}"),
-    "tool names": template("{{ m.content }}", "{% for tool in tools or [] %}{{ tool.function.name }}{% endfor %}"),
+    "names": template(
+        "{{ m.name | upper }}{{ m.thinking }}{{ m.content }}", "{{ documents | tojson }}{{ mood }}"
+    ),
+    "tool names": template(
+        "{{ m.content }}", "{% for tool in tools or [] %}{{ tool.function.name }}{% endfor %}"
+    ),
 }
 
 
 def calling(arguments, content=None, result="sunny"):
-    call = {"id": "call_1", "type": "function", "function": {"name": "weather", "arguments": arguments}}
+    call = {
+        "id": "call_1",
+        "type": "function",
+        "function": {"name": "weather", "arguments": arguments},
+    }
     return [
         {"role": "user", "content": "q"},
         {"role": "assistant", "content": content, "tool_calls": [call]},
@@ -74,21 +90,45 @@ SCHEMA = {"type": "object", "properties": {SECRET: {"type": "string"}}, "require
 LINES = [
     ("content", PAIR | {"system": SECRET}),
     ("content", {"messages": [{"role": "system", "content": SECRET}, *turns("q", "a")]}),
-    ("system", {"system": SECRET, "messages": [{"role": "system", "content": "s"}, *turns("q", "a")]}),
-    ("history", {"history": [[SECRET, "b"]], "messages": [{"role": "system", "content": "s"}, *turns("q", "a")]}),
+    (
+        "system",
+        {"system": SECRET, "messages": [{"role": "system", "content": "s"}, *turns("q", "a")]},
+    ),
+    (
+        "history",
+        {
+            "history": [[SECRET, "b"]],
+            "messages": [{"role": "system", "content": "s"}, *turns("q", "a")],
+        },
+    ),
     ("content", {"messages": turns("q", f"<think>{SECRET}</think>b", "q", "a")}),
-    ("content", {"messages": turns([{"type": "text", "text": "q"}, {"type": "text", "text": SECRET}], "a")}),
+    (
+        "content",
+        {"messages": turns([{"type": "text", "text": "q"}, {"type": "text", "text": SECRET}], "a")},
+    ),
     ("content", {"messages": calling({}, "b", SECRET)}),
     ("tool_calls", {"messages": calling({"town": SECRET}, "b")}),
     ("tool_calls", {"messages": calling(json.dumps({SECRET: 1}), "b")}),
-    ("tools", PAIR | {"tools": [{"type": "function", "function": {"name": "zürich", "parameters": SCHEMA}}]}),
+    (
+        "tools",
+        PAIR
+        | {"tools": [{"type": "function", "function": {"name": "zürich", "parameters": SCHEMA}}]},
+    ),
     ("documents", PAIR | {"documents": [{"title": "t", "text": SECRET}]}),
     ("mood", PAIR | {"chat_template_kwargs": {"mood": SECRET}}),
     ("name", {"messages": answering(name=SECRET)}),
     ("reasoning_content", {"messages": answering(reasoning_content=SECRET)}),
     ("thinking", {"messages": [*answering(thinking=SECRET), *turns("q", "a")]}),
     ("function_call", {"messages": answering(function_call={"name": SECRET})}),
-    ("colour", {"conversations": [{"from": "human", "value": "q", "colour": SECRET}, {"from": "gpt", "value": "a"}]}),
+    (
+        "colour",
+        {
+            "conversations": [
+                {"from": "human", "value": "q", "colour": SECRET},
+                {"from": "gpt", "value": "a"},
+            ]
+        },
+    ),
     ("rejected", PAIR | {"rejected": SECRET}),
     ("input", {"instruction": "q", "input": [SECRET], "output": "a"}),
     ("question", PAIR | {"question": SECRET, "answer": "a"}),
@@ -106,7 +146,10 @@ def load(tmp_path, record, chosen, **more):
 def test_a_field_is_in_the_text_or_in_a_warning_and_never_in_both(tmp_path, name):
     for field, record in LINES:
         text, _, warnings = load(tmp_path, record, TEMPLATES[name])
-        is_named = any(re.search(rf"\b{field}\b.*\(2 lines, the first is line 1\)", warning) for warning in warnings)
+        is_named = any(
+            re.search(rf"\b{field}\b.*\(2 lines, the first is line 1\)", warning)
+            for warning in warnings
+        )
         if field == "tool_calls" and SECRET not in text:
             assert is_named, record
         else:
@@ -114,28 +157,40 @@ def test_a_field_is_in_the_text_or_in_a_warning_and_never_in_both(tmp_path, name
 
 
 @pytest.mark.parametrize("name", CALLS)
-@pytest.mark.parametrize("arguments", [{"town": "Zürich"}, '{"town": "Zürich"}'], ids=["object", "text"])
+@pytest.mark.parametrize(
+    "arguments", [{"town": "Zürich"}, '{"town": "Zürich"}'], ids=["object", "text"]
+)
 def test_calls_train_alike_in_each_spelling(tmp_path, name, arguments):
     _, answers, warnings = load(tmp_path, {"messages": calling(arguments)}, CALLS[name])
     assert (answers, warnings) == ('weather{"town": "Zürich"}<end>a<end>', ())
 
 
 def test_a_call_may_end_with_its_own_token(tmp_path):
-    chosen = template(with_calls("{{ c.function.arguments | tojson }}"), end="{{ '<call>' if m.tool_calls else '<end>' }}")
+    chosen = template(
+        with_calls("{{ c.function.arguments | tojson }}"),
+        end="{{ '<call>' if m.tool_calls else '<end>' }}",
+    )
     assert load(tmp_path, {"messages": calling("{}")}, chosen)[1:] == ("weather{}<call>a<end>", ())
 
 
 def test_a_result_within_the_turn_of_its_call_is_not_learned(tmp_path):
     chosen = ChatTemplate(
-        "{% for m in messages if m.role != 'tool' %}<{{ m.role }}>{{ m.content }}{% if m.tool_calls %}"
-        "{{ m.tool_calls[0].function.name }}!{% for r in messages if r.role == 'tool' %}{{ r.content }}{% endfor %}"
-        "{% endif %}{% endfor %}{% if add_generation_prompt %}<assistant>{% endif %}"
+        "{% for m in messages if m.role != 'tool' %}<{{ m.role }}>{{ m.content }}{% if "
+        "m.tool_calls %}{{ m.tool_calls[0].function.name }}!{% for r in messages if r.role == "
+        "'tool' %}{{ r.content }}{% endfor %}{% endif %}{% endfor %}{% if add_generation_prompt "
+        "%}<assistant>{% endif %}"
     )
-    assert load(tmp_path, {"messages": calling({})}, chosen) == ("<user>q<assistant>weather!sunny<assistant>a", "weather!a", ())
+    assert load(tmp_path, {"messages": calling({})}, chosen) == (
+        "<user>q<assistant>weather!sunny<assistant>a",
+        "weather!a",
+        (),
+    )
 
 
 def test_calls_without_their_names_get_a_note(tmp_path):
-    chosen = template("{{ m.content }}{% for c in m.tool_calls %}{{ c.function.arguments | tojson }}{% endfor %}")
+    chosen = template(
+        "{{ m.content }}{% for c in m.tool_calls %}{{ c.function.arguments | tojson }}{% endfor %}"
+    )
     record = {"messages": calling({"town": "Oslo"})}
     data = conversations.load(write(tmp_path, record, record), 512, template=chosen)
     assert data.warnings == ()
@@ -148,16 +203,27 @@ def test_arguments_that_are_no_json_are_named(tmp_path):
 
 
 def test_calls_never_become_empty_answers(tmp_path):
-    with pytest.raises(DataError, match=r"line 1: expected a template that writes the tool calls of message 2"):
+    with pytest.raises(
+        DataError, match=r"line 1: expected a template that writes the tool calls of message 2"
+    ):
         load(tmp_path, {"messages": calling({"town": "q"})}, TEMPLATES["plain"])
-    _, answers, warnings = load(tmp_path, {"messages": calling({"town": "q"})}, TEMPLATES["plain"], as_released=True)
+    _, answers, warnings = load(
+        tmp_path, {"messages": calling({"town": "q"})}, TEMPLATES["plain"], as_released=True
+    )
     assert (answers, len(warnings)) == ("\na\n", 1)
 
 
 def test_a_text_that_appears_by_chance_is_still_missed(tmp_path):
-    record = {"messages": answering(name="a", train=False), "chat_template_kwargs": {"enable_thinking": False}}
+    record = {
+        "messages": answering(name="a", train=False),
+        "chat_template_kwargs": {"enable_thinking": False},
+    }
     warnings = load(tmp_path, record, TEMPLATES["plain"])[2]
-    assert [re.search("'(.*)'", warning)[1] for warning in warnings] == ["enable_thinking", "train", "name"]
+    assert [re.search("'(.*)'", warning)[1] for warning in warnings] == [
+        "enable_thinking",
+        "train",
+        "name",
+    ]
 
 
 def test_a_repeated_question_and_empty_fields_are_no_loss(tmp_path):
@@ -171,7 +237,9 @@ def test_many_fields_give_few_warnings(tmp_path):
 
 
 def test_an_undefined_special_token_is_named(tmp_path):
-    chosen = template("{{ bos_token }}{{ m.content }}", end="{{ eos_token }}")._replace(special={"bos_token": "^"})
+    chosen = template("{{ bos_token }}{{ m.content }}", end="{{ eos_token }}")._replace(
+        special={"bos_token": "^"}
+    )
     (warning,) = load(tmp_path, PAIR, chosen)[2]
     assert "uses eos_token, which is empty" in warning
 
@@ -186,7 +254,9 @@ def test_only_the_completion_of_a_prompt_is_learned(tmp_path, completion):
 def test_lines_of_one_shape_share_their_probes(tmp_path, monkeypatch):
     probes = []
     render = chat_audit.Audit._render_probe
-    monkeypatch.setattr(chat_audit.Audit, "_render_probe", lambda *arguments: probes.append(1) or render(*arguments))
+    monkeypatch.setattr(
+        chat_audit.Audit, "_render_probe", lambda *arguments: probes.append(1) or render(*arguments)
+    )
     records = ({"messages": calling(json.dumps({f"key{i}": i}), result=f"r{i}")} for i in range(30))
     conversations.load(write(tmp_path, *records), 512, template=CALLS["objects"])
     assert len(probes) == 1
@@ -198,8 +268,14 @@ def test_lines_of_one_shape_share_their_probes(tmp_path, monkeypatch):
         ({"messages": turns([{"type": "image"}], "a")}, "expected parts of content"),
         (PAIR | {"documents": "d"}, "expected a list as documents"),
         (PAIR | {"chat_template_kwargs": [1]}, "expected an object"),
-        (PAIR | {"chat_template_kwargs": {"messages": []}}, "expected chat_template_kwargs without messages"),
-        (PAIR | {"tools": json.loads("[" * 600 + "]" * 600)}, "expected a conversation, got JSON that is nested"),
+        (
+            PAIR | {"chat_template_kwargs": {"messages": []}},
+            "expected chat_template_kwargs without messages",
+        ),
+        (
+            PAIR | {"tools": json.loads("[" * 600 + "]" * 600)},
+            "expected a conversation, got JSON that is nested",
+        ),
     ],
     ids=range(5),
 )

@@ -72,7 +72,12 @@ def test_one_of_several_columns_is_named_and_text_files_count_too(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "contents", [{"a.txt": LINES}, {"a.json": json.dumps(ROWS, indent=1)}, {"a.jsonl": LINES, "b.py": "pass\n" * 1000}]
+    "contents",
+    [
+        {"a.txt": LINES},
+        {"a.json": json.dumps(ROWS, indent=1)},
+        {"a.jsonl": LINES, "b.py": "pass\n" * 1000},
+    ],
 )
 def test_json_that_is_read_as_text_is_named(contents, tmp_path, monkeypatch):
     lines = []
@@ -93,7 +98,13 @@ def test_the_command_learns_one_tokenizer_from_json_lines_and_from_their_texts(t
     learned = []
     for name in ("a.txt", "a.jsonl"):
         output = tmp_path / f"{name}.tokenizer"
-        assert main(["tokenizer", str(tmp_path / name), "--vocab-size", "300", "--output", str(output)], threads.alone()) == 0
+        assert (
+            main(
+                ["tokenizer", str(tmp_path / name), "--vocab-size", "300", "--output", str(output)],
+                threads.alone(),
+            )
+            == 0
+        )
         learned.append(json.loads(output.read_bytes())["model"])
     assert len(learned[0]["merges"]) == 300 - 256
     assert learned[1] == learned[0]

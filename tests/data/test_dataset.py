@@ -12,7 +12,14 @@ X = np.arange(40, dtype=np.uint8).reshape(10, 4)
 Y = np.arange(10) % 3
 TABLE = Dataset("table", X, Y, X[:2], Y[:2], shape=(2, 2), classes=3, scale=0.5, shift=1.0)
 TEXT = Dataset(
-    "text", np.arange(50, dtype=np.uint8), Y[:0], np.arange(50, dtype=np.uint8), Y[:0], shape=(4,), classes=256, context=4
+    "text",
+    np.arange(50, dtype=np.uint8),
+    Y[:0],
+    np.arange(50, dtype=np.uint8),
+    Y[:0],
+    shape=(4,),
+    classes=256,
+    context=4,
 )
 INDEX = np.array([0, 9, 3])
 
@@ -26,7 +33,12 @@ def test_a_batch_has_the_rows_of_the_index():
 
 def test_bools_are_rows_of_0_and_1():
     rows = np.array([[True, False], [False, True]])
-    out = batch_into(np.empty((2, 2), np.float32), rows, np.array([1, 0]), TABLE._replace(shape=(2,), scale=1.0, shift=0.0))
+    out = batch_into(
+        np.empty((2, 2), np.float32),
+        rows,
+        np.array([1, 0]),
+        TABLE._replace(shape=(2,), scale=1.0, shift=0.0),
+    )
     np.testing.assert_array_equal(out, [[0, 1], [1, 0]])
 
 
@@ -45,7 +57,9 @@ def test_batch_into_refuses_what_does_not_fit():
         ("index", "list"),
     }
     arrays = {"out": np.empty((3, 4), np.float32), "rows": X, "index": INDEX}
-    assert_checked(call, arrays, writes=["out"], limits={"index": 10}, right=right | {("index", "empty")})
+    assert_checked(
+        call, arrays, writes=["out"], limits={"index": 10}, right=right | {("index", "empty")}
+    )
 
 
 def test_take_refuses_an_index_beyond_the_data_and_labels_that_are_too_few():
@@ -60,19 +74,35 @@ def test_take_refuses_an_index_beyond_the_data_and_labels_that_are_too_few():
 def test_windows_refuse_what_is_outside_the_text():
     content = TEXT.x_train
     index = np.array([0, 11, 3])
-    right = {(key, flaw) for key in ("content", "index") for flaw in ("not contiguous", "not aligned")} | {("index", "list")}
-    right |= {("content", "first dim long"), ("index", "first dim short"), ("index", "first dim long"), ("index", "empty")}
+    right = {
+        (key, flaw) for key in ("content", "index") for flaw in ("not contiguous", "not aligned")
+    } | {("index", "list")}
+    right |= {
+        ("content", "first dim long"),
+        ("index", "first dim short"),
+        ("index", "first dim long"),
+        ("index", "empty"),
+    }
     assert_checked(
         lambda content, index: windows(content, index, 4),
         {"content": content[:49], "index": index},
         limits={"index": 12},
         right=right,
     )
-    for index, context, phase in (([12], 4, 2), ([0], 0, 0), ([0], -1, 0), ([0], 4, -1), ([0], 60, 0), ([2**62], 4, 0)):
+    for index, context, phase in (
+        ([12], 4, 2),
+        ([0], 0, 0),
+        ([0], -1, 0),
+        ([0], 4, -1),
+        ([0], 60, 0),
+        ([2**62], 4, 0),
+    ):
         with pytest.raises(ValueError, match="windows: expected"):
             windows(content, np.array(index), context, phase)
     for train in (True, False):
-        with pytest.raises(ValueError, match="windows: expected every index from 0 to below 12, got 12"):
+        with pytest.raises(
+            ValueError, match="windows: expected every index from 0 to below 12, got 12"
+        ):
             take(TEXT, np.array([12]), np.empty((0, 4)), train, 1)
 
 
@@ -80,12 +110,21 @@ def test_the_score_of_a_constant_predictor():
     none = np.zeros(0, np.int64)
     x = np.zeros((4, 1), np.float32)
     text = dataset.Dataset(
-        "t", np.frombuffer(b"aabbb", np.uint8), none, np.frombuffer(b"abbb", np.uint8), none, (2,), 256, context=2
+        "t",
+        np.frombuffer(b"aabbb", np.uint8),
+        none,
+        np.frombuffer(b"abbb", np.uint8),
+        none,
+        (2,),
+        256,
+        context=2,
     )
     assert dataset.constant_score(text) == 0.75
     classes = dataset.Dataset("c", x, np.array([1, 1, 0, 2]), x, np.array([1, 0, 0, 0]), (1,), 3)
     assert dataset.constant_score(classes) == 0.25
-    numbers = dataset.Dataset("r", x, np.array([[0.0], [1], [2], [3]]), x[:2], np.array([[1.5], [3.5]]), (1,), 0)
+    numbers = dataset.Dataset(
+        "r", x, np.array([[0.0], [1], [2], [3]]), x[:2], np.array([[1.5], [3.5]]), (1,), 0
+    )
     assert dataset.constant_score(numbers) == 2.0
 
 
@@ -93,7 +132,11 @@ def test_the_score_of_a_constant_predictor():
     "target, classes, words",
     [
         (np.zeros(2, np.int64), 0, "no attribute classes"),
-        (np.zeros(2), 3, r"targets of float64 of shape \(2,\); expected integers from 0 to below the 3 classes"),
+        (
+            np.zeros(2),
+            3,
+            r"targets of float64 of shape \(2,\); expected integers from 0 to below the 3 classes",
+        ),
         (np.eye(2, 3, dtype=np.int64), 3, r"targets of int64 of shape \(2, 3\)"),
     ],
 )

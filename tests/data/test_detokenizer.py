@@ -1,4 +1,6 @@
-"""Wherever a text is cut into a prompt and an output, the output's pieces are the rest of what the tokenizer decodes."""
+"""Wherever a text is cut into a prompt and an output, the output's pieces are the rest of what the
+tokenizer decodes.
+"""
 
 import pytest
 
@@ -12,11 +14,17 @@ TEXTS = ["猫猫猫猫猫\n猫 a", "a สวัสดีครับ\n\nb 🙂�
 def byte_fallback():
     """As Llama 2's: characters without a token are spelled in byte tokens."""
     pieces = ["<unk>", *(f"<0x{byte:02X}>" for byte in range(256)), "▁", "a", "b", "▁a"]
-    model = tokenizers.models.BPE({piece: i for i, piece in enumerate(pieces)}, [("▁", "a")], byte_fallback=True)
+    model = tokenizers.models.BPE(
+        {piece: i for i, piece in enumerate(pieces)}, [("▁", "a")], byte_fallback=True
+    )
     tokenizer = tokenizers.Tokenizer(model)
-    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.Metaspace(prepend_scheme="first", split=False)
+    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.Metaspace(
+        prepend_scheme="first", split=False
+    )
     steps = tokenizers.decoders
-    tokenizer.decoder = steps.Sequence([steps.Replace("▁", " "), steps.ByteFallback(), steps.Fuse(), steps.Strip(" ", 1, 0)])
+    tokenizer.decoder = steps.Sequence(
+        [steps.Replace("▁", " "), steps.ByteFallback(), steps.Fuse(), steps.Strip(" ", 1, 0)]
+    )
     return tokenizer
 
 
@@ -26,7 +34,9 @@ def byte_level():
     ((cat, _),) = splitter.pre_tokenize_str("猫")
     merges = [(cat[2], cat[0]), ("Ġ", cat[0])]
     pieces = [*sorted(splitter.alphabet()), *map("".join, merges)]
-    tokenizer = tokenizers.Tokenizer(tokenizers.models.BPE({piece: i for i, piece in enumerate(pieces)}, merges))
+    tokenizer = tokenizers.Tokenizer(
+        tokenizers.models.BPE({piece: i for i, piece in enumerate(pieces)}, merges)
+    )
     tokenizer.pre_tokenizer = splitter
     tokenizer.decoder = tokenizers.decoders.ByteLevel()
     return tokenizer
@@ -38,7 +48,9 @@ def loaded(build):
         return text.BYTES, lambda tokens: bytes(tokens).decode("utf-8", "replace")
     tokenizer = build()
     tokenizer.add_special_tokens(["<s>"])
-    return text.of_content(tokenizer.to_str().encode(), "t"), lambda tokens: tokenizer.decode(tokens, skip_special_tokens=False)
+    return text.of_content(tokenizer.to_str().encode(), "t"), lambda tokens: tokenizer.decode(
+        tokens, skip_special_tokens=False
+    )
 
 
 def continuation(known, prompt, output):
@@ -88,7 +100,14 @@ def test_the_servers_likeliest_tokens_are_decoded_after_whole_characters():
     prompt = known.encode("猫猫猫")
     line_feed = known.encode("\n")[-1]
     detokenizer = texts._Detokenizer(known, prompt, ["\n"], frozenset())
-    outputs = [TokenOutput(0, token, "", 0.0, ((line_feed, 0.0),)) for token in (*prompt[-3:], line_feed)]
+    outputs = [
+        TokenOutput(0, token, "", 0.0, ((line_feed, 0.0),)) for token in (*prompt[-3:], line_feed)
+    ]
     chunks = [detokenizer.add(0, output) for output in outputs]
-    assert [(chunk.text, chunk.ended) for chunk in chunks] == [("", ""), ("", ""), ("猫", ""), ("", "stop")]
+    assert [(chunk.text, chunk.ended) for chunk in chunks] == [
+        ("", ""),
+        ("", ""),
+        ("猫", ""),
+        ("", "stop"),
+    ]
     assert chunks[0].likeliest == chunks[3].likeliest == [[("\n", 0.0)]]

@@ -1,4 +1,6 @@
-"""The same samples train the same model, whichever way they are given, and with the same part held out."""
+"""The same samples train the same model, whichever way they are given, and with the same part held
+out.
+"""
 
 import numpy as np
 import pytest
@@ -35,10 +37,17 @@ def npz(folder, **arrays):
 
 PARTS = {
     "arrays": lambda folder: (X[:120], Y[:120], X[TEST], Y[TEST]),
-    "texts": lambda folder: (X[:120], np.array([*"abc"])[Y[:120]], X[TEST], np.array([*"abc"])[Y[TEST]]),
+    "texts": lambda folder: (
+        X[:120],
+        np.array([*"abc"])[Y[:120]],
+        X[TEST],
+        np.array([*"abc"])[Y[TEST]],
+    ),
     "a data set": lambda folder: data.from_arrays(X[:120], Y[:120], X[TEST], Y[TEST]),
     "a function": lambda folder: lambda: (X[:120], Y[:120], X[TEST], Y[TEST]),
-    "a file": lambda folder: npz(folder, x_train=X[:120], y_train=Y[:120], x_test=X[TEST], y_test=Y[TEST]),
+    "a file": lambda folder: npz(
+        folder, x_train=X[:120], y_train=Y[:120], x_test=X[TEST], y_test=Y[TEST]
+    ),
     "objects": lambda folder: data.from_samples(Handed(slice(0, 120)), Handed(TEST), classes=3),
 }
 WHOLE = {"arrays": lambda folder: (X, Y), "a file": lambda folder: npz(folder, x=X, y=Y)}
@@ -46,7 +55,15 @@ WHOLE = {"arrays": lambda folder: (X, Y), "a file": lambda folder: npz(folder, x
 
 def trained(folder, samples, **options):
     folder.mkdir()
-    run = hpcai.fit("softmax", samples(folder), epochs=2, batch=32, lr=0.05, run_dir=str(folder / "run"), **options)
+    run = hpcai.fit(
+        "softmax",
+        samples(folder),
+        epochs=2,
+        batch=32,
+        lr=0.05,
+        run_dir=str(folder / "run"),
+        **options,
+    )
     names = ("test_loss", "test_accuracy", "validation_loss")
     return run.parameters, {name: run.history[-1].get(name) for name in names}, run.summary["steps"]
 
@@ -57,16 +74,24 @@ def test_every_way_to_give_samples_trains_the_same(tmp_path, ways):
     for name, (parameters, figures, steps) in results.items():
         assert steps == 8
         assert figures == results["arrays"][1], name
-        assert all(np.array_equal(parameters[key], results["arrays"][0][key]) for key in parameters), name
+        assert all(
+            np.array_equal(parameters[key], results["arrays"][0][key]) for key in parameters
+        ), name
     held = {
-        name: trained(tmp_path / f"{name} held", samples, validation=0.25) for name, samples in ways.items() if name != "objects"
+        name: trained(tmp_path / f"{name} held", samples, validation=0.25)
+        for name, samples in ways.items()
+        if name != "objects"
     }
     for name, (parameters, figures, steps) in held.items():
         assert steps == 6  # 90 samples are left
         assert figures == held["arrays"][1], name
         assert figures["validation_loss"] is not None
-        assert all(np.array_equal(parameters[key], held["arrays"][0][key]) for key in parameters), name
-    assert not np.array_equal(held["arrays"][0]["linear1.bias"], results["arrays"][0]["linear1.bias"])
+        assert all(np.array_equal(parameters[key], held["arrays"][0][key]) for key in parameters), (
+            name
+        )
+    assert not np.array_equal(
+        held["arrays"][0]["linear1.bias"], results["arrays"][0]["linear1.bias"]
+    )
 
 
 def test_figures_are_of_the_rows_for_testing_and_for_validation(tmp_path):
@@ -83,7 +108,9 @@ def test_figures_are_of_the_rows_for_testing_and_for_validation(tmp_path):
 
 @pytest.mark.parametrize("kind", ["arrays", "a table"])
 def test_classes_are_in_the_order_of_their_numbers_not_of_their_digits(tmp_path, kind):
-    """Weights in the order of the labels are those by label, and each class is predicted by its own name."""
+    """Weights in the order of the labels are those by label, and each class is predicted by its own
+    name.
+    """
     names = np.array([2, 10, 1, 33])
     y = names[np.arange(200) % 4]
     x = (np.eye(4)[np.arange(200) % 4] + 0.01 * RNG.normal(size=(200, 4))).round(4)
@@ -96,13 +123,21 @@ def test_classes_are_in_the_order_of_their_numbers_not_of_their_digits(tmp_path,
         more = {"label_column": "label", "task": "classification"}
     options = {"epochs": 20, "batch": 40, "lr": 0.1} | more
     runs = [
-        hpcai.fit("softmax", samples, class_weights=weights, run_dir=str(tmp_path / str(i)), **options)
+        hpcai.fit(
+            "softmax", samples, class_weights=weights, run_dir=str(tmp_path / str(i)), **options
+        )
         for i, weights in enumerate([(1.0, 2.0, 3.0, 4.0), {"10": 3, "33": 4, "1": 1, "2": 2}])
     ]
-    assert all(np.array_equal(array, runs[1].parameters[name]) for name, array in runs[0].parameters.items())
+    assert all(
+        np.array_equal(array, runs[1].parameters[name])
+        for name, array in runs[0].parameters.items()
+    )
     assert [entry["name"] for entry in runs[0].summary["classes"]] == ["1", "2", "10", "33"]
     assert (
-        hpcai.predictions(str(tmp_path / "0"), x if kind == "arrays" else samples).columns["prediction"].astype(int) == y
+        hpcai.predictions(str(tmp_path / "0"), x if kind == "arrays" else samples)
+        .columns["prediction"]
+        .astype(int)
+        == y
     ).all()
 
 
@@ -140,7 +175,9 @@ TABLE = {"label": "size", "ignore": ("skip",), "categorical": ("kind",)}
 @pytest.mark.parametrize("impute", [None, "mean"])
 @pytest.mark.parametrize("held", [None, 0.25])
 def test_a_table_with_all_options_is_measured_on_its_training_rows(tmp_path, impute, held):
-    """Its numbers have the mean 0 and the deviation 1 there, and there alone; `c` is twice `a` in all rows."""
+    """Its numbers have the mean 0 and the deviation 1 there, and there alone; `c` is twice `a` in
+    all rows.
+    """
     rng = np.random.default_rng(3)
     a = rng.normal(5, 3, 100).round(3)
     kind = rng.integers(0, 3, 100)
@@ -150,9 +187,15 @@ def test_a_table_with_all_options_is_measured_on_its_training_rows(tmp_path, imp
     rows = (f"{first},{'zxy'[k]},{'ML'[s]},{twice:.3f},{i}" for first, k, s, twice, i in cells)
     (tmp_path / "t.csv").write_text("\n".join(["a,kind,size,c,skip", *rows]) + "\n")
     loaded = sources.load(
-        f"csv:{tmp_path / 't.csv'}", None, **TABLE, impute=impute, validation=held and validation.Validation(held, 0)
+        f"csv:{tmp_path / 't.csv'}",
+        None,
+        **TABLE,
+        impute=impute,
+        validation=held and validation.Validation(held, 0),
     )
-    parts = {"train": loaded.x_train, "test": loaded.x_test} | ({"validation": loaded.x_validation} if held else {})
+    parts = {"train": loaded.x_train, "test": loaded.x_test} | (
+        {"validation": loaded.x_validation} if held else {}
+    )
     assert {name: len(x) for name, x in parts.items()} == (
         {"train": 60, "test": 20, "validation": 20} if held else {"train": 80, "test": 20}
     )

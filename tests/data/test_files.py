@@ -49,7 +49,9 @@ FORMS = {
     "t.csv.xz": lzma.compress(TEXT),
     "t.zip": zipped(("folder/", b""), ("folder/t.csv", TEXT)),
     "bzip2.zip": zipped(("t.csv", TEXT), method=zipfile.ZIP_BZIP2),
-    "of a Mac.zip": zipped(("t.csv", TEXT), ("__MACOSX/._t.csv", b"x"), (".DS_Store", b"x"), ("d/.DS_Store", b"")),
+    "of a Mac.zip": zipped(
+        ("t.csv", TEXT), ("__MACOSX/._t.csv", b"x"), (".DS_Store", b"x"), ("d/.DS_Store", b"")
+    ),
     "BZhang": b"BZhang,b\n1,2\n",
     "PAR1": b"PAR1,b\n1,2\n",
     "empty": b"",
@@ -75,12 +77,21 @@ SPOILT = {
     "xz cut off": (lzma.compress(TEXT)[:-20], "truncated"),
     "xz changed": (lzma.compress(TEXT)[:40] + b"\xff" * 30 + lzma.compress(TEXT)[70:], "damaged"),
     "zip cut off": (zipped(("t.csv", TEXT))[:-20], "truncated"),
-    "zip changed": (zipped(("t.csv", TEXT))[:80] + b"\xff" * 30 + zipped(("t.csv", TEXT))[110:], "damaged"),
+    "zip changed": (
+        zipped(("t.csv", TEXT))[:80] + b"\xff" * 30 + zipped(("t.csv", TEXT))[110:],
+        "damaged",
+    ),
     "zip of nothing": (zipped(), "holds 0 files; expected one"),
-    "zip of two": (zipped(("a.csv", TEXT), ("b.csv", TEXT)), "holds 2 files.*'a.csv', 'b.csv'.*expected one"),
+    "zip of two": (
+        zipped(("a.csv", TEXT), ("b.csv", TEXT)),
+        "holds 2 files.*'a.csv', 'b.csv'.*expected one",
+    ),
     "zip with a password": (patched_zip(flag=1), "encrypted; extract it"),
     "zip of an unknown method": (patched_zip(method=99), "unknown way.*extract it"),
-    "gz of 200 MB of zeros": (gzip.compress(bytes(200 << 20)), "more than 200 times its size.*decompress it"),
+    "gz of 200 MB of zeros": (
+        gzip.compress(bytes(200 << 20)),
+        "more than 200 times its size.*decompress it",
+    ),
     "bz2 of 200 MB of zeros": (bz2.compress(bytes(200 << 20)), "more than 200 times"),
     "zip of 200 MB of zeros": (zipped(("t.csv", bytes(200 << 20))), "more than 200 times"),
 }
@@ -103,7 +114,10 @@ def test_a_bomb_is_refused_after_little_work(tmp_path):
     zeros = part.compress(bytes(1 << 24)) + part.flush(zlib.Z_FULL_FLUSH)
     (tmp_path / "t.gz").write_bytes(begin + 190 * zeros)
     size = 0
-    with pytest.raises(DataError, match="times its size"), files.opened(tmp_path / "t.gz") as content:
+    with (
+        pytest.raises(DataError, match="times its size"),
+        files.opened(tmp_path / "t.gz") as content,
+    ):
         while got := content.read(1 << 20):
             size += len(got)
     assert size <= files.FREE_BYTES
@@ -112,7 +126,10 @@ def test_a_bomb_is_refused_after_little_work(tmp_path):
 def test_a_file_that_expands_beyond_memory_is_refused(tmp_path, monkeypatch):
     monkeypatch.setattr(files, "available", lambda: 20_000)
     (tmp_path / "t.gz").write_bytes(gzip.compress(TEXT))
-    with pytest.raises(DataError, match="20,000 bytes, the available memory"), files.opened(tmp_path / "t.gz") as content:
+    with (
+        pytest.raises(DataError, match="20,000 bytes, the available memory"),
+        files.opened(tmp_path / "t.gz") as content,
+    ):
         content.read()
     (tmp_path / "t").write_bytes(TEXT)
     with pytest.raises(DataError, match="more than 10,000 bytes, which is the available memory"):
@@ -149,7 +166,10 @@ def test_only_regular_files_are_opened_and_nothing_is_waited_for(tmp_path):
 def test_a_file_that_becomes_a_fifo_before_it_is_opened_is_not_waited_for(tmp_path, monkeypatch):
     os.mkfifo(tmp_path / "fifo")
     regular = os.stat(__file__)
-    with pytest.raises(DataError, match="a FIFO; expected a regular file"), monkeypatch.context() as patch:
+    with (
+        pytest.raises(DataError, match="a FIFO; expected a regular file"),
+        monkeypatch.context() as patch,
+    ):
         patch.setattr(os, "stat", lambda *path, **how: regular)
         files.open_regular(tmp_path / "fifo")
 
@@ -166,7 +186,11 @@ def test_only_large_files_have_a_limit_of_expansion(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "error, words", [(MemoryError(), "does not fit into memory"), (OSError(errno.EIO, "Bad disk"), "cannot be read: Bad disk")]
+    "error, words",
+    [
+        (MemoryError(), "does not fit into memory"),
+        (OSError(errno.EIO, "Bad disk"), "cannot be read: Bad disk"),
+    ],
 )
 def test_a_failure_while_reading_names_the_file(tmp_path, error, words):
     (tmp_path / "a.csv").write_bytes(TEXT)

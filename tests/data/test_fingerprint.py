@@ -56,29 +56,39 @@ def test_lost_class_names_are_a_change():
 def test_the_context_is_not_part_of_a_texts_fingerprint():
     text = np.arange(200, dtype=np.uint8)
     none = np.zeros(0, np.int64)
-    data = DIGITS._replace(x_train=text, y_train=none, x_test=text, y_test=none, shape=(8,), classes=256, context=8)
+    data = DIGITS._replace(
+        x_train=text, y_train=none, x_test=text, y_test=none, shape=(8,), classes=256, context=8
+    )
     assert changed(contents(data), contents(data._replace(shape=(4,), context=4))) == ""
-    assert changed(contents(data), contents(data._replace(x_test=text[1:]))) == "200 test bytes (now 199)"
+    assert (
+        changed(contents(data), contents(data._replace(x_test=text[1:])))
+        == "200 test bytes (now 199)"
+    )
 
 
 def test_a_forged_fingerprint_counts_as_changed():
     assert changed({}, contents(DIGITS)).startswith("no training samples (now 1,438)")
-    assert changed({**contents(DIGITS), "values a sample": "?", "classes": None}, contents(DIGITS)) == (
-        "no classes (now 10), no values a sample (now 8 x 8)"
-    )
+    assert changed(
+        {**contents(DIGITS), "values a sample": "?", "classes": None}, contents(DIGITS)
+    ) == ("no classes (now 10), no values a sample (now 8 x 8)")
 
 
 def test_other_sample_weights_are_a_change():
     weights = np.linspace(0.5, 1.5, len(DIGITS.x_train))
     weighted = contents(DIGITS._replace(sample_weights=weights))
     assert changed(weighted, contents(DIGITS._replace(sample_weights=weights.copy()))) == ""
-    assert changed(weighted, contents(DIGITS._replace(sample_weights=2 - weights))) == "other sample weights"
+    assert (
+        changed(weighted, contents(DIGITS._replace(sample_weights=2 - weights)))
+        == "other sample weights"
+    )
     assert changed(weighted, contents(DIGITS)) == "other sample weights"
 
 
 def test_classes_that_a_checkpoint_read_as_numbers_keep_its_order():
     y = np.arange(4)
-    data = DIGITS._replace(y_train=y, y_test=y[::-1], classes=4, encoding={"label": {"values": ["01", "1", "10", "2"]}})
+    data = DIGITS._replace(
+        y_train=y, y_test=y[::-1], classes=4, encoding={"label": {"values": ["01", "1", "10", "2"]}}
+    )
     read = as_checkpoint_read(data, {"encoding": {"label": {"values": [1, 2, 10]}}})
     assert (read.y_train.tolist(), read.y_test.tolist()) == ([0, 0, 2, 1], [1, 2, 0, 0])
     assert (read.classes, read.encoding["label"]["values"]) == (3, [1, 2, 10])

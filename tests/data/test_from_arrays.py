@@ -20,11 +20,18 @@ Y = np.arange(20) % 2
 def test_arrays_are_split_unless_test_rows_are_given():
     parted = data.from_arrays(X, Y)
     presplit = data.from_arrays(X[:12], Y[:12], X[12:], Y[12:], name="points")
-    assert (parted.train_samples, parted.test_samples, presplit.train_samples, presplit.test_samples) == (16, 4, 12, 8)
+    assert (
+        parted.train_samples,
+        parted.test_samples,
+        presplit.train_samples,
+        presplit.test_samples,
+    ) == (16, 4, 12, 8)
     assert presplit.name == "points"
     both = np.concatenate([parted.x_train, parted.x_test])
     assert sorted(both[:, 0].tolist()) == X[:, 0].tolist()
-    np.testing.assert_array_equal(both[:, 0] / 3 % 2, np.concatenate([parted.y_train, parted.y_test]))
+    np.testing.assert_array_equal(
+        both[:, 0] / 3 % 2, np.concatenate([parted.y_train, parted.y_test])
+    )
 
 
 def test_lists_texts_and_images_are_accepted():
@@ -63,7 +70,12 @@ class Rows:
 
 def test_objects_produce_the_samples_of_a_step():
     dataset = data.from_samples(Rows(), Rows(length=5), classes=2)
-    assert (dataset.train_samples, dataset.test_samples, dataset.shape, dataset.outputs) == (20, 5, (3,), 2)
+    assert (dataset.train_samples, dataset.test_samples, dataset.shape, dataset.outputs) == (
+        20,
+        5,
+        (3,),
+        2,
+    )
     x, target = take(dataset, np.array([7, 2]), np.empty((9, 3), np.float32))
     assert x.tolist() == X[[7, 2]].tolist()
     assert (x.dtype, target.tolist(), target.dtype) == (np.float32, [1, 0], np.int64)
@@ -120,8 +132,14 @@ def test_columns_of_frames_are_found_by_their_names():
     assert dataset.encoding["names"] == ["a", "b"]
     np.testing.assert_array_equal(dataset.x_test, dataset.x_train)
     np.testing.assert_array_equal(dataset.x_validation, dataset.x_train)
-    for names in {"x_test": Frame(a=X[:, 0], c=X[:, 1]), "y_test": Y}, {"validation": (Frame(a=X[:, 0], c=X[:, 1]), Y)}:
-        with pytest.raises(DataError, match="has no column 'b', which the model was trained on; its columns are a, c"):
+    for names in (
+        {"x_test": Frame(a=X[:, 0], c=X[:, 1]), "y_test": Y},
+        {"validation": (Frame(a=X[:, 0], c=X[:, 1]), Y)},
+    ):
+        with pytest.raises(
+            DataError,
+            match="has no column 'b', which the model was trained on; its columns are a, c",
+        ):
             data.from_arrays(frame, Y, **names)
     numbered = data.from_arrays(Frame(**{"0": X[:, 0], "1": X[:, 1]}), Y, frame, Y)
     assert "names" not in numbered.encoding
@@ -130,7 +148,8 @@ def test_columns_of_frames_are_found_by_their_names():
 
 
 IMAGES = np.random.default_rng(0).normal(size=(300, 4, 4)).astype(np.float32)
-RANKS = {  # what rank 1 has beside (X, Y), or beside the first of two, and whether these are the same
+# what rank 1 has beside (X, Y), or beside the first of two, and whether these are the same
+RANKS = {
     "the same": ((X.copy(), Y.tolist()), True),
     "none": ((None, None), True),
     "no rows": ((X[:0], Y[:0]), True),
@@ -158,7 +177,11 @@ def test_ranks_with_different_arrays_all_raise(case):
     ranks = [(X, Y), *arrays][-2:]
 
     def program(comm):
-        with nullcontext() if same else pytest.raises(DataError, match="rank 1 has other arrays than rank 0; do this"):
+        with (
+            nullcontext()
+            if same
+            else pytest.raises(DataError, match="rank 1 has other arrays than rank 0; do this")
+        ):
             require_same(comm, ranks[comm.rank], "do this")
 
     hpcai.run_threads(2, program)

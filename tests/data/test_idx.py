@@ -12,21 +12,34 @@ from hpcai.errors import DataError
 
 
 def write_idx(path, array):
-    raw = b"\0\0\x08" + bytes([array.ndim]) + struct.pack(f">{array.ndim}i", *array.shape) + array.tobytes()
+    raw = (
+        b"\0\0\x08"
+        + bytes([array.ndim])
+        + struct.pack(f">{array.ndim}i", *array.shape)
+        + array.tobytes()
+    )
     path.write_bytes(gzip.compress(raw) if path.suffix == ".gz" else raw)
     return hashlib.sha256(raw).hexdigest()
 
 
 @pytest.fixture
 def small_mnist(tmp_path, monkeypatch):
-    """A tiny data set of MNIST's form, half of its files gz, half raw, whose checksums are the expected ones."""
+    """A tiny data set of MNIST's form, half of its files gz, half raw, whose checksums are the
+    expected ones.
+    """
     rng = np.random.default_rng(0)
     arrays = [
-        rng.integers(0, 256, (n, 4, 4), np.uint8) if i % 2 == 0 else rng.integers(0, 10, n, np.uint8)
+        rng.integers(0, 256, (n, 4, 4), np.uint8)
+        if i % 2 == 0
+        else rng.integers(0, 10, n, np.uint8)
         for i, n in enumerate((20, 20, 6, 6))
     ]
     names = [f"{name}{'.gz' if i < 2 else ''}" for i, name in enumerate(idx._FILES)]
-    monkeypatch.setitem(idx.SHA256, "mnist", tuple(write_idx(tmp_path / n, a) for n, a in zip(names, arrays, strict=True)))
+    monkeypatch.setitem(
+        idx.SHA256,
+        "mnist",
+        tuple(write_idx(tmp_path / n, a) for n, a in zip(names, arrays, strict=True)),
+    )
     monkeypatch.delenv("HPCAI_DATA", raising=False)
     monkeypatch.setattr(idx, "DEBIAN", tmp_path / "nowhere")
     return tmp_path, arrays
@@ -70,7 +83,10 @@ def test_absent_idx_files_say_how_to_get_them(tmp_path, monkeypatch):
         (lambda raw: raw[:6], "not an IDX file"),
         (lambda raw: b"", "not an IDX file"),
         (lambda raw: raw[:3] + b"\xff" + raw[4:], "not an IDX file|its header promises"),
-        (lambda raw: raw[:3] + b"\x05" + b"\x7f\xff\xff\xff" * 5, "its header promises 45,671,926,0"),
+        (
+            lambda raw: raw[:3] + b"\x05" + b"\x7f\xff\xff\xff" * 5,
+            "its header promises 45,671,926,0",
+        ),
         (lambda raw: raw[:4] + b"\xff\xff\xff\xff" + raw[8:], "its header promises 68,719,476,"),
         (lambda raw: raw[:4] + b"\0\0\0\0" * 3, "SHA-256"),
         (lambda raw: b"\0\0\x0d" + raw[3:], "not an IDX file of bytes"),
@@ -107,7 +123,9 @@ def test_files_in_each_others_places_are_named(small_mnist):
     content = images.read_bytes(), labels.read_bytes()
     labels.write_bytes(content[0])
     images.write_bytes(content[1])
-    with pytest.raises(DataError, match="t10k-images.* has the content of mnist's t10k-labels-idx1-ubyte"):
+    with pytest.raises(
+        DataError, match="t10k-images.* has the content of mnist's t10k-labels-idx1-ubyte"
+    ):
         sources.load("mnist", folder)
 
 

@@ -26,9 +26,13 @@ def numbers():
 
 def written(path, numbers, label, city=lambda i: ["Bern", "Zug", ""][i % 3]):
     cells = [
-        [GONE[i % len(GONE)] if np.isnan(number) else str(number) for number in row] for i, row in enumerate(numbers.tolist())
+        [GONE[i % len(GONE)] if np.isnan(number) else str(number) for number in row]
+        for i, row in enumerate(numbers.tolist())
     ]
-    path.write_text("a,b,city,y\n" + "".join(f"{a},{b},{city(i)},{label(i)}\n" for i, (a, b) in enumerate(cells)))
+    path.write_text(
+        "a,b,city,y\n"
+        + "".join(f"{a},{b},{city(i)},{label(i)}\n" for i, (a, b) in enumerate(cells))
+    )
     return f"csv:{path}"
 
 
@@ -74,14 +78,20 @@ def test_rows_to_be_predicted_are_filled_as_in_training(tmp_path, numbers):
     data = load(written(tmp_path / "t.csv", numbers, lambda i: i % 2))
     (read,) = Table(tmp_path / "t.csv", data.encoding).parts()
     x, y = read().take(np.arange(ROWS))
-    for rows, expected, labels in zip(hold_out(ROWS), (data.x_train, data.x_test), (data.y_train, data.y_test), strict=True):
+    for rows, expected, labels in zip(
+        hold_out(ROWS), (data.x_train, data.x_test), (data.y_train, data.y_test), strict=True
+    ):
         np.testing.assert_array_equal(x[rows], expected)
         np.testing.assert_array_equal(y[rows], labels)
     for label in (lambda i: i % 2 or "", lambda i: i % 2 or "NA"):
         written(tmp_path / "gaps.csv", numbers, label)
-        with pytest.raises(DataError, match="column 'y': a row has no label; leave it out, or leave labels unread"):
+        with pytest.raises(
+            DataError, match="column 'y': a row has no label; leave it out, or leave labels unread"
+        ):
             next(Table(tmp_path / "gaps.csv", data.encoding).parts())()
-        assert next(Table(tmp_path / "gaps.csv", data.encoding, labelled=False).parts())().rows == ROWS
+        assert (
+            next(Table(tmp_path / "gaps.csv", data.encoding, labelled=False).parts())().rows == ROWS
+        )
 
 
 def test_a_missing_number_is_0_when_hashed(tmp_path, numbers):
@@ -104,10 +114,21 @@ def test_a_column_without_any_number_is_left_out_or_constant(tmp_path, numbers):
 def test_cells_that_cannot_be_imputed_are_refused(tmp_path, numbers):
     with pytest.raises(DataError, match="0 of 60 rows have a label, too few"):
         load(written(tmp_path / "t.csv", numbers, lambda i: ""))
-    with pytest.raises(DataError, match="line 2, column 'a': expected a number, got a missing value, as in b; .* --impute mean$"):
-        sources.load(written(tmp_path / "t.csv", numbers, lambda i: i % 2), label="y", categorical=["city"])
+    with pytest.raises(
+        DataError,
+        match=(
+            "line 2, column 'a': expected a number, got a missing value, as in b; .* --impute mean$"
+        ),
+    ):
+        sources.load(
+            written(tmp_path / "t.csv", numbers, lambda i: i % 2), label="y", categorical=["city"]
+        )
     with pytest.raises(DataError, match="line 2, column 'a': expected a number, got 'inf'"):
-        load(written(tmp_path / "t.csv", np.where(np.isnan(numbers), np.inf, numbers), lambda i: i % 2))
+        load(
+            written(
+                tmp_path / "t.csv", np.where(np.isnan(numbers), np.inf, numbers), lambda i: i % 2
+            )
+        )
 
 
 @pytest.mark.parametrize("size", [1.0, 1e-320, 1e300])
@@ -126,7 +147,9 @@ def test_a_scale_ignores_missing_numbers(size):
 @pytest.mark.parametrize("impute", [None, "mean"])
 def test_a_class_may_be_called_none_also_where_rows_are_sorted(tmp_path, monkeypatch, impute):
     monkeypatch.setattr("hpcai.data.table.csv_text.BLOCK_BYTES", 100)
-    (tmp_path / "t.csv").write_text("a,y\n" + "".join(f"{i},{'none' if i < ROWS / 2 else 'mild'}\n" for i in range(ROWS)))
+    (tmp_path / "t.csv").write_text(
+        "a,y\n" + "".join(f"{i},{'none' if i < ROWS / 2 else 'mild'}\n" for i in range(ROWS))
+    )
     data = sources.load(f"csv:{tmp_path / 't.csv'}", label="y", impute=impute)
     assert data.class_names == ["mild", "none"]
     assert len(data.x_train) + len(data.x_test) == ROWS

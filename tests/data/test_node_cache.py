@@ -70,8 +70,13 @@ def test_arrays_as_arguments_count_by_their_values():
     numbers = np.random.default_rng().integers(1 << 60, size=9)
     other = numbers.copy()
     other[4] += 1
-    results = [node_cache.once_per_node(np.sort, x, nbytes=node_cache.MIN_BYTES) for x in (numbers, other)]
-    assert [result.tolist() for result in results] == [sorted(numbers.tolist()), sorted(other.tolist())]
+    results = [
+        node_cache.once_per_node(np.sort, x, nbytes=node_cache.MIN_BYTES) for x in (numbers, other)
+    ]
+    assert [result.tolist() for result in results] == [
+        sorted(numbers.tolist()),
+        sorted(other.tolist()),
+    ]
 
 
 @pytest.mark.parametrize("listens", [True, False])
@@ -83,7 +88,11 @@ def test_a_frozen_owner_is_replaced_by_one_other(monkeypatch, listens):
         if listens:
             frozen.listen()
         by_name = node_cache._by_name
-        monkeypatch.setattr(node_cache, "_by_name", lambda name, f, wait_s: by_name(name, f, 0.01 if name[-1] == "0" else wait_s))
+        monkeypatch.setattr(
+            node_cache,
+            "_by_name",
+            lambda name, f, wait_s: by_name(name, f, 0.01 if name[-1] == "0" else wait_s),
+        )
         kept = [counted.ask() for _ in range(3)]
     assert (len(kept), counted.calls) == (3, 1)
 
@@ -144,7 +153,9 @@ def test_without_room_each_process_computes_and_the_node_warns_once(monkeypatch,
 
 def test_a_shared_order_is_numpys_permutation():
     n = node_cache.MIN_BYTES // 8
-    assert np.array_equal(sharding.order(n, 2**64 - 1, 3), random.generator(2**64 - 1, 3).permutation(n))
+    assert np.array_equal(
+        sharding.order(n, 2**64 - 1, 3), random.generator(2**64 - 1, 3).permutation(n)
+    )
 
 
 RANKS_OF_A_NODE = """
@@ -194,7 +205,13 @@ print(json.dumps([expected, measured]))
 
 @pytest.mark.slow
 def test_six_processes_hold_two_epochs_once():
-    done = subprocess.run([sys.executable, "-c", RANKS_OF_A_NODE], cwd=ROOT, capture_output=True, text=True, timeout=300)
+    done = subprocess.run(
+        [sys.executable, "-c", RANKS_OF_A_NODE],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=300,
+    )
     assert done.returncode == 0, done.stderr
     expected, ranks = json.loads(done.stdout)
     order_bytes = 8_000_000

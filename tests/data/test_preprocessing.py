@@ -18,10 +18,18 @@ CLASSES = {
     "the most": (np.arange(MAX_CLASSES), [7], list(range(MAX_CLASSES))),
     "beyond 2^53": ([BIG, BIG + 1, BIG], [BIG + 1], [BIG, BIG + 1]),
     "beyond 2^53 below 0": ([-BIG - 1, -BIG, -BIG], [-BIG], [-BIG - 1, -BIG]),
-    "u64 beside i64": (np.array([2**64 - 1, 2**64 - 2, 5], np.uint64), np.array([-1, 5]), [-1, 5, 2**64 - 2, 2**64 - 1]),
+    "u64 beside i64": (
+        np.array([2**64 - 1, 2**64 - 2, 5], np.uint64),
+        np.array([-1, 5]),
+        [-1, 5, 2**64 - 2, 2**64 - 1],
+    ),
     "the first beyond i64": (np.array([2**63, 5], np.uint64), np.array([5], np.uint64), [5, 2**63]),
     "the first beyond i64 beside i64": (np.array([2**63, 5], np.uint64), np.array([5]), [5, 2**63]),
-    "u64": (np.array([2**64 - 1, 2**64 - 2], np.uint64), np.array([2**64 - 1], np.uint64), [2**64 - 2, 2**64 - 1]),
+    "u64": (
+        np.array([2**64 - 1, 2**64 - 2], np.uint64),
+        np.array([2**64 - 1], np.uint64),
+        [2**64 - 2, 2**64 - 1],
+    ),
     "small u64 beside i64": (np.array([7, 5], np.uint64), np.array([5]), [5, 7]),
     "i32 beside f64": (np.array([7, 5], np.int32), np.array([5.0]), [5, 7]),
     "f16": (np.array([60000, 65504], np.float16), np.array([65504], np.float16), [60000, 65504]),
@@ -65,11 +73,18 @@ def test_other_numbers_are_standardised_regression_targets(name):
     assert targets.train.shape == (len(values), 1)
     exact = values.astype(np.longdouble)
     deviation = np.sqrt(((exact - exact.mean()) ** 2).mean())
-    np.testing.assert_allclose(targets.train[:, 0], ((exact - exact.mean()) / deviation).astype(float), rtol=1e-12, atol=1e-12)
+    np.testing.assert_allclose(
+        targets.train[:, 0],
+        ((exact - exact.mean()) / deviation).astype(float),
+        rtol=1e-12,
+        atol=1e-12,
+    )
     np.testing.assert_array_equal(targets.test, targets.train[:2])
     assert targets.unit == pytest.approx(float(deviation), rel=1e-3 if name == "tiny" else 1e-12)
     assert targets.description.startswith("regression")
-    assert ("--task classification" in targets.description) == (values.dtype.kind in "iu" and name != "u64")
+    assert ("--task classification" in targets.description) == (
+        values.dtype.kind in "iu" and name != "u64"
+    )
     assert json.loads(json.dumps(targets.encoding))["kind"] == "number"
 
 
@@ -78,7 +93,9 @@ def test_the_task_may_be_given():
     targets = make_targets(ages, ages[:3], "classification")
     assert targets.classes == len(ages)
     assert "--task" not in targets.description
-    assert make_targets(np.array([0.5, 1.5]), np.array([0.5]), "classification").encoding["values"] == [0.5, 1.5]
+    assert make_targets(np.array([0.5, 1.5]), np.array([0.5]), "classification").encoding[
+        "values"
+    ] == [0.5, 1.5]
     assert make_targets(np.array([0, 1]), np.array([1]), "regression").classes == 0
     assert "--task regression" in make_targets(np.arange(6), np.arange(6)).description
 
@@ -87,13 +104,28 @@ def test_the_task_may_be_given():
     "train, test, task, words",
     [
         (np.arange(200_000), [0], "classification", "200,000 different values, too many"),
-        (BIG + np.arange(3), [BIG], "regression", f"label {BIG + 1} is beyond what f64 holds.*--task classification"),
+        (
+            BIG + np.arange(3),
+            [BIG],
+            "regression",
+            f"label {BIG + 1} is beyond what f64 holds.*--task classification",
+        ),
         (BIG + np.arange(3), [0.5], None, f"label {BIG + 1} is beyond"),
         (BIG + 3 * np.arange(30), [BIG], None, f"label {BIG + 3} is beyond"),
-        (np.array([2**64 - 1, 5] * 30, np.uint64), np.arange(-30, 0), None, f"label {2**64 - 1} is beyond"),
+        (
+            np.array([2**64 - 1, 5] * 30, np.uint64),
+            np.arange(-30, 0),
+            None,
+            f"label {2**64 - 1} is beyond",
+        ),
         (np.array(["1e4000", "0.5"], np.longdouble), [1], None, "label inf is beyond"),
         (np.array([1.5, 2, 4]), [1e300], None, "label 1e.300 of a row for testing is too far"),
-        (np.array([1e-320, 2e-320, 0]), [-1e300], None, "label -1e.300 of a row for testing is too far"),
+        (
+            np.array([1e-320, 2e-320, 0]),
+            [-1e300],
+            None,
+            "label -1e.300 of a row for testing is too far",
+        ),
     ],
 )
 def test_labels_that_fit_neither_task_are_refused(train, test, task, words):
@@ -102,7 +134,10 @@ def test_labels_that_fit_neither_task_are_refused(train, test, task, words):
 
 
 def test_unlearnable_labels_give_a_warning():
-    assert "only rows for testing have 7" in make_targets(np.array([1, 2, 1, 2, 1]), np.array([7])).warnings[0]
+    assert (
+        "only rows for testing have 7"
+        in make_targets(np.array([1, 2, 1, 2, 1]), np.array([7])).warnings[0]
+    )
     alone = make_targets(np.full(5, 3), np.full(2, 3))
     assert alone.classes == 2
     assert "all rows for training have the label 3: there is nothing to learn" in alone.warnings[0]
@@ -147,7 +182,8 @@ def test_columns_of_any_size_and_spread_are_right_to_their_last_digits(name):
     mean = exact.mean()
     deviation = np.sqrt(((exact - mean) ** 2).mean())
     scaled = preprocessing.fit_scale(column[:, None]).apply(column[:, None])[:, 0]
-    digits = 1e-14 + np.spacing(np.abs(column.astype(np.float64)).max()) / float(deviation)  # a mean is known to its last bit
+    # a mean is known to its last bit
+    digits = 1e-14 + np.spacing(np.abs(column.astype(np.float64)).max()) / float(deviation)
     assert np.abs(scaled - (exact - mean) / deviation).max() <= digits
     assert np.isfinite(scaled).all()
     if "neighbours" not in name:

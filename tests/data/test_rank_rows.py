@@ -1,4 +1,6 @@
-"""`fit` reads rank 0's rows: other ranks may shuffle and split the same rows, but may not have shards."""
+"""`fit` reads rank 0's rows: other ranks may shuffle and split the same rows, but may not have
+shards.
+"""
 
 import numpy as np
 import pytest
@@ -24,7 +26,9 @@ def scaled(rank):
 
 def frame(rank):
     pandas = pytest.importorskip("pandas")
-    return pandas.DataFrame({"a": X[:, 0], "y": np.array(["no", "yes"])[Y]}).sample(frac=1, random_state=rank)
+    return pandas.DataFrame({"a": X[:, 0], "y": np.array(["no", "yes"])[Y]}).sample(
+        frac=1, random_state=rank
+    )
 
 
 SAME = {
@@ -41,7 +45,12 @@ RELATED = {"test rows kept aside": lambda rank: split(rank)[:2], "scaled after t
 SHARDS = {
     "shards": lambda rank: (X[rank::2], Y[rank::2]),
     "shards with equal labels": lambda rank: (X[rank::2], Y[:100]),
-    "shards and common test rows": lambda rank: (X[rank:100:2], np.roll(Y[:50], rank), X[100:], Y[100:]),
+    "shards and common test rows": lambda rank: (
+        X[rank:100:2],
+        np.roll(Y[:50], rank),
+        X[100:],
+        Y[100:],
+    ),
     "shards of both parts": lambda rank: tuple(part[rank::2] for part in split(0)),
     "other targets": lambda rank: (X, Y + 2 * rank),
     "no pairs": lambda rank: (X[rank::2],),
@@ -52,7 +61,9 @@ SHARDS = {
 def test_the_same_rows_are_taken(name, capsys):
     of_ranks = [(SAME | RELATED)[name](rank) for rank in (0, 1, 0)]
     hpcai.run_threads(3, lambda comm: require_no_shards(comm, of_ranks[comm.rank], "do this"))
-    assert capsys.readouterr().err.count("warning: rank 1 has rows that rank 0 lacks") == (name in RELATED)
+    assert capsys.readouterr().err.count("warning: rank 1 has rows that rank 0 lacks") == (
+        name in RELATED
+    )
 
 
 @pytest.mark.parametrize("name", SHARDS)
@@ -66,6 +77,9 @@ def test_shards_are_refused_on_all_ranks(name):
 
 def test_fit_trains_on_the_split_of_rank_0(tmp_path):
     def fit(of_rank):
-        return hpcai.run_threads(2, lambda comm: hpcai.fit("softmax", of_rank(comm.rank), comm, steps=3, run_dir=tmp_path))[0]
+        return hpcai.run_threads(
+            2,
+            lambda comm: hpcai.fit("softmax", of_rank(comm.rank), comm, steps=3, run_dir=tmp_path),
+        )[0]
 
     np.testing.assert_equal(fit(split).parameters, fit(lambda rank: split(0)).parameters)

@@ -45,10 +45,17 @@ def test_a_ranks_first_sample_is_where_its_part_begins():
         index = np.arange(n)
         at = 0
         for rank in range(size):
-            assert sharding.shard_start(n, rank, size, grain) == at or at == n <= sharding.shard_start(n, rank, size, grain)
+            assert sharding.shard_start(
+                n, rank, size, grain
+            ) == at or at == n <= sharding.shard_start(n, rank, size, grain)
             at += len(sharding.shard(index, rank, size, grain))
     assert [sharding.shard_start(11, rank, 4) for rank in range(4)] == [0, 2, 5, 8]
-    assert [sharding.shard(np.arange(11), rank, 4).tolist()[:1] for rank in range(4)] == [[0], [2], [5], [8]]
+    assert [sharding.shard(np.arange(11), rank, 4).tolist()[:1] for rank in range(4)] == [
+        [0],
+        [2],
+        [5],
+        [8],
+    ]
 
 
 @pytest.mark.parametrize("size", RANKS)

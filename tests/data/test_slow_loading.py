@@ -1,4 +1,7 @@
-"""Slow is not stalled: loading is waited for while it makes progress. Work here lasts for a number of heartbeats, not seconds."""
+"""Slow is not stalled: loading is waited for while it makes progress.
+
+Work here lasts for a number of heartbeats, not seconds.
+"""
 
 import contextlib
 import threading
@@ -70,7 +73,9 @@ def test_short_work_costs_one_vote_and_prints_nothing(monkeypatch, capsys):
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_a_data_set_loads_on_the_callers_thread_while_the_ranks_meet(size, lines, serves_threads, tmp_path):
+def test_a_data_set_loads_on_the_callers_thread_while_the_ranks_meet(
+    size, lines, serves_threads, tmp_path
+):
     (tmp_path / "a").write_bytes(bytes(100))
 
     def load():
@@ -78,13 +83,17 @@ def test_a_data_set_loads_on_the_callers_thread_while_the_ranks_meet(size, lines
         lines.await_more()
         return sources.digits()._replace(name=threading.current_thread().name)
 
-    names = threads.run(size, lambda comm: broadcast_dataset(comm, load, function="--data mine").name)
+    names = threads.run(
+        size, lambda comm: broadcast_dataset(comm, load, function="--data mine").name
+    )
     assert set(names) == {"rank 0" if serves_threads or size == 1 else "hpcai slow work"}
     assert lines[-1].endswith(" read, rank 0 waits for --data mine")
 
 
 @pytest.mark.parametrize("cache", [True, False])
-def test_the_ranks_meet_during_each_listing_and_read_of_a_loader(cache, lines, tmp_path, monkeypatch):
+def test_the_ranks_meet_during_each_listing_and_read_of_a_loader(
+    cache, lines, tmp_path, monkeypatch
+):
     source = written.parquet(tmp_path, [5, 6])
 
     def slowed(method):
@@ -113,7 +122,8 @@ def test_only_work_without_a_sign_of_progress_stalls(sign, lines, serves_threads
     ping = threading.Semaphore(0)
     pong = threading.Semaphore(0)
     monkeypatch.setattr(CommunicatorRanks, "_timeout_s", lambda self: 0.05)
-    monkeypatch.setattr(timeouts, "SUSPENDED_S", 0)  # a late meeting counts as one heartbeat, so a stall takes 25 of them
+    # a late meeting counts as one heartbeat, so a stall takes 25 of them
+    monkeypatch.setattr(timeouts, "SUSPENDED_S", 0)
 
     def after_meeting(line):
         assert began.wait(LIMIT_S)
@@ -138,7 +148,8 @@ def test_only_work_without_a_sign_of_progress_stalls(sign, lines, serves_threads
         try:
             CommunicatorRanks(comm).on_all(read if comm.rank else int)
         except StallError as error:
-            is_late = released.is_set() and sign != "none"  # a busy machine has delayed the work's end
+            # a busy machine has delayed the work's end
+            is_late = released.is_set() and sign != "none"
             released.set()
             return "" if is_late else str(error)
         return ""
@@ -195,10 +206,26 @@ def frozen():
 
 @pytest.mark.slow
 @command.needs_mpirun
-@pytest.mark.parametrize("function, timeout_s, code, words", [("slow", 5, 0, "waits for --data"), ("frozen", 3, 1, "0: frozen")])
-def test_a_users_function_is_waited_for_while_its_process_lives(function, timeout_s, code, words, tmp_path):
+@pytest.mark.parametrize(
+    "function, timeout_s, code, words",
+    [("slow", 5, 0, "waits for --data"), ("frozen", 3, 1, "0: frozen")],
+)
+def test_a_users_function_is_waited_for_while_its_process_lives(
+    function, timeout_s, code, words, tmp_path
+):
     (tmp_path / "mine.py").write_text(FUNCTIONS)
-    flags = ("--stall-timeout", timeout_s, "--steps", 1, "--batch", 8, "--model", "softmax", "--run-dir", tmp_path / "run")
+    flags = (
+        "--stall-timeout",
+        timeout_s,
+        "--steps",
+        1,
+        "--batch",
+        8,
+        "--model",
+        "softmax",
+        "--run-dir",
+        tmp_path / "run",
+    )
     exit_code, _, errors = command.run(2, "--data", f"{tmp_path}/mine.py:{function}", *flags)
     assert exit_code == code, errors
     assert words in errors

@@ -65,7 +65,9 @@ class Own:
 
 TOKENS = np.arange(4 * COUNT + 4, dtype=np.uint16)
 SOURCES = {
-    "rows": lambda *_: RowSource(arrays(COUNT)[0].reshape(COUNT, -1), arrays(COUNT)[1], (8, 8), 2.0, 1.0),
+    "rows": lambda *_: RowSource(
+        arrays(COUNT)[0].reshape(COUNT, -1), arrays(COUNT)[1], (8, 8), 2.0, 1.0
+    ),
     "text": lambda *_: TextSource(TOKENS, 4, for_training=True),
     "windows": lambda *_: WindowSource(TOKENS[4:].reshape(-1, 4), TOKENS[:-4].reshape(-1, 4)),
     "objects": lambda *_: ObjectSource(Own(), (1,), 2),
@@ -86,8 +88,12 @@ def test_a_source_gives_each_sample_once_in_one_order_on_any_ranks(name, folder,
 
     def work(comm):
         source = SOURCES[name](folder, comm)
-        together = [comm.allgather_object(share(source, step, DIVISION, comm.rank)) for step in steps]
-        batches = [[np.concatenate(arrays) for arrays in zip(*parts, strict=True)] for parts in together]
+        together = [
+            comm.allgather_object(share(source, step, DIVISION, comm.rank)) for step in steps
+        ]
+        batches = [
+            [np.concatenate(arrays) for arrays in zip(*parts, strict=True)] for parts in together
+        ]
         for epoch in (batches[:STEPS], batches[STEPS:]):
             assert sorted(np.concatenate([ids for _, _, ids in epoch])) == list(range(COUNT))
 
@@ -99,11 +105,15 @@ def test_a_source_gives_each_sample_once_in_one_order_on_any_ranks(name, folder,
         division = DIVISION._replace(parts=fewer.size)
         for step in steps[2:]:
             own = slice(*division.bounds(fewer.rank, len(batches[step][0])))
-            np.testing.assert_equal(share(source, step, division, fewer.rank), [array[own] for array in batches[step]])
+            np.testing.assert_equal(
+                share(source, step, division, fewer.rank), [array[own] for array in batches[step]]
+            )
 
         source.bind(comm, asynchronous=True)
         for step in steps[:: -1 - comm.rank]:
-            np.testing.assert_equal(share(source, step, DIVISION, step % 3), together[step][step % 3])
+            np.testing.assert_equal(
+                share(source, step, DIVISION, step % 3), together[step][step % 3]
+            )
 
         x, target, ids = batches[0]
         assert source.gather(ids[:0], np.float64)[0].shape == (0, *x.shape[1:])
@@ -124,11 +134,19 @@ def test_an_object_may_give_its_labels_as_a_column(dtype):
 def test_a_column_of_labels_is_split_as_a_flat_array_is():
     labels = np.arange(40) % 3
     held = Validation(0.2, 0)
-    np.testing.assert_equal(validation_split(40, held, labels[:, None]), validation_split(40, held, labels))
+    np.testing.assert_equal(
+        validation_split(40, held, labels[:, None]), validation_split(40, held, labels)
+    )
 
 
 def fit(ranks, data, run, **options):
-    options = {"dtype": "f64", "hidden": (8,), "batch": 50, "epochs": 2, "run_dir": str(run)} | options
+    options = {
+        "dtype": "f64",
+        "hidden": (8,),
+        "batch": 50,
+        "epochs": 2,
+        "run_dir": str(run),
+    } | options
     return threads.run(ranks, lambda comm: hpcai.fit("mlp", data, comm, **options))[0]
 
 
@@ -166,20 +184,26 @@ def test_asynchronous_ranks_take_each_sample_once(tmp_path, monkeypatch, capsys,
 
     monkeypatch.setattr(FileSource, "share", recorded)
     folder = write_splits(tmp_path / "set", 701)
-    fit(3, f"data-files:{folder}", tmp_path / "run", strategy=strategy, data_memory=memory, epochs=1)
+    fit(
+        3, f"data-files:{folder}", tmp_path / "run", strategy=strategy, data_memory=memory, epochs=1
+    )
     assert sorted(taken) == list(range(701))
     assert ("is not cached on each node" in capsys.readouterr().err) == (memory == "70kB")
 
 
 @pytest.mark.parametrize("flag, words", [("--dry-run", "203"), ("--find-lr", "--lr")])
 def test_rehearsals_read_files(folder, tmp_path, capsys, flag, words):
-    options = parse([flag, "--data", f"data-files:{folder}", "--hidden", "8", "--run-dir", str(tmp_path)])
+    options = parse(
+        [flag, "--data", f"data-files:{folder}", "--hidden", "8", "--run-dir", str(tmp_path)]
+    )
     threads.run(2, lambda comm: dry_run.run(options, comm))
     assert words in capsys.readouterr().out
 
 
 def test_the_memory_check_counts_a_cache_that_is_not_yet_filled(folder, tmp_path, monkeypatch):
-    monkeypatch.setattr(memory_check, "pools", lambda: [memory_check.MemoryPool("here", "here", 50_000)])
+    monkeypatch.setattr(
+        memory_check, "pools", lambda: [memory_check.MemoryPool("here", "here", 50_000)]
+    )
     fit(1, (*arrays(COUNT), *arrays(30)), tmp_path / "a")
     with pytest.raises(UsageError, match="a smaller --data-memory"):
         fit(1, f"data-files:{folder}", tmp_path / "b")

@@ -93,12 +93,16 @@ def test_a_folder_that_may_not_be_looked_into_is_named(tmp_path, monkeypatch):
 def test_only_the_table_of_sources_names_a_source():
     """So a new source needs only its reader and its row."""
     modules = structure.parse(Path(sources.__file__).parents[1])
-    assert [name for name, tree in modules.items() if structure.mentions(tree, "svmlight")] == ["hpcai.data.sources"]
+    assert [name for name, tree in modules.items() if structure.mentions(tree, "svmlight")] == [
+        "hpcai.data.sources"
+    ]
 
 
 def test_a_path_in_the_environment_that_is_no_folder_is_refused(tmp_path, monkeypatch):
     monkeypatch.setenv("HPCAI_DATA", str(tmp_path / "t.csv"))
-    with pytest.raises(UsageError, match="which is no folder; expected a folder, or a data set as in csv:.*t.csv"):
+    with pytest.raises(
+        UsageError, match="which is no folder; expected a folder, or a data set as in csv:.*t.csv"
+    ):
         sources.read_environment()
 
 

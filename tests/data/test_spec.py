@@ -3,7 +3,14 @@
 import numpy as np
 import pytest
 
-from hpcai.data.spec import DataSpec, choose_label, class_positions, classes_like, match_columns, require_match
+from hpcai.data.spec import (
+    DataSpec,
+    choose_label,
+    class_positions,
+    classes_like,
+    match_columns,
+    require_match,
+)
 from hpcai.errors import DataError, UsageError
 
 SCALES = [{"mean": 5.0, "deviation": 2.0}, {"mean": 0.0, "deviation": 3.0}]
@@ -14,7 +21,9 @@ def classes(*values):
 
 
 def spec(**changes):
-    return DataSpec.parse({"shape": [2], "names": ["a", "b"], "scales": SCALES} | classes("u", "v") | changes)
+    return DataSpec.parse(
+        {"shape": [2], "names": ["a", "b"], "scales": SCALES} | classes("u", "v") | changes
+    )
 
 
 def test_the_three_stored_namings_give_one_spec():
@@ -42,7 +51,9 @@ def test_classes_meet_in_any_spelling_that_is_unique():
 def test_shared_classes_keep_their_numbers_also_in_a_resume():
     rng = np.random.default_rng(0)
     for _ in range(200):
-        before, now = (rng.permutation([*"abcdef"])[: rng.integers(2, 6)].tolist() for _ in range(2))
+        before, now = (
+            rng.permutation([*"abcdef"])[: rng.integers(2, 6)].tolist() for _ in range(2)
+        )
         merged = classes_like(spec(**classes(*before)), now)
         assert all(merged.index(name) == before.index(name) for name in set(before) & set(now))
         assert set(now) <= set(merged)
@@ -75,7 +86,10 @@ def test_what_a_source_did_not_read_like_the_model_is_refused(changes, message, 
         require_match(spec(), spec(**changes), "m", transfer)
 
 
-@pytest.mark.parametrize("changes", [{"names": ["p", "q"]}, classes("s", "t"), classes("u", "t"), {"names": [], "scales": []}])
+@pytest.mark.parametrize(
+    "changes",
+    [{"names": ["p", "q"]}, classes("s", "t"), classes("u", "t"), {"names": [], "scales": []}],
+)
 def test_only_further_training_may_change_the_task(changes):
     assert len(require_match(spec(), spec(**changes), "m", transfer=True)) == 1
     with pytest.raises(DataError):
@@ -84,7 +98,11 @@ def test_only_further_training_may_change_the_task(changes):
 
 @pytest.mark.parametrize("changes", [{"names": []}, {"label": None}])
 def test_a_side_without_names_gives_a_warning(changes):
-    assert len(require_match(spec(), spec(**changes), "m")) == len(require_match(spec(**changes), spec(), "m")) == 1
+    assert (
+        len(require_match(spec(), spec(**changes), "m"))
+        == len(require_match(spec(**changes), spec(), "m"))
+        == 1
+    )
 
 
 def test_targets_in_another_order_are_refused():

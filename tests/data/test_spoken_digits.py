@@ -1,4 +1,6 @@
-"""The example of spoken words, on made-up words: whistles that rise, fall or stay, by three speakers at several sample rates."""
+"""The example of spoken words, on made-up words: whistles that rise, fall or stay, by three
+speakers at several sample rates.
+"""
 
 import numpy as np
 import pytest
@@ -7,7 +9,11 @@ from tests import pages
 from tests.command import needs_mpirun, run
 
 PROGRAM = pages.ROOT / "examples/spoken_digits/train.py"
-pytestmark = [pytest.mark.slow, needs_mpirun, pytest.mark.skipif(not PROGRAM.exists(), reason="installed without examples")]
+pytestmark = [
+    pytest.mark.slow,
+    needs_mpirun,
+    pytest.mark.skipif(not PROGRAM.exists(), reason="installed without examples"),
+]
 
 WORDS = {"rise": (600, 2400), "fall": (2400, 600), "stay": (1400, 1400)}
 SPEAKERS = {"low": (0.95, 8000), "middle": (1.0, 16000), "high": (1.05, 22050)}
@@ -24,12 +30,16 @@ def recordings(tmp_path, monkeypatch):
         for speaker, (pitch, rate) in SPEAKERS.items():
             for take in range(12):
                 hz = pitch * np.linspace(first_hz, last_hz, int(rng.uniform(0.4, 0.6) * rate))
-                sound = rng.uniform(0.1, 0.8) * np.sin(2 * np.pi * hz.cumsum() / rate) + rng.normal(0, 0.002, len(hz))
+                sound = rng.uniform(0.1, 0.8) * np.sin(2 * np.pi * hz.cumsum() / rate) + rng.normal(
+                    0, 0.002, len(hz)
+                )
                 soundfile.write(folder / f"{word}_{speaker}_{take}.wav", sound, rate)
     return folder
 
 
-@pytest.mark.parametrize(("split", "name", "tested"), [("takes", "takes", 45), ("speakers", "all speakers", 108)])
+@pytest.mark.parametrize(
+    ("split", "name", "tested"), [("takes", "takes", 45), ("speakers", "all speakers", 108)]
+)
 def test_the_example_learns_words(recordings, split, name, tested):
     code, out, err = run(2, recordings, split, "epochs=8", "batch=16", program=(PROGRAM,))
     assert code == 0, err

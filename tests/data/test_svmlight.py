@@ -1,4 +1,6 @@
-"""Files in the form of svmlight: what they say is what samples have, and what they cannot mean is one line."""
+"""Files in the form of svmlight: what they say is what samples have, and what they cannot mean is
+one line.
+"""
 
 import gzip
 
@@ -27,7 +29,10 @@ def rows(samples):
     """For each row its label and its features with their values."""
     x, y = samples.take(np.arange(len(samples)))
     return [
-        (int(label), {f: v for f, v in zip(*map(np.ndarray.tolist, unpacked(row)), strict=True) if v})
+        (
+            int(label),
+            {f: v for f, v in zip(*map(np.ndarray.tolist, unpacked(row)), strict=True) if v},
+        )
         for row, label in zip(x, y, strict=True)
     ]
 
@@ -38,11 +43,17 @@ def drawn(count, seed=0):
     samples = [
         (
             int(rng.integers(2)),
-            {int(f): round(float(rng.normal()), 3) or 1.0 for f in sorted(rng.choice(50, rng.integers(0, 9), False))},
+            {
+                int(f): round(float(rng.normal()), 3) or 1.0
+                for f in sorted(rng.choice(50, rng.integers(0, 9), False))
+            },
         )
         for _ in range(count)
     ]
-    return [" ".join([["-1", "+1"][label], *(f"{f}:{v}" for f, v in cells.items())]) for label, cells in samples], samples
+    return [
+        " ".join([["-1", "+1"][label], *(f"{f}:{v}" for f, v in cells.items())])
+        for label, cells in samples
+    ], samples
 
 
 @pytest.mark.parametrize("reader", ["kernel", "in_python"])
@@ -60,7 +71,9 @@ def test_every_row_matches_its_line(tmp_path, monkeypatch, request, block, reade
     path.write_bytes(gzip.compress("\r\n".join(lines).encode()))
     data = sources.load(f"svmlight:{path}")
     parsed = rows(data.samples[0]) + rows(data.samples[1])
-    expected = [(label, {f: float(np.float32(v)) for f, v in cells.items()}) for label, cells in samples]
+    expected = [
+        (label, {f: float(np.float32(v)) for f, v in cells.items()}) for label, cells in samples
+    ]
     assert sorted(map(str, parsed)) == sorted(map(str, expected))
     assert (data.classes, len(data.samples[1]), data.class_names) == (2, 12, ["-1", "1"])
     assert data.features == 1 + max(max(cells, default=0) for _, cells in samples)
@@ -70,9 +83,7 @@ def test_the_kernel_agrees_with_python_or_falls_back_to_it(in_python):
     """Lines of words that are almost right, of which many are no samples."""
     rng = np.random.default_rng(0)
     read = 0
-    words = (
-        b"1 0 -1 +1 +-1 2.5 .5 5. 1e-3 1e-400 1e999 nan inf 0x10 3:4 3:+4 3:-.5 7:1e39 2147483647:1 2147483648:1 -3:1 :1 3: 3:4:5"
-    )
+    words = b"1 0 -1 +1 +-1 2.5 .5 5. 1e-3 1e-400 1e999 nan inf 0x10 3:4 3:+4 3:-.5 7:1e39 2147483647:1 2147483648:1 -3:1 :1 3: 3:4:5"
     words = [
         *words.split(),
         b"qid:7",
@@ -91,7 +102,10 @@ def test_the_kernel_agrees_with_python_or_falls_back_to_it(in_python):
     ]
     ends = [b" ", b"  ", b"\t", b"\n", b"", b"\n1 "]
     for _ in range(20_000):
-        block = b"".join(words[rng.integers(len(words))] + ends[rng.integers(len(ends))] for _ in range(rng.integers(1, 6)))
+        block = b"".join(
+            words[rng.integers(len(words))] + ends[rng.integers(len(ends))]
+            for _ in range(rng.integers(1, 6))
+        )
         if (parsed := sparse.read_samples(block)) is not None:
             read += bool(len(parsed[1]))
             for actual, expected in zip(parsed, svmlight._parse("file", 1, block), strict=True):

@@ -46,7 +46,10 @@ def test_a_zip_of_one_file_is_read(tmp_path):
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "latin-1", "cp1252"])
 def test_any_encoding_without_null_bytes_is_text(tmp_path, encoding):
     content = TEXT.decode().encode(encoding)
-    assert load(tmp_path / "a.txt", content).x_train.tobytes() == content[: len(content) - len(content) // 10]
+    assert (
+        load(tmp_path / "a.txt", content).x_train.tobytes()
+        == content[: len(content) - len(content) // 10]
+    )
 
 
 @pytest.mark.parametrize(
@@ -84,10 +87,14 @@ def test_a_text_becomes_tokens_in_pieces_however_long_its_lines_are(tmp_path, mo
     """The tokens are the characters, so that they tell where pieces end."""
     monkeypatch.setattr(text, "PIECE_BYTES", 10)
     pieces = list[str]()
-    known = Tokens(lambda piece: pieces.append(piece) or tuple(map(ord, piece)), lambda: None, 1 << 17)
+    known = Tokens(
+        lambda piece: pieces.append(piece) or tuple(map(ord, piece)), lambda: None, 1 << 17
+    )
     for content, lengths in [
-        ("some\nshort\nlines\n" * 2, [11, 11, 12]),  # a piece of 10 bytes at least ends after its line
-        ("one line that goes on and on and on", [18, 17]),  # " on and on and on" has less than two pieces
+        # a piece of 10 bytes at least ends after its line
+        ("some\nshort\nlines\n" * 2, [11, 11, 12]),
+        # " on and on and on" has less than two pieces
+        ("one line that goes on and on and on", [18, 17]),
         ("wordwithoutanyblankswithinitself", [19, 13]),
         ("\u65e5\u672c\u8a9e" * 5, [6, 6, 3]),  # three bytes a character
         ("", []),
@@ -100,7 +107,9 @@ def test_a_text_becomes_tokens_in_pieces_however_long_its_lines_are(tmp_path, mo
 
 def test_the_commonest_byte_is_found_without_a_copy_of_the_text():
     content = np.frombuffer(b"abbcc" * 1_000_000, np.uint8)
-    data = dataset.Dataset("t", content, content[:0], content[:1000], content[:0], (8,), 256, context=8)
+    data = dataset.Dataset(
+        "t", content, content[:0], content[:1000], content[:0], (8,), 256, context=8
+    )
     tracemalloc.start()
     assert dataset.constant_score(data) == 0.4  # of b, the least of two
     most = tracemalloc.get_traced_memory()[1]
@@ -117,5 +126,7 @@ def test_the_test_text_of_a_tokenizer_begins_with_a_whole_character():
 def test_a_tokenizer_needs_its_package(tmp_path, monkeypatch):
     (tmp_path / "tokenizer.json").write_text("{}")
     monkeypatch.setitem(sys.modules, "tokenizers", None)
-    with pytest.raises(UsageError, match="tokenizer.json needs the package tokenizers: pip install"):
+    with pytest.raises(
+        UsageError, match="tokenizer.json needs the package tokenizers: pip install"
+    ):
         text.of_file(tmp_path / "tokenizer.json")

@@ -1,4 +1,6 @@
-"""A tokenizer's folder gives the tokens, special tokens and templates of transformers; also as a run's or an export's copy."""
+"""A tokenizer's folder gives the tokens, special tokens and templates of transformers; also as a
+run's or an export's copy.
+"""
 
 import json
 import shutil
@@ -17,17 +19,41 @@ tokenizers = pytest.importorskip("tokenizers")
 pytest.importorskip("jinja2")
 
 BLANK = "\u2581"
-SPECIAL = ["<unk>", "<s>", "</s>", "<|endoftext|>", "<|padding|>", "<bos>", "<eos>", "<pad>", "<mask>"]
+SPECIAL = [
+    "<unk>",
+    "<s>",
+    "</s>",
+    "<|endoftext|>",
+    "<|padding|>",
+    "<bos>",
+    "<eos>",
+    "<pad>",
+    "<mask>",
+]
 TEXTS = ["a b", " a  1 12", "<s>a</s> b</s>a", "e\u0301 <x> a<y> <|endoftext|> b", "ba\n\na's"]
-TEMPLATE = "{{ bos_token }}|{{ eos_token }}|{{ pad_token }}|{{ unk_token }}|{{ turn_token }}|{{ messages[0].content }}"
+TEMPLATE = (
+    "{{ bos_token }}|{{ eos_token }}|{{ pad_token }}|{{ unk_token }}|{{ turn_token }}|{{ "
+    "messages[0].content }}"
+)
 QUESTION = [{"role": "user", "content": "a b"}]
 
 
 def pieces():
     """Return a tokenizer of Llama 2's kind, which puts a blank before each piece of a text."""
-    names = [*SPECIAL, *(f"<0x{byte:02X}>" for byte in range(256)), BLANK, "a", "b", BLANK + "a", "ba"]
+    names = [
+        *SPECIAL,
+        *(f"<0x{byte:02X}>" for byte in range(256)),
+        BLANK,
+        "a",
+        "b",
+        BLANK + "a",
+        "ba",
+    ]
     model = tokenizers.models.BPE(
-        {name: i for i, name in enumerate(names)}, [(BLANK, "a")], byte_fallback=True, ignore_merges=True
+        {name: i for i, name in enumerate(names)},
+        [(BLANK, "a")],
+        byte_fallback=True,
+        ignore_merges=True,
     )
     raw = tokenizers.Tokenizer(model)
     steps = tokenizers.normalizers
@@ -41,9 +67,13 @@ def byte_level():
     steps = tokenizers.pre_tokenizers
     names = [*SPECIAL, *sorted(steps.ByteLevel.alphabet()), "Ġa", "12", "ĠĠ"]
     raw = tokenizers.Tokenizer(
-        tokenizers.models.BPE({name: i for i, name in enumerate(names)}, [("Ġ", "a"), ("1", "2"), ("Ġ", "Ġ")])
+        tokenizers.models.BPE(
+            {name: i for i, name in enumerate(names)}, [("Ġ", "a"), ("1", "2"), ("Ġ", "Ġ")]
+        )
     )
-    raw.pre_tokenizer = steps.Sequence([steps.Digits(True), steps.ByteLevel(add_prefix_space=False)])
+    raw.pre_tokenizer = steps.Sequence(
+        [steps.Digits(True), steps.ByteLevel(add_prefix_space=False)]
+    )
     raw.add_special_tokens(SPECIAL[:3] + SPECIAL[4:])
     return raw
 
@@ -51,7 +81,10 @@ def byte_level():
 def write(folder, raw, model_type, config, files=None):
     folder.mkdir()
     raw.save(str(folder / "tokenizer.json"))
-    contents = {"config.json": {"model_type": model_type}, "tokenizer_config.json": {"chat_template": TEMPLATE} | config}
+    contents = {
+        "config.json": {"model_type": model_type},
+        "tokenizer_config.json": {"chat_template": TEMPLATE} | config,
+    }
     for name, content in (contents | (files or {})).items():
         (folder / name).parent.mkdir(exist_ok=True)
         (folder / name).write_text(content if isinstance(content, str) else json.dumps(content))
@@ -60,7 +93,10 @@ def write(folder, raw, model_type, config, files=None):
 
 def as_transformers(folder):
     theirs = transformers.AutoTokenizer.from_pretrained(folder)
-    chats = [theirs.apply_chat_template(QUESTION, tools=tools, tokenize=False) for tools in (None, [{"name": "add"}])]
+    chats = [
+        theirs.apply_chat_template(QUESTION, tools=tools, tokenize=False)
+        for tools in (None, [{"name": "add"}])
+    ]
     return [theirs.encode(sample, add_special_tokens=False) for sample in TEXTS], chats
 
 
@@ -74,7 +110,10 @@ def as_hpcai(folder):
 LLAMA = {"tokenizer_class": "LlamaTokenizer"}
 PLAIN = {"tokenizer_class": "PreTrainedTokenizerFast"}
 STRIPPED = {"2": {"content": "</s>", "rstrip": True, "special": True, "normalized": False}}
-TOOL_USE = {"additional_chat_templates/tool_use.jinja": "tools{{ eos_token }}", "chat_template.jinja": "other"}
+TOOL_USE = {
+    "additional_chat_templates/tool_use.jinja": "tools{{ eos_token }}",
+    "chat_template.jinja": "other",
+}
 
 FOLDERS = {
     "llama": (pieces, "llama", LLAMA),
@@ -99,10 +138,24 @@ FOLDERS = {
     "additional": (pieces, "llama", PLAIN | {"additional_special_tokens": ["<x>", "<y>"]}),
     "extra": (pieces, "llama", PLAIN | {"extra_special_tokens": {"turn_token": "<x>"}}),
     "added_tokens.json": (pieces, "llama", PLAIN, {"added_tokens.json": {"<y>": 270}}),
-    "map wins": (pieces, "llama", PLAIN | {"eos_token": "<s>"}, {"special_tokens_map.json": {"eos_token": {"content": "</s>"}}}),
-    "map ignored": (pieces, "llama", PLAIN | {"added_tokens_decoder": {}}, {"special_tokens_map.json": {"eos_token": "</s>"}}),
+    "map wins": (
+        pieces,
+        "llama",
+        PLAIN | {"eos_token": "<s>"},
+        {"special_tokens_map.json": {"eos_token": {"content": "</s>"}}},
+    ),
+    "map ignored": (
+        pieces,
+        "llama",
+        PLAIN | {"added_tokens_decoder": {}},
+        {"special_tokens_map.json": {"eos_token": "</s>"}},
+    ),
     "named files": (pieces, "llama", LLAMA, TOOL_USE),
-    "named list": (pieces, "llama", {"chat_template": [{"name": name, "template": name} for name in ("tool_use", "default")]}),
+    "named list": (
+        pieces,
+        "llama",
+        {"chat_template": [{"name": name, "template": name} for name in ("tool_use", "default")]},
+    ),
     "named object": (pieces, "llama", {"chat_template": {"default": "a", "tool_use": "b"}}),
 }
 
@@ -155,7 +208,9 @@ def test_damaged_files_are_named(tmp_path, config, files, words):
 
 
 def test_other_threads_run_while_a_long_text_is_tokenized(tmp_path):
-    """With so long an interval, this thread gets the GIL back only if the other one releases it or ends."""
+    """With so long an interval, this thread gets the GIL back only if the other one releases it or
+    ends.
+    """
     tokens = text.of_file(write(tmp_path / "model", byte_level(), "gpt2", {}) / text.FILE)
     long_text = "a 12 " * 60_000
     results = []

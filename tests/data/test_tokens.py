@@ -19,7 +19,10 @@ def kind(request, tmp_path):
     tokenizer.decoder = tokenizers.decoders.ByteLevel()
     alphabet = tokenizers.pre_tokenizers.ByteLevel.alphabet()
     tokenizer.train_from_iterator(
-        TEXTS, tokenizers.trainers.BpeTrainer(initial_alphabet=alphabet, show_progress=False, vocab_size=270)
+        TEXTS,
+        tokenizers.trainers.BpeTrainer(
+            initial_alphabet=alphabet, show_progress=False, vocab_size=270
+        ),
     )
     tokenizer.save(str(tmp_path / text.FILE))
     return of_model(str(tmp_path / "checkpoints" / "step-000000001"), 270)
@@ -40,7 +43,9 @@ def test_text_comes_back_in_whole_characters(kind, sentence):
 def test_an_unfinished_character_becomes_the_replacement_character(kind):
     decoder = kind.decoder()
     first = kind.encode("🙂")[:1]
-    assert (decoder.add(first[0]) + decoder.end()).startswith("\ufffd" if len(kind.encode("🙂")) > 1 else "🙂")
+    assert (decoder.add(first[0]) + decoder.end()).startswith(
+        "\ufffd" if len(kind.encode("🙂")) > 1 else "🙂"
+    )
 
 
 def test_a_text_as_tokens_is_the_whole_text(kind, tmp_path, monkeypatch):
@@ -66,7 +71,9 @@ def test_a_text_of_another_encoding_needs_bytes(kind, tmp_path):
 def test_a_checkpoint_without_tokenizer_has_bytes(tmp_path):
     assert of_model(str(tmp_path), 256) is text.BYTES
     assert of_model("s3://bucket/run", 256) is text.BYTES
-    with pytest.raises(CheckpointError, match=r"has a model of 270 tokens, and no tokenizer\.json beside it"):
+    with pytest.raises(
+        CheckpointError, match=r"has a model of 270 tokens, and no tokenizer\.json beside it"
+    ):
         of_model("s3://bucket/run", 270)
 
 
@@ -82,13 +89,18 @@ def test_a_file_that_is_no_tokenizer_is_named(tmp_path):
 
 
 def test_the_settings_of_a_tokenizer_change_no_text(tmp_path, monkeypatch):
-    """tokenizer.json keeps truncation, padding, dropout and the special tokens around a text, which were for its own training."""
+    """tokenizer.json keeps truncation, padding, dropout and the special tokens around a text, which
+    were for its own training.
+    """
     tokenizers = pytest.importorskip("tokenizers")
     tokenizer = tokenizers.Tokenizer(tokenizers.models.BPE(dropout=0.5))
     tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokenizer.decoder = tokenizers.decoders.ByteLevel()
     trainer = tokenizers.trainers.BpeTrainer(
-        initial_alphabet=tokenizer.pre_tokenizer.alphabet(), special_tokens=["<s>", "</s>"], vocab_size=270, show_progress=False
+        initial_alphabet=tokenizer.pre_tokenizer.alphabet(),
+        special_tokens=["<s>", "</s>"],
+        vocab_size=270,
+        show_progress=False,
     )
     tokenizer.train_from_iterator(["to be or not to be"], trainer)
     tokenizer.post_processor = tokenizers.processors.TemplateProcessing(
@@ -99,7 +111,11 @@ def test_the_settings_of_a_tokenizer_change_no_text(tmp_path, monkeypatch):
     known = text.of_content(tokenizer.to_str().encode(), text.FILE)
     with pytest.raises(CheckpointError, match="post_processor names tokens that it has not"):
         text.of_content(
-            tokenizer.to_str().replace('"id":"<s>"', '"id":"<t>"').replace('"id": "<s>"', '"id": "<t>"').encode(), text.FILE
+            tokenizer.to_str()
+            .replace('"id":"<s>"', '"id":"<t>"')
+            .replace('"id": "<s>"', '"id": "<t>"')
+            .encode(),
+            text.FILE,
         )
     assert len({known.encode("to be or not") for _ in range(20)}) == 1
     assert known.prompt("to be") == (0, *known.encode("to be"))
@@ -111,12 +127,19 @@ def test_the_settings_of_a_tokenizer_change_no_text(tmp_path, monkeypatch):
 
 
 def test_a_word_keeps_its_space_after_a_prompt_and_any_bytes_have_a_text():
-    """As tokenizers of Llama's kind write them: a token is a word with the space before it, or a byte."""
+    """As tokenizers of Llama's kind write them: a token is a word with the space before it, or a
+    byte.
+    """
     tokenizers = pytest.importorskip("tokenizers")
     decoders = tokenizers.decoders
     words = {f"<0x{byte:02X}>": byte for byte in range(256)} | {"\u2581to": 256, "\u2581be": 257}
     tokenizer = tokenizers.Tokenizer(tokenizers.models.BPE(words, [], byte_fallback=True))
-    parts = [decoders.Replace("\u2581", " "), decoders.ByteFallback(), decoders.Fuse(), decoders.Strip(" ", 1, 0)]
+    parts = [
+        decoders.Replace("\u2581", " "),
+        decoders.ByteFallback(),
+        decoders.Fuse(),
+        decoders.Strip(" ", 1, 0),
+    ]
     tokenizer.decoder = decoders.Sequence(parts)
     known = text.of_content(tokenizer.to_str().encode(), text.FILE)
     assert known.decode([256, 257]) == "to be"
@@ -127,6 +150,8 @@ def test_a_word_keeps_its_space_after_a_prompt_and_any_bytes_have_a_text():
 
 def test_a_text_without_tokens_is_refused():
     tokenizers = pytest.importorskip("tokenizers")
-    known = text.of_content(tokenizers.Tokenizer(tokenizers.models.WordLevel({"to": 0})).to_str().encode(), text.FILE)
+    known = text.of_content(
+        tokenizers.Tokenizer(tokenizers.models.WordLevel({"to": 0})).to_str().encode(), text.FILE
+    )
     with pytest.raises(UsageError, match=r"tokenizer\.json has no tokens for this text"):
         known.encode("be")

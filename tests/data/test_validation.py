@@ -1,4 +1,6 @@
-"""What is held out for validation: a function of the seed, alike of each class, and nothing measured on it."""
+"""What is held out for validation: a function of the seed, alike of each class, and nothing
+measured on it.
+"""
 
 import numpy as np
 import pytest
@@ -34,7 +36,9 @@ def test_every_sample_is_in_one_part_and_the_seed_decides(n, fraction, classes):
     assert len(held) == round(n * fraction)
     again = validation_split(n, Validation(fraction, 3), labels)
     assert [part.tolist() for part in again] == [train.tolist(), held.tolist()]
-    assert n < 100 or validation_split(n, Validation(fraction, 4), labels)[1].tolist() != held.tolist()
+    assert (
+        n < 100 or validation_split(n, Validation(fraction, 4), labels)[1].tolist() != held.tolist()
+    )
 
 
 def test_the_split_is_stratified_as_in_sklearn():
@@ -44,7 +48,9 @@ def test_the_split_is_stratified_as_in_sklearn():
         labels = rng.choice(5, 200, p=[0.5, 0.3, 0.1, 0.07, 0.03])
         labels[:10] = np.arange(10) % 5
         _, held = validation_split(200, Validation(0.25, 1), labels)
-        theirs = model_selection.train_test_split(np.arange(200), test_size=0.25, stratify=labels, random_state=0)[1]
+        theirs = model_selection.train_test_split(
+            np.arange(200), test_size=0.25, stratify=labels, random_state=0
+        )[1]
         ours, expected = (np.bincount(labels[index], minlength=5) for index in (held, theirs))
         assert np.abs(ours - expected).max() <= 1
         assert ours.sum() == expected.sum()
@@ -59,7 +65,10 @@ def test_a_class_keeps_a_sample_for_training():
 
 @pytest.mark.parametrize("n, fraction", [(4, 0.1), (2, 0.9), (1, 0.5)])
 def test_a_part_without_samples_is_refused(n, fraction):
-    with pytest.raises(DataError, match=rf"--validation {fraction} of {n} training sample.* is [0-9]; expected at least one"):
+    with pytest.raises(
+        DataError,
+        match=rf"--validation {fraction} of {n} training sample.* is [0-9]; expected at least one",
+    ):
         validation_split(n, Validation(fraction, 0))
 
 
@@ -87,7 +96,11 @@ def test_the_scales_of_arrays_ignore_the_validation_rows():
     assert data.x_validation.shape == (16, 3)
     assert data.y_validation.shape[0] == 16
     assert float(data.y_train.mean()) == pytest.approx(0, abs=1e-6)
-    rows = {row.tobytes() for part in (data.x_train, data.x_test, data.x_validation) for row in np.asarray(part)}
+    rows = {
+        row.tobytes()
+        for part in (data.x_train, data.x_test, data.x_validation)
+        for row in np.asarray(part)
+    }
     assert rows == {row.tobytes() for row in x.astype("f4")}
 
 
@@ -137,7 +150,9 @@ def test_arrays_may_include_validation_rows():
         np.testing.assert_array_equal(getattr(data, name), getattr(alone, name))
     assert data.encoding == alone.encoding, "nothing is measured on them"
     label = data.encoding["label"]
-    decoded = np.ldexp(data.y_validation[:, 0] * label["deviation"] + label["mean"], label.get("exponent", 0))
+    decoded = np.ldexp(
+        data.y_validation[:, 0] * label["deviation"] + label["mean"], label.get("exponent", 0)
+    )
     np.testing.assert_allclose(decoded, theirs[1])
     named = from_arrays(x, np.array(["a", "b"] * 25), validation=(theirs[0], np.array(["b"] * 7)))
     assert named.y_validation.tolist() == [1] * 7
@@ -146,8 +161,14 @@ def test_arrays_may_include_validation_rows():
 @pytest.mark.parametrize(
     "theirs, message",
     [
-        ((np.zeros((7, 2)), np.zeros(7)), r"x_train has rows of shape \(3,\), x_validation of \(2,\)"),
-        ((np.zeros((7, 3)), np.zeros(6)), r"x_validation of shape \(7, 3\) and y_validation of shape \(6,\) do not belong"),
+        (
+            (np.zeros((7, 2)), np.zeros(7)),
+            r"x_train has rows of shape \(3,\), x_validation of \(2,\)",
+        ),
+        (
+            (np.zeros((7, 3)), np.zeros(6)),
+            r"x_validation of shape \(7, 3\) and y_validation of shape \(6,\) do not belong",
+        ),
         ((np.zeros((7, 3), "u1"), np.zeros(7)), "x_validation uint8"),
         ((np.zeros((7, 3)), np.array(["a"] * 7)), "y_validation is <U1"),
         ((np.full((7, 3), np.nan), np.zeros(7)), "x_validation has nan"),

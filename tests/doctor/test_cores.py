@@ -1,4 +1,6 @@
-"""What the doctor says and tunes for many ranks on a node, on described machines and by made-up times."""
+"""What the doctor says and tunes for many ranks on a node, on described machines and by made-up
+times.
+"""
 
 import threading
 
@@ -18,7 +20,12 @@ BOUND = [Location(0, 0), Location(4, 0), Location(8, 1)]
 @pytest.mark.parametrize(
     "locations, homes, numa_nodes, words",
     [
-        (BOUND, [0, 0, 1], 4, "3 last-level caches, 2 of 4 NUMA nodes; each rank's shared segments lie on its own"),
+        (
+            BOUND,
+            [0, 0, 1],
+            4,
+            "3 last-level caches, 2 of 4 NUMA nodes; each rank's shared segments lie on its own",
+        ),
         (BOUND, [0, 0, 0], 2, "segments of 1 rank lie on another NUMA node"),
         ([Location(None, None)] * 2, [0, 0], 2, "bind each rank"),
         ([Location(None, 0)] * 2, [0, 0], 1, "not bound to one last-level cache each, 1 NUMA node"),
@@ -30,7 +37,9 @@ def test_placement(locations, homes, numa_nodes, words):
 
 
 @pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
-@pytest.mark.parametrize("factor, expected", [(0.8, BarrierPlan("cache", 1024)), (0.97, BarrierPlan("flat", 8192))])
+@pytest.mark.parametrize(
+    "factor, expected", [(0.8, BarrierPlan("cache", 1024)), (0.97, BarrierPlan("flat", 8192))]
+)
 def test_only_a_clearly_faster_plan_is_kept(factor, expected, monkeypatch, tmp_path, capsys):
     """Groups by cache take `factor` times as long, and so does folding one part above 1 KiB."""
     local = threading.local()

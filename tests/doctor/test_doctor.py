@@ -20,7 +20,10 @@ from tests.command import needs_mpirun, run
 
 
 def findings_for(size):
-    return threads.run(size, lambda comm: {name.strip(): (text, fine) for name, text, fine in doctor.findings(comm)})[-1]
+    return threads.run(
+        size,
+        lambda comm: {name.strip(): (text, fine) for name, text, fine in doctor.findings(comm)},
+    )[-1]
 
 
 def doctors(ranks, *flags, **variables):
@@ -69,16 +72,25 @@ def test_it_shows_the_way_of_long_arrays(monkeypatch):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
     monkeypatch.delenv("HPCAI_LOSSLESS", raising=False)
     on_one_machine = findings_for(2)
-    assert (on_one_machine["lossless codec"][0], on_one_machine["long arrays"][0]) == ("off", "by MPI's messages")
+    assert (on_one_machine["lossless codec"][0], on_one_machine["long arrays"][0]) == (
+        "off",
+        "by MPI's messages",
+    )
     made_up_trials(monkeypatch, gbit=1, coded=0.85)
     on_a_slow_link = findings_for(2)
-    assert on_a_slow_link["lossless codec"][0] == ("on (1.18x as fast in a trial)" if ops.is_native() else "off")
-    assert on_a_slow_link["long arrays"][0] == "by MPI's messages (1.0 Gbit/s from a node in a trial)"
+    assert on_a_slow_link["lossless codec"][0] == (
+        "on (1.18x as fast in a trial)" if ops.is_native() else "off"
+    )
+    assert (
+        on_a_slow_link["long arrays"][0] == "by MPI's messages (1.0 Gbit/s from a node in a trial)"
+    )
 
 
 def test_a_wrong_sum_is_found(monkeypatch):
     plain = python.fold
-    monkeypatch.setattr(python, "fold", lambda out, left, right, op, divisor: plain(out, left, right, "max"))
+    monkeypatch.setattr(
+        python, "fold", lambda out, left, right, op, divisor: plain(out, left, right, "max")
+    )
     assert findings_for(3)["ring"] == ("SUMS ARE WRONG", False)
 
 
@@ -96,7 +108,9 @@ def test_the_command_prints_once_and_the_tuned_constants_are_used(tmp_path):
     assert [set(entry) for entry in kept.values()] == [set(cost_model.Constants._fields)]
     code, out, err = doctors(2, **variables)
     assert "(tuned)" in out
-    code, out, err = doctors(2, "--tune", "--largest", "64", **(variables | {"HPCAI_CACHE": "/proc/nowhere"}))
+    code, out, err = doctors(
+        2, "--tune", "--largest", "64", **(variables | {"HPCAI_CACHE": "/proc/nowhere"})
+    )
     assert code != 0
     assert "set HPCAI_CACHE" in err
     assert not Path("/proc/nowhere").exists()
@@ -120,25 +134,38 @@ def test_a_measurement_is_the_median_of_at_least_three(monkeypatch):
     """The first call only tells how many fit into the time."""
     times = iter([0.2, 5.0, 1.0, 2.0])
     monkeypatch.setattr(tuning, "seconds_of", lambda comm, call, count: next(times))
-    assert threads.run(1, lambda comm: list(tuning.measure(comm, ["ring"], 8))) == [[(8, "ring", 2.0)]]
+    assert threads.run(1, lambda comm: list(tuning.measure(comm, ["ring"], 8))) == [
+        [(8, "ring", 2.0)]
+    ]
 
 
 def test_tuning_recovers_the_constants_behind_the_times(monkeypatch, tmp_path, capsys):
-    """Times as a model with these constants has them; the choice of what was kept is hardly slower than the best."""
+    """Times as a model with these constants has them; the choice of what was kept is hardly slower
+    than the best.
+    """
     true = cost_model.Constants(2e-5, 8e-9, 3e-10, 1e-5, 4e-10)
     monkeypatch.setenv("HPCAI_CACHE", str(tmp_path))
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
     shape = WorldShape(2, 2, 4)
     monkeypatch.setattr(tuning, "checking_s", lambda comm: 0.0)
     monkeypatch.setattr(tuning, "_reduction", lambda comm, x, name: (name, x.nbytes))
-    monkeypatch.setattr(tuning, "seconds_of", lambda comm, call, count: cost_model.predict(*call, shape, true))
-    assert threads.run(4, lambda comm: (tuning.tune(comm, 1 << 24), comm.transport.describe())[0]) == [0] * 4
+    monkeypatch.setattr(
+        tuning, "seconds_of", lambda comm, call, count: cost_model.predict(*call, shape, true)
+    )
+    assert (
+        threads.run(4, lambda comm: (tuning.tune(comm, 1 << 24), comm.transport.describe())[0])
+        == [0] * 4
+    )
     library = threads.run(1, lambda comm: comm.transport.describe())[0]
     constants, source = cost_model.load(library, shape)
     assert source == "tuned"
     assert list(constants[:5]) == pytest.approx(list(true[:5]), rel=1e-6)
     assert constants[5:] == (0.0, 0.0)
-    rows = [line.split("|")[1:-1] for line in capsys.readouterr().out.splitlines() if line.startswith("| ")][1:]
+    rows = [
+        line.split("|")[1:-1]
+        for line in capsys.readouterr().out.splitlines()
+        if line.startswith("| ")
+    ][1:]
     assert len(rows) == 8
     assert max(int(row[-1].strip(" %") or 0) for row in rows) <= 5
     first = [float(cell) for cell in rows[0][1:4]]
@@ -157,7 +184,10 @@ def test_the_table_shows_the_cost_of_a_suboptimal_choice(capsys):
     ]
     tuning.show(measured, ["ring", "halving_doubling"], shape, constants)
     rows = [line for line in capsys.readouterr().out.splitlines() if line.startswith("| ")][1:]
-    assert rows == ["| 256 KiB | 300 | 400 | halving_doubling | 33% |", "| 16 MiB | 20,000 | 10,000 | hierarchical | 100% |"]
+    assert rows == [
+        "| 256 KiB | 300 | 400 | halving_doubling | 33% |",
+        "| 16 MiB | 20,000 | 10,000 | hierarchical | 100% |",
+    ]
 
 
 @pytest.mark.slow
@@ -182,7 +212,10 @@ def test_on_one_node_it_tunes_up_to_which_size_arrays_pass_through_segments(tmp_
     _, out, _ = doctors(2, HPCAI_CACHE=str(tmp_path))
     assert f"(copied {expected_line})" in out
     _, out, _ = doctors(2, HPCAI_CACHE=str(tmp_path), HPCAI_STAGED_BYTES="3072")
-    assert "up to: allreduce 3 KiB, reduce_scatter 3 KiB, allgather 3 KiB, broadcast 3 KiB, alltoall 3 KiB)" in out
+    assert (
+        "up to: allreduce 3 KiB, reduce_scatter 3 KiB, allgather 3 KiB, broadcast 3 KiB, alltoall "
+        "3 KiB)" in out
+    )
 
 
 @pytest.mark.slow
@@ -195,7 +228,10 @@ def test_it_predicts_step_times_and_refuses_bad_options_once():
     for flags, words in (
         (["--hidden", "32"], "unknown: --hidden 32"),
         (["--compress", "--model", "zip"], "--model: expected one of"),
-        (["--compress", "--data", "csv:absent.csv", "--label-column", "y"], "there is no file absent.csv"),
+        (
+            ["--compress", "--data", "csv:absent.csv", "--label-column", "y"],
+            "there is no file absent.csv",
+        ),
     ):
         code, out, err = doctors(2, *flags)
         assert code != 0
@@ -203,7 +239,10 @@ def test_it_predicts_step_times_and_refuses_bad_options_once():
 
 
 WRONG = {
-    "below zero": (["--tune", "--largest", "-8"], "--largest: expected an integer from 8 to 134,217,728, got '-8'"),
+    "below zero": (
+        ["--tune", "--largest", "-8"],
+        "--largest: expected an integer from 8 to 134,217,728, got '-8'",
+    ),
     "too small": (["--tune", "--largest=7"], "expected an integer from 8"),
     "too large": (["--tune", "--largest", "9" * 30], "expected an integer from 8"),
     "a word": (["--tune", "--largest", "much"], "got 'much'"),

@@ -1,4 +1,6 @@
-"""What the doctor finds of GPUs: each way is tried in a job of its own, so one that crashes is a finding."""
+"""What the doctor finds of GPUs: each way is tried in a job of its own, so one that crashes is a
+finding.
+"""
 
 import json
 import os
@@ -30,13 +32,17 @@ pytestmark = [
 @pytest.fixture(autouse=True)
 def standin(monkeypatch, tmp_path):
     device.library("cupy")  # skips where there is none
-    for name, value in environment(PYTHONPATH=os.pathsep.join([device.STANDIN, str(ROOT)]), HPCAI_CACHE=str(tmp_path)).items():
+    for name, value in environment(
+        PYTHONPATH=os.pathsep.join([device.STANDIN, str(ROOT)]), HPCAI_CACHE=str(tmp_path)
+    ).items():
         monkeypatch.setenv(name, value)
     device.library("cupy")
 
 
 def gpu_findings():
-    return threads.run(1, lambda comm: {name.strip(): (text, fine) for name, text, fine in gpus.findings(comm)})[0]
+    return threads.run(
+        1, lambda comm: {name.strip(): (text, fine) for name, text, fine in gpus.findings(comm)}
+    )[0]
 
 
 @pytest.mark.slow
@@ -44,18 +50,30 @@ def test_a_trial_on_one_node_does_not_count_between_nodes(monkeypatch, tmp_path)
     monkeypatch.setenv("STANDIN_FAULTS", "aware")
     findings = gpu_findings()
     assert ", device 0 of 1 device; driver for CUDA 13.0" in findings["GPU"][0]
-    assert findings["between ranks"][0].startswith("a node's ranks address each other's GPUs (16 MiB reduced on 2 ranks in ")
-    assert f"takes addresses of GPUs on {socket.gethostname()}; to use that between nodes" in findings["GPUs and MPI"][0]
+    assert findings["between ranks"][0].startswith(
+        "a node's ranks address each other's GPUs (16 MiB reduced on 2 ranks in "
+    )
+    assert (
+        f"takes addresses of GPUs on {socket.gethostname()}; to use that between nodes"
+        in findings["GPUs and MPI"][0]
+    )
     assert cached(tmp_path) == {"on one node": {"messages": True, "collectives": True}}
 
 
 @pytest.mark.slow
 def test_a_trial_that_crashes_is_a_finding(monkeypatch, tmp_path):
-    """In both: one GPU cannot be opened by another process, and the MPI library knows nothing of GPUs."""
+    """In both: one GPU cannot be opened by another process, and the MPI library knows nothing of
+    GPUs.
+    """
     monkeypatch.setenv("STANDIN_FAULTS", "crash")
     findings = gpu_findings()
-    assert findings["between ranks"][0].startswith("arrays go through pinned memory of the hosts: a trial ended with exit code ")
-    assert re.search(r"does not take addresses of GPUs on \S+ \(a trial ended with exit code ", findings["GPUs and MPI"][0])
+    assert findings["between ranks"][0].startswith(
+        "arrays go through pinned memory of the hosts: a trial ended with exit code "
+    )
+    assert re.search(
+        r"does not take addresses of GPUs on \S+ \(a trial ended with exit code ",
+        findings["GPUs and MPI"][0],
+    )
     assert cached(tmp_path) == {"on one node": {"messages": False, "collectives": False}}
 
 
@@ -68,14 +86,17 @@ def test_without_a_gpu_there_is_one_line(monkeypatch):
     monkeypatch.setattr(device.library("cupy").cuda.machine, "devices", 0)
     assert gpu_findings() == {
         "GPU": (
-            "none: no GPU can be used (cudaErrorNoDevice: no CUDA-capable device is detected); is $CUDA_VISIBLE_DEVICES right?",
+            "none: no GPU can be used (cudaErrorNoDevice: no CUDA-capable device is detected); is "
+            "$CUDA_VISIBLE_DEVICES right?",
             True,
         )
     }
 
 
 @pytest.mark.parametrize("cgroups", [False, True])
-def test_ranks_are_isolated_by_cgroups_and_not_by_cuda_visible_devices(monkeypatch, tmp_path, cgroups):
+def test_ranks_are_isolated_by_cgroups_and_not_by_cuda_visible_devices(
+    monkeypatch, tmp_path, cgroups
+):
     for name in ("nvidia0", "nvidia1", "nvidiactl"):
         (tmp_path / name).touch()
     local = threading.local()
@@ -91,7 +112,9 @@ def test_ranks_are_isolated_by_cgroups_and_not_by_cuda_visible_devices(monkeypat
 
     environ = SimpleNamespace(get=lambda name: str(local.rank))
     monkeypatch.setattr(trial_job, "node_name", lambda *_: "node")
-    monkeypatch.setattr(gpus, "os", SimpleNamespace(**vars(os) | {"open": open_device, "environ": environ}))
+    monkeypatch.setattr(
+        gpus, "os", SimpleNamespace(**vars(os) | {"open": open_device, "environ": environ})
+    )
     monkeypatch.setattr(gpus, "DEVICE_FILES", tmp_path)
     monkeypatch.setattr(gpus, "trial", lambda way, hosts: {"why": "not tried"})
     assert threads.run(2, program) == [["visible GPUs"] if cgroups else []] * 2
@@ -105,7 +128,9 @@ def test_a_numpy_that_is_too_old_for_bf16_is_a_finding(monkeypatch, version, too
 
 
 @pytest.mark.parametrize(("setting", "trusted"), [("auto", False), ("1", True)])
-def test_the_trial_between_nodes_does_not_count_where_cuda_ipc_has_failed(monkeypatch, setting, trusted):
+def test_the_trial_between_nodes_does_not_count_where_cuda_ipc_has_failed(
+    monkeypatch, setting, trusted
+):
     monkeypatch.setenv("HPCAI_GPU_MPI", setting)
     monkeypatch.setattr(mpi_aware, "is_allowed", lambda transport: True)
     transport = threads.alone().transport
@@ -114,13 +139,24 @@ def test_the_trial_between_nodes_does_not_count_where_cuda_ipc_has_failed(monkey
 
 
 def test_a_trial_that_hangs_keeps_what_it_has_reported(monkeypatch):
-    hanging = ["sh", "-c", """echo '{"hosts": ["a", "b"], "directly": true}'; echo '{"cut'; exec sleep 100"""]
+    hanging = [
+        "sh",
+        "-c",
+        """echo '{"hosts": ["a", "b"], "directly": true}'; echo '{"cut'; exec sleep 100""",
+    ]
     monkeypatch.setattr(trial_job, "command", lambda *_: hanging)
     monkeypatch.setattr(trial_job, "STEP_WAIT_S", 0)
     monkeypatch.setattr(gpus, "TRIAL_S", 2)
     outcome = gpus.trial("mpi", ["a", "b"])
-    assert outcome == {"hosts": ["a", "b"], "directly": True, "why": "a trial did not end within 2 s"}
-    assert "takes addresses of GPUs between a and b, in messages only" in gpus._mpi(outcome, "MPICH")[0]
+    assert outcome == {
+        "hosts": ["a", "b"],
+        "directly": True,
+        "why": "a trial did not end within 2 s",
+    }
+    assert (
+        "takes addresses of GPUs between a and b, in messages only"
+        in gpus._mpi(outcome, "MPICH")[0]
+    )
 
 
 def test_without_a_launcher_the_finding_tells_how_to_start_the_trial(monkeypatch, tmp_path):
@@ -188,34 +224,59 @@ def slurm():
 @pytest.mark.slow
 @pytest.mark.parametrize("launcher", STARTS)
 @pytest.mark.parametrize("is_aware", [True, False])
-def test_the_trial_runs_between_nodes_of_slurm_and_other_nodes_find_its_result(slurm, tmp_path, launcher, is_aware):
+def test_the_trial_runs_between_nodes_of_slurm_and_other_nodes_find_its_result(
+    slurm, tmp_path, launcher, is_aware
+):
     start = STARTS[launcher]
     (tmp_path / "doctor.py").write_text(ON_THE_NODES)
     (tmp_path / "later.py").write_text(LATER)
-    variables = os.environ | {"STANDIN_FAULTS": "aware" * is_aware, "PATH": f"{MPIRUN.parent}:/usr/bin:/bin"}
+    variables = os.environ | {
+        "STANDIN_FAULTS": "aware" * is_aware,
+        "PATH": f"{MPIRUN.parent}:/usr/bin:/bin",
+    }
 
     def run(nodes, program):
         log = tmp_path / f"{program}.log"
         options = ("--parsable", f"--nodelist={nodes}", "--ntasks-per-node=1", f"--output={log}")
-        job = slurm.say("sbatch", *options, f"--wrap={start} {sys.executable} {tmp_path / program}", env=variables)
+        job = slurm.say(
+            "sbatch",
+            *options,
+            f"--wrap={start} {sys.executable} {tmp_path / program}",
+            env=variables,
+        )
         assert slurm.ends(job, 280) == "COMPLETED", log.read_text()
         return log.read_text()
 
     printed = run("node1,node2", "doctor.py")
     assert "a node's ranks address each other's GPUs" in printed
-    assert f"{'takes' if is_aware else 'does not take'} addresses of GPUs between node1 and node2" in printed
+    assert (
+        f"{'takes' if is_aware else 'does not take'} addresses of GPUs between node1 and node2"
+        in printed
+    )
     assert cached(tmp_path) == {"between nodes": {"messages": is_aware, "collectives": is_aware}}
     assert f"node3 {is_aware}" in run("node3", "later.py")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_aware", [True, False])
-def test_the_trial_runs_between_hosts_without_a_scheduler(prefix, monkeypatch, tmp_path, capfd, is_aware):  # noqa: F811
+def test_the_trial_runs_between_hosts_without_a_scheduler(
+    prefix,  # noqa: F811
+    monkeypatch,
+    tmp_path,
+    capfd,
+    is_aware,
+):
     monkeypatch.setenv("STANDIN_FAULTS", "aware" * is_aware)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    pretend(monkeypatch, tmp_path / "bin", ssh=hosts.AGENT)  # ranks do not inherit mpirun's choice of an agent
+    # ranks do not inherit mpirun's choice of an agent
+    pretend(monkeypatch, tmp_path / "bin", ssh=hosts.AGENT)
     (tmp_path / "doctor.py").write_text(ON_THE_NODES)
     with hosts.job(prefix, tmp_path, 2, 1, tmp_path / "doctor.py") as process:
         assert process.wait(280) == 0, (tmp_path / "errors").read_text()
-    assert f"{'takes' if is_aware else 'does not take'} addresses of GPUs between host0 and host1" in capfd.readouterr().out
-    assert cached(tmp_path / "hpcai") == {"between nodes": {"messages": is_aware, "collectives": is_aware}}
+    assert (
+        f"{'takes' if is_aware else 'does not take'} addresses of GPUs between host0 and host1"
+        in capfd.readouterr().out
+    )
+    assert cached(tmp_path / "hpcai") == {
+        "between nodes": {"messages": is_aware, "collectives": is_aware}
+    }

@@ -55,7 +55,11 @@ def test_the_kinds_of_adapters(monkeypatch, tmp_path):
         (MpiOnHost("", [], True), "InfiniBand (mlx5_0), which MPI has opened", True),
         (MpiOnHost("", [], False), "MPI has not opened it, so it sends over TCP", False),
         (MpiOnHost("", ["UCX_TLS"], True), "run `unset UCX_TLS`", False),
-        (MpiOnHost("pip uninstall mpich", [], False), "does not use it: `module load` the site's MPI, run `pip uninst", False),
+        (
+            MpiOnHost("pip uninstall mpich", [], False),
+            "does not use it: `module load` the site's MPI, run `pip uninst",
+            False,
+        ),
         (MpiOnHost("pip uninstall mpich", [], True), "--no-binary mpi4py mpi4py`", False),
     ],
 )
@@ -73,7 +77,10 @@ def test_an_mpi_that_misses_the_fabric_is_a_fault_between_nodes(mpi, words, ok):
         ({"FI_PROVIDER": "cxi", "UCX_TLS": "rc,tcp,sm"}, []),
         ({"UCX_TLS": "^tcp,sm", "I_MPI_OFI_PROVIDER": "shm"}, []),
         ({"OMPI_MCA_btl": "tcp,self"}, []),
-        ({"OMPI_MCA_btl": "tcp,self,vader", "OMPI_MCA_pml": "ob1"}, ["OMPI_MCA_pml", "OMPI_MCA_btl"]),
+        (
+            {"OMPI_MCA_btl": "tcp,self,vader", "OMPI_MCA_pml": "ob1"},
+            ["OMPI_MCA_pml", "OMPI_MCA_btl"],
+        ),
     ],
 )
 def test_variables_that_force_tcp(variables, names):
@@ -92,7 +99,9 @@ def test_what_a_rank_sees_of_its_mpi(monkeypatch, tmp_path):
     monkeypatch.setattr(fabric, "_open_files", list)
 
     def seen(*mapped):
-        (tmp_path / "proc/self/maps").write_text("".join(f"7f00-7f10 rw-s 00000000 00:05 42   {path}\n" for path in mapped))
+        (tmp_path / "proc/self/maps").write_text(
+            "".join(f"7f00-7f10 rw-s 00000000 00:05 42   {path}\n" for path in mapped)
+        )
         mpi = fabric.inspect()
         return mpi.removal, mpi.has_device_open
 
@@ -118,7 +127,11 @@ def test_a_host_whose_port_is_down_is_named(monkeypatch):
     assert all(lines == found[0] for lines in found)
     assert found[0][:2] == [
         ("fabric", "InfiniBand (mlx5_0), which MPI has opened (on 2 hosts)", True),
-        ("  but", "on b: no active adapter, unlike other hosts: exclude the host, and tell the site", False),
+        (
+            "  but",
+            "on b: no active adapter, unlike other hosts: exclude the host, and tell the site",
+            False,
+        ),
     ]
     assert {"binding", "/dev/shm", "descriptors", "imports"} <= {name for name, _, _ in found[0]}
 
@@ -127,12 +140,23 @@ def test_a_thousand_hosts_take_few_lines_and_no_fault_is_hidden():
     def verdict(node):
         return (f"odd {node}", node != 990) if node % 10 == 0 else ("fine", True)
 
-    hosts = functools.reduce(verdicts.merged, ({verdict(node): frozenset([f"n{node}"])} for node in range(1000)))
+    hosts = functools.reduce(
+        verdicts.merged, ({verdict(node): frozenset([f"n{node}"])} for node in range(1000))
+    )
     lines = list(verdicts.lines("check", hosts))
-    assert lines[:2] == [("check", "fine (on 900 hosts)", True), ("  but", "on n990: odd 990", False)]
+    assert lines[:2] == [
+        ("check", "fine (on 900 hosts)", True),
+        ("  but", "on n990: odd 990", False),
+    ]
     assert len(lines) == 5
     assert lines[4][1].endswith("and 65 more: 97 other results")
-    assert [ok for _, _, ok in verdicts.lines("check", hosts, must_agree=True)] == [True, False, False, False, False]
+    assert [ok for _, _, ok in verdicts.lines("check", hosts, must_agree=True)] == [
+        True,
+        False,
+        False,
+        False,
+        False,
+    ]
 
 
 def masks(*ranges):
@@ -144,10 +168,20 @@ def masks(*ranges):
     [
         (masks((0, 4), (4, 8)), "each rank has cores of its own", True, True),
         (masks((0, 8), (0, 8)), "not bound to cores: start with `BIND`", False, True),
-        (masks((0, 1), (0, 1), (4, 8)), "2 ranks are bound to the same 1 processor of 8", False, False),
+        (
+            masks((0, 1), (0, 1), (4, 8)),
+            "2 ranks are bound to the same 1 processor of 8",
+            False,
+            False,
+        ),
         (masks((0, 4), (2, 6), (4, 8)), "overlap", False, True),
         (masks((0, 4), (0, 4), (4, 8), (4, 8)), "overlap", True, True),
-        (masks((0, 1), (1, 2)), "bound to 2 of 8 processors; to use all, start with `BIND`", True, True),
+        (
+            masks((0, 1), (1, 2)),
+            "bound to 2 of 8 processors; to use all, start with `BIND`",
+            True,
+            True,
+        ),
         (masks(*[(0, 8)] * 9), "9 ranks share 8 processors", True, True),
     ],
 )
@@ -171,7 +205,9 @@ def test_binding(bound, words, ok, ok_on_one_node):
 )
 def test_each_launcher_has_its_own_words_for_whole_cores(monkeypatch, row, library, command):
     monkeypatch.setattr(launcher, "launch", lambda: Launch(row.name, 0, 12, 12))
-    assert site.binding_command(library, NodeCores(cpus=256, threads=2, numa_nodes=8), 12) == command
+    assert (
+        site.binding_command(library, NodeCores(cpus=256, threads=2, numa_nodes=8), 12) == command
+    )
 
 
 def test_a_small_dev_shm():
@@ -187,17 +223,26 @@ def test_few_descriptors(monkeypatch):
     assert site.descriptors(1024, 1024, 128, 16)[1]
     assert site.descriptors(resource.RLIM_INFINITY, resource.RLIM_INFINITY, 128, 1000)[1]
     assert site.descriptors(1024, 2048, 128, 1000) == (
-        "a rank may open 1,024 files, and needs up to about 2,512; the hard limit is 2,048: ask the site to raise `nofile`",
+        "a rank may open 1,024 files, and needs up to about 2,512; the hard limit is 2,048: ask "
+        "the site to raise `nofile`",
         False,
     )
-    for name, words in (("srun", "`ulimit -n 4096`, and start with `srun --propagate"), ("flux run", "sh -c 'ulimit -n 4096;")):
+    for name, words in (
+        ("srun", "`ulimit -n 4096`, and start with `srun --propagate"),
+        ("flux run", "sh -c 'ulimit -n 4096;"),
+    ):
         monkeypatch.setattr(launcher, "launch", lambda name=name: Launch(name, 0, 2, 2))
         assert words in site.descriptors(1024, 4096, 128, 1000)[0]
 
 
 @pytest.mark.parametrize(
     "seconds, kind, ranks, advises, ok",
-    [(51, "lustre", 8, True, False), (2, "nfs4", 8, False, True), (2, "nfs4", 512, True, True), (2, "xfs", 512, False, True)],
+    [
+        (51, "lustre", 8, True, False),
+        (2, "nfs4", 8, False, True),
+        (2, "nfs4", 512, True, True),
+        (2, "xfs", 512, False, True),
+    ],
 )
 def test_slow_imports(seconds, kind, ranks, advises, ok):
     text, verdict = site.imports(seconds, "n17", kind, ranks)
@@ -217,12 +262,16 @@ def test_the_check_of_sums_is_exact_on_many_ranks(size, lost):
             sums += values * (rank % doctor.FACTORS + 1)
         x[:] = sums[index]
 
-    comm = SimpleNamespace(rank=0, size=size, allreduce=allreduce, allreduce_object=lambda value, combine: value)
+    comm = SimpleNamespace(
+        rank=0, size=size, allreduce=allreduce, allreduce_object=lambda value, combine: value
+    )
     assert doctor.sums_are_right(comm, "hierarchical") == (not lost)
 
 
 def test_the_ring_through_all_ranks_is_not_tried_in_a_large_job():
-    comm = SimpleNamespace(size=2048, shares_memory=False, layout=NodeLayout.of_sizes([128] * 16), transport=None)
+    comm = SimpleNamespace(
+        size=2048, shares_memory=False, layout=NodeLayout.of_sizes([128] * 16), transport=None
+    )
     assert tuning.runnable(comm) == ["halving_doubling", "hierarchical"]
 
 

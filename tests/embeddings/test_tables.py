@@ -1,4 +1,6 @@
-"""Sharded tables against whole tables in plain numpy, the bytes that travel, checkpoints, and wrong calls."""
+"""Sharded tables against whole tables in plain numpy, the bytes that travel, checkpoints, and wrong
+calls.
+"""
 
 import numpy as np
 import pytest
@@ -15,11 +17,15 @@ LR = 0.05
 
 
 def batch(step):
-    """Return the ids of a step: with repeats, in bags of two, and in some steps fewer than there are ranks."""
+    """Return the ids of a step: with repeats, in bags of two, and in some steps fewer than there
+    are ranks.
+    """
     rng = np.random.default_rng(step)
     size = int(rng.choice([0, 1, 3, 40]))
     return {
-        name: (rng.random((size, 2)) ** 2 * rows).astype(int) for name, (rows, _) in SHAPES.items() if step % 4 or name != "item"
+        name: (rng.random((size, 2)) ** 2 * rows).astype(int)
+        for name, (rows, _) in SHAPES.items()
+        if step % 4 or name != "item"
     }
 
 
@@ -32,14 +38,20 @@ def whole(tables):
 
 
 def new_tables(comm, **options):
-    return Embeddings(SHAPES, **{"optimizer": optim.adam(), "std": 0.3, "seed": 5, "dtype": np.float64, "comm": comm} | options)
+    return Embeddings(
+        SHAPES,
+        **{"optimizer": optim.adam(), "std": 0.3, "seed": 5, "dtype": np.float64, "comm": comm}
+        | options,
+    )
 
 
 def train(comm, tables, steps):
     for step in range(tables.steps, steps):
         ids = {name: array[comm.chunk(len(array))] for name, array in batch(step).items()}
         ids = {name: array for name, array in ids.items() if len(array)}
-        tables.update(ids, {name: gradient(rows, ids[name]) for name, rows in tables.lookup(ids).items()}, LR)
+        tables.update(
+            ids, {name: gradient(rows, ids[name]) for name, rows in tables.lookup(ids).items()}, LR
+        )
     return whole(tables)
 
 
@@ -54,7 +66,9 @@ def plain_adam(steps):
             np.add.at(total, ids, gradient(tables[name][ids], ids))
             m = mean[name][touched] = 0.9 * mean[name][touched] + 0.1 * total[touched]
             v = square[name][touched] = 0.999 * square[name][touched] + 0.001 * total[touched] ** 2
-            tables[name][touched] -= LR * m / (1 - 0.9 ** (step + 1)) / (np.sqrt(v / (1 - 0.999 ** (step + 1))) + 1e-8)
+            tables[name][touched] -= (
+                LR * m / (1 - 0.9 ** (step + 1)) / (np.sqrt(v / (1 - 0.999 ** (step + 1))) + 1e-8)
+            )
     return tables
 
 
@@ -88,12 +102,18 @@ def test_tracked_tables_resume_on_other_ranks_with_the_same_bits(tmp_path):
 
 def test_tracked_tables_refuse_other_settings_and_other_ranks(tmp_path):
     threads.run(2, train_in_run, tmp_path, 2)
-    for options, text in (({"optimizer": optim.adamw()}, "optimizer: expected adamw"), ({"dtype": np.float32}, "float32")):
+    for options, text in (
+        ({"optimizer": optim.adamw()}, "optimizer: expected adamw"),
+        ({"dtype": np.float32}, "float32"),
+    ):
         with pytest.raises(CheckpointError, match=text):
             threads.run(2, lambda comm, options=options: train_in_run(comm, tmp_path, 4, **options))
 
     def program(comm):
-        with hpcai.Run(None, comm) as run, pytest.raises(UsageError, match="tables: expected state of the run's ranks"):
+        with (
+            hpcai.Run(None, comm) as run,
+            pytest.raises(UsageError, match="tables: expected state of the run's ranks"),
+        ):
             run.track(tables=new_tables(comm.split(comm.rank)))
 
     threads.run(2, program)
@@ -102,7 +122,9 @@ def test_tracked_tables_refuse_other_settings_and_other_ranks(tmp_path):
 def test_a_state_dict_of_other_rows_changes_nothing():
     tables = new_tables(threads.alone())
     of_half = threads.run(2, lambda comm: new_tables(comm, seed=1).state_dict())[0]
-    with pytest.raises(CheckpointError, match=r"rows of item: expected float64 \(37, 5\) .* got float64 \(1., 5\)"):
+    with pytest.raises(
+        CheckpointError, match=r"rows of item: expected float64 \(37, 5\) .* got float64 \(1., 5\)"
+    ):
         tables.load_state_dict(of_half)
     assert distance(whole(tables), plain_adam(0)) == 0
 
@@ -132,7 +154,9 @@ def test_reproducible_tables_have_the_same_bits_in_f32(ranks, monkeypatch):
 def test_pytorch_trains_the_same_rows_with_sparse_adam():
     torch = pytest.importorskip("torch")
     tables = new_tables(threads.alone(), optimizer=optim.adam(eps=1e-30))
-    theirs = torch.nn.Embedding.from_pretrained(torch.from_numpy(whole(tables)["user"]), freeze=False, sparse=True)
+    theirs = torch.nn.Embedding.from_pretrained(
+        torch.from_numpy(whole(tables)["user"]), freeze=False, sparse=True
+    )
     optimizer = torch.optim.SparseAdam(theirs.parameters(), LR, eps=1e-30)
     for step in range(10):
         ids = torch.from_numpy(np.random.default_rng(step).integers(101, size=(30, 2)))
@@ -147,7 +171,9 @@ def test_pytorch_trains_the_same_rows_with_sparse_adam():
 
 def test_initial_values_depend_on_seed_and_name_but_not_on_ranks():
     def program(comm, seed=0):
-        tables = Embeddings({"a": (20_001, 7), "b": (20_001, 7)}, std={"a": 2, "b": 1}, seed=seed, comm=comm)
+        tables = Embeddings(
+            {"a": (20_001, 7), "b": (20_001, 7)}, std={"a": 2, "b": 1}, seed=seed, comm=comm
+        )
         return np.stack([tables.shard(name)[1] for name in "ab"])
 
     a, b = values = program(threads.alone())
@@ -160,7 +186,9 @@ def test_initial_values_depend_on_seed_and_name_but_not_on_ranks():
 def test_only_distinct_rows_of_other_ranks_travel(monkeypatch):
     sent = []
     send = message.send_bare
-    monkeypatch.setattr(message, "send_bare", lambda comm, x, *more: sent.append(x.nbytes) or send(comm, x, *more))
+    monkeypatch.setattr(
+        message, "send_bare", lambda comm, x, *more: sent.append(x.nbytes) or send(comm, x, *more)
+    )
 
     def program(comm):
         tables = Embeddings({"a": (100_000, 16)}, comm=comm)
@@ -178,12 +206,16 @@ def test_a_run_resumes_on_other_ranks(ranks, tmp_path, monkeypatch):
     def program(comm, steps):
         tables = new_tables(comm, seed=5 if steps == 4 else 6)
         dense = {"w": np.zeros((2, 3)).T, "scalar": np.zeros(())}
-        assert tables.restore(tmp_path, dense) == (None if steps == 4 else {"position": [steps - 4]})
+        assert tables.restore(tmp_path, dense) == (
+            None if steps == 4 else {"position": [steps - 4]}
+        )
         assert np.array_equal(dense["w"], np.arange(6).reshape(3, 2) * (steps - 4))
         assert dense["scalar"] == steps - 4
         result = train(comm, tables, steps)
         tables.save(
-            tmp_path, {"position": [steps]}, {"scalar": np.array(float(steps)), "w": np.arange(6.0).reshape(3, 2) * steps}
+            tmp_path,
+            {"position": [steps]},
+            {"scalar": np.array(float(steps)), "w": np.arange(6.0).reshape(3, 2) * steps},
         )
         return result
 
@@ -220,10 +252,14 @@ def test_ranks_without_rows_save_and_restore(tmp_path):
     assert [threads.run(ranks, program)[0] for ranks in (3, 4)] == [[3, 6], [7, 14]]
 
 
-def test_damage_that_one_rank_sees_makes_all_take_the_older_checkpoint(tmp_path, capsys, monkeypatch):
+def test_damage_that_one_rank_sees_makes_all_take_the_older_checkpoint(
+    tmp_path, capsys, monkeypatch
+):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
     threads.run(2, save_steps, tmp_path, 3, 6)
-    for path, expected in zip(format.all_in(tmp_path / "checkpoints")[::-1], (3, None), strict=True):
+    for path, expected in zip(
+        format.all_in(tmp_path / "checkpoints")[::-1], (3, None), strict=True
+    ):
         shard = path / "shard-00001-of-00002.safetensors"
         shard.write_bytes(shard.read_bytes()[:-1] + b"\x55")
         if expected:
@@ -240,7 +276,9 @@ def test_a_new_run_sets_the_checkpoints_of_an_earlier_run_aside(tmp_path):
     assert len(format.all_in(tmp_path / "checkpoints/previous-1")) == 2
 
 
-def test_a_full_disk_on_one_rank_is_an_error_on_all_and_keeps_the_last_checkpoint(tmp_path, monkeypatch):
+def test_a_full_disk_on_one_rank_is_an_error_on_all_and_keeps_the_last_checkpoint(
+    tmp_path, monkeypatch
+):
     def write(store, name, file, content, plain=LocalStore.write):
         if name.endswith("4") and file.startswith("shard-00001"):
             raise OSError(28, "No space left on device")
@@ -261,7 +299,10 @@ def test_other_tables_and_other_commands_refuse_the_checkpoint(tmp_path):
     for tables, text in (
         (new_tables(comm, dtype=np.float32), "dtype f32, got f64"),
         (new_tables(comm, optimizer=optim.sgd()), "optimizer sgd, got adam"),
-        (Embeddings(SHAPES | {"user": (3, 101)}, optim.adam(), dtype=float, comm=comm), r"user \(3, 101\), got user \(101, 3\)"),
+        (
+            Embeddings(SHAPES | {"user": (3, 101)}, optim.adam(), dtype=float, comm=comm),
+            r"user \(3, 101\), got user \(101, 3\)",
+        ),
     ):
         with pytest.raises(CheckpointError, match=text):
             tables.restore(tmp_path)
@@ -281,7 +322,9 @@ WRONG_CALLS = {
     "is user": lambda tables: tables.lookup({"users": [1]}),
     "expected a dict": lambda tables: tables.lookup([1]),
     "the keys of ids": lambda tables: tables.update(ONE, {}, LR),
-    r"shape \(1, 3\), got \(3, 1\)": lambda tables: tables.update(ONE, {"user": np.ones((3, 1))}, LR),
+    r"shape \(1, 3\), got \(3, 1\)": lambda tables: tables.update(
+        ONE, {"user": np.ones((3, 1))}, LR
+    ),
     "NaN or infinity in step 1": lambda tables: tables.update(ONE, {"user": [[0, np.nan, 0]]}, LR),
     "lr: expected a number": lambda tables: tables.update({}, {}, -1),
     "lr=0.05 on rank 0 and update with lr=0.5 on rank 1": lambda tables: tables.update({}, {}, 0.5),
@@ -294,7 +337,9 @@ def test_a_wrong_call_on_one_rank_is_an_error_on_all_and_changes_nothing(text):
     def program(comm):
         tables = new_tables(comm)
         with pytest.raises((UsageError, NonFiniteError), match=text):
-            WRONG_CALLS[text](tables) if comm.rank == 1 else tables.update(ONE, {"user": np.ones((1, 3))}, LR)
+            WRONG_CALLS[text](tables) if comm.rank == 1 else tables.update(
+                ONE, {"user": np.ones((1, 3))}, LR
+            )
         return train(comm, tables, 3)
 
     assert distance(threads.run(3, program)[0], plain_adam(3)) < 1e-10
@@ -311,10 +356,18 @@ WRONG_SETTINGS = {
     "optimizer: expected": lambda comm, _: new_tables(comm, optimizer="adam"),
     "got lamb": lambda comm, _: new_tables(comm, optimizer=optim.adam()._replace(name="lamb")),
     "JSON values": lambda comm, folder: new_tables(comm).save(folder, {"a": np.zeros(2)}),
-    "of float64, got float32": lambda comm, folder: new_tables(comm).save(folder, dense={"w": np.zeros(2, np.float32)}),
-    "that no table has": lambda comm, folder: new_tables(comm).save(folder, dense={"user": np.zeros(2)}),
-    "the folder above": lambda comm, folder: new_tables(comm).restore(folder / "checkpoints/step-000000001"),
-    "dense: expected the same on all ranks": lambda comm, folder: new_tables(comm).save(folder, dense={"w": np.zeros(comm.rank)}),
+    "of float64, got float32": lambda comm, folder: new_tables(comm).save(
+        folder, dense={"w": np.zeros(2, np.float32)}
+    ),
+    "that no table has": lambda comm, folder: new_tables(comm).save(
+        folder, dense={"user": np.zeros(2)}
+    ),
+    "the folder above": lambda comm, folder: new_tables(comm).restore(
+        folder / "checkpoints/step-000000001"
+    ),
+    "dense: expected the same on all ranks": lambda comm, folder: new_tables(comm).save(
+        folder, dense={"w": np.zeros(comm.rank)}
+    ),
 }
 
 

@@ -1,4 +1,6 @@
-"""What other libraries read is computed here in plain numpy by their conventions: GPT-2's as transformers have them, PyTorch's layers."""
+"""What other libraries read is computed here in plain numpy by their conventions: GPT-2's as
+transformers have them, PyTorch's layers.
+"""
 
 import json
 import math
@@ -21,7 +23,9 @@ GELU = {
 
 
 def gpt2(folder, ids):
-    """The scores of a folder's GPT-2, (rows, positions, tokens): matrices are (inputs, outputs); q, k and v are beside each other."""
+    """The scores of a folder's GPT-2, (rows, positions, tokens): matrices are (inputs, outputs); q,
+    k and v are beside each other.
+    """
     config = json.loads((folder / "config.json").read_text())
     p = safetensors.load_file(folder / "model.safetensors")
     heads = config["n_head"]
@@ -29,7 +33,10 @@ def gpt2(folder, ids):
 
     def normed(x, name):
         x = x - x.mean(-1, keepdims=True)
-        return x / np.sqrt((x**2).mean(-1, keepdims=True) + 1e-5) * p[f"{name}.weight"] + p[f"{name}.bias"]
+        return (
+            x / np.sqrt((x**2).mean(-1, keepdims=True) + 1e-5) * p[f"{name}.weight"]
+            + p[f"{name}.bias"]
+        )
 
     def product(x, name):
         return x @ p[f"{name}.weight"] + p[f"{name}.bias"]
@@ -38,25 +45,47 @@ def gpt2(folder, ids):
     for i in range(config["n_layer"]):
         block = f"transformer.h.{i}"
         qkv = np.split(product(normed(y, f"{block}.ln_1"), f"{block}.attn.c_attn"), 3, -1)
-        q, k, v = (part.reshape(*ids.shape, heads, width // heads).transpose(0, 2, 1, 3) for part in qkv)
+        q, k, v = (
+            part.reshape(*ids.shape, heads, width // heads).transpose(0, 2, 1, 3) for part in qkv
+        )
         scores = q @ k.transpose(0, 1, 3, 2) / math.sqrt(width // heads)
         e = np.exp(np.where(np.tri(ids.shape[1], dtype=bool), scores, -np.inf))
         mixed = (e / e.sum(-1, keepdims=True) @ v).transpose(0, 2, 1, 3).reshape(*ids.shape, width)
         y = y + product(mixed, f"{block}.attn.c_proj")
-        inner = GELU[config["activation_function"]](product(normed(y, f"{block}.ln_2"), f"{block}.mlp.c_fc"))
+        inner = GELU[config["activation_function"]](
+            product(normed(y, f"{block}.ln_2"), f"{block}.mlp.c_fc")
+        )
         assert inner.shape[-1] == (config["n_inner"] or 4 * width)
         y = y + product(inner, f"{block}.mlp.c_proj")
-    return normed(y, "transformer.ln_f") @ p["transformer.wte.weight" if config["tie_word_embeddings"] else "lm_head.weight"].T
+    return (
+        normed(y, "transformer.ln_f")
+        @ p["transformer.wte.weight" if config["tie_word_embeddings"] else "lm_head.weight"].T
+    )
 
 
 @pytest.mark.parametrize(
     "options",
-    [{}, {"tied": True, "gelu": "tanh"}, {"hidden_width": 24, "dropout": 0.25, "heads": 2, "layers": 3}, {"layers": 11}],
+    [
+        {},
+        {"tied": True, "gelu": "tanh"},
+        {"hidden_width": 24, "dropout": 0.25, "heads": 2, "layers": 3},
+        {"layers": 11},
+    ],
     ids=str,
 )
 def test_a_gpt_is_gpt2_in_its_folder_and_comes_back(tmp_path, options):
-    (tmp_path / "t.txt").write_bytes(bytes(np.random.default_rng(0).integers(97, 123, 900, np.uint8)))
-    sizes = {"layers": 2, "width": 16, "heads": 4, "context": 8, "batch": 8, "steps": 12, "lr": 0.05}
+    (tmp_path / "t.txt").write_bytes(
+        bytes(np.random.default_rng(0).integers(97, 123, 900, np.uint8))
+    )
+    sizes = {
+        "layers": 2,
+        "width": 16,
+        "heads": 4,
+        "context": 8,
+        "batch": 8,
+        "steps": 12,
+        "lr": 0.05,
+    }
     path, run = trained(tmp_path, "gpt", f"text:{tmp_path / 't.txt'}", **sizes | options)
     folder = tmp_path / "folder"
     ids = np.random.default_rng(1).integers(0, 256, (3, 8))
@@ -64,12 +93,18 @@ def test_a_gpt_is_gpt2_in_its_folder_and_comes_back(tmp_path, options):
     config = json.loads((folder / "config.json").read_text())
     expected = sizes | options
     known = {"n_layer": "layers", "n_embd": "width", "n_head": "heads", "n_positions": "context"}
-    assert {name: config[name] for name in known} == {name: expected[option] for name, option in known.items()}
+    assert {name: config[name] for name in known} == {
+        name: expected[option] for name, option in known.items()
+    }
     assert [config["resid_pdrop"], config["embd_pdrop"]] == [options.get("dropout", 0.0)] * 2
-    assert config["activation_function"] == {"exact": "gelu", "tanh": "gelu_new"}[options.get("gelu", "exact")]
+    assert (
+        config["activation_function"]
+        == {"exact": "gelu", "tanh": "gelu_new"}[options.get("gelu", "exact")]
+    )
     assert np.allclose(gpt2(folder, ids).reshape(-1, 256), run.scores(ids), atol=1e-4)
     vocabulary = json.loads((folder / "tokenizer.json").read_text())["model"]["vocab"]
-    assert [vocabulary[char] for char in ("A", "z", "Ġ", "Ċ", "ÿ")] == [65, 122, 32, 10, 255]  # as in GPT-2's own vocabulary
+    # as in GPT-2's own vocabulary
+    assert [vocabulary[char] for char in ("A", "z", "Ġ", "Ċ", "ÿ")] == [65, 122, 32, 10, 255]
     assert main(["--from", "hf-gpt2", str(folder), "--output", str(tmp_path / "back")]) == 0
     back = hpcai.load(tmp_path / "back").parameters
     assert all(np.array_equal(back[name], array) for name, array in run.parameters.items())
@@ -78,17 +113,31 @@ def test_a_gpt_is_gpt2_in_its_folder_and_comes_back(tmp_path, options):
 
 def test_a_tokenizer_goes_along_both_ways(tmp_path):
     (tmp_path / "t.txt").write_bytes(b"ab" * 300)
-    path, _ = trained(tmp_path, "gpt", f"text:{tmp_path / 't.txt'}", layers=1, width=8, heads=2, context=8, batch=8)
+    path, _ = trained(
+        tmp_path,
+        "gpt",
+        f"text:{tmp_path / 't.txt'}",
+        layers=1,
+        width=8,
+        heads=2,
+        context=8,
+        batch=8,
+    )
     own = json.dumps({"model": {"type": "BPE", "vocab": {"a": 0}, "merges": []}})
     (tmp_path / "run" / "tokenizer.json").write_text(own)
     assert main([path, "--to", "hf-gpt2", "--output", str(tmp_path / "folder")]) == 0
     assert (tmp_path / "folder" / "tokenizer.json").read_text() == own
-    assert main(["--from", "hf-gpt2", str(tmp_path / "folder"), "--output", str(tmp_path / "back")]) == 0
+    assert (
+        main(["--from", "hf-gpt2", str(tmp_path / "folder"), "--output", str(tmp_path / "back")])
+        == 0
+    )
     assert (tmp_path / "back" / "tokenizer.json").read_text() == own
 
 
 def convolved(x, weight, bias):
-    """PyTorch's Conv2d with padding 1: x is (n, channels, height, width), weight (outputs, channels, 3, 3)."""
+    """PyTorch's Conv2d with padding 1: x is (n, channels, height, width), weight (outputs,
+    channels, 3, 3).
+    """
     wide = np.pad(x, ((0, 0), (0, 0), (1, 1), (1, 1)))
     windows = np.lib.stride_tricks.sliding_window_view(wide, (3, 3), axis=(2, 3))
     return np.einsum("nchwij,ocij->nohw", windows, weight) + bias[:, None, None]
@@ -114,22 +163,40 @@ def test_safetensors_have_the_parameters_by_name(tmp_path):
     with np.load(tmp_path / "same.npz") as same:
         assert stored.keys() == run.parameters.keys() == {*same}
         assert all(
-            np.array_equal(stored[name], run.parameters[name]) and np.array_equal(same[name], stored[name]) for name in stored
+            np.array_equal(stored[name], run.parameters[name])
+            and np.array_equal(same[name], stored[name])
+            for name in stored
         )
 
 
 def test_a_folder_may_have_several_files_and_names_without_a_prefix(tmp_path):
     """As large models are saved, and as the first GPT-2s were published."""
     (tmp_path / "t.txt").write_bytes(b"ab" * 300)
-    path, run = trained(tmp_path, "gpt", f"text:{tmp_path / 't.txt'}", layers=2, width=8, heads=2, context=8, batch=8, tied=True)
+    path, run = trained(
+        tmp_path,
+        "gpt",
+        f"text:{tmp_path / 't.txt'}",
+        layers=2,
+        width=8,
+        heads=2,
+        context=8,
+        batch=8,
+        tied=True,
+    )
     folder = tmp_path / "folder"
     assert main([path, "--to", "hf-gpt2", "--output", str(folder)]) == 0
     tensors = safetensors.load_file(folder / "model.safetensors")
     (folder / "model.safetensors").unlink()
     names = sorted(tensors)
     for i in (0, 1):
-        some = {name.removeprefix("transformer."): tensors[name].astype(np.float16) for name in names[i::2]}
+        some = {
+            name.removeprefix("transformer."): tensors[name].astype(np.float16)
+            for name in names[i::2]
+        }
         safetensors.save_file(some, folder / f"model-{i + 1}-of-2.safetensors")
     assert main(["--from", "hf-gpt2", str(folder), "--output", str(tmp_path / "back")]) == 0
     back = hpcai.load(tmp_path / "back").parameters
-    assert all(np.array_equal(back[name], array.astype(np.float16)) for name, array in run.parameters.items())
+    assert all(
+        np.array_equal(back[name], array.astype(np.float16))
+        for name, array in run.parameters.items()
+    )

@@ -1,4 +1,6 @@
-"""A GPT-2 from another library ends its texts with its own end-of-text tokens, in every way to ask it."""
+"""A GPT-2 from another library ends its texts with its own end-of-text tokens, in every way to ask
+it.
+"""
 
 import json
 
@@ -30,13 +32,33 @@ SHAPES = {
 
 
 def folder_of(path, arrays=(), generation=None, **config):
-    """A folder of transformers: a GPT-2 over bytes that writes "!", whose number is END, whatever the prompt."""
+    """A folder of transformers: a GPT-2 over bytes that writes "!", whose number is END, whatever
+    the prompt.
+    """
     path.mkdir()
-    ends = {"wte.weight": (TOKENS, WIDTH), "wpe.weight": (CONTEXT, WIDTH), "ln_f.weight": (WIDTH,), "ln_f.bias": (WIDTH,)}
-    zeros = {name: np.zeros(shape, np.float32) for name, shape in (ends | {f"h.0.{k}": v for k, v in SHAPES.items()}).items()}
+    ends = {
+        "wte.weight": (TOKENS, WIDTH),
+        "wpe.weight": (CONTEXT, WIDTH),
+        "ln_f.weight": (WIDTH,),
+        "ln_f.bias": (WIDTH,),
+    }
+    zeros = {
+        name: np.zeros(shape, np.float32)
+        for name, shape in (ends | {f"h.0.{k}": v for k, v in SHAPES.items()}).items()
+    }
     zeros["ln_f.bias"][0] = zeros["wte.weight"][END, 0] = 9
-    safetensors.save_file({f"transformer.{name}": x for name, x in zeros.items()} | dict(arrays), path / "model.safetensors")
-    about = {"model_type": "gpt2", "vocab_size": TOKENS, "n_positions": CONTEXT, "n_embd": WIDTH, "n_layer": 1, "n_head": 1}
+    safetensors.save_file(
+        {f"transformer.{name}": x for name, x in zeros.items()} | dict(arrays),
+        path / "model.safetensors",
+    )
+    about = {
+        "model_type": "gpt2",
+        "vocab_size": TOKENS,
+        "n_positions": CONTEXT,
+        "n_embd": WIDTH,
+        "n_layer": 1,
+        "n_head": 1,
+    }
     (path / "config.json").write_text(json.dumps(about | {"eos_token_id": END} | config))
     if generation is not None:
         (path / "generation_config.json").write_text(json.dumps(generation))
@@ -65,7 +87,18 @@ def test_the_end_of_text_is_that_of_transformers_and_goes_along(tmp_path, config
 
 
 def test_each_text_of_several_ends_unless_it_is_to_go_on(tmp_path):
-    assert main(["--from", "hf-gpt2", str(folder_of(tmp_path / "folder")), "--output", str(tmp_path / "run")]) == 0
+    assert (
+        main(
+            [
+                "--from",
+                "hf-gpt2",
+                str(folder_of(tmp_path / "folder")),
+                "--output",
+                str(tmp_path / "run"),
+            ]
+        )
+        == 0
+    )
     engine = Engine(restore(str(tmp_path / "run")))
     generated = {}
     engine.submit(0, GenerationRequest((1, 2), 4))
@@ -74,20 +107,37 @@ def test_each_text_of_several_ends_unless_it_is_to_go_on(tmp_path):
     while engine.busy:
         for output in engine.step():
             generated.setdefault(output.id, []).append((output.token, output.ended))
-    assert generated == {0: [(END, "stop")], 1: [(END, "")] * 3 + [(END, "length")], 2: [(END, "stop")]}
+    assert generated == {
+        0: [(END, "stop")],
+        1: [(END, "")] * 3 + [(END, "length")],
+        2: [(END, "stop")],
+    }
 
 
 @needs_mpirun
 def test_a_server_ends_texts_too_and_streams_each_token(tmp_path):
     pytest.importorskip("hpcai.serve.server", exc_type=ImportError)
-    assert main(["--from", "hf-gpt2", str(folder_of(tmp_path / "folder")), "--output", str(tmp_path / "run")]) == 0
+    assert (
+        main(
+            [
+                "--from",
+                "hf-gpt2",
+                str(folder_of(tmp_path / "folder")),
+                "--output",
+                str(tmp_path / "run"),
+            ]
+        )
+        == 0
+    )
     with serving(tmp_path, 1, checkpoint=tmp_path / "run", program=("-m", "hpcai.serve")) as server:
 
         def complete(**fields):
             return server.complete(model="run", max_tokens=3, temperature=0, **fields)[1]
 
         answer = complete(n=2, logprobs=0)
-        assert [(entry["text"], entry["finish_reason"]) for entry in answer["choices"]] == [("", "stop")] * 2
+        assert [(entry["text"], entry["finish_reason"]) for entry in answer["choices"]] == [
+            ("", "stop")
+        ] * 2
         assert answer["choices"][0]["logprobs"]["tokens"] == ["!"]
         assert answer["usage"]["completion_tokens"] == 2
         for fields, text, reason in (
@@ -97,10 +147,22 @@ def test_a_server_ends_texts_too_and_streams_each_token(tmp_path):
         ):
             choice = complete(ignore_eos=True, **fields)["choices"][0]
             assert (choice["text"], choice["finish_reason"]) == (text, reason)
-        body = {"model": "run", "prompt": "a", "max_tokens": 3, "temperature": 0, "ignore_eos": True, "stop": "!!!!"}
-        lines = server.ask("POST", "/v1/completions", **body, stream=True, logprobs=0)[2].decode().split("data: ")[1:-1]
+        body = {
+            "model": "run",
+            "prompt": "a",
+            "max_tokens": 3,
+            "temperature": 0,
+            "ignore_eos": True,
+            "stop": "!!!!",
+        }
+        lines = (
+            server.ask("POST", "/v1/completions", **body, stream=True, logprobs=0)[2]
+            .decode()
+            .split("data: ")[1:-1]
+        )
         pieces = [json.loads(entry)["choices"][0] for entry in lines]
-        assert "".join(entry["text"] for entry in pieces) == "!!!"  # held back until it is no stop sequence
+        # held back until it is no stop sequence
+        assert "".join(entry["text"] for entry in pieces) == "!!!"
         assert [entry["logprobs"]["text_offset"] for entry in pieces] == [[0], [1], [2]]
 
 
@@ -109,11 +171,22 @@ def test_training_keeps_the_end_of_text_and_all_tokens(tmp_path):
     tokenizers = pytest.importorskip("tokenizers")
     folder = folder_of(tmp_path / "folder")
     words = tokenizers.Tokenizer(tokenizers.models.BPE())
-    words.train_from_iterator(["to be or not to be "], tokenizers.trainers.BpeTrainer(vocab_size=12, show_progress=False))
+    words.train_from_iterator(
+        ["to be or not to be "], tokenizers.trainers.BpeTrainer(vocab_size=12, show_progress=False)
+    )
     words.save(str(folder / "tokenizer.json"))
     assert main(["--from", "hf-gpt2", str(folder), "--output", str(tmp_path / "run")]) == 0
     (tmp_path / "t.txt").write_text("to be or not to be " * 30)
-    shape = {"layers": 1, "width": WIDTH, "heads": 1, "context": CONTEXT, "tied": True, "gelu": "tanh", "batch": 4, "lr": 1e-9}
+    shape = {
+        "layers": 1,
+        "width": WIDTH,
+        "heads": 1,
+        "context": CONTEXT,
+        "tied": True,
+        "gelu": "tanh",
+        "batch": 4,
+        "lr": 1e-9,
+    }
     run = {"data": f"text:{tmp_path / 't.txt'}", "run_dir": str(tmp_path / "more"), **shape}
     hpcai.fit("gpt", weights=str(tmp_path / "run"), steps=1, **run)
     hpcai.fit("gpt", resume="auto", steps=2, **run)
@@ -131,15 +204,28 @@ def test_settings_that_hpcai_does_not_apply_are_named(tmp_path, capsys):
 
 
 def test_unusual_settings_of_a_folder_are_applied_or_refused(tmp_path):
-    """Another head than the embedding counts, and arrays and sizes that would be dropped are refused."""
+    """Another head than the embedding counts, and arrays and sizes that would be dropped are
+    refused.
+    """
     head = np.zeros((TOKENS, WIDTH), np.float32)
     head[97, 0] = 9
     folder = folder_of(tmp_path / "head", {"lm_head.weight": head}, tie_word_embeddings=True)
     assert main(["--from", "hf-gpt2", str(folder), "--output", str(tmp_path / "run")]) == 0
-    assert scores(restore(str(tmp_path / "run")), np.zeros((1, CONTEXT), int)).argmax(1).tolist() == [97] * CONTEXT
-    assert gpt2.read(folder_of(tmp_path / "alias", n_head=None, num_attention_heads=2)).identity["heads"] == 2
+    assert (
+        scores(restore(str(tmp_path / "run")), np.zeros((1, CONTEXT), int)).argmax(1).tolist()
+        == [97] * CONTEXT
+    )
+    assert (
+        gpt2.read(folder_of(tmp_path / "alias", n_head=None, num_attention_heads=2)).identity[
+            "heads"
+        ]
+        == 2
+    )
     for name in ("score.weight", "lm_head.bias", "transformer.h.0.attn.c_attn.lora_A.weight"):
-        with pytest.raises(CheckpointError, match=f"has {name.removeprefix('transformer.')}, which hpcai's gpt lacks"):
+        with pytest.raises(
+            CheckpointError,
+            match=f"has {name.removeprefix('transformer.')}, which hpcai's gpt lacks",
+        ):
             gpt2.read(folder_of(tmp_path / name, {name: head}))
     for i, wrong in enumerate(["33", True, [1.5]]):
         with pytest.raises(CheckpointError, match="expected the number of a token"):

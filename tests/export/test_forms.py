@@ -1,4 +1,6 @@
-"""Which model goes into which form, and what goes with it: names of tensors, the privacy ledger, warnings."""
+"""Which model goes into which form, and what goes with it: names of tensors, the privacy ledger,
+warnings.
+"""
 
 import json
 import sys
@@ -33,8 +35,13 @@ def command(tmp_path, monkeypatch, capsys):
 
 
 @pytest.mark.parametrize("tied", [True, False])
-@pytest.mark.parametrize(("model", "embedding"), [("gpt", "transformer.wte.weight"), ("llama", "model.embed_tokens.weight")])
-def test_a_state_dict_has_the_tensors_of_the_folder_and_always_a_head(command, tmp_path, model, embedding, tied):
+@pytest.mark.parametrize(
+    ("model", "embedding"),
+    [("gpt", "transformer.wte.weight"), ("llama", "model.embed_tokens.weight")],
+)
+def test_a_state_dict_has_the_tensors_of_the_folder_and_always_a_head(
+    command, tmp_path, model, embedding, tied
+):
     path, _ = trained(tmp_path, model, text(tmp_path), **GPT, tied=tied)
     command(path, "--to hf --output folder")
     expected = safetensors.load_file("folder/model.safetensors")
@@ -54,13 +61,17 @@ def test_a_state_dict_of_ones_own_model_is_not_transposed(tmp_path):
 
 
 def test_private_steps_go_into_a_folder_and_come_back(command, tmp_path):
-    path, _ = trained(tmp_path, "gpt", text(tmp_path), **GPT, private="noise_multiplier=1,delta=1e-5")
+    path, _ = trained(
+        tmp_path, "gpt", text(tmp_path), **GPT, private="noise_multiplier=1,delta=1e-5"
+    )
     spent = privacy.spent(finding.newest(path))
     assert [start["steps"] for start in spent] == [3]
     assert command(path, "--to hf --output folder") == ""
     command("folder", "--from hf --output back")
     assert privacy.spent(finding.newest("back")) == spent
-    assert "drops the privacy ledger of 3 private steps" in command(path, "--to safetensors --output one.safetensors")
+    assert "drops the privacy ledger of 3 private steps" in command(
+        path, "--to safetensors --output one.safetensors"
+    )
 
 
 def test_settings_of_generation_that_are_not_applied_are_named(command, tmp_path, capsys):
@@ -81,22 +92,31 @@ def test_a_form_that_cannot_hold_the_model_is_refused(command, tmp_path):
     assert "which is no GPT-2; take --to hf" in command(llama, "--to hf-gpt2 --output out", 2)
     assert "expected a gpt or a llama, got mlp" in command(mlp, "--to hf --output out", 2)
     pytest.importorskip("onnx")
-    assert "which --to onnx does not write; take --to hf" in command(llama, "--to onnx --output out", 2)
+    assert "which --to onnx does not write; take --to hf" in command(
+        llama, "--to onnx --output out", 2
+    )
     assert not [*tmp_path.glob("*out*")]
 
 
 def test_a_missing_package_is_named(command, tmp_path, monkeypatch):
     path, _ = trained(tmp_path, "softmax", points())
     monkeypatch.setitem(sys.modules, "torch", None)
-    assert "needs the package torch: pip install torch" in command(path, "--to torch-state-dict --output out", 2)
+    assert "needs the package torch: pip install torch" in command(
+        path, "--to torch-state-dict --output out", 2
+    )
 
 
 def test_the_floats_of_all_files_of_a_folder_are_read(tmp_path):
     with pytest.raises(CheckpointError, match="has no safetensors file"):
         tensors.read_tensors(tmp_path)
-    safetensors.save_file({"a": np.float16([[1, 2]]), "ids": np.arange(3)}, tmp_path / "1.safetensors")
+    safetensors.save_file(
+        {"a": np.float16([[1, 2]]), "ids": np.arange(3)}, tmp_path / "1.safetensors"
+    )
     safetensors.save_file({"b": np.float64([0.1])}, tmp_path / "2.safetensors")
-    assert {name: x.tolist() for name, x in tensors.read_tensors(tmp_path).items()} == {"a": [[1, 2]], "b": [0.1]}
+    assert {name: x.tolist() for name, x in tensors.read_tensors(tmp_path).items()} == {
+        "a": [[1, 2]],
+        "b": [0.1],
+    }
     (tmp_path / "2.safetensors").write_bytes(b"cut")
     with pytest.raises(CheckpointError, match=r"2\.safetensors is damaged"):
         tensors.read_tensors(tmp_path)
@@ -105,4 +125,6 @@ def test_the_floats_of_all_files_of_a_folder_are_read(tmp_path):
 def test_adapters_of_a_model_of_rows_do_not_go_to_peft(command, tmp_path):
     base, _ = trained(tmp_path / "base", "mlp", points(), hidden=(4,))
     path, _ = trained(tmp_path, "mlp", points(), hidden=(4,), weights=base, lora_rank=1)
-    assert "expected a language model, got --model mlp" in command(path, "--to peft --output out", 2)
+    assert "expected a language model, got --model mlp" in command(
+        path, "--to peft --output out", 2
+    )

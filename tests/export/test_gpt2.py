@@ -1,4 +1,6 @@
-"""A gpt goes to transformers and back, and says the same there; what GPT-2 cannot be is refused by name."""
+"""A gpt goes to transformers and back, and says the same there; what GPT-2 cannot be is refused by
+name.
+"""
 
 import json
 import os
@@ -34,7 +36,8 @@ def test_out_and_back(tmp_path, tied, gelu):
     folder = tmp_path / "folder"
     back = tmp_path / "back"
     assert main([path, "--to", "hf-gpt2", "--output", str(folder)]) == 0
-    assert len({path.stat().st_mode for path in folder.iterdir()}) == 1  # safetensors' own would be for one user alone
+    # safetensors' own would be for one user alone
+    assert len({path.stat().st_mode for path in folder.iterdir()}) == 1
     x = np.random.default_rng(0).integers(0, 256, (7, GPT["context"]))
     expected = scores(restore(path), x)
     actual = theirs(folder, x)
@@ -53,33 +56,60 @@ def test_a_folder_of_transformers_gives_its_logits_here(tmp_path, capsys, activa
     torch.manual_seed(0)
     shape = {"vocab_size": 300, "n_positions": 12, "n_embd": 32, "n_layer": 3, "n_head": 4}
     config = transformers.GPT2Config(
-        **shape, activation_function=activation, tie_word_embeddings=tied, bos_token_id=0, eos_token_id=0
+        **shape,
+        activation_function=activation,
+        tie_word_embeddings=tied,
+        bos_token_id=0,
+        eos_token_id=0,
     )
     model = transformers.GPT2LMHeadModel(config)
     model.save_pretrained(tmp_path / "folder")
-    assert main(["--from", "hf-gpt2", str(tmp_path / "folder"), "--output", str(tmp_path / "run")]) == 2
+    assert (
+        main(["--from", "hf-gpt2", str(tmp_path / "folder"), "--output", str(tmp_path / "run")])
+        == 2
+    )
     assert "has 300 tokens but no tokenizer.json" in capsys.readouterr().err
     assert not (tmp_path / "run").exists()
     (tmp_path / "folder" / "tokenizer.json").write_text("{}")
-    assert main(["--from", "hf-gpt2", str(tmp_path / "folder"), "--output", str(tmp_path / "run")]) == 0
+    assert (
+        main(["--from", "hf-gpt2", str(tmp_path / "folder"), "--output", str(tmp_path / "run")])
+        == 0
+    )
     assert (tmp_path / "run" / "tokenizer.json").read_text() == "{}"
     x = np.random.default_rng(0).integers(0, 300, (5, 12))
-    assert np.abs(scores(restore(str(tmp_path / "run")), x) - theirs(tmp_path / "folder", x)).max() < 1e-5
+    assert (
+        np.abs(scores(restore(str(tmp_path / "run")), x) - theirs(tmp_path / "folder", x)).max()
+        < 1e-5
+    )
 
 
 def test_texts_end_where_those_of_transformers_do(tmp_path):
     torch.manual_seed(1)
-    shape = {"vocab_size": 256, "n_positions": 24, "n_embd": 32, "n_layer": 2, "n_head": 4, "initializer_range": 0.3}
-    model = transformers.GPT2LMHeadModel(transformers.GPT2Config(**shape, bos_token_id=0, eos_token_id=None)).eval()
+    shape = {
+        "vocab_size": 256,
+        "n_positions": 24,
+        "n_embd": 32,
+        "n_layer": 2,
+        "n_head": 4,
+        "initializer_range": 0.3,
+    }
+    model = transformers.GPT2LMHeadModel(
+        transformers.GPT2Config(**shape, bos_token_id=0, eos_token_id=None)
+    ).eval()
     prompts = np.random.default_rng(0).integers(1, 256, (6, 4))  # 0 would count as padding
 
     def theirs(prompt):
-        generated = model.generate(torch.tensor([prompt.tolist()]), max_new_tokens=20, do_sample=False, pad_token_id=0)
+        generated = model.generate(
+            torch.tensor([prompt.tolist()]), max_new_tokens=20, do_sample=False, pad_token_id=0
+        )
         return generated[0, len(prompt) :].tolist()
 
     model.generation_config.eos_token_id = [theirs(prompts[0])[5], theirs(prompts[1])[9]]
     model.save_pretrained(tmp_path / "folder")
-    assert main(["--from", "hf-gpt2", str(tmp_path / "folder"), "--output", str(tmp_path / "run")]) == 0
+    assert (
+        main(["--from", "hf-gpt2", str(tmp_path / "folder"), "--output", str(tmp_path / "run")])
+        == 0
+    )
     engine = Engine(restore(str(tmp_path / "run")))
     actual = {i: [] for i in range(len(prompts))}
     for i, prompt in enumerate(prompts):
@@ -91,7 +121,9 @@ def test_texts_end_where_those_of_transformers_do(tmp_path):
     assert min(map(len, actual.values())) < 10
 
 
-@pytest.mark.skipif("HPCAI_PRETRAINED" not in os.environ, reason="downloads 350 MB; HPCAI_PRETRAINED=1 does it")
+@pytest.mark.skipif(
+    "HPCAI_PRETRAINED" not in os.environ, reason="downloads 350 MB; HPCAI_PRETRAINED=1 does it"
+)
 def test_a_published_gpt2_continues_texts_as_in_transformers(tmp_path):
     folder = tmp_path / "folder"
     prompts = ("The meaning of life is", "def fibonacci(n):", "Zürich is a city in")
@@ -110,7 +142,9 @@ def test_a_published_gpt2_continues_texts_as_in_transformers(tmp_path):
         while engine.busy:
             actual += [output.token for output in engine.step()]
         input_ids = torch.tensor([words.encode(prompt)])
-        expected = model.generate(input_ids, max_new_tokens=40, do_sample=False, pad_token_id=0)[0, input_ids.shape[1] :]
+        expected = model.generate(input_ids, max_new_tokens=40, do_sample=False, pad_token_id=0)[
+            0, input_ids.shape[1] :
+        ]
         assert actual == expected.tolist()
 
 

@@ -26,7 +26,12 @@ def modules(model):
             "linear2": nn.Linear(128, 10),
         }
     else:
-        parts = {"flatten": nn.Flatten(), "linear1": nn.Linear(64, 8), "relu1": nn.ReLU(), "linear2": nn.Linear(8, 10)}
+        parts = {
+            "flatten": nn.Flatten(),
+            "linear1": nn.Linear(64, 8),
+            "relu1": nn.ReLU(),
+            "linear2": nn.Linear(8, 10),
+        }
     module = nn.Sequential()
     for name, part in parts.items():
         module.add_module(name, part)
@@ -43,7 +48,9 @@ def test_torch_computes_the_same(tmp_path, model, more):
     with torch.no_grad():
         actual = module(torch.from_numpy(x[:, None] / 8 - 1).float()).numpy()
     assert np.allclose(actual, scores(restore(path), x), atol=1e-5)
-    assert main([path, "--to", "safetensors", "--output", str(tmp_path / "weights.safetensors")]) == 0
+    assert (
+        main([path, "--to", "safetensors", "--output", str(tmp_path / "weights.safetensors")]) == 0
+    )
     kept = safetensors.load_file(tmp_path / "weights.safetensors")
     assert kept.keys() == run.parameters.keys()
     assert all(np.array_equal(kept[name], array) for name, array in run.parameters.items())
@@ -56,8 +63,16 @@ def test_nothing_is_written_over_and_nothing_is_left(tmp_path, capsys):
         ([path, "--to", "safetensors", "--output", path], 2, "exists; give a new name"),
         ([path, "--output", "o"], 2, "give either --to FORM, with a checkpoint, or --from FORM"),
         ([path, "--to", "hf-gpt2", "--output", str(tmp_path / "o")], 2, "has model softmax"),
-        ([str(tmp_path / "nothing"), "--to", "safetensors", "--output", str(tmp_path / "o")], 1, "does not exist"),
-        ([path, "--to", "safetensors", "--output", str(tmp_path / "absent" / "o")], 1, "No such file"),
+        (
+            [str(tmp_path / "nothing"), "--to", "safetensors", "--output", str(tmp_path / "o")],
+            1,
+            "does not exist",
+        ),
+        (
+            [path, "--to", "safetensors", "--output", str(tmp_path / "absent" / "o")],
+            1,
+            "No such file",
+        ),
     ]:
         assert main(arguments) == code
         assert words in capsys.readouterr().err

@@ -1,4 +1,6 @@
-"""Models of transformers give the same scores, gradients and tokens here, on any mesh, and go back without a loss."""
+"""Models of transformers give the same scores, gradients and tokens here, on any mesh, and go back
+without a loss.
+"""
 
 import json
 import os
@@ -40,13 +42,21 @@ def generated(path, mesh, prompts, most):
     """For each prompt the greedy tokens and their log probabilities."""
 
     def program(ranks):
-        engine = Engine(restore(str(path), ranks, quantize=""), slots=len(prompts), cache_tokens=2048, most_rows=32)
+        engine = Engine(
+            restore(str(path), ranks, quantize=""),
+            slots=len(prompts),
+            cache_tokens=2048,
+            most_rows=32,
+        )
         outputs = []
         for i, prompt in enumerate(prompts):
             engine.submit(i, GenerationRequest(tuple(prompt), most, ignore_eos=True))
         while engine.busy:
             outputs += engine.step()
-        return [[(output.token, output.logprob) for output in outputs if output.id == i] for i in range(len(prompts))]
+        return [
+            [(output.token, output.logprob) for output in outputs if output.id == i]
+            for i in range(len(prompts))
+        ]
 
     return on_mesh(mesh, program)[0]
 
@@ -56,7 +66,11 @@ def require_greedy(model, prompts, answers, tolerance=1e-4):
     for prompt, answer in zip(prompts, answers, strict=True):
         tokens, logprobs = zip(*answer, strict=True)
         expected = (
-            torch.from_numpy(logits_of(model, np.array([[*prompt, *tokens[:-1]]]))[len(prompt) - 1 :]).log_softmax(1).max(1)
+            torch.from_numpy(
+                logits_of(model, np.array([[*prompt, *tokens[:-1]]]))[len(prompt) - 1 :]
+            )
+            .log_softmax(1)
+            .max(1)
         )
         assert list(tokens) == expected.indices.tolist()
         assert np.abs(logprobs - expected.values.numpy()).max() < tolerance
@@ -87,14 +101,20 @@ def test_scores_and_gradients_are_those_of_transformers(family, monkeypatch):
         for key in terms:
             sums[key] += terms[key]
     stored = weights.read(str(folder))
-    arrays = {name: x.reshape(stored.arrays[name].shape) for name, x in arena.views(flat, model.layout).items()}
+    arrays = {
+        name: x.reshape(stored.arrays[name].shape)
+        for name, x in arena.views(flat, model.layout).items()
+    }
     ours = pretrained.tensors(stored._replace(arrays=arrays))
     torch.nn.functional.cross_entropy(
         theirs(torch.from_numpy(X)).logits.flatten(0, 1), torch.from_numpy(target).flatten()
     ).backward()
     assert ours.keys() == dict(theirs.named_parameters()).keys()
     for name, parameter in theirs.named_parameters():
-        assert np.abs(ours[name] - parameter.grad.numpy()).max() < 1e-4 * parameter.grad.abs().max().item() + 1e-8, name
+        assert (
+            np.abs(ours[name] - parameter.grad.numpy()).max()
+            < 1e-4 * parameter.grad.abs().max().item() + 1e-8
+        ), name
 
 
 @pytest.mark.parametrize("mesh", ["", "tp=2", "pp=2"])
@@ -107,7 +127,11 @@ def test_any_mesh_gives_the_scores_and_tokens_of_transformers(family, mesh):
 
 
 def tensors_in(folder):
-    return {name: x for file in folder.glob("*.safetensors") for name, x in safetensors.load_file(file).items()}
+    return {
+        name: x
+        for file in folder.glob("*.safetensors")
+        for name, x in safetensors.load_file(file).items()
+    }
 
 
 def test_a_model_goes_through_a_run_and_back_with_all_its_bits_and_files(family, tmp_path):
@@ -121,8 +145,13 @@ def test_a_model_goes_through_a_run_and_back_with_all_its_bits_and_files(family,
     before = tensors_in(folder)
     after = tensors_in(back)
     assert before.keys() == after.keys()
-    assert all(after[name].dtype == torch.bfloat16 and torch.equal(after[name], x) for name, x in before.items())
-    assert json.loads((back / hub.CONFIG).read_text()) == json.loads((folder / hub.CONFIG).read_text())
+    assert all(
+        after[name].dtype == torch.bfloat16 and torch.equal(after[name], x)
+        for name, x in before.items()
+    )
+    assert json.loads((back / hub.CONFIG).read_text()) == json.loads(
+        (folder / hub.CONFIG).read_text()
+    )
     for name in ("tokenizer.json", "generation_config.json", "chat_template.jinja"):
         assert (back / name).read_bytes() == tokenizer_folder.read(folder)[name]
 
@@ -140,7 +169,9 @@ def test_a_config_of_transformers_4_means_the_same(tmp_path, name):
         }
         rope = rope["full_attention"]
     config |= {key: rope.pop(key) for key in ("rope_theta", "partial_rotary_factor") if key in rope}
-    (tmp_path / hub.CONFIG).write_text(json.dumps(config | {"rope_scaling": {"type": rope.pop("rope_type"), **rope}}))
+    (tmp_path / hub.CONFIG).write_text(
+        json.dumps(config | {"rope_scaling": {"type": rope.pop("rope_type"), **rope}})
+    )
     assert np.abs(scores(restore(str(tmp_path)), X) - logits_of(theirs, X)).max() < 1e-4
 
 
@@ -148,7 +179,9 @@ def test_a_config_of_transformers_4_means_the_same(tmp_path, name):
 @pytest.mark.parametrize("name", ["gemma3", "llama3"])
 def test_a_rope_scaling_beside_rope_parameters_means_the_same(tmp_path, name):
     tiny.save(name, tmp_path)
-    config = json.loads((tmp_path / hub.CONFIG).read_text()) | {"rope_scaling": {"rope_type": "linear", "factor": 2.0}}
+    config = json.loads((tmp_path / hub.CONFIG).read_text()) | {
+        "rope_scaling": {"rope_type": "linear", "factor": 2.0}
+    }
     (tmp_path / hub.CONFIG).write_text(json.dumps(config))
     theirs = transformers.AutoModelForCausalLM.from_pretrained(tmp_path).eval()
     assert np.abs(scores(restore(str(tmp_path)), X) - logits_of(theirs, X)).max() < 1e-4
@@ -160,12 +193,20 @@ def test_a_trained_model_keeps_its_positions_and_loads_in_transformers(tmp_path,
     run = str(tmp_path / "run")
     back = tmp_path / "back"
     if name == "gpt2":
-        config = transformers.GPT2Config(vocab_size=tiny.TOKENS, n_positions=tiny.POSITIONS, n_embd=16, n_layer=1, n_head=2)
+        config = transformers.GPT2Config(
+            vocab_size=tiny.TOKENS, n_positions=tiny.POSITIONS, n_embd=16, n_layer=1, n_head=2
+        )
         transformers.GPT2LMHeadModel(config).save_pretrained(folder)
         (folder / "tokenizer.json").write_bytes(tiny.bytes_tokenizer())
     elif name == "gemma3":
         tiny.save(name, folder, "bfloat16")
-    fresh = {"model": "llama", "layers": 1, "width": 16, "kv_heads": 2, "architecture": '{"positions": 48, "gelu": true}'}
+    fresh = {
+        "model": "llama",
+        "layers": 1,
+        "width": 16,
+        "kv_heads": 2,
+        "architecture": '{"positions": 48, "gelu": true}',
+    }
     options = fresh if name == "fresh" else {"model": None, "weights": str(folder)}
     fit(data=text(tmp_path), **options, context=8, batch=4, steps=3, lr=1e-2, run_dir=run)
     assert main([run, "--to", "hf", "--output", str(back)]) == 0
@@ -175,12 +216,24 @@ def test_a_trained_model_keeps_its_positions_and_loads_in_transformers(tmp_path,
     assert transformers.AutoTokenizer.from_pretrained(back) is not None
     require_greedy(theirs, prompts, generated(run, "", prompts, 19))
     if name != "fresh":
-        assert (back / "generation_config.json").read_bytes() == (folder / "generation_config.json").read_bytes()
-        assert not np.array_equal(*(weights.read(str(path)).arrays["embedding.token"] for path in (folder, back)))
+        assert (back / "generation_config.json").read_bytes() == (
+            folder / "generation_config.json"
+        ).read_bytes()
+        assert not np.array_equal(
+            *(weights.read(str(path)).arrays["embedding.token"] for path in (folder, back))
+        )
 
 
-SUBJECTS = ("The capital of France", "A prime number", "def fibonacci(n):", "My grandmother", "In 1969, the moon")
-PROMPTS = [subject + end for subject in SUBJECTS for end in ("", " is", "\n\n", " was, für Zürich,")]
+SUBJECTS = (
+    "The capital of France",
+    "A prime number",
+    "def fibonacci(n):",
+    "My grandmother",
+    "In 1969, the moon",
+)
+PROMPTS = [
+    subject + end for subject in SUBJECTS for end in ("", " is", "\n\n", " was, für Zürich,")
+]
 
 
 def short_scores(path, mesh, x):
@@ -189,15 +242,21 @@ def short_scores(path, mesh, x):
     length = x.shape[1]
     identity = source.meta["identity"]
     identity |= {
-        "architecture": identity.get("architecture") or json.dumps({"positions": identity["context"]}),
+        "architecture": identity.get("architecture")
+        or json.dumps({"positions": identity["context"]}),
         "context": length,
     }
     source.meta["inputs"] |= {"context": length, "shape": [length]}
     return on_mesh(mesh, lambda ranks: [*restore(source, ranks).predictor.scores(x)])[-1][0]
 
 
-@pytest.mark.skipif("HPCAI_PRETRAINED" not in os.environ, reason="downloads 1.2 GB; HPCAI_PRETRAINED=1 does it")
-@pytest.mark.parametrize("name", ["HuggingFaceTB/SmolLM2-135M-Instruct", "openai-community/gpt2", "distilbert/distilgpt2"])
+@pytest.mark.skipif(
+    "HPCAI_PRETRAINED" not in os.environ, reason="downloads 1.2 GB; HPCAI_PRETRAINED=1 does it"
+)
+@pytest.mark.parametrize(
+    "name",
+    ["HuggingFaceTB/SmolLM2-135M-Instruct", "openai-community/gpt2", "distilbert/distilgpt2"],
+)
 def test_published_models(name, tmp_path):
     try:
         vocabulary = finding.newest(name).fetch().meta["inputs"]["classes"]
@@ -205,7 +264,9 @@ def test_published_models(name, tmp_path):
         pytest.skip(str(error))
     theirs = transformers.AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32).eval()
     prompts = [load_tokenizer(name, vocabulary).prompt(prompt) for prompt in PROMPTS]
-    assert [[*prompt] for prompt in prompts] == transformers.AutoTokenizer.from_pretrained(name)(PROMPTS)["input_ids"]
+    assert [[*prompt] for prompt in prompts] == transformers.AutoTokenizer.from_pretrained(name)(
+        PROMPTS
+    )["input_ids"]
     assert main([name, "--to", "hf", "--output", str(tmp_path / "back")]) == 0
     answers = generated(name, "", prompts, 8)
     require_greedy(theirs, prompts, answers, 3e-4)
@@ -213,8 +274,12 @@ def test_published_models(name, tmp_path):
     expected = logits_of(theirs, x)
     for path, mesh in ((name, ""), (name, "tp=2"), (tmp_path / "back", "pp=2")):
         difference = np.abs(short_scores(path, mesh, x) - expected).max()
-        print(f"{name} {mesh}: logits differ by {difference:.1e}, the largest is {np.abs(expected).max():.0f}")
-        assert difference < 1e-4 * max(1, np.abs(expected).max() / 25)  # f32 has steps of 8e-6 at GPT-2's logits of 100
+        print(
+            f"{name} {mesh}: logits differ by {difference:.1e}, the largest is "
+            f"{np.abs(expected).max():.0f}"
+        )
+        # f32 has steps of 8e-6 at GPT-2's logits of 100
+        assert difference < 1e-4 * max(1, np.abs(expected).max() / 25)
     for path, mesh in ((name, "tp=2"), (tmp_path / "back", "pp=2")):
         others = np.array(generated(path, mesh, prompts, 8))
         assert np.abs(others - np.array(answers)).max() < 3e-4

@@ -32,18 +32,27 @@ def test_peft_and_transformers_give_the_same_logits(tmp_path, kind, tied):
     adapted = peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path / "peft")
     np.testing.assert_allclose(logits(adapted), expected, atol=1e-4)
     np.testing.assert_allclose(logits(adapted.merge_and_unload()), expected, atol=1e-4)
-    np.testing.assert_allclose(logits(transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "hf")), expected, atol=1e-4)
+    np.testing.assert_allclose(
+        logits(transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "hf")),
+        expected,
+        atol=1e-4,
+    )
 
 
 @pytest.mark.parametrize("kind, tied", [("gpt2", False), ("llama", True)])
 def test_the_trainer_has_the_same_losses(tmp_path, kind, tied):
     options = write_base(tmp_path, kind, tied)
-    arguments = f"--data {options['data']} --lora-rank 2 --context 32 --batch 2 --steps 6 --lr 0.02".split()
+    arguments = (
+        f"--data {options['data']} --lora-rank 2 --context 32 --batch 2 --steps 6 --lr 0.02".split()
+    )
     ((ours, theirs, replica),) = hpcai.run_threads(
-        1, lambda comm: fine_tuning.compare(comm, options["weights"], arguments, tmp_path / "adapter")
+        1,
+        lambda comm: fine_tuning.compare(comm, options["weights"], arguments, tmp_path / "adapter"),
     )
     assert replica.base.identity["lora_tokens"] == [TURN, STOP]
-    np.testing.assert_allclose([step.loss for step in ours], [step.loss for step in theirs], atol=1e-4)
+    np.testing.assert_allclose(
+        [step.loss for step in ours], [step.loss for step in theirs], atol=1e-4
+    )
 
 
 def test_a_head_that_peft_would_tie_wrongly_is_refused(tmp_path, capsys):

@@ -23,8 +23,19 @@ SIZES = {
 
 ORIGINAL = {"original_max_position_embeddings": 16}
 WINDOWS = {"sliding_window": 5, "layer_types": ["sliding_attention", "full_attention"]}
-LLAMA3 = {"rope_type": "llama3", "rope_theta": 50.0, "factor": 8.0, "low_freq_factor": 1.0, "high_freq_factor": 4.0}
-LONGROPE = {"rope_type": "longrope", "short_factor": [1.0, 1.5], "long_factor": [2.0, 3.0], "partial_rotary_factor": 0.5}
+LLAMA3 = {
+    "rope_type": "llama3",
+    "rope_theta": 50.0,
+    "factor": 8.0,
+    "low_freq_factor": 1.0,
+    "high_freq_factor": 4.0,
+}
+LONGROPE = {
+    "rope_type": "longrope",
+    "short_factor": [1.0, 1.5],
+    "long_factor": [2.0, 3.0],
+    "partial_rotary_factor": 0.5,
+}
 GEMMA3_ROPE = {
     "full_attention": {"rope_type": "linear", "factor": 4.0, "rope_theta": 1000.0},
     "sliding_attention": {"rope_type": "default", "rope_theta": 20.0},
@@ -33,16 +44,39 @@ GEMMA3_ROPE = {
 FAMILIES = {
     "smollm2": ("llama", {"tie_word_embeddings": True, "rms_norm_eps": 1e-2}),
     "llama3": ("llama", {"rope_parameters": LLAMA3 | ORIGINAL}),
-    "biased": ("llama", {"attention_bias": True, "mlp_bias": True, "rope_parameters": {"rope_type": "dynamic", "factor": 2.0}}),
+    "biased": (
+        "llama",
+        {
+            "attention_bias": True,
+            "mlp_bias": True,
+            "rope_parameters": {"rope_type": "dynamic", "factor": 2.0},
+        },
+    ),
     "mistral": ("mistral", {"sliding_window": 19, "head_dim": 20}),
-    "qwen2.5": ("qwen2", {"rope_parameters": {"rope_type": "yarn", "factor": 3.0, "rope_theta": 100.0} | ORIGINAL}),
-    "qwen3": ("qwen3", {"head_dim": 16, "use_sliding_window": True, "sliding_window": 6, "max_window_layers": 1}),
+    "qwen2.5": (
+        "qwen2",
+        {"rope_parameters": {"rope_type": "yarn", "factor": 3.0, "rope_theta": 100.0} | ORIGINAL},
+    ),
+    "qwen3": (
+        "qwen3",
+        {"head_dim": 16, "use_sliding_window": True, "sliding_window": 6, "max_window_layers": 1},
+    ),
     "gemma": ("gemma", {"head_dim": 12}),
-    "gemma2": ("gemma2", WINDOWS | {"head_dim": 12, "attn_logit_softcapping": 0.5, "final_logit_softcapping": 3.0}),
-    "gemma3": ("gemma3_text", WINDOWS | {"head_dim": 12, "query_pre_attn_scalar": 7, "rope_parameters": GEMMA3_ROPE}),
+    "gemma2": (
+        "gemma2",
+        WINDOWS | {"head_dim": 12, "attn_logit_softcapping": 0.5, "final_logit_softcapping": 3.0},
+    ),
+    "gemma3": (
+        "gemma3_text",
+        WINDOWS | {"head_dim": 12, "query_pre_attn_scalar": 7, "rope_parameters": GEMMA3_ROPE},
+    ),
     "phi3": (
         "phi3",
-        {"max_position_embeddings": 192, "original_max_position_embeddings": POSITIONS, "rope_parameters": LONGROPE},
+        {
+            "max_position_embeddings": 192,
+            "original_max_position_embeddings": POSITIONS,
+            "rope_parameters": LONGROPE,
+        },
     ),
 }
 
@@ -55,10 +89,17 @@ def save(name, folder, dtype="float32", **saving):
     kind, settings = FAMILIES[name]
     torch.manual_seed(0)
     config = transformers.AutoConfig.for_model(kind, **SIZES | settings)
-    model = transformers.AutoModelForCausalLM.from_config(config, attn_implementation="eager").eval()
+    model = transformers.AutoModelForCausalLM.from_config(
+        config, attn_implementation="eager"
+    ).eval()
     with torch.no_grad():
-        for parameter in model.parameters():  # also norms and biases, whose initial values would hide mistakes
-            parameter.copy_((parameter + 0.15 * torch.randn_like(parameter)).to(getattr(torch, dtype)))
+        # also norms and biases, whose initial values would hide mistakes
+        for parameter in model.parameters():
+            parameter.copy_(
+                (parameter + 0.15 * torch.randn_like(parameter)).to(getattr(torch, dtype))
+            )
     model.to(getattr(torch, dtype)).save_pretrained(folder, **saving)
     (folder / "tokenizer.json").write_bytes(bytes_tokenizer())
-    return transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32, attn_implementation="eager").eval()
+    return transformers.AutoModelForCausalLM.from_pretrained(
+        folder, dtype=torch.float32, attn_implementation="eager"
+    ).eval()

@@ -1,4 +1,6 @@
-"""Checkpoints whose manifest or shards are damaged or made up: reading one is refused, or gives exactly what was saved."""
+"""Checkpoints whose manifest or shards are damaged or made up: reading one is refused, or gives
+exactly what was saved.
+"""
 
 from __future__ import annotations
 

@@ -28,7 +28,9 @@ def text_of(rng: random.Random, text: str) -> str:
             (
                 lambda s, at=at: s[:at] + rng.choice(TOKENS) + s[at:],
                 lambda s, at=at: s[:at] + s[at + rng.randint(1, 20) :],
-                lambda s, at=at: s[:at] + s[at : at + rng.randint(1, 40)] * rng.choice((2, 3, 50)) + s[at:],
+                lambda s, at=at: (
+                    s[:at] + s[at : at + rng.randint(1, 40)] * rng.choice((2, 3, 50)) + s[at:]
+                ),
                 _swapped_lines,
             )
         )(text)
@@ -63,7 +65,9 @@ def _number(rng: random.Random, raw: bytes) -> bytes:
     """Set a field of two, four or eight bytes to a number at the edge of its range."""
     size = rng.choice((2, 4, 8))
     at = rng.randint(0, max(len(raw) - size, 0))
-    value = rng.choice((0, 1, 2**15, 2**16 - 1, 2**31 - 1, 2**31, 2**32 - 1, 2**62, 2**63, 2**64 - 1)) % 2 ** (8 * size)
+    value = rng.choice(
+        (0, 1, 2**15, 2**16 - 1, 2**31 - 1, 2**31, 2**32 - 1, 2**62, 2**63, 2**64 - 1)
+    ) % 2 ** (8 * size)
     return raw[:at] + value.to_bytes(size, rng.choice(("little", "big"))) + raw[at + size :]
 
 
@@ -71,4 +75,13 @@ def _twice(rng: random.Random, raw: bytes) -> bytes:
     return raw + raw[rng.randint(0, len(raw)) :]
 
 
-_BYTES: tuple[Callable[[random.Random, bytes], bytes], ...] = (_flip, _flip, _cut, _cut_out, _put_in, _number, _number, _twice)
+_BYTES: tuple[Callable[[random.Random, bytes], bytes], ...] = (
+    _flip,
+    _flip,
+    _cut,
+    _cut_out,
+    _put_in,
+    _number,
+    _number,
+    _twice,
+)

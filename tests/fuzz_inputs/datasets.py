@@ -1,7 +1,7 @@
 """Files of data: tables, archives of arrays, images, texts, plain and in every kind of wrapping.
 
-What is right is known by way of a plain file: the content is unwrapped and read by Python's and numpy's own readers, written
-anew in the plainest form, and that must give the same data set.
+What is right is known by way of a plain file: the content is unwrapped and read by Python's and
+numpy's own readers, written anew in the plainest form, and that must give the same data set.
 """
 
 from __future__ import annotations
@@ -33,9 +33,19 @@ MOST = 64 << 20
 def digest(dataset: Dataset) -> tuple[Any, ...]:
     """Return what training sees of a data set."""
     arrays = (dataset.x_train, dataset.y_train, dataset.x_test, dataset.y_test)
-    sums = [hashlib.sha256(np.ascontiguousarray(array).tobytes()).hexdigest()[:12] for array in arrays]
+    sums = [
+        hashlib.sha256(np.ascontiguousarray(array).tobytes()).hexdigest()[:12] for array in arrays
+    ]
     kinds = [(array.shape, array.dtype.str) for array in arrays]
-    return (*kinds, *sums, dataset.shape, dataset.classes, dataset.scale, dataset.shift, dataset.target_unit)
+    return (
+        *kinds,
+        *sums,
+        dataset.shape,
+        dataset.classes,
+        dataset.scale,
+        dataset.shift,
+        dataset.target_unit,
+    )
 
 
 # Wrappings.
@@ -43,10 +53,14 @@ def digest(dataset: Dataset) -> tuple[Any, ...]:
 
 def _zipped(raw: bytes, rng: random.Random) -> bytes:
     held = io.BytesIO()
-    with zipfile.ZipFile(held, "w", rng.choice((zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED, zipfile.ZIP_BZIP2))) as archive:
+    with zipfile.ZipFile(
+        held, "w", rng.choice((zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED, zipfile.ZIP_BZIP2))
+    ) as archive:
         archive.writestr("data.csv", raw)
         if rng.random() < 0.3:
-            archive.writestr(rng.choice(("__MACOSX/._data.csv", "../x", "other.csv", ".DS_Store", "/abs")), b"x")
+            archive.writestr(
+                rng.choice(("__MACOSX/._data.csv", "../x", "other.csv", ".DS_Store", "/abs")), b"x"
+            )
     return held.getvalue()
 
 
@@ -80,7 +94,11 @@ def unwrapped(raw: bytes) -> bytes:
         return lzma.LZMAFile(io.BytesIO(raw)).read(MOST)
     if raw[:2] == b"PK":
         with zipfile.ZipFile(io.BytesIO(raw)) as archive:
-            names = [name for name in archive.namelist() if not name.startswith("__MACOSX/") and not name.endswith(".DS_Store")]
+            names = [
+                name
+                for name in archive.namelist()
+                if not name.startswith("__MACOSX/") and not name.endswith(".DS_Store")
+            ]
             assert len(names) == 1
             with archive.open(names[0]) as member:
                 return member.read(MOST)
@@ -146,7 +164,9 @@ def _make_table(rng: random.Random, folder: Path) -> str:
     if rng.random() < 0.6:
         text = damage.text_of(rng, text)
         description = "a damaged table"
-    raw = text.encode(rng.choice(("utf-8", "utf-8", "utf-8", "utf-8-sig", "utf-16", "latin-1")), "replace")
+    raw = text.encode(
+        rng.choice(("utf-8", "utf-8", "utf-8", "utf-8-sig", "utf-16", "latin-1")), "replace"
+    )
     return f"{description}, {_write_input(rng, folder / 'in.csv', raw)}"
 
 
@@ -158,14 +178,29 @@ def _plain_table(folder: Path) -> Any:
     raw = unwrapped((folder / "in.csv").read_bytes())
     text = raw.decode("utf-16" if raw[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")
     first = text.splitlines()[0]
-    delimiter = next((candidate for candidate in "\t;" if candidate in first and "," not in first), ",")
-    rows = [row for row in csv.reader(io.StringIO(text, newline=""), delimiter=delimiter) if "".join(row).strip()]
-    rows = [row for row in rows if len(row) == len(rows[0]) or not row[0].startswith(("#", "%", "//"))]  # comments
+    delimiter = next(
+        (candidate for candidate in "\t;" if candidate in first and "," not in first), ","
+    )
+    rows = [
+        row
+        for row in csv.reader(io.StringIO(text, newline=""), delimiter=delimiter)
+        if "".join(row).strip()
+    ]
+    # comments
+    rows = [
+        row for row in rows if len(row) == len(rows[0]) or not row[0].startswith(("#", "%", "//"))
+    ]
     with (folder / "plain.csv").open("w", encoding="utf-8", newline="") as file:
         csv.writer(file).writerows([cell.strip() for cell in row] for row in rows)
     dataset = reader.load(folder / "plain.csv", "y")
-    numeric = {column["name"] for column in dataset.encoding["columns"] if column["kind"] == "number"}
-    values = [[float(cell) for cell in column[1:]] for column in zip(*rows, strict=True) if column[0].strip() in numeric]
+    numeric = {
+        column["name"] for column in dataset.encoding["columns"] if column["kind"] == "number"
+    }
+    values = [
+        [float(cell) for cell in column[1:]]
+        for column in zip(*rows, strict=True)
+        if column[0].strip() in numeric
+    ]
     assert np.isfinite(values).all()
     assert len(dataset.x_train) + len(dataset.x_test) == len(rows) - 1
     return digest(dataset)
@@ -182,14 +217,26 @@ def _arrays(rng: random.Random) -> dict[str, np.ndarray]:
     n = rng.choice((2, 7, 50))
     shape = rng.choice(((3,), (4, 4), (4, 4, 3), (), (1,)))
     kinds = ("f4", "f8", "u1", "i8", "f2", ">f4", "?", "c8", "S3", "u8")
-    x = (numbers.normal(size=(n, *shape)) * 50).astype(rng.choice(kinds[:3] if rng.random() < 0.7 else kinds))
-    y = numbers.integers(0, 3, n).astype(rng.choice(("i8", "u1", "i4") if rng.random() < 0.8 else kinds))
+    x = (numbers.normal(size=(n, *shape)) * 50).astype(
+        rng.choice(kinds[:3] if rng.random() < 0.7 else kinds)
+    )
+    y = numbers.integers(0, 3, n).astype(
+        rng.choice(("i8", "u1", "i4") if rng.random() < 0.8 else kinds)
+    )
     if rng.random() < 0.5:
         return {"x": x, "y": y}
     parts = {"x_train": x, "y_train": y, "x_test": x[: n // 2 + 1], "y_test": y[: n // 2 + 1]}
     if rng.random() < 0.3:
         name = rng.choice(sorted(parts))
-        parts[name] = rng.choice((parts[name][:0], parts[name][..., None], parts[name].ravel()[:3], np.float64(3), parts[name].T))
+        parts[name] = rng.choice(
+            (
+                parts[name][:0],
+                parts[name][..., None],
+                parts[name].ravel()[:3],
+                np.float64(3),
+                parts[name].T,
+            )
+        )
     if rng.random() < 0.1:
         del parts[rng.choice(sorted(parts))]
     return parts
@@ -226,19 +273,27 @@ def _other_header(rng: random.Random, raw: bytes) -> bytes:
     with zipfile.ZipFile(io.BytesIO(raw)) as archive, zipfile.ZipFile(held, "w") as changed:
         for name in archive.namelist():
             content = archive.read(name).replace(old.encode(), new.encode())
-            changed.writestr(rng.choice((name, name, name, f"../{name}", name.removesuffix(".npy"))), content)
+            changed.writestr(
+                rng.choice((name, name, name, f"../{name}", name.removesuffix(".npy"))), content
+            )
     return held.getvalue()
 
 
 def _plain_archive(folder: Path) -> Any:
     with np.load(folder / "in.npz", allow_pickle=False) as archive:
-        names = ("x", "y") if {"x", "y"} <= set(archive.files) else ("x_train", "y_train", "x_test", "y_test")
+        names = (
+            ("x", "y")
+            if {"x", "y"} <= set(archive.files)
+            else ("x_train", "y_train", "x_test", "y_test")
+        )
         arrays = {name: archive[name] for name in names}
     np.savez(folder / "plain.npz", **arrays)
     return digest(sources.load(f"npz:{folder / 'plain.npz'}"))
 
 
-archive = Kind(_make_archive, lambda folder: digest(sources.load(f"npz:{folder / 'in.npz'}")), _plain_archive)
+archive = Kind(
+    _make_archive, lambda folder: digest(sources.load(f"npz:{folder / 'in.npz'}")), _plain_archive
+)
 
 
 # Images: those that were published alone are right, here small ones in their place.
@@ -293,13 +348,18 @@ images = Kind(_make_images, _load_images, _right_images)
 
 def _make_text(rng: random.Random, folder: Path) -> str:
     text = " ".join(
-        rng.choice(("to", "be", "or", "not", "que", "sera", "für", "λόγος")) for _ in range(rng.choice((3, 300, 900)))
+        rng.choice(("to", "be", "or", "not", "que", "sera", "für", "λόγος"))
+        for _ in range(rng.choice((3, 300, 900)))
     )
     if rng.random() < 0.3:
         text = damage.text_of(rng, text)
-    raw = text.encode(rng.choice(("utf-8", "utf-8", "utf-8", "utf-16", "utf-32", "latin-1")), "replace")
+    raw = text.encode(
+        rng.choice(("utf-8", "utf-8", "utf-8", "utf-16", "utf-32", "latin-1")), "replace"
+    )
     if rng.random() < 0.1:
-        raw = rng.choice((b"%PDF-1.7\n", b"\x89PNG\r\n\x1a\n", b"\x7fELF", b"PK\x03\x04")) + rng.randbytes(3000)
+        raw = rng.choice(
+            (b"%PDF-1.7\n", b"\x89PNG\r\n\x1a\n", b"\x7fELF", b"PK\x03\x04")
+        ) + rng.randbytes(3000)
     return f"text, {_write_input(rng, folder / 'in.txt', raw)}"
 
 

@@ -64,7 +64,10 @@ def _bomb(rng: random.Random) -> str:
     kind = rng.randrange(4)
     if kind == 0:
         rows = ["a: &a [x, x, x, x, x, x, x, x, x]"]
-        rows += [f"{b}: &{b} [{', '.join(['*' + a] * 9)}]" for a, b in zip("abcdefghi", "bcdefghij", strict=True)]
+        rows += [
+            f"{b}: &{b} [{', '.join(['*' + a] * 9)}]"
+            for a, b in zip("abcdefghi", "bcdefghij", strict=True)
+        ]
         return "\n".join(rows)
     if kind == 1:
         return "\n".join(f"k{i}: 1" for i in range(300_000))
@@ -98,11 +101,14 @@ def _as_flags(folder: Path) -> Any:
     flags = []
     content = (folder / "options.yaml").read_bytes()
     nothing = {key for key, value in yaml.safe_load(content).items() if value is None}
-    for key, value in yaml.load(content, yaml.BaseLoader).items():  # which leaves all values the texts that they are
+    # which leaves all values the texts that they are
+    for key, value in yaml.load(content, yaml.BaseLoader).items():
         if key in nothing:
             continue
         pairs = [f"{a}={b}" for a, b in value.items()] if isinstance(value, dict) else value
-        flags.append(f"--{key.replace('_', '-')}={pairs if isinstance(pairs, str) else ','.join(pairs)}")
+        flags.append(
+            f"--{key.replace('_', '-')}={pairs if isinstance(pairs, str) else ','.join(pairs)}"
+        )
     return dataclasses.astuple(read_options(flags))
 
 

@@ -1,4 +1,6 @@
-"""Runs attempts in a separate process, with limits of time and memory, and records the files that they write."""
+"""Runs attempts in a separate process, with limits of time and memory, and records the files that
+they write.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +34,16 @@ class Finding(NamedTuple):
 
 
 def findings(name: str, kind: Kind, seed: int, numbers: range, folder: Path) -> Iterator[Finding]:
-    """Yield the findings for inputs of these numbers. A process that hangs, dies or grows is replaced."""
+    """Yield the findings for inputs of these numbers.
+
+    A process that hangs, dies or grows is replaced.
+    """
     waiting = list(numbers)
     while waiting:
         ours, theirs = multiprocessing.Pipe()
-        worker = multiprocessing.get_context("fork").Process(target=_work, args=(theirs, name, kind, seed, waiting, folder))
+        worker = multiprocessing.get_context("fork").Process(
+            target=_work, args=(theirs, name, kind, seed, waiting, folder)
+        )
         worker.start()
         theirs.close()
         try:
@@ -49,7 +56,9 @@ def findings(name: str, kind: Kind, seed: int, numbers: range, folder: Path) -> 
 
 
 def _receive(pipe: Connection, name: str, waiting: list[int]) -> Iterator[Finding]:
-    """Yield findings until the process has tried all inputs; if it hangs or dies, yield a finding that says so."""
+    """Yield findings until the process has tried all inputs; if it hangs or dies, yield a finding
+    that says so.
+    """
     number = waiting[0]
     description = "not yet made"
     while True:
@@ -69,7 +78,9 @@ def _receive(pipe: Connection, name: str, waiting: list[int]) -> Iterator[Findin
             number, description = message
 
 
-def _work(pipe: Connection, name: str, kind: Kind, seed: int, numbers: list[int], folder: Path) -> None:
+def _work(
+    pipe: Connection, name: str, kind: Kind, seed: int, numbers: list[int], folder: Path
+) -> None:
     os.setsid()
     quiet = os.open(os.devnull, os.O_RDWR)
     for descriptor in (0, 1, 2):
@@ -87,11 +98,18 @@ def _work(pipe: Connection, name: str, kind: Kind, seed: int, numbers: list[int]
         pipe.send((number, description))
         written.clear()
         outcome, value = _attempted(kind, workdir)
-        outside = [path for path in written if not Path(os.path.abspath(path)).is_relative_to(workdir) and path != os.devnull]
+        outside = [
+            path
+            for path in written
+            if not Path(os.path.abspath(path)).is_relative_to(workdir) and path != os.devnull
+        ]
         grown = _most_bytes() - begun_bytes
         fault = "" if outcome in ("accepted", "refused") else f"{outcome}: {value}"
         if outcome == "refused" and ("\n" in value or len(value) > 2000):
-            fault = f"a message of {len(value)} characters and {value.count(chr(10)) + 1} lines: {value[:200]!r}"
+            fault = (
+                f"a message of {len(value)} characters and {value.count(chr(10)) + 1} lines: "
+                f"{value[:200]!r}"
+            )
         if outside:
             fault = f"it wrote {outside[0]}"
         if grown > MEMORY_BYTES:
@@ -113,7 +131,11 @@ def _attempted(kind: Kind, workdir: Path) -> tuple[str, Any]:
         trace = error.__traceback__
         while trace is not None and trace.tb_next is not None:
             trace = trace.tb_next
-        where = f"{Path(trace.tb_frame.f_code.co_filename).name}:{trace.tb_lineno}" if trace is not None else "?"
+        where = (
+            f"{Path(trace.tb_frame.f_code.co_filename).name}:{trace.tb_lineno}"
+            if trace is not None
+            else "?"
+        )
         return "traceback", f"{type(error).__name__} at {where}: {error!s:.200}"
 
 
@@ -122,8 +144,15 @@ def _wrong(kind: Kind, workdir: Path, value: Any) -> str:
     try:
         truth = kind.truth(workdir)
     except Exception as error:
-        return f"it is accepted, but read otherwise it is refused: {type(error).__name__}: {error!s:.200}"
-    return "" if truth is None or truth == value else f"it gives {value!r:.200}, where {truth!r:.200} is right"
+        return (
+            f"it is accepted, but read otherwise it is refused: {type(error).__name__}: "
+            f"{error!s:.200}"
+        )
+    return (
+        ""
+        if truth is None or truth == value
+        else f"it gives {value!r:.200}, where {truth!r:.200} is right"
+    )
 
 
 def _most_bytes() -> int:
@@ -134,9 +163,27 @@ def _written(event: str, arguments: tuple[Any, ...]) -> list[str]:
     """Return the paths that an event of Python's audit changes."""
     if event == "open" and isinstance(arguments[0], (str, bytes)):
         path, mode, flags = arguments
-        writes = (flags or 0) & (os.O_WRONLY | os.O_RDWR | os.O_CREAT) if mode is None else set(mode) & set("wax+")
-        makes_none = os.path.isdir(path)  # a trial whether a folder can be written, by a file without a name
+        writes = (
+            (flags or 0) & (os.O_WRONLY | os.O_RDWR | os.O_CREAT)
+            if mode is None
+            else set(mode) & set("wax+")
+        )
+        # a trial whether a folder can be written, by a file without a name
+        makes_none = os.path.isdir(path)
         return [os.fsdecode(path)] if writes and not makes_none else []
-    if event in ("os.remove", "os.mkdir", "os.rmdir", "os.truncate", "shutil.rmtree", "os.symlink", "os.link", "os.rename"):
-        return [os.fsdecode(path) for path in arguments[:2] if isinstance(path, (str, bytes, os.PathLike))]
+    if event in (
+        "os.remove",
+        "os.mkdir",
+        "os.rmdir",
+        "os.truncate",
+        "shutil.rmtree",
+        "os.symlink",
+        "os.link",
+        "os.rename",
+    ):
+        return [
+            os.fsdecode(path)
+            for path in arguments[:2]
+            if isinstance(path, (str, bytes, os.PathLike))
+        ]
     return []

@@ -1,4 +1,6 @@
-"""Batch scripts made of hostile texts: refused in a line, or bash under a pretended Slurm gets what was given and runs nothing else."""
+"""Batch scripts made of hostile texts: refused in a line, or bash under a pretended Slurm gets what
+was given and runs nothing else.
+"""
 
 from __future__ import annotations
 

@@ -4,8 +4,8 @@
     mpirun -n 4 python -m tests.histories --count 100    2 simulated nodes of 2 processes
     python -m tests.histories --count 200 --plant        then drops each wait that they reach in turn, and tells which show
 
-A seed fixes the program and the streams' random numbers, but not the order in which threads draw them. So a history that failed
-may need several runs to fail again.
+A seed fixes the program and the streams' random numbers, but not the order in which threads draw
+them. So a history that failed may need several runs to fail again.
 """
 
 from __future__ import annotations
@@ -29,8 +29,15 @@ def main() -> int:
     parser = argparse.ArgumentParser("python -m tests.histories", description=__doc__)
     parser.add_argument("--count", type=int, default=1000, help="the number of histories")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
-    parser.add_argument("--plant", nargs="?", const=":", help="drop each wait in turn, or those whose sites contain this")
-    parser.add_argument("--tries", type=int, default=40, help="the most histories for a dropped wait")
+    parser.add_argument(
+        "--plant",
+        nargs="?",
+        const=":",
+        help="drop each wait in turn, or those whose sites contain this",
+    )
+    parser.add_argument(
+        "--tries", type=int, default=40, help="the most histories for a dropped wait"
+    )
     parser.add_argument("--without", nargs="+", help=argparse.SUPPRESS)  # a site, and seeds
     options = parser.parse_args()
     if options.without:
@@ -46,7 +53,11 @@ def main() -> int:
         for site in list(sites):
             seeds_by_site[site].append(seed)
     if world is None or world.rank == 0:
-        print(f"{options.count} histories gave the CPU's results; they reached {len(seeds_by_site)} waits", flush=True)
+        print(
+            f"{options.count} histories gave the CPU's results; they reached {len(seeds_by_site)} "
+            "waits",
+            flush=True,
+        )
     if options.plant and world is None:
         for site in sorted(site for site in seeds_by_site if options.plant in site):
             print(f"{site}: {_plant(site, seeds_by_site[site][: options.tries])}", flush=True)
@@ -54,7 +65,9 @@ def main() -> int:
 
 
 def _plant(site: str, seeds: list[int]) -> str:
-    """Run histories without a wait in a process of their own, which may crash or hang, and say what happened."""
+    """Run histories without a wait in a process of their own, which may crash or hang, and say what
+    happened.
+    """
     command = [sys.executable, "-m", "tests.histories", "--without", site, *map(str, seeds)]
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=PLANT_LIMIT_S)
@@ -62,7 +75,11 @@ def _plant(site: str, seeds: list[int]) -> str:
         return f"UNDECIDED after {PLANT_LIMIT_S} s"
     if done.returncode == 0:
         return f"NOT FOUND in {len(seeds)} histories"
-    return done.stdout.strip() if done.returncode == FOUND else f"ended with code {done.returncode}: {done.stderr[-200:]}"
+    return (
+        done.stdout.strip()
+        if done.returncode == FOUND
+        else f"ended with code {done.returncode}: {done.stderr[-200:]}"
+    )
 
 
 def _run_without(dropped: str, seeds: list[int]) -> int:

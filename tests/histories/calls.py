@@ -1,4 +1,7 @@
-"""A random mix of collectives, messages and reducers. The host reads nothing before the end, so only hpcai's own waits order it."""
+"""A random mix of collectives, messages and reducers.
+
+The host reads nothing before the end, so only hpcai's own waits order it.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,9 @@ class Track:
         return x
 
     def any_array(self) -> Any:
-        """Return an array with new values: one that lives on, or one whose memory is reused as soon as it is dropped."""
+        """Return an array with new values: one that lives on, or one whose memory is reused as soon
+        as it is dropped.
+        """
         x = self.changed(self.draw.choice(self.arrays))
         return x.copy() if self.draw.random() < 0.3 else x
 
@@ -94,7 +99,9 @@ class Track:
         self.look_at(first)
 
     def messages(self) -> None:
-        """Send some arrays around a ring, each into an array that was in use just before, or into host memory."""
+        """Send some arrays around a ring, each into an array that was in use just before, or into
+        host memory.
+        """
         comm = self.comm
         shift = self.draw.randrange(1, self.comm.size)
         to = (comm.rank + shift) % comm.size
@@ -120,7 +127,10 @@ class Track:
 
 
 def run(comm: Any, xp: Any, seed: int) -> list[np.ndarray]:
-    """Make the calls of this seed, which are the same on all ranks and for both libraries. Return what this rank saw."""
+    """Make the calls of this seed, which are the same on all ranks and for both libraries.
+
+    Return what this rank saw.
+    """
     draw = random.Random(seed)
     background = Background()
     takes_default_stream = draw.random() < 0.5
@@ -133,7 +143,17 @@ def run(comm: Any, xp: Any, seed: int) -> list[np.ndarray]:
     tracks = [Track(comm, xp, draw, stream) for stream in streams]
     for _ in range(ACTIONS):
         track = draw.choice(tracks)
-        action = draw.choice(["collective", "collective", "overlapped", "nonblocking", "messages", "messages", "reduction"])
+        action = draw.choice(
+            [
+                "collective",
+                "collective",
+                "overlapped",
+                "nonblocking",
+                "messages",
+                "messages",
+                "reduction",
+            ]
+        )
         with track.stream:
             if action == "overlapped":
                 track.overlapped(background)

@@ -1,4 +1,6 @@
-"""One history: a seed draws the job, the way of its transfers, the program and the lateness of the streams."""
+"""One history: a seed draws the job, the way of its transfers, the program and the lateness of the
+streams.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,10 @@ _free_slots: Any = defaultdict(deque)
 
 
 class Job(NamedTuple):
-    """is_aware: whether MPI takes GPU addresses. has_ipc: whether the GPUs of a node address each other."""
+    """is_aware: whether MPI takes GPU addresses.
+
+    has_ipc: whether the GPUs of a node address each other.
+    """
 
     ranks: int
     ranks_per_node: int
@@ -47,7 +52,9 @@ def job_of(seed: int, world: Any) -> Job:
     layouts = [(2, 2), (2, 1), (4, 2), (4, 4)]
     if seed % TRAINS_EVERY:
         layouts += [(3, 3), (3, 2), (3, 1)]
-    ranks, ranks_per_node = draw.choice(layouts) if world is None else (world.size, PROCESSES_PER_NODE)
+    ranks, ranks_per_node = (
+        draw.choice(layouts) if world is None else (world.size, PROCESSES_PER_NODE)
+    )
     return Job(ranks, ranks_per_node, is_aware=draw.random() < 0.5, has_ipc=draw.random() < 0.75)
 
 
@@ -61,7 +68,8 @@ def take_gpu(world: Any) -> None:
 def check(seed: int, world: Any = None) -> None:
     """Run a history on GPUs and on the CPU. Raises: AssertionError if they differ.
 
-    world: a communicator of processes that have called `take_gpu`; by default the ranks are threads.
+    world: a communicator of processes that have called `take_gpu`; by default the ranks are
+    threads.
     """
     cupy = device.library("cupy")
     job = job_of(seed, world)
@@ -82,9 +90,14 @@ def check(seed: int, world: Any = None) -> None:
             actual = on_all_ranks(cupy)
     for rank, (seen, right) in enumerate(zip(actual, expected, strict=True)):
         for place, (x, y) in enumerate(zip(seen, right, strict=True)):
-            where = f"history {seed}, {job} {flags}: result {place} of rank {rank if world is None else world.rank}"
+            where = (
+                f"history {seed}, {job} {flags}: result {place} of rank "
+                f"{rank if world is None else world.rank}"
+            )
             if flags:
-                np.testing.assert_allclose(x, y, rtol=1e-4, atol=2e-3 if "bf16" in flags else 1e-5, err_msg=where)
+                np.testing.assert_allclose(
+                    x, y, rtol=1e-4, atol=2e-3 if "bf16" in flags else 1e-5, err_msg=where
+                )
             else:
                 np.testing.assert_array_equal(x, y, err_msg=where)
 
@@ -100,7 +113,9 @@ def _train(comm: Any, xp: Any, flags: str) -> list[np.ndarray]:
 
 @contextlib.contextmanager
 def _set_up(job: Job, are_threads: bool) -> Iterator[None]:
-    """Make the job's machine, with limits so small that short arrays take several pieces, and buffers are reused at once."""
+    """Make the job's machine, with limits so small that short arrays take several pieces, and
+    buffers are reused at once.
+    """
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("HPCAI_RANKS_PER_NODE", str(job.ranks_per_node))
         if not job.has_ipc:
@@ -126,7 +141,10 @@ def _set_up(job: Job, are_threads: bool) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _shuffled(cupy: Any, seed: int) -> Iterator[None]:
-    """Shuffle the streams. Afterwards empty cupy's pools, so that the next history finds no right values there."""
+    """Shuffle the streams.
+
+    Afterwards empty cupy's pools, so that the next history finds no right values there.
+    """
     machine.shuffle(seed + 1)
     try:
         yield

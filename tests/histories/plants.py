@@ -13,7 +13,14 @@ import pytest
 import hpcai
 from tests import device
 
-WAITS = "streamWaitEvent", "streamSynchronize", "eventSynchronize", "deviceSynchronize", "eventQuery", "streamQuery"
+WAITS = (
+    "streamWaitEvent",
+    "streamSynchronize",
+    "eventSynchronize",
+    "deviceSynchronize",
+    "eventQuery",
+    "streamQuery",
+)
 """An ignored call returns 0, which for a query means that the work is done."""
 
 HELPERS = {"synchronize", "is_done", "_Query.done", "RankEvents.wait_on_stream", "CopyStream.copy"}
@@ -23,7 +30,9 @@ PACKAGE = f"{Path(hpcai.__file__).parent}/"
 
 
 def _site() -> str:
-    """Return the line of hpcai that is waiting, as "file:line function"; empty if it is the test itself."""
+    """Return the line of hpcai that is waiting, as "file:line function"; empty if it is the test
+    itself.
+    """
     frame: Any = sys._getframe()
     while frame is not None:
         code = frame.f_code

@@ -15,7 +15,10 @@ from hpcai.train.options import parser
 
 STEPS = 4
 CHECKPOINT_STEPS = 2
-COMMON = f"--steps {STEPS} --checkpoint-steps {CHECKPOINT_STEPS} --batch 8 --optimizer momentum --lr 0.1 --bucket-bytes 600"
+COMMON = (
+    f"--steps {STEPS} --checkpoint-steps {CHECKPOINT_STEPS} --batch 8 --optimizer momentum --lr "
+    "0.1 --bucket-bytes 600"
+)
 MLP = "--model mlp --hidden 8,8 --overlap always"
 GPT = "--data text:TEXT --layers 2 --width 8 --heads 2 --context 4"
 RUNS = (
@@ -36,11 +39,16 @@ def flags_of(seed: int) -> str:
 
 
 def run(comm: Any, xp: Any, flags: str, folder: Path) -> list[np.ndarray]:
-    """Train in a new folder. Return on rank 0 the losses, the gradients' norms and the arrays of each checkpoint."""
+    """Train in a new folder.
+
+    Return on rank 0 the losses, the gradients' norms and the arrays of each checkpoint.
+    """
     text = folder / "text.txt"
     run_dir = folder / "run"
     comm.on_root(lambda: text.write_text("to be or not to be, that is the question " * 4))
-    words = f"{COMMON} {flags} --device {'cpu' if xp is np else 'cuda'}".replace("TEXT", str(text)).split()
+    words = f"{COMMON} {flags} --device {'cpu' if xp is np else 'cuda'}".replace(
+        "TEXT", str(text)
+    ).split()
     fit(parser.parse([*words, "--run-dir", str(run_dir)]), comm)
     if comm.rank:
         return []

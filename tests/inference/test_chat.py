@@ -24,7 +24,10 @@ pytest.importorskip("jinja2")
 
 SCHEMA = {
     "type": "object",
-    "properties": {"tree": {"enum": ["ash", "elm"]}, "age": {"type": "integer", "minimum": 3, "maximum": 400}},
+    "properties": {
+        "tree": {"enum": ["ash", "elm"]},
+        "age": {"type": "integer", "minimum": 3, "maximum": 400},
+    },
     "required": ["tree", "age"],
     "additionalProperties": False,
 }
@@ -57,15 +60,21 @@ def outputs(run, axes, requests):
 def test_an_answer_continues_the_rendered_conversation_up_to_the_end_of_its_turn(run):
     lengths = []
     for seed in range(12):
-        answer = "".join(hpcai.complete(run, [{"role": "user", "content": "hi"}], temperature=1, seed=seed))
-        assert answer == "".join(hpcai.complete(run, "u:hi\na:", temperature=1, seed=seed, stop="\n"))
+        answer = "".join(
+            hpcai.complete(run, [{"role": "user", "content": "hi"}], temperature=1, seed=seed)
+        )
+        assert answer == "".join(
+            hpcai.complete(run, "u:hi\na:", temperature=1, seed=seed, stop="\n")
+        )
         lengths.append(len(answer))
     assert min(lengths) < 60  # some did end
 
 
 def test_an_answer_has_no_blank_before_its_first_word(run, tmp_path):
     tokenizers = pytest.importorskip("tokenizers")
-    words = tokenizers.Tokenizer(tokenizers.models.WordLevel({f"\u2581w{i}": i for i in range(256)}, "\u2581w0"))
+    words = tokenizers.Tokenizer(
+        tokenizers.models.WordLevel({f"\u2581w{i}": i for i in range(256)}, "\u2581w0")
+    )
     words.decoder = tokenizers.decoders.Metaspace()  # as in Llama 2 and Mistral
     copy = shutil.copytree(run, tmp_path / "run")
     question = [{"role": "user", "content": "hi"}]
@@ -74,11 +83,18 @@ def test_an_answer_has_no_blank_before_its_first_word(run, tmp_path):
     assert " " + "".join(hpcai.complete(copy, question, most=3, temperature=1)) == continued
     assert continued.startswith(" w")
     serving = pytest.importorskip("hpcai.serve.chat", exc_type=ImportError)
-    model = serving.LanguageModel("m", "1", text.of_file(copy / "tokenizer.json"), 9, lambda *_: None, chat.find(str(copy)))
+    model = serving.LanguageModel(
+        "m", "1", text.of_file(copy / "tokenizer.json"), 9, lambda *_: None, chat.find(str(copy))
+    )
     tokenized = serving.tokenize(model, serving.ChatRequest(model="m", messages=question))
-    (detokenizer,) = serving.texts.submit(SimpleNamespace(submit=list), model, tokenized).detokenizers
+    (detokenizer,) = serving.texts.submit(
+        SimpleNamespace(submit=list), model, tokenized
+    ).detokenizers
     chunks = [detokenizer.add(0, TokenOutput(0, token, "", 0.0, ((7, 0.0),))) for token in (5, 6)]
-    assert [(chunk.text, chunk.likeliest[0][0][0]) for chunk in chunks] == [("w5", "w7"), (" w6", " w7")]
+    assert [(chunk.text, chunk.likeliest[0][0][0]) for chunk in chunks] == [
+        ("w5", "w7"),
+        (" w6", " w7"),
+    ]
 
 
 def test_the_command_keeps_the_conversation(run, capsys, monkeypatch):
@@ -90,9 +106,13 @@ def test_the_command_keeps_the_conversation(run, capsys, monkeypatch):
         monkeypatch.setattr(sys, "stdin", lines)
         generate.main([run, "--chat", "--system", "be", "--most", "5", "--temperature", "1"])
     first = "".join(hpcai.complete(run, "s:be\nu:one\na:", most=5, temperature=1))
-    second = "".join(hpcai.complete(run, f"s:be\nu:one\na:{first}\nu:zwö\na:", most=5, temperature=1))
+    second = "".join(
+        hpcai.complete(run, f"s:be\nu:one\na:{first}\nu:zwö\na:", most=5, temperature=1)
+    )
     assert capsys.readouterr().out == f"{first}\n{second}\n"
-    generate.main([run, "--chat", "--system", "be", "--most", "5", "--temperature", "1", "--prompt", "one"])
+    generate.main(
+        [run, "--chat", "--system", "be", "--most", "5", "--temperature", "1", "--prompt", "one"]
+    )
     assert capsys.readouterr().out == f"{first}\n"
     with pytest.raises(UsageError, match="--system needs --chat"):
         generate.main([run, "--prompt", "a", "--system", "b"])
@@ -108,9 +128,17 @@ def test_a_model_without_a_template_does_not_chat(tmp_path):
 def test_the_likeliest_tokens_have_the_probabilities_with_which_they_are_drawn(run, axes):
     draws = [GenerationRequest((97,), 1, 1.0, top_k=5, seed=seed) for seed in range(40)]
     (listed, *_), (greedy, *_), *drawn = outputs(
-        run, axes, [GenerationRequest((97,), 3, 1.0, top_logprobs=5), GenerationRequest((97,), 3, top_logprobs=1), *draws]
+        run,
+        axes,
+        [
+            GenerationRequest((97,), 3, 1.0, top_logprobs=5),
+            GenerationRequest((97,), 3, top_logprobs=1),
+            *draws,
+        ],
     )
-    expected = sorted({(output.token, output.logprob) for (output,) in drawn}, key=lambda pair: -pair[1])
+    expected = sorted(
+        {(output.token, output.logprob) for (output,) in drawn}, key=lambda pair: -pair[1]
+    )
     np.testing.assert_allclose(listed.likeliest, expected, atol=1e-5)
     assert greedy.likeliest == ((greedy.token, greedy.logprob),)
     assert drawn[0][0].likeliest == ()
@@ -121,19 +149,26 @@ def test_an_untrained_model_writes_json_of_the_schema(run, axes):
     pytest.importorskip("llguidance")
     free = GenerationRequest((97,), 20, 1.0)
     requests = [
-        GenerationRequest((97,), 60, seed % 3, seed=seed, stop=((10,),), json_schema=json.dumps(SCHEMA)) for seed in range(9)
+        GenerationRequest(
+            (97,), 60, seed % 3, seed=seed, stop=((10,),), json_schema=json.dumps(SCHEMA)
+        )
+        for seed in range(9)
     ]
     beside, *answers = outputs(run, axes, [free, *requests])
     objects = [json.loads(bytes(output.token for output in answer)) for answer in answers]
     for answer, value in zip(answers, objects, strict=True):
         jsonschema.validate(value, SCHEMA)
         assert answer[-1].ended == "stop"
-        assert answer[0].logprob < -3  # the model's own probability, although no other token was allowed
+        # the model's own probability, although no other token was allowed
+        assert answer[0].logprob < -3
     assert len({value["age"] for value in objects}) > 2
     assert beside == outputs(run, axes, [free])[0]
 
 
-@pytest.mark.parametrize("schema", [{"type": "tree"}, {"$ref": "#/nowhere"}, {"type": "array", "uniqueItems": True}, False])
+@pytest.mark.parametrize(
+    "schema",
+    [{"type": "tree"}, {"$ref": "#/nowhere"}, {"type": "array", "uniqueItems": True}, False],
+)
 def test_a_schema_that_cannot_be_followed_is_refused(schema):
     pytest.importorskip("llguidance")
     with pytest.raises(UsageError, match="cannot be followed"):

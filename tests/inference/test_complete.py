@@ -1,4 +1,6 @@
-"""hpcai.complete and its command: the text of a trained model, on one rank and several, and what they refuse."""
+"""hpcai.complete and its command: the text of a trained model, on one rank and several, and what
+they refuse.
+"""
 
 import pytest
 
@@ -7,7 +9,16 @@ from hpcai import generate
 from hpcai.errors import CheckpointError, UsageError
 from tests.serve import trained
 
-SHAPE = {"layers": 2, "width": 32, "heads": 4, "context": 32, "batch": 16, "steps": 150, "lr": 3e-3, "optimizer": "adamw"}
+SHAPE = {
+    "layers": 2,
+    "width": 32,
+    "heads": 4,
+    "context": 32,
+    "batch": 16,
+    "steps": 150,
+    "lr": 3e-3,
+    "optimizer": "adamw",
+}
 
 
 @pytest.fixture(scope="module")
@@ -26,7 +37,8 @@ def test_text_follows_a_prompt_in_pieces_that_are_whole_characters(run):
 
 def test_text_ends_before_a_stop_and_at_the_context(run):
     assert "".join(hpcai.complete(run, "liegt", stop=["ee", "xyz"])) == " am S"
-    assert len("".join(hpcai.complete(run, "liegt ")).encode()) == 32 - 6 + 1  # the last needs no place in it
+    # the last needs no place in it
+    assert len("".join(hpcai.complete(run, "liegt ")).encode()) == 32 - 6 + 1
 
 
 def test_a_stop_may_be_one_text_and_the_answer_fills_the_context(run):
@@ -43,13 +55,19 @@ def test_ranks_write_the_same_text(run):
     expected = "".join(hpcai.complete(run, "Z", most=20, temperature=0.9, seed=3))
     for mesh in ("", "pp=2", "dp=2"):
         texts = hpcai.run_threads(
-            2, lambda comm, mesh=mesh: "".join(hpcai.complete(run, "Z", comm, most=20, temperature=0.9, seed=3, mesh=mesh))
+            2,
+            lambda comm, mesh=mesh: "".join(
+                hpcai.complete(run, "Z", comm, most=20, temperature=0.9, seed=3, mesh=mesh)
+            ),
         )
         assert texts == [expected, expected]
 
 
 def test_invalid_requests_are_refused_before_the_first_piece(run, tmp_path):
-    with pytest.raises(UsageError, match="a prompt of 40 tokens and 1 new ones do not fit the model's context of 32"):
+    with pytest.raises(
+        UsageError,
+        match="a prompt of 40 tokens and 1 new ones do not fit the model's context of 32",
+    ):
         hpcai.complete(run, "x" * 40)
     with pytest.raises(UsageError, match="prompt is empty"):
         hpcai.complete(run, "")

@@ -1,4 +1,5 @@
-"""The token law: a text is the same in any company, in any order, in any pieces and on any mesh; and it is the model's.
+"""The token law: a text is the same in any company, in any order, in any pieces and on any mesh;
+and it is the model's.
 
 HPCAI_PROMPTS=10000 tries so many prompts, not a hundred.
 """
@@ -28,14 +29,23 @@ def requests(count, seed=0):
         taste = (
             {}
             if i % 2
-            else {"temperature": 0.8, "seed": i, "top_k": int(rng.integers(0, 40)), "top_p": float(rng.uniform(0.5, 1))}
+            else {
+                "temperature": 0.8,
+                "seed": i,
+                "top_k": int(rng.integers(0, 40)),
+                "top_p": float(rng.uniform(0.5, 1)),
+            }
         )
-        generated.append(GenerationRequest(tuple(rng.integers(0, 256, length).tolist()), most, **taste))
+        generated.append(
+            GenerationRequest(tuple(rng.integers(0, 256, length).tolist()), most, **taste)
+        )
     return generated
 
 
 def answers(engine, batch, order=None, at_once=None):
-    """The tokens and probabilities of each request, submitted in this order, `at_once` before each step."""
+    """The tokens and probabilities of each request, submitted in this order, `at_once` before each
+    step.
+    """
     order = list(range(len(batch)) if order is None else order)
     outputs = [[] for _ in batch]
     while order or engine.busy:
@@ -60,11 +70,17 @@ def known():
     return batch, alone(batch)
 
 
-@pytest.mark.parametrize("slots, most_rows, at_once", [(64, 256, None), (7, 7, None), (16, 20, 1), (3, 1000, 2)])
-def test_an_output_has_the_same_bits_in_any_batch_order_and_chunking(known, slots, most_rows, at_once):
+@pytest.mark.parametrize(
+    "slots, most_rows, at_once", [(64, 256, None), (7, 7, None), (16, 20, 1), (3, 1000, 2)]
+)
+def test_an_output_has_the_same_bits_in_any_batch_order_and_chunking(
+    known, slots, most_rows, at_once
+):
     batch, expected = known
     order = np.random.default_rng(slots).permutation(len(batch)).tolist()
-    engine = Engine(random_gpt.restored(), slots=slots, most_rows=most_rows, cache_tokens=slots * CONTEXT // 2)
+    engine = Engine(
+        random_gpt.restored(), slots=slots, most_rows=most_rows, cache_tokens=slots * CONTEXT // 2
+    )
     assert answers(engine, batch, order, at_once) == expected
 
 
@@ -72,11 +88,18 @@ def test_an_output_has_the_same_bits_in_any_batch_order_and_chunking(known, slot
 def test_any_mesh_gives_the_text_of_one_rank(known, mesh):
     batch, expected = known
     whole = random_gpt.restored()
-    by_rank = trained.on_mesh(mesh, lambda mesh: answers(Engine(random_gpt.restored(mesh), slots=9), batch))
+    by_rank = trained.on_mesh(
+        mesh, lambda mesh: answers(Engine(random_gpt.restored(mesh), slots=9), batch)
+    )
     assert all(outputs == by_rank[0] for outputs in by_rank)
     for request, actual, theirs in zip(batch, by_rank[0], expected, strict=True):
         differs = next(
-            (i for i, (step, other) in enumerate(zip(actual, theirs, strict=True)) if step[0] != other[0]), len(theirs)
+            (
+                i
+                for i, (step, other) in enumerate(zip(actual, theirs, strict=True))
+                if step[0] != other[0]
+            ),
+            len(theirs),
         )
         same = [[logprob for _, logprob in steps[:differs]] for steps in (actual, theirs)]
         np.testing.assert_allclose(*same, rtol=0, atol=1e-4)
@@ -92,7 +115,9 @@ def test_batching_changes_no_bit_on_a_mesh_either(known, mesh):
 
     def program(mesh, *settings):
         slots, most_rows, order = settings
-        return answers(Engine(random_gpt.restored(mesh, shape), slots=slots, most_rows=most_rows), batch, order)
+        return answers(
+            Engine(random_gpt.restored(mesh, shape), slots=slots, most_rows=most_rows), batch, order
+        )
 
     by_mesh = [
         trained.on_mesh(mesh, lambda mesh, settings=settings: program(mesh, *settings))
@@ -105,20 +130,29 @@ def scores(restored, tokens):
     """The scores after each token, by the model of training."""
     x = np.zeros((1, CONTEXT), np.int64)
     x[0, : len(tokens)] = tokens
-    return models.forward(restored.model, restored.params, models.caches(restored.model), x)[: len(tokens)]
+    return models.forward(restored.model, restored.params, models.caches(restored.model), x)[
+        : len(tokens)
+    ]
 
 
 def gap(restored, tokens, request):
-    """How much better the best token is than the next, where the race's times are part of the score."""
+    """How much better the best token is than the next, where the race's times are part of the
+    score.
+    """
     best = scores(restored, tokens)[-1].astype(np.float64)
     if request.temperature:
-        times = np.random.Generator(np.random.Philox(key=np.array([request.seed, len(tokens)], np.uint64)))
+        times = np.random.Generator(
+            np.random.Philox(key=np.array([request.seed, len(tokens)], np.uint64))
+        )
         best = best / request.temperature - np.log(times.standard_exponential(256))
     first, second = np.sort(best)[[-1, -2]]
     return first - second
 
 
-@pytest.mark.parametrize("shape", [{}, {"norm": "rms", "tied": True}, {"width": 40, "heads": 2, "layers": 3, "gelu": "tanh"}])
+@pytest.mark.parametrize(
+    "shape",
+    [{}, {"norm": "rms", "tied": True}, {"width": 40, "heads": 2, "layers": 3, "gelu": "tanh"}],
+)
 def test_each_length_of_the_context_gives_the_scores_of_training(shape):
     restored = random_gpt.restored(shape=random_gpt.SHAPE._replace(**shape))
     engine = Engine(restored, slots=2)
@@ -129,7 +163,9 @@ def test_each_length_of_the_context_gives_the_scores_of_training(shape):
         engine.submit(length, GenerationRequest(tuple(tokens[:length]), 1))
         (output,) = engine.step()
         assert output.logprob == pytest.approx(expected[length - 1].max(), abs=1e-5)
-        assert expected[length - 1][output.token] == pytest.approx(expected[length - 1].max(), abs=1e-5)
+        assert expected[length - 1][output.token] == pytest.approx(
+            expected[length - 1].max(), abs=1e-5
+        )
 
 
 def test_a_long_answer_is_that_of_computing_all_anew_for_each_token():
@@ -155,7 +191,12 @@ def test_a_text_ends_with_a_stop_sequence_of_its_own_tokens():
     assert [output.token for output in outputs] == whole[:first]
     assert [output.ended for output in outputs] == [""] * (first - 1) + ["stop"]
     assert (
-        len(answers(engine, [GenerationRequest((*prompt, whole[0]), 3, stop=((whole[0], whole[1]),))])[0]) == 3
+        len(
+            answers(
+                engine, [GenerationRequest((*prompt, whole[0]), 3, stop=((whole[0], whole[1]),))]
+            )[0]
+        )
+        == 3
     )  # half of it was asked
 
 
@@ -197,7 +238,10 @@ def test_cancelled_requests_free_their_pages_at_once_and_change_nothing(known, m
         (GenerationRequest((1, 256), 1), "token 256; expected tokens from 0 to 255"),
         (GenerationRequest((-1,), 1), "token -1"),
         (GenerationRequest((1,), 0), "at least 1 new token, got 0"),
-        (GenerationRequest((1,) * 40, 10), "40 tokens and 10 new ones do not fit the model's context of 48"),
+        (
+            GenerationRequest((1,) * 40, 10),
+            "40 tokens and 10 new ones do not fit the model's context of 48",
+        ),
         (GenerationRequest((1,), 1, temperature=-1.0), "temperature is -1"),
         (GenerationRequest((1,), 1, temperature=float("nan")), "temperature is nan"),
         (GenerationRequest((1,), 1, top_k=-1), "top_k is -1"),

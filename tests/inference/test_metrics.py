@@ -42,7 +42,9 @@ def counted(ranks, y, target, classes):
     return threads.run(ranks, program)
 
 
-@pytest.mark.parametrize("classes", [2, 7, metrics.MAX_CONFUSION_CLASSES, metrics.MAX_CONFUSION_CLASSES + 1, 300])
+@pytest.mark.parametrize(
+    "classes", [2, 7, metrics.MAX_CONFUSION_CLASSES, metrics.MAX_CONFUSION_CLASSES + 1, 300]
+)
 def test_metrics_of_classes_are_those_of_sklearn(classes):
     sklearn = pytest.importorskip("sklearn.metrics")
     rng = np.random.default_rng(classes)
@@ -52,11 +54,15 @@ def test_metrics_of_classes_are_those_of_sklearn(classes):
     assert all(other_summary == first for other_summary in others)
     labels = np.arange(classes)
     predicted = y.argmax(1)
-    expected = sklearn.precision_recall_fscore_support(target, predicted, labels=labels, zero_division=0)
+    expected = sklearn.precision_recall_fscore_support(
+        target, predicted, labels=labels, zero_division=0
+    )
     for key, values in zip(("precision", "recall", "f1", "support"), expected, strict=True):
         np.testing.assert_allclose([entry[key] for entry in first["classes"]], values, rtol=1e-15)
     if classes <= metrics.MAX_CONFUSION_CLASSES:
-        np.testing.assert_array_equal(first["confusion"], sklearn.confusion_matrix(target, predicted, labels=labels))
+        np.testing.assert_array_equal(
+            first["confusion"], sklearn.confusion_matrix(target, predicted, labels=labels)
+        )
     else:
         assert "confusion" not in first
 
@@ -75,7 +81,13 @@ def test_of_thousands_of_classes_the_summary_has_the_worst():
 
 @pytest.mark.parametrize(
     "ranks, options",
-    [(1, {}), (3, {}), (2, {"mesh": "pp=2"}), (4, {"mesh": "dp=2,pp=2", "zero": 1}), (2, {"zero": 3, "steps": 11})],
+    [
+        (1, {}),
+        (3, {}),
+        (2, {"mesh": "pp=2"}),
+        (4, {"mesh": "dp=2,pp=2", "zero": 1}),
+        (2, {"zero": 3, "steps": 11}),
+    ],
 )
 @pytest.mark.parametrize("data", [mine.points, mine.rows])
 def test_any_ranks_count_every_test_sample_once(tmp_path, ranks, options, data):
@@ -87,7 +99,9 @@ def test_any_ranks_count_every_test_sample_once(tmp_path, ranks, options, data):
     np.testing.assert_array_equal(finished.confusion, expected)
     assert [entry["name"] for entry in finished.summary["classes"]] == ["0", "1", "2"]
     assert [entry["support"] for entry in finished.summary["classes"]] == expected.sum(1).tolist()
-    assert finished.confusion.trace() / expected.sum() == pytest.approx(finished.summary["test_accuracy"])
+    assert finished.confusion.trace() / expected.sum() == pytest.approx(
+        finished.summary["test_accuracy"]
+    )
 
 
 def test_programs_of_ones_own_are_counted_where_they_predict(tmp_path):
@@ -101,14 +115,33 @@ def test_programs_of_ones_own_are_counted_where_they_predict(tmp_path):
 
 def test_a_run_ends_with_a_line_for_each_class_by_its_name(tmp_path, capsys):
     x, y = mine.points()
-    finished = trained(tmp_path, data=(x, np.array(["red", "green\x1b[2J", "a very long name of a class indeed"])[y]))
+    finished = trained(
+        tmp_path,
+        data=(x, np.array(["red", "green\x1b[2J", "a very long name of a class indeed"])[y]),
+    )
     lines = capsys.readouterr().out.splitlines()
     at = next(i for i, line in enumerate(lines) if line.startswith("  class "))
-    assert lines[at].split() == ["class", "precision", "recall", "f1", "support", "mostly", "taken", "for"]
-    assert [line[2:26].strip() for line in lines[at + 1 : at + 4]] == ["a very long name of a...", "green\\x1b[2J", "red"]
+    assert lines[at].split() == [
+        "class",
+        "precision",
+        "recall",
+        "f1",
+        "support",
+        "mostly",
+        "taken",
+        "for",
+    ]
+    assert [line[2:26].strip() for line in lines[at + 1 : at + 4]] == [
+        "a very long name of a...",
+        "green\\x1b[2J",
+        "red",
+    ]
     first = finished.summary["classes"][0]
     assert f"{first['precision']:.4f}" in lines[at + 1]
-    assert json.loads((tmp_path / "run" / "summary.json").read_text())["confusion"] == finished.confusion.tolist()
+    assert (
+        json.loads((tmp_path / "run" / "summary.json").read_text())["confusion"]
+        == finished.confusion.tolist()
+    )
 
 
 def test_a_finished_run_whose_summary_is_gone_is_evaluated_again(tmp_path):
@@ -139,7 +172,9 @@ def test_texts_have_no_metrics_of_bytes(tmp_path):
     assert not {"classes", "confusion", "test_mae"} & finished.summary.keys()
 
 
-@pytest.mark.parametrize("ranks, options", [(1, {}), (3, {}), (2, {"mesh": "pp=2"}), (2, {"zero": 2, "steps": 11})])
+@pytest.mark.parametrize(
+    "ranks, options", [(1, {}), (3, {}), (2, {"mesh": "pp=2"}), (2, {"zero": 2, "steps": 11})]
+)
 def test_errors_are_in_the_targets_unit_as_sklearn_has_them(tmp_path, ranks, options):
     sklearn = pytest.importorskip("sklearn.metrics")
     x, y = quantities()
@@ -147,8 +182,12 @@ def test_errors_are_in_the_targets_unit_as_sklearn_has_them(tmp_path, ranks, opt
     _, test = hpcai.data.dataset.hold_out(len(x))
     predicted = finished.predict(x[test])
     last = finished.history[-1]
-    assert last["test_mae"] == pytest.approx(sklearn.mean_absolute_error(y[test], predicted), rel=1e-6)
-    assert last["test_rmse"] == pytest.approx(sklearn.root_mean_squared_error(y[test], predicted), rel=1e-6)
+    assert last["test_mae"] == pytest.approx(
+        sklearn.mean_absolute_error(y[test], predicted), rel=1e-6
+    )
+    assert last["test_rmse"] == pytest.approx(
+        sklearn.root_mean_squared_error(y[test], predicted), rel=1e-6
+    )
     assert last["test_r2"] == pytest.approx(sklearn.r2_score(y[test], predicted), rel=1e-6)
     assert {key: finished.summary[key] for key in ("test_mae", "test_rmse", "test_r2")} == {
         key: last[key] for key in ("test_mae", "test_rmse", "test_r2")
@@ -176,19 +215,34 @@ def test_several_outputs_come_to_the_means_of_each(tmp_path, ranks):
     x, _ = mine.points()
 
     def model(data):
-        return nn.sequential("m", nn.flatten(data.shape), nn.linear("l", 5, 3), loss=nn.mean_squared_error())
+        return nn.sequential(
+            "m", nn.flatten(data.shape), nn.linear("l", 5, 3), loss=nn.mean_squared_error()
+        )
 
     finished = trained(
-        tmp_path, ranks, model, (Several(x[:200]), Several(x[200:])), dtype="f64", optimizer="sgd", lr=0.2, steps=200
+        tmp_path,
+        ranks,
+        model,
+        (Several(x[:200]), Several(x[200:])),
+        dtype="f64",
+        optimizer="sgd",
+        lr=0.2,
+        steps=200,
     )
     target = Several(x[200:]).y
     predicted = finished.scores(x[200:])
     last = finished.history[-1]
-    assert last["test_mae"] == pytest.approx(sklearn.mean_absolute_error(target, predicted), rel=1e-9)
-    assert last["test_rmse"] == pytest.approx(sklearn.root_mean_squared_error(target, predicted), rel=1e-9)
+    assert last["test_mae"] == pytest.approx(
+        sklearn.mean_absolute_error(target, predicted), rel=1e-9
+    )
+    assert last["test_rmse"] == pytest.approx(
+        sklearn.root_mean_squared_error(target, predicted), rel=1e-9
+    )
     assert last["test_r2"] == pytest.approx(sklearn.r2_score(target, predicted), rel=1e-9)
     each = sklearn.r2_score(target, predicted, multioutput="raw_values")
-    assert [entry["test_r2"] for entry in finished.summary["outputs"]] == pytest.approx(each, rel=1e-9)
+    assert [entry["test_r2"] for entry in finished.summary["outputs"]] == pytest.approx(
+        each, rel=1e-9
+    )
 
 
 def of(y, target, unit=1.0, parts=1):
@@ -229,7 +283,10 @@ def test_r2_of_targets_far_from_zero_keeps_its_digits():
 
 def test_an_epochs_line_has_errors_by_the_targets_name(tmp_path, capsys):
     x, y = quantities()
-    rows = [f"{','.join(map(str, row))},{value}" for row, value in zip(x.tolist(), y.tolist(), strict=True)]
+    rows = [
+        f"{','.join(map(str, row))},{value}"
+        for row, value in zip(x.tolist(), y.tolist(), strict=True)
+    ]
     (tmp_path / "d.csv").write_text("\n".join(["a,b,c,d,e,price", *rows]))
     finished = trained(tmp_path, data=f"csv:{tmp_path / 'd.csv'}", label_column="price")
     out, err = capsys.readouterr()
@@ -239,7 +296,9 @@ def test_an_epochs_line_has_errors_by_the_targets_name(tmp_path, capsys):
 
 
 def test_metrics_that_are_not_finite_are_formatted():
-    text = metrics.format_regression({"test_mae": math.inf, "test_rmse": math.nan, "test_r2": math.nan}, "")
+    text = metrics.format_regression(
+        {"test_mae": math.inf, "test_rmse": math.nan, "test_r2": math.nan}, ""
+    )
     assert text == "test: MAE not finite, RMSE not finite, R2 not finite"
     assert metrics.format_regression({"test_loss": 1.0}, "price") == ""
 
@@ -250,7 +309,9 @@ def test_metrics_survive_a_checkpoint(tmp_path):
     then = trained(tmp_path, 3, data=quantities, steps=24, resume="auto", dtype="f64")
     keys = ("test_mae", "test_rmse", "test_r2")
     for record, other in zip(then.history, whole.history, strict=True):
-        assert [record[key] for key in keys] == pytest.approx([other[key] for key in keys], rel=1e-9)
+        assert [record[key] for key in keys] == pytest.approx(
+            [other[key] for key in keys], rel=1e-9
+        )
 
 
 @pytest.mark.parametrize("data", [mine.points, quantities])

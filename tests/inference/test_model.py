@@ -19,16 +19,29 @@ def outputs(restored, x):
 
 @pytest.mark.parametrize(
     "model, more",
-    [("softmax", {}), ("mlp", {"hidden": (8,), "activation": "gelu"}), ("cnn", {"channels": (4,)}), ("mlp", {"dtype": "f64"})],
+    [
+        ("softmax", {}),
+        ("mlp", {"hidden": (8,), "activation": "gelu"}),
+        ("cnn", {"channels": (4,)}),
+        ("mlp", {"dtype": "f64"}),
+    ],
 )
 def test_the_model_is_the_trainers(tmp_path, model, more):
     path, run = trained.trained(tmp_path, model, "digits", **more)
     restored = restore(path)
-    x = np.random.default_rng(0).standard_normal((5, 8, 8)).astype(restored.params[1].get("weight", np.zeros(0, "f4")).dtype)
+    x = (
+        np.random.default_rng(0)
+        .standard_normal((5, 8, 8))
+        .astype(restored.params[1].get("weight", np.zeros(0, "f4")).dtype)
+    )
     raw = (x - restored.encoding["shift"]) / restored.encoding["scale"]
     assert np.allclose(outputs(restored, x), run.scores(raw), atol=1e-5)
     assert restored.digest == run.digest
-    assert (restored.encoding["scale"], restored.encoding["shift"], restored.encoding["classes"]) == (1 / 8, -1.0, 10)
+    assert (
+        restored.encoding["scale"],
+        restored.encoding["shift"],
+        restored.encoding["classes"],
+    ) == (1 / 8, -1.0, 10)
 
 
 @pytest.mark.parametrize("tied", [False, True])
@@ -54,12 +67,16 @@ def test_16_bits_are_those_that_training_evaluated(tmp_path):
 
 
 def test_a_model_of_ones_own_must_be_given(tmp_path):
-    own_model = models.sequential("mlp", layers.linear("only", 2, 3), loss=losses.softmax_cross_entropy())
+    own_model = models.sequential(
+        "mlp", layers.linear("only", 2, 3), loss=losses.softmax_cross_entropy()
+    )
     path, _ = trained.trained(tmp_path, own_model, trained.points())
     with pytest.raises(CheckpointError, match="not hpcai's own; give that model"):
         restore(path)
     assert restore(path, model=own_model).params[0]["weight"].shape == (2, 3)
-    other = models.sequential("mlp", layers.linear("only", 2, 4), loss=losses.softmax_cross_entropy())
+    other = models.sequential(
+        "mlp", layers.linear("only", 2, 4), loss=losses.softmax_cross_entropy()
+    )
     with pytest.raises(CheckpointError, match=r"has no parameter only\.weight as model mlp has it"):
         restore(path, model=other)
 

@@ -1,4 +1,6 @@
-"""The predictor gives the same scores and sums for a model in this process and for a checkpoint on any mesh."""
+"""The predictor gives the same scores and sums for a model in this process and for a checkpoint on
+any mesh.
+"""
 
 import numpy as np
 import pytest
@@ -13,7 +15,9 @@ LABELS = np.arange(50) % 10
 
 
 @pytest.mark.parametrize("mesh", ["dp=1", "pp=2"])
-def test_an_evaluation_reads_few_batches_ahead_and_has_the_scores_of_the_run(tmp_path, monkeypatch, mesh):
+def test_an_evaluation_reads_few_batches_ahead_and_has_the_scores_of_the_run(
+    tmp_path, monkeypatch, mesh
+):
     monkeypatch.setattr(predictor, "BATCH_SIZE", 5)
     path, run = trained.trained(tmp_path, "mlp", "digits", hidden=(8, 8))
 
@@ -33,7 +37,11 @@ def test_an_evaluation_reads_few_batches_ahead_and_has_the_scores_of_the_run(tmp
             ahead.append(len(read) - len(scores))
             scores.append(y.copy())
 
-        return restored.predictor.evaluate(batches(), MetricAccumulator(restored.model, 10), keep), scores, ahead
+        return (
+            restored.predictor.evaluate(batches(), MetricAccumulator(restored.model, 10), keep),
+            scores,
+            ahead,
+        )
 
     tally, scores, ahead = trained.on_mesh(mesh, program)[-1]
     np.testing.assert_array_equal(np.concatenate(scores), run.scores(X))

@@ -1,4 +1,7 @@
-"""Texts take pages as they grow. A full cache pauses the youngest texts, changes no output, and starves nobody."""
+"""Texts take pages as they grow.
+
+A full cache pauses the youngest texts, changes no output, and starves nobody.
+"""
 
 import json
 
@@ -35,7 +38,9 @@ def preempted(monkeypatch):
 
 
 def mixed_requests(rng, schema):
-    """Long requests: greedy, sampled in pairs with one prompt, with stop tokens, the likeliest tokens, and a schema."""
+    """Long requests: greedy, sampled in pairs with one prompt, with stop tokens, the likeliest
+    tokens, and a schema.
+    """
     requests = []
     for i in range(5):
         prompt = tuple(rng.integers(0, 4, rng.integers(1, 20)).tolist())
@@ -47,7 +52,10 @@ def mixed_requests(rng, schema):
 
 
 def outputs_of(engine, requests, cancelled=None):
-    """Submit a request before each step, and return the outputs of each. canceled: the id to cancel before some steps."""
+    """Submit a request before each step, and return the outputs of each.
+
+    canceled: the id to cancel before some steps.
+    """
     engine.grammars = JsonGrammars(bytes_tokenizer(), engine.vocabulary, [10])
     for branch in engine._runner.branches:
         if branch.keys is not None:  # whatever a page held before must not matter
@@ -78,23 +86,31 @@ def outputs_of(engine, requests, cancelled=None):
     ],
     ids=["guesses", "tp and pp", "guesses and pp", "json", "int8"],
 )
-def test_a_preempted_request_has_the_outputs_of_an_undisturbed_one(model, axes, options, schema, preempted):
+def test_a_preempted_request_has_the_outputs_of_an_undisturbed_one(
+    model, axes, options, schema, preempted
+):
     if schema:
         pytest.importorskip("llguidance")
     requests = mixed_requests(np.random.default_rng(len(axes)), schema)
     cancelled = {25: 4, 40: 2, 70: 7}
 
     def program(mesh, cache_tokens, cancelled=None):
-        engine = Engine(MODELS[model](mesh), slots=15, cache_tokens=cache_tokens, most_rows=15, **options)
+        engine = Engine(
+            MODELS[model](mesh), slots=15, cache_tokens=cache_tokens, most_rows=15, **options
+        )
         return outputs_of(engine, requests, cancelled)
 
     expected = trained.on_mesh(axes, lambda mesh: program(mesh, 15 * CONTEXT))[0]
     assert not preempted
     actual, *others = trained.on_mesh(axes, lambda mesh: program(mesh, 7 * PAGE, cancelled))
-    assert any(sequence.generated and bool(sequence.matcher) == bool(schema) for sequence in preempted)
+    assert any(
+        sequence.generated and bool(sequence.matcher) == bool(schema) for sequence in preempted
+    )
     assert all(other == actual for other in others)
     for id, outputs in enumerate(actual):
-        assert outputs == (expected[id][: len(outputs)] if id in cancelled.values() else expected[id])
+        assert outputs == (
+            expected[id][: len(outputs)] if id in cancelled.values() else expected[id]
+        )
 
 
 def test_a_text_without_a_limit_leaves_room_for_others():
@@ -117,7 +133,9 @@ def test_a_page_stays_free_for_each_text_that_can_grow():
 def check_pages(scheduler, pages):
     """Each page has one owner, and the sequences are in the order of their arrival."""
     running = scheduler.running.values()
-    assert sorted(scheduler.free_pages + [page for sequence in running for page in sequence.pages]) == [*range(pages)]
+    assert sorted(
+        scheduler.free_pages + [page for sequence in running for page in sequence.pages]
+    ) == [*range(pages)]
     for sequence in running:
         assert scheduler.tables[sequence.slot, : len(sequence.pages)].tolist() == sequence.pages
         assert sequence.capacity - 2 * PAGE < len(sequence.tokens) <= sequence.capacity
@@ -138,13 +156,21 @@ def test_the_oldest_text_always_advances_however_many_arrive(preempted):
                 scheduler.waiting.append(Sequence(step, [0] * length, most, SamplingParams(), ()))
             batch = scheduler.schedule()
             check_pages(scheduler, pages)
-            capacities = {sequence.slot: sequence.capacity for sequence in scheduler.running.values()}
-            assert all(position < capacities[slot] for slot, position in zip(batch.rows.slots, batch.rows.positions, strict=True))
+            capacities = {
+                sequence.slot: sequence.capacity for sequence in scheduler.running.values()
+            }
+            assert all(
+                position < capacities[slot]
+                for slot, position in zip(batch.rows.slots, batch.rows.positions, strict=True)
+            )
             oldest = next(iter(scheduler.running.values()))
             progress.append((oldest.id, oldest.computed))
             for sequence in dict.fromkeys(batch.sequences):
                 if sequence.append(0):
                     scheduler.remove(sequence.id)
         assert progress == sorted(progress)
-        assert all(earlier < later for earlier, later in zip(progress, progress[2 * groups :], strict=False))
+        assert all(
+            earlier < later
+            for earlier, later in zip(progress, progress[2 * groups :], strict=False)
+        )
     assert len(preempted) > 20

@@ -1,4 +1,6 @@
-"""Matrices that are mostly zero: the same scores by another kernel; other matrices are left as they are."""
+"""Matrices that are mostly zero: the same scores by another kernel; other matrices are left as they
+are.
+"""
 
 import numpy as np
 import pytest
@@ -18,7 +20,10 @@ def pruned(restored, density):
     rng = np.random.default_rng(0)
     params = []
     for layer, own in zip(restored.model.layers, restored.params, strict=True):
-        kept = {key: x * (rng.random(x.shape) < (density if key == layer.matrix else 1)) for key, x in own.items()}
+        kept = {
+            key: x * (rng.random(x.shape) < (density if key == layer.matrix else 1))
+            for key, x in own.items()
+        }
         params.append({key: x.astype(np.float32) for key, x in kept.items()})
     return restored._replace(params=params)
 
@@ -28,13 +33,19 @@ def test_a_gpt_continues_texts_as_with_the_dense_kernel(norm):
     dense = pruned(random_gpt.restored(shape=random_gpt.SHAPE._replace(norm=norm)), 0.1)
     quick = with_sparse_kernels(dense)
     generated = []
-    matrices = [own[layer.matrix] for layer, own in zip(quick.model.layers, quick.params, strict=True) if layer.matrix]
+    matrices = [
+        own[layer.matrix]
+        for layer, own in zip(quick.model.layers, quick.params, strict=True)
+        if layer.matrix
+    ]
     assert matrices
     assert all(callable(matrix) for matrix in matrices)
     for model in (dense, quick):
         engine = Engine(model, slots=1)
         engine.submit(0, GenerationRequest((1, 2, 3), 20))
-        generated.append([(output.token, output.logprob) for _ in range(20) for output in engine.step()])
+        generated.append(
+            [(output.token, output.logprob) for _ in range(20) for output in engine.step()]
+        )
     (tokens, dense_logprobs), (others, logprobs) = (zip(*steps, strict=True) for steps in generated)
     assert tokens == others
     np.testing.assert_allclose(logprobs, dense_logprobs, atol=1e-4)

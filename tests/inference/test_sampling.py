@@ -34,4 +34,6 @@ def test_tokens_come_as_often_as_they_are_likely(params, expected):
 )
 def test_temperature_top_k_and_top_p_combine(params, expected):
     drawn = [draw_token(np.log(P), params._replace(seed=5), position) for position in range(4000)]
-    np.testing.assert_allclose(np.bincount(drawn, minlength=4) / 4000, np.array(expected) / sum(expected), atol=0.03)
+    np.testing.assert_allclose(
+        np.bincount(drawn, minlength=4) / 4000, np.array(expected) / sum(expected), atol=0.03
+    )

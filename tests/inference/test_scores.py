@@ -11,7 +11,10 @@ from tests.serve import trained
 
 def table(folder):
     rng = np.random.default_rng(2)
-    lines = [f"{a:.3f},{b * 1e6:.1f},{'xyz'[i % 3]},{'high' if a > b else 'low'}" for i, (a, b) in enumerate(rng.random((60, 2)))]
+    lines = [
+        f"{a:.3f},{b * 1e6:.1f},{'xyz'[i % 3]},{'high' if a > b else 'low'}"
+        for i, (a, b) in enumerate(rng.random((60, 2)))
+    ]
     (folder / "table.csv").write_text("\n".join(["a,b,kind,size", *lines]))
     return f"csv:{folder / 'table.csv'}"
 
@@ -27,13 +30,22 @@ def test_rows_of_arrays(tmp_path):
 
 
 def test_columns_of_a_table_are_scaled_here(tmp_path):
-    path, _ = trained.trained(tmp_path, "softmax", table(tmp_path), label_column="size", categorical_columns=("kind",), steps=1)
+    path, _ = trained.trained(
+        tmp_path,
+        "softmax",
+        table(tmp_path),
+        label_column="size",
+        categorical_columns=("kind",),
+        steps=1,
+    )
     restored = restore(path)
     names = restored.encoding["columns"]
     scale = restored.encoding["columns"][:2]
     assert [column["name"] for column in names] == ["a", "b", "kind"]
     raw = np.array([[0.5, 2e5, 0, 1, 0]])
-    seen = np.array([[*((raw[0, i] - scale[i]["mean"]) / scale[i]["deviation"] for i in range(2)), 0, 1, 0]])
+    seen = np.array(
+        [[*((raw[0, i] - scale[i]["mean"]) / scale[i]["deviation"] for i in range(2)), 0, 1, 0]]
+    )
     expected = seen @ restored.params[1]["weight"] + restored.params[1]["bias"]
     assert np.allclose(scores(restored, raw), expected, atol=1e-5)
 

@@ -1,4 +1,6 @@
-"""--quantize and --speculate: rounded weights stay near the model, guesses change nothing, and no request changes another."""
+"""--quantize and --speculate: rounded weights stay near the model, guesses change nothing, and no
+request changes another.
+"""
 
 import json
 
@@ -23,7 +25,9 @@ from hpcai.serve import settings
 from tests.inference.test_engine import CONTEXT, answers, requests, scores
 from tests.serve import trained
 
-SHAPE = llama.LlamaShape(layers=2, width=72, heads=6, kv_heads=3, context=CONTEXT, tokens=259, hidden_width=101)
+SHAPE = llama.LlamaShape(
+    layers=2, width=72, heads=6, kv_heads=3, context=CONTEXT, tokens=259, hidden_width=101
+)
 ALL_SETTINGS = {
     "window": 19,
     "full_blocks": [2],
@@ -48,15 +52,25 @@ def random_llama(mesh=None, **architecture):
     stages, _ = divide(whole, mesh, np.zeros((1, CONTEXT), np.int64), np.dtype(np.float32))
     flat = models.initialise(stages.model, 0) * np.float32(3)
     for _, lengths, box, start in models.pieces(stages.model, whole):
-        piece = np.random.default_rng(lengths).normal(0, 0.02, lengths)[tuple(slice(*bounds) for bounds in box)].reshape(-1)
+        piece = (
+            np.random.default_rng(lengths)
+            .normal(0, 0.02, lengths)[tuple(slice(*bounds) for bounds in box)]
+            .reshape(-1)
+        )
         flat[start : start + piece.size] += piece
     parameters = [piece[:2] for piece in models.pieces(whole, whole)]
     identity = {"model": "llama", "dtype": "f32", **shape._asdict(), "parameters": parameters}
     params = models.per_layer(stages.model, flat)
-    return Restored(stages.model, params, {"classes": shape.tokens}, identity, "", "random", mesh, stages)
+    return Restored(
+        stages.model, params, {"classes": shape.tokens}, identity, "", "random", mesh, stages
+    )
 
 
-MODELS = {"gpt": random_gpt.restored, "llama": random_llama, "all settings": lambda mesh=None: random_llama(mesh, **ALL_SETTINGS)}
+MODELS = {
+    "gpt": random_gpt.restored,
+    "llama": random_llama,
+    "all settings": lambda mesh=None: random_llama(mesh, **ALL_SETTINGS),
+}
 TOKENS = np.random.default_rng(0).integers(0, 256, CONTEXT)
 
 
@@ -73,7 +87,9 @@ def runner_scores(restored, quantize):
 def test_scores_differ_from_the_model_by_the_error_of_the_format(model, mesh):
     exact = scores(MODELS[model](), TOKENS)
     limits = {"": 1e-5, "bf16": 0.05, "int8": 0.1, "int4": 0.6}
-    computed = trained.on_mesh(mesh, lambda mesh: [runner_scores(MODELS[model](mesh), quantize) for quantize in limits])[0]
+    computed = trained.on_mesh(
+        mesh, lambda mesh: [runner_scores(MODELS[model](mesh), quantize) for quantize in limits]
+    )[0]
     errors = [np.linalg.norm(actual - exact) / np.linalg.norm(exact) for actual in computed]
     assert errors == sorted(set(errors))
     assert all(error < limit for error, limit in zip(errors, limits.values(), strict=True)), errors
@@ -84,20 +100,30 @@ def test_numpy_gives_the_scores_of_the_kernels(quantize, monkeypatch):
     restored = MODELS["all settings"]()
     expected = runner_scores(restored, quantize)
     monkeypatch.setattr(native, "_native", None)
-    assert np.linalg.norm(runner_scores(restored, quantize) - expected) < (0.05 if quantize else 1e-5) * np.linalg.norm(expected)
+    assert np.linalg.norm(runner_scores(restored, quantize) - expected) < (
+        0.05 if quantize else 1e-5
+    ) * np.linalg.norm(expected)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mesh", ["tp=1", "tp=2", "pp=2"])
 @pytest.mark.parametrize("quantize", ["", "bf16", "int8", "int4"])
 def test_other_requests_and_guesses_change_no_bit(quantize, mesh):
-    batch = [*requests(12), *(GenerationRequest((i, 7, i, 7), 40, stop=((i + 100,),), top_logprobs=i) for i in range(3))]
+    batch = [
+        *requests(12),
+        *(
+            GenerationRequest((i, 7, i, 7), 40, stop=((i + 100,),), top_logprobs=i)
+            for i in range(3)
+        ),
+    ]
 
     def program(mesh):
         restored = random_llama(mesh)
         return [
             answers(Engine(restored, slots=1, quantize=quantize), batch),
-            answers(Engine(restored, slots=9, most_rows=13, quantize=quantize), batch, range(14, -1, -1)),
+            answers(
+                Engine(restored, slots=9, most_rows=13, quantize=quantize), batch, range(14, -1, -1)
+            ),
             answers(Engine(restored, slots=2, quantize=quantize, speculate=5), batch),
         ]
 
@@ -137,14 +163,24 @@ def test_invalid_options_are_refused_by_name():
     with pytest.raises(UsageError, match="from 0 to 16, got 17"):
         Engine(restored, speculate=17)
     with pytest.raises(UsageError, match="quantized already"):
-        Engine(restored._replace(identity=restored.identity | {"quantized": "int8"}), quantize="int4")
+        Engine(
+            restored._replace(identity=restored.identity | {"quantized": "int8"}), quantize="int4"
+        )
 
 
 @pytest.mark.slow
 def test_more_ranks_than_key_value_heads_form_a_pipeline(tmp_path, clean_environment):
     (tmp_path / "a.txt").write_text("to be or not to be " * 100)
     shape = {"layers": 2, "width": 16, "heads": 4, "kv_heads": 2, "context": 16}
-    hpcai.fit("llama", f"text:{tmp_path}/a.txt", steps=20, batch=8, lr=0.02, run_dir=tmp_path / "run", **shape)
+    hpcai.fit(
+        "llama",
+        f"text:{tmp_path}/a.txt",
+        steps=20,
+        batch=8,
+        lr=0.02,
+        run_dir=tmp_path / "run",
+        **shape,
+    )
 
     def text(comm):
         return "".join(hpcai.complete(tmp_path / "run", "to be", comm, most=8, temperature=0))

@@ -1,4 +1,6 @@
-"""Without --mesh a language model runs on any number of ranks, and a --mesh that does not fit is refused in its own terms."""
+"""Without --mesh a language model runs on any number of ranks, and a --mesh that does not fit is
+refused in its own terms.
+"""
 
 import itertools
 import json
@@ -46,14 +48,27 @@ def test_the_default_is_the_largest_tp_and_then_pp(identity, tp, pp):
 
 @pytest.mark.parametrize("model", table.LANGUAGE)
 def test_every_default_mesh_can_be_built(model):
-    for heads, hidden, vocabulary, ranks in itertools.product((1, 4, 6), (None, 3, 10), (2, 256), range(1, 9)):
-        identity = {"model": model, "layers": 1, "width": 24, "heads": heads, "hidden_width": hidden, "context": 840}
+    for heads, hidden, vocabulary, ranks in itertools.product(
+        (1, 4, 6), (None, 3, 10), (2, 256), range(1, 9)
+    ):
+        identity = {
+            "model": model,
+            "layers": 1,
+            "width": 24,
+            "heads": heads,
+            "hidden_width": hidden,
+            "context": 840,
+        }
         _, tp, pp = sizes(identity, ranks, vocabulary)
-        assert pp <= len(stages.groups(described(identity, vocabulary).build(WHOLE._replace(parts=tp))))
+        assert pp <= len(
+            stages.groups(described(identity, vocabulary).build(WHOLE._replace(parts=tp)))
+        )
 
 
 def test_a_tp_that_does_not_fit_is_refused_with_those_that_do():
-    with pytest.raises(UsageError, match="--mesh: expected tp=1 or 2 or 3 or 4 or 6 or 12, .* got tp=5"):
+    with pytest.raises(
+        UsageError, match="--mesh: expected tp=1 or 2 or 3 or 4 or 6 or 12, .* got tp=5"
+    ):
         splitting.require_tp(described(GPT2).transformer, 5)
     with pytest.raises(UsageError, match="--mesh: expected at most tp=3, .* got tp=4"):
         splitting.require_tp(described(SMOLLM2).transformer, 4)
@@ -62,25 +77,42 @@ def test_a_tp_that_does_not_fit_is_refused_with_those_that_do():
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["gpt2", "llama"])
 def test_any_number_of_ranks_writes_the_same_text(tmp_path, kind):
-    config = {"model_type": kind, "vocab_size": 256, "hidden_size": 24, "intermediate_size": 10, "num_hidden_layers": 2}
+    config = {
+        "model_type": kind,
+        "vocab_size": 256,
+        "hidden_size": 24,
+        "intermediate_size": 10,
+        "num_hidden_layers": 2,
+    }
     config |= {"num_attention_heads": 3, "max_position_embeddings": 16}
     rng = np.random.default_rng(0)
     pieces = reader.translate(ModelConfig(config, "")).pieces
-    save_file({piece.theirs: rng.standard_normal(piece.shape) for piece in pieces}, tmp_path / "model.safetensors")
+    save_file(
+        {piece.theirs: rng.standard_normal(piece.shape) for piece in pieces},
+        tmp_path / "model.safetensors",
+    )
     (tmp_path / "config.json").write_text(json.dumps(config))
     texts = set()
     for ranks in range(1, 9):
-        texts.update(hpcai.run_threads(ranks, lambda comm: "".join(hpcai.complete(tmp_path, "hi", comm))))
+        texts.update(
+            hpcai.run_threads(ranks, lambda comm: "".join(hpcai.complete(tmp_path, "hi", comm)))
+        )
     assert len(texts) == 1
     assert texts != {""}
 
 
 @pytest.mark.slow
-def test_a_run_whose_context_tp_does_not_divide_generates_but_keeps_its_windows(tmp_path, clean_environment):
+def test_a_run_whose_context_tp_does_not_divide_generates_but_keeps_its_windows(
+    tmp_path, clean_environment
+):
     (tmp_path / "text.txt").write_text("to be or not " * 50)
     shape = {"model": "gpt", "layers": 1, "width": 12, "heads": 3, "context": 8}
-    run = hpcai.fit(data=f"text:{tmp_path}/text.txt", steps=1, batch=2, run_dir=tmp_path / "run", **shape).checkpoint
+    run = hpcai.fit(
+        data=f"text:{tmp_path}/text.txt", steps=1, batch=2, run_dir=tmp_path / "run", **shape
+    ).checkpoint
     texts = hpcai.run_threads(3, lambda comm: "".join(hpcai.complete(run, "to", comm)))
     assert texts == ["".join(hpcai.complete(run, "to"))] * 3
-    with pytest.raises(UsageError, match="--mesh: expected a tp that divides the model's context of 8, got tp=3"):
+    with pytest.raises(
+        UsageError, match="--mesh: expected a tp that divides the model's context of 8, got tp=3"
+    ):
         hpcai.run_threads(3, lambda comm: restore(run, meshes.mesh(comm, meshes.Sizes(tp=3))))

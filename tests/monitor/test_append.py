@@ -41,11 +41,16 @@ def test_lines_go_on_in_a_new_file_after_the_old_one_was_moved_away(tmp_path, ag
 
 def test_a_file_that_was_emptied_has_no_hole(tmp_path):
     """As by logrotate's copytruncate."""
-    assert added(tmp_path / "m.jsonl", lambda: os.truncate(tmp_path / "m.jsonl", 0)) == '{"step": 2}\n'
+    assert (
+        added(tmp_path / "m.jsonl", lambda: os.truncate(tmp_path / "m.jsonl", 0)) == '{"step": 2}\n'
+    )
 
 
 def test_a_folder_that_was_removed_is_made_again(tmp_path):
-    assert added(tmp_path / "run" / "m.jsonl", lambda: shutil.rmtree(tmp_path / "run")) == '{"step": 2}\n'
+    assert (
+        added(tmp_path / "run" / "m.jsonl", lambda: shutil.rmtree(tmp_path / "run"))
+        == '{"step": 2}\n'
+    )
 
 
 def test_a_stale_file_handle_is_reopened(tmp_path, capsys):
@@ -77,7 +82,10 @@ def test_an_event_after_one_that_was_cut_short_has_a_line_of_its_own(tmp_path):
     journal.open({"step": 3})
     journal.event(Event("epoch", 4, {}))
     journal.close()
-    assert [json.loads(line)["kind"] for line in path.read_text().splitlines()[1:]] == ["begin", "epoch"]
+    assert [json.loads(line)["kind"] for line in path.read_text().splitlines()[1:]] == [
+        "begin",
+        "epoch",
+    ]
 
 
 def test_lines_beyond_the_limit_of_the_buffer_are_dropped_whole(tmp_path, monkeypatch):

@@ -1,4 +1,6 @@
-"""Commands as a person starts them: a frozen rank shows in the metrics of a run, and files for Prometheus are written once."""
+"""Commands as a person starts them: a frozen rank shows in the metrics of a run, and files for
+Prometheus are written once.
+"""
 
 import errno
 import os
@@ -26,10 +28,19 @@ def number(pid):
 
 
 def named_once_frozen(pid, path):
-    """Freeze rank 1. False if it is not named: it had just come to an exchange of objects, and then others wait within MPI."""
+    """Freeze rank 1.
+
+    False if it is not named: it had just come to an exchange of objects, and then others wait
+    within MPI.
+    """
     os.kill(pid, signal.SIGSTOP)
     try:
-        wait_for(lambda: re.search(r'hpcai_train_missing_rank\{rank="1",run=".*"\} 1.0', path.read_text()), limit=30)
+        wait_for(
+            lambda: re.search(
+                r'hpcai_train_missing_rank\{rank="1",run=".*"\} 1.0', path.read_text()
+            ),
+            limit=30,
+        )
     except AssertionError:
         return False
     return True
@@ -39,7 +50,16 @@ def named_once_frozen(pid, path):
 @needs_mpirun
 def test_a_frozen_rank_is_named_while_the_others_wait(tmp_path):
     path = tmp_path / "run.prom"
-    flags = ["--steps", "1000000", "--hidden", "16", "--run-dir", tmp_path / "run", "--metrics-textfile", path]
+    flags = [
+        "--steps",
+        "1000000",
+        "--hidden",
+        "16",
+        "--run-dir",
+        tmp_path / "run",
+        "--metrics-textfile",
+        path,
+    ]
     process = start(2, *flags, errors=tmp_path / "errors")
     try:
         wait_for(lambda: path.exists() and "hpcai_train_loss{" in path.read_text())
@@ -57,11 +77,15 @@ def test_a_frozen_rank_is_named_while_the_others_wait(tmp_path):
 def test_files_for_prometheus_are_written_and_not_overwritten(tmp_path):
     def command():
         program = [sys.executable, "-m", "hpcai.monitor", tmp_path / "ops"]
-        return subprocess.run(program, env=environment(), capture_output=True, text=True, timeout=60)
+        return subprocess.run(
+            program, env=environment(), capture_output=True, text=True, timeout=60
+        )
 
     done = command()
     assert done.returncode == 0, done.stderr
-    assert {Path(line).name for line in done.stdout.splitlines()} == {path.name for path in OPS.iterdir()}
+    assert {Path(line).name for line in done.stdout.splitlines()} == {
+        path.name for path in OPS.iterdir()
+    }
     assert (tmp_path / "ops" / "alerts.yml").read_bytes() == (OPS / "alerts.yml").read_bytes()
     again = command()
     assert (again.returncode, again.stdout, again.stderr.count("\n")) == (2, "", 1)

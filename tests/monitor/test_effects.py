@@ -23,20 +23,46 @@ def test_every_metric_has_its_own_number(tmp_path, monkeypatch):
     sink = Prometheus("a", tmp_path / "a.prom", None, lambda: Wait(31.0, [5]))
     sink.open(ABOUT)
     wait_for((tmp_path / "a.prom").exists)  # now its thread sleeps
-    step = {"loss": 0.5, "lr": 0.125, "grad_norm": 3.25, "samples_per_s": 1000.0, "step_ms": 500.0, "comm_ms": 100.0, "epoch": 1}
+    step = {
+        "loss": 0.5,
+        "lr": 0.125,
+        "grad_norm": 3.25,
+        "samples_per_s": 1000.0,
+        "step_ms": 500.0,
+        "comm_ms": 100.0,
+        "epoch": 1,
+    }
     sink.event(Event("step", 101, step | {"loss": 9.0}))
     sink._refresh()
     sink.event(Event("step", 102, step | {"samples_per_s": 2000.0}))
-    sink.event(Event("epoch", 102, {"loss": 0.6, "test_loss": 0.75, "test_accuracy": 0.875, "epoch": 1}))
-    ranks = {"waiting_share": 0.0625, "late_rank": 1, "waited_s": [2.0, 1.5], "residual": 7.5, "free_bytes": 12345}
+    sink.event(
+        Event("epoch", 102, {"loss": 0.6, "test_loss": 0.75, "test_accuracy": 0.875, "epoch": 1})
+    )
+    ranks = {
+        "waiting_share": 0.0625,
+        "late_rank": 1,
+        "waited_s": [2.0, 1.5],
+        "residual": 7.5,
+        "free_bytes": 12345,
+    }
     for joules in (5.0, 8.0):
-        sink.event(Event("ranks", 102, ranks | {"energy": {"joules": {"processors": joules, "memory": joules / 4}}}))
+        sink.event(
+            Event(
+                "ranks",
+                102,
+                ranks | {"energy": {"joules": {"processors": joules, "memory": joules / 4}}},
+            )
+        )
     before = time.time()
     sink.event(Event("checkpoint", 102, {"saved": 100}))
     sink.event(Event("recovery", 102, {"lost": [1, 2, 3], "of": 4, "ranks": 1, "seconds": 0.1}))
     sink.event(Event("failure", 102, {"error": "NonFiniteError", "message": "x"}))
     sink.close()
-    exported = {name: number for name, number in numbers((tmp_path / "a.prom").read_text()).items() if "_created" not in name}
+    exported = {
+        name: number
+        for name, number in numbers((tmp_path / "a.prom").read_text()).items()
+        if "_created" not in name
+    }
     times = [exported.pop(f"{name}_timestamp_seconds") for name in ("checkpoint", "updated")]
     assert before <= times[0] <= times[1] <= time.time()
     assert exported == pytest.approx(
@@ -67,12 +93,20 @@ def test_every_metric_has_its_own_number(tmp_path, monkeypatch):
             "failed NonFiniteError": 1,
         }
     )
-    known = {name.removeprefix("hpcai_train_") for name in metrics.TRAINING} - {"logged", "steps_per_second"}
-    assert known == {name.partition(" ")[0] for name in exported} | {"checkpoint_timestamp_seconds", "updated_timestamp_seconds"}
+    known = {name.removeprefix("hpcai_train_") for name in metrics.TRAINING} - {
+        "logged",
+        "steps_per_second",
+    }
+    assert known == {name.partition(" ")[0] for name in exported} | {
+        "checkpoint_timestamp_seconds",
+        "updated_timestamp_seconds",
+    }
 
 
 def test_energy_is_shared_out_to_steps_samples_and_carbon(tmp_path, monkeypatch):
-    """Each rank reads a counter that has 0 J at first and 7.2 J ever after; both ranks are on one machine."""
+    """Each rank reads a counter that has 0 J at first and 7.2 J ever after; both ranks are on one
+    machine.
+    """
 
     def counters():
         reads = [0]

@@ -33,7 +33,9 @@ class Tree:
 
 @pytest.fixture
 def tree(tmp_path):
-    """Two packages, each with parts and memory, the whole platform, and a second interface to the first package."""
+    """Two packages, each with parts and memory, the whole platform, and a second interface to the
+    first package.
+    """
     powercap = Tree(tmp_path / "powercap")
     for i in range(2):
         powercap.zone(f"intel-rapl:{i}", f"package-{i}", 1_000_000 * i)
@@ -94,7 +96,9 @@ def test_dies_of_a_package_are_counted(tmp_path):
     meter.close()
 
 
-def test_without_counters_or_rights_nothing_is_measured_and_the_reason_is_told(tree, metered, tmp_path, monkeypatch):
+def test_without_counters_or_rights_nothing_is_measured_and_the_reason_is_told(
+    tree, metered, tmp_path, monkeypatch
+):
     assert "shows no counters" in Meter(lambda: rapl(tmp_path / "none")).read().why_not
     tree.zone("intel-rapl:0", "psys", 0)
     tree.zone("intel-rapl:1", "psys", 0)
@@ -139,23 +143,39 @@ def test_a_gap_in_which_a_counter_may_have_wrapped_twice_is_not_measured(tree, m
 
 @pytest.mark.parametrize("mapping", ["aabb", "abab", "aaab", "baaa"])
 def test_ranks_of_a_machine_count_its_energy_once(mapping):
-    of = {"a": Reading({("processors", "p0"): 3.0, ("memory", "m0"): 1.0}), "b": Reading({("processors", "p0"): 5.0})}
-    assert sum_over_machines([(machine, of[machine]) for machine in mapping]) == {"joules": {"processors": 8.0, "memory": 1.0}}
+    of = {
+        "a": Reading({("processors", "p0"): 3.0, ("memory", "m0"): 1.0}),
+        "b": Reading({("processors", "p0"): 5.0}),
+    }
+    assert sum_over_machines([(machine, of[machine]) for machine in mapping]) == {
+        "joules": {"processors": 8.0, "memory": 1.0}
+    }
 
 
 def test_one_machine_without_counters_is_no_part_of_a_sum():
     known = Reading({("processors", "p0"): 3.0})
     unknown = Reading({}, "no rights")
     assert sum_over_machines([("a", known), ("b", unknown)]) == {"not_measured": "no rights"}
-    assert with_rates({"not_measured": "no rights"}, 10, 100, 400.0) == {"not_measured": "no rights"}
+    assert with_rates({"not_measured": "no rights"}, 10, 100, 400.0) == {
+        "not_measured": "no rights"
+    }
 
 
 def test_shares_of_steps_and_samples_and_carbon_only_if_its_intensity_is_given():
     rates = with_rates({"joules": {"processors": 3.0e6, "memory": 0.6e6}}, 100, 1000)
-    assert (rates["whole_joules"], rates["joules_per_step"], rates["joules_per_sample"]) == (3.6e6, 3.6e4, 3.6e3)
+    assert (rates["whole_joules"], rates["joules_per_step"], rates["joules_per_sample"]) == (
+        3.6e6,
+        3.6e4,
+        3.6e3,
+    )
     assert "grams_co2" not in rates
-    assert with_rates({"joules": {"processors": 3.6e6}}, 100, 1000, 380.0)["grams_co2"] == pytest.approx(380.0)
-    assert with_rates({"joules": {"processors": 3.6e6}}, 0, 0) == {"joules": {"processors": 3.6e6}, "whole_joules": 3.6e6}
+    assert with_rates({"joules": {"processors": 3.6e6}}, 100, 1000, 380.0)[
+        "grams_co2"
+    ] == pytest.approx(380.0)
+    assert with_rates({"joules": {"processors": 3.6e6}}, 0, 0) == {
+        "joules": {"processors": 3.6e6},
+        "whole_joules": 3.6e6,
+    }
 
 
 @pytest.fixture
@@ -190,7 +210,10 @@ def test_gpus_are_measured_beside_processors(tree, nvml):
 
 
 def test_a_gpu_without_an_energy_counter_is_not_reported_as_zero(tree, nvml, monkeypatch):
-    assert "reports no energy" in Meter(lambda: rapl(tree.folder), lambda: nvidia.gpu("0000:99:00.0")).read().why_not
+    assert (
+        "reports no energy"
+        in Meter(lambda: rapl(tree.folder), lambda: nvidia.gpu("0000:99:00.0")).read().why_not
+    )
     monkeypatch.setitem(sys.modules, "pynvml", None)
     with pytest.raises(Unmeasured, match="nvidia-ml-py"):
         nvidia.gpu("0000:17:00.0")

@@ -25,8 +25,22 @@ from hpcai.monitor.prometheus import Prometheus
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 ABOUT = {"step": 100, "ranks": 4, "options": {"mesh": "dp=4", "zero": 0}}
-STEP = {"loss": 0.5, "lr": 0.1, "grad_norm": None, "samples_per_s": 1000.0, "step_ms": 500.0, "comm_ms": 100.0, "epoch": 1}
-RANKS = {"waiting_share": 0.1, "late_rank": 1, "waited_s": [2.0, 1.0], "residual": None, "free_bytes": 10}
+STEP = {
+    "loss": 0.5,
+    "lr": 0.1,
+    "grad_norm": None,
+    "samples_per_s": 1000.0,
+    "step_ms": 500.0,
+    "comm_ms": 100.0,
+    "epoch": 1,
+}
+RANKS = {
+    "waiting_share": 0.1,
+    "late_rank": 1,
+    "waited_s": [2.0, 1.0],
+    "residual": None,
+    "free_bytes": 10,
+}
 LINE = re.compile(r"hpcai_train_(\w+)\{(.*)\} (\S+)")
 
 
@@ -39,7 +53,14 @@ def numbers(text):
     """Numbers by name and the values of labels other than `run`."""
     samples = {}
     for name, labels, value in LINE.findall(text):
-        samples[" ".join([name, *(label for key, label in re.findall(r'(\w+)="(.*?)"', labels) if key != "run")])] = float(value)
+        samples[
+            " ".join(
+                [
+                    name,
+                    *(label for key, label in re.findall(r'(\w+)="(.*?)"', labels) if key != "run"),
+                ]
+            )
+        ] = float(value)
     return samples
 
 
@@ -48,7 +69,9 @@ def written(path):
 
 
 def run(tmp_path, *flags):
-    chosen = parser.parse(["--run-dir", str(tmp_path / "run"), "--hidden", "16", "--steps", "5", *flags])
+    chosen = parser.parse(
+        ["--run-dir", str(tmp_path / "run"), "--hidden", "16", "--steps", "5", *flags]
+    )
     return threads.run(2, lambda comm: fit(chosen, comm))[0]
 
 
@@ -61,13 +84,37 @@ def test_the_file_has_the_numbers_of_events(tmp_path):
     sink.event(Event("recovery", 102, {"lost": [1, 2], "of": 4, "ranks": 2, "seconds": 0.1}))
     for joules in (5.0, 8.0):
         sink.event(Event("ranks", 102, RANKS | {"energy": {"joules": {"processors": joules}}}))
-    expected = {"steps_total": 102, "samples_total": 1000, "step_seconds_total": 1, "communication_seconds_total": 0.2}
-    expected |= {"ranks": 2, "recoveries_total": 1, "lost_ranks_total": 2, "stalled_seconds": 31, "late_rank": 1, "loss": 0.5}
-    expected |= {"missing_rank 2": 1, "missing_rank 3": 1, "waiting_seconds_total 0": 4, "waiting_seconds_total 1": 2}
-    wait_for(lambda: {name: value for name, value in written(path).items() if name in expected} == pytest.approx(expected))
+    expected = {
+        "steps_total": 102,
+        "samples_total": 1000,
+        "step_seconds_total": 1,
+        "communication_seconds_total": 0.2,
+    }
+    expected |= {
+        "ranks": 2,
+        "recoveries_total": 1,
+        "lost_ranks_total": 2,
+        "stalled_seconds": 31,
+        "late_rank": 1,
+        "loss": 0.5,
+    }
+    expected |= {
+        "missing_rank 2": 1,
+        "missing_rank 3": 1,
+        "waiting_seconds_total 0": 4,
+        "waiting_seconds_total 1": 2,
+    }
+    wait_for(
+        lambda: (
+            {name: value for name, value in written(path).items() if name in expected}
+            == pytest.approx(expected)
+        )
+    )
     exported = written(path)
     assert "joules_total processors" in exported
-    assert not {"gradient_norm", "residual", "test_loss"} & exported.keys(), "what is not known is absent"
+    assert not {"gradient_norm", "residual", "test_loss"} & exported.keys(), (
+        "what is not known is absent"
+    )
     sink.event(Event("ranks", 102, RANKS | {"energy": {"not_measured": "gone"}}))
     wait_for(lambda: "joules_total processors" not in written(path))
     sink.close()
@@ -169,7 +216,9 @@ def test_invalid_options_are_refused_before_anything_is_written(tmp_path, flags,
     assert not (tmp_path / "run" / "metrics.jsonl").exists()
 
 
-@pytest.mark.skipif(shutil.which("promtool") is None, reason="there is no promtool (Debian: prometheus)")
+@pytest.mark.skipif(
+    shutil.which("promtool") is None, reason="there is no promtool (Debian: prometheus)"
+)
 def test_promtool_finds_no_fault_in_any_metric():
     from hpcai.monitor.exposition import Exposition
 
@@ -177,10 +226,17 @@ def test_promtool_finds_no_fault_in_any_metric():
         exposition = Exposition(table, always)
         for name, metric in table.items():
             of = exposition.of(name, *("x" for _ in metric.labels))
-            {"counter": lambda of: of.inc(), "gauge": lambda of: of.set(1), "histogram": lambda of: of.observe(1)}[metric.kind](
-                of
-            )
-        done = subprocess.run(["promtool", "check", "metrics"], input=exposition.page(), capture_output=True, timeout=60)
+            {
+                "counter": lambda of: of.inc(),
+                "gauge": lambda of: of.set(1),
+                "histogram": lambda of: of.observe(1),
+            }[metric.kind](of)
+        done = subprocess.run(
+            ["promtool", "check", "metrics"],
+            input=exposition.page(),
+            capture_output=True,
+            timeout=60,
+        )
         assert (done.returncode, done.stdout + done.stderr) == (0, b"")
 
 
@@ -233,11 +289,22 @@ def test_a_loop_of_ones_own_has_its_names_as_labels_and_nothing_that_it_did_not_
 def test_a_logged_speed_counts_for_its_own_steps_and_only_if_it_is_one():
     wrong = [{"samples_per_s": value, "comm_ms": value} for value in (math.nan, math.inf, -5.0)]
     exported = numbers(own_loop({"samples_per_s": 100.0, "comm_ms": 250.0}, {}, *wrong))
-    assert [exported[name] for name in ("samples_per_second", "samples_total", "communication_seconds_total")] == [100, 50, 0.25]
+    assert [
+        exported[name]
+        for name in ("samples_per_second", "samples_total", "communication_seconds_total")
+    ] == [100, 50, 0.25]
 
 
-@pytest.mark.skipif(shutil.which("promtool") is None, reason="there is no promtool (Debian: prometheus)")
+@pytest.mark.skipif(
+    shutil.which("promtool") is None, reason="there is no promtool (Debian: prometheus)"
+)
 def test_promtool_reads_any_logged_name():
     page = own_loop({"1st/a.b@c-d": math.nan, 'a"} 1\n\\': -math.inf})
-    done = subprocess.run(["promtool", "check", "metrics"], input=page, capture_output=True, text=True, timeout=60)
-    assert (done.returncode, done.stdout + done.stderr, page.count("hpcai_train_logged{")) == (0, "", 2)
+    done = subprocess.run(
+        ["promtool", "check", "metrics"], input=page, capture_output=True, text=True, timeout=60
+    )
+    assert (done.returncode, done.stdout + done.stderr, page.count("hpcai_train_logged{")) == (
+        0,
+        "",
+        2,
+    )

@@ -1,5 +1,5 @@
-"""A real Prometheus, node_exporter and Alertmanager: a run's metrics arrive, an alert reaches a webhook, every query of the
-dashboard is valid, and has an answer where the metrics are there.
+"""A real Prometheus, node_exporter and Alertmanager: a run's metrics arrive, an alert reaches a
+webhook, every query of the dashboard is valid, and has an answer where the metrics are there.
 """
 
 import contextlib
@@ -22,17 +22,36 @@ from tests.ports import free_ports
 PROGRAMS = ("prometheus", "prometheus-node-exporter", "prometheus-alertmanager")
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(not all(map(shutil.which, PROGRAMS)), reason=f"needs {', '.join(PROGRAMS)} (Debian's packages)"),
+    pytest.mark.skipif(
+        not all(map(shutil.which, PROGRAMS)),
+        reason=f"needs {', '.join(PROGRAMS)} (Debian's packages)",
+    ),
 ]
-STEP = {"loss": 0.5, "lr": 0.1, "grad_norm": 1.0, "samples_per_s": 1000.0, "step_ms": 6000.0, "comm_ms": 1000.0, "epoch": 1}
-RANKS = {"waiting_share": 0.1, "late_rank": 1, "waited_s": [2.0, 1.0], "residual": 3.0, "free_bytes": 10**12}
+STEP = {
+    "loss": 0.5,
+    "lr": 0.1,
+    "grad_norm": 1.0,
+    "samples_per_s": 1000.0,
+    "step_ms": 6000.0,
+    "comm_ms": 1000.0,
+    "epoch": 1,
+}
+RANKS = {
+    "waiting_share": 0.1,
+    "late_rank": 1,
+    "waited_s": [2.0, 1.0],
+    "residual": 3.0,
+    "free_bytes": 10**12,
+}
 
 
 @contextlib.contextmanager
 def started(log, *command):
     """A program that ends with the test."""
     with log.open("w") as file:
-        process = subprocess.Popen(command, stdout=file, stderr=file, preexec_fn=end_with_this_process)
+        process = subprocess.Popen(
+            command, stdout=file, stderr=file, preexec_fn=end_with_this_process
+        )
     try:
         yield
     finally:
@@ -74,13 +93,21 @@ def ask(port, query):
 
 def quicker(folder, ports, hook):
     """The files of `python -m hpcai.monitor`, with these ports, and intervals of a second."""
-    prometheus = (OPS / "prometheus.yml").read_text().replace("scrape_interval: 15s", "scrape_interval: 1s")
+    prometheus = (
+        (OPS / "prometheus.yml").read_text().replace("scrape_interval: 15s", "scrape_interval: 1s")
+    )
     for standard, port in ports.items():
         prometheus = prometheus.replace(f"127.0.0.1:{standard}", f"127.0.0.1:{port}")
     (folder / "prometheus.yml").write_text(prometheus)
-    (folder / "alerts.yml").write_text((OPS / "alerts.yml").read_text().replace("interval: 1m", "interval: 1s"))
-    alertmanager = (OPS / "alertmanager.yml").read_text().replace("group_wait: 30s", "group_wait: 0s")
-    (folder / "alertmanager.yml").write_text(alertmanager.replace("http://127.0.0.1:9999/alerts", hook))
+    (folder / "alerts.yml").write_text(
+        (OPS / "alerts.yml").read_text().replace("interval: 1m", "interval: 1s")
+    )
+    alertmanager = (
+        (OPS / "alertmanager.yml").read_text().replace("group_wait: 30s", "group_wait: 0s")
+    )
+    (folder / "alertmanager.yml").write_text(
+        alertmanager.replace("http://127.0.0.1:9999/alerts", hook)
+    )
 
 
 @pytest.fixture
@@ -89,8 +116,14 @@ def sink(tmp_path):
     from hpcai.monitor.prometheus import Prometheus
 
     (tmp_path / "textfiles").mkdir()
-    prometheus = Prometheus("/runs/a", tmp_path / "textfiles" / "a.prom", ("127.0.0.1", *free_ports(1)), lambda: Wait(0.0, ()))
-    prometheus.open({"step": 0, "ranks": 2, "options": {}})  # not hpcai.train, so that it has logged values too
+    prometheus = Prometheus(
+        "/runs/a",
+        tmp_path / "textfiles" / "a.prom",
+        ("127.0.0.1", *free_ports(1)),
+        lambda: Wait(0.0, ()),
+    )
+    # not hpcai.train, so that it has logged values too
+    prometheus.open({"step": 0, "ranks": 2, "options": {}})
     yield prometheus
     prometheus.close()
 
@@ -101,7 +134,12 @@ def served():
     from hpcai.monitor.metrics import SERVING
 
     exposition = Exposition(SERVING)
-    for name in ("hpcai_ready", "hpcai_open_requests", "hpcai_cache_pages_used", "hpcai_cache_pages_free"):
+    for name in (
+        "hpcai_ready",
+        "hpcai_open_requests",
+        "hpcai_cache_pages_used",
+        "hpcai_cache_pages_free",
+    ):
         exposition.of(name).set(1)
     exposition.of("hpcai_requests_total", "/v1/completions", "200").inc()
     exposition.of("hpcai_request_seconds", "/v1/completions").observe(0.1)
@@ -112,7 +150,11 @@ def test_from_a_run_to_a_message(tmp_path, sink):
     ports = dict(zip((9090, 9100, 9093), free_ports(3), strict=True)) | {9400: sink.address[1]}
     here = {name: f"127.0.0.1:{port}" for name, port in ports.items()}
     ports[8000], end = served()
-    exporter = ["--collector.disable-defaults", "--collector.textfile", f"--collector.textfile.directory={tmp_path}/textfiles"]
+    exporter = [
+        "--collector.disable-defaults",
+        "--collector.textfile",
+        f"--collector.textfile.directory={tmp_path}/textfiles",
+    ]
     with webhook() as (url, received), contextlib.ExitStack() as programs:
         programs.callback(end)
         quicker(tmp_path, ports, url)
@@ -130,7 +172,11 @@ def test_from_a_run_to_a_message(tmp_path, sink):
         sink.event(Event("ranks", 3, RANKS | energy))
         sink.event(Event("epoch", 3, {"test_loss": 0.4, "test_accuracy": 0.9}))
         for job in ("node", "hpcai-train"):
-            wait_for(lambda job=job: ask(ports[9090], f'hpcai_train_waiting_share{{job="{job}",run="/runs/a"}}'))
+            wait_for(
+                lambda job=job: ask(
+                    ports[9090], f'hpcai_train_waiting_share{{job="{job}",run="/runs/a"}}'
+                )
+            )
         check_dashboard(ports[9090])
         sink.event(Event("failure", 3, {"error": "NonFiniteError", "message": "nan"}))
         sink.close()
@@ -142,7 +188,9 @@ def test_from_a_run_to_a_message(tmp_path, sink):
 def check_dashboard(port):
     """Each query has an answer."""
     dashboard = json.loads((OPS / "dashboard.json").read_text())
-    queries = [target["expr"] for panel in dashboard["panels"] for target in panel.get("targets", ())]
+    queries = [
+        target["expr"] for panel in dashboard["panels"] for target in panel.get("targets", ())
+    ]
     assert len(queries) > 15
     time.sleep(2)  # rates need two values
     for query in queries:

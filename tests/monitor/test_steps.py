@@ -90,7 +90,10 @@ def test_lines_that_could_not_be_written_follow_later_with_one_warning(tmp_path,
     assert capsys.readouterr().err.count("warning") == 1
 
 
-@pytest.mark.skipif(os.geteuid() != 0 or not Path("/proc/mounts").exists(), reason="mounts a small file system: needs root")
+@pytest.mark.skipif(
+    os.geteuid() != 0 or not Path("/proc/mounts").exists(),
+    reason="mounts a small file system: needs root",
+)
 def test_a_run_whose_disk_is_full_goes_on_to_its_end(tmp_path, capsys, monkeypatch):
     with owned.disk(tmp_path, "512k") as disk:
         if disk is None:
@@ -98,21 +101,35 @@ def test_a_run_whose_disk_is_full_goes_on_to_its_end(tmp_path, capsys, monkeypat
         monkeypatch.setattr("hpcai.monitor.steps.FLUSH_S", 0.0)
         flags = ["--hidden", "16", "--batch", "16", "--checkpoint-steps", "0"]
         train(2, options(disk, *flags, "--steps", "5"))
-        (disk / "filler").write_bytes(b"x" * (os.statvfs(disk).f_bavail * os.statvfs(disk).f_frsize))
-        monkeypatch.setattr(LocalStore, "free_bytes", lambda store: None)  # as with a quota, which shows only in a write
+        (disk / "filler").write_bytes(
+            b"x" * (os.statvfs(disk).f_bavail * os.statvfs(disk).f_frsize)
+        )
+        # as with a quota, which shows only in a write
+        monkeypatch.setattr(LocalStore, "free_bytes", lambda store: None)
         capsys.readouterr()
         chosen = options(disk, *flags, "--steps", "100", "--resume", "auto")
         calls = []
         real = saving.Saver.save
-        monkeypatch.setattr(saving.Saver, "save", lambda saver, state, step: calls.append(step) or real(saver, state, step))
+        monkeypatch.setattr(
+            saving.Saver,
+            "save",
+            lambda saver, state, step: calls.append(step) or real(saver, state, step),
+        )
 
         def program(comm):
-            with pytest.raises(CheckpointError, match="step-000000100 could not be written: .*No space left on device"):
+            with pytest.raises(
+                CheckpointError,
+                match="step-000000100 could not be written: .*No space left on device",
+            ):
                 fit(chosen, comm)
 
         threads.run(2, program)
         assert max(calls) == 100
-        warnings = [line for line in capsys.readouterr().err.splitlines() if "metrics.jsonl cannot be written" in line]
+        warnings = [
+            line
+            for line in capsys.readouterr().err.splitlines()
+            if "metrics.jsonl cannot be written" in line
+        ]
         assert len(warnings) == 1
         (disk / "filler").unlink()
         train(2, chosen)
@@ -126,10 +143,22 @@ def reporter(tmp_path, comm, chosen, step):
     run = Run(tmp_path / "run", comm)
     run.step = step
     plan = planned.plan_of(chosen, data, comm.size)
-    return Reporter(run, plan.reports, plan.outputs, plan.record, data, new_replica(chosen, data, comm), progress, step, 23)
+    return Reporter(
+        run,
+        plan.reports,
+        plan.outputs,
+        plan.record,
+        data,
+        new_replica(chosen, data, comm),
+        progress,
+        step,
+        23,
+    )
 
 
-def test_a_rank_that_became_the_first_after_the_last_step_writes_a_summary_of_its_own(tmp_path, capsys):
+def test_a_rank_that_became_the_first_after_the_last_step_writes_a_summary_of_its_own(
+    tmp_path, capsys
+):
     chosen = options(tmp_path, "--hidden", "16")
     (tmp_path / "run").mkdir()
     path = tmp_path / "run" / "summary.json"
@@ -160,7 +189,8 @@ def test_a_rank_that_became_the_first_after_the_last_step_writes_a_summary_of_it
     [
         ('{"step": 1}\n{"step": 2}\n{"ste', 5, [1, 2, 3, 4, 5]),  # the last line was cut short
         ('{"step": 1}\n{"step": 2}\n{"step": 3}\n{"step": 4}\n{"step": 5}\n', 5, [1, 2, 3, 4, 5]),
-        ('{"step": 1}\n{"step": 2}\n{"step": 3}\n{"step": 4}\n{"step": 5}\n', 4, [1, 2, 3, 4]),  # step 5 is to be made again
+        # step 5 is to be made again
+        ('{"step": 1}\n{"step": 2}\n{"step": 3}\n{"step": 4}\n{"step": 5}\n', 4, [1, 2, 3, 4]),
         ('{"step": 1}\n{"step": 2}', 5, [1, 2, 3, 4, 5]),  # whole, but for the end of the line
         ('{"step": 1}\n\0\0\0\n\r[]\n', 5, [1, 2, 3, 4, 5]),
         ("", 5, [2, 3, 4, 5]),  # what nobody keeps any more is lost
@@ -173,7 +203,9 @@ def test_a_new_first_rank_writes_the_lines_that_the_file_lacks(
     monkeypatch.setattr("hpcai.monitor.steps.TAIL_BYTES", tail_bytes)
     path = tmp_path / "m.jsonl"
     path.write_text(existing)
-    metrics = MetricsFile(path, after_step, backlog=[{"step": step} for step in range(2, after_step + 1)])
+    metrics = MetricsFile(
+        path, after_step, backlog=[{"step": step} for step in range(2, after_step + 1)]
+    )
     metrics.flush()
     assert steps(path) == expected_steps
     metrics.write({"step": after_step + 1})

@@ -15,11 +15,21 @@ from hpcai.monitor import tensorboard
 from hpcai.monitor.event import Event
 from hpcai.monitor.tensorboard import TensorBoard
 
-STEP = {"loss": 0.5, "lr": 0.1, "grad_norm": None, "samples_per_s": 1000.0, "step_ms": 500.0, "comm_ms": 100.0, "epoch": 1}
+STEP = {
+    "loss": 0.5,
+    "lr": 0.1,
+    "grad_norm": None,
+    "samples_per_s": 1000.0,
+    "step_ms": 500.0,
+    "comm_ms": 100.0,
+    "epoch": 1,
+}
 
 
 def records(folder):
-    """The events of a folder's files: 8 bytes of length, 4 of its checksum, the event, 4 of its checksum."""
+    """The events of a folder's files: 8 bytes of length, 4 of its checksum, the event, 4 of its
+    checksum.
+    """
     for path in sorted(folder.iterdir()):
         content = path.read_bytes()
         while content:
@@ -53,7 +63,9 @@ def test_a_file_that_cannot_be_created_does_not_end_the_run(tmp_path, capsys):
     sink.open({"step": 3})
     sink.event(Event("step", 4, STEP))
     sink.close()
-    assert capsys.readouterr().err.count("cannot be written: Not a directory; the run continues") == 1
+    assert (
+        capsys.readouterr().err.count("cannot be written: Not a directory; the run continues") == 1
+    )
 
 
 def test_scalars_are_those_of_the_events(tmp_path, monkeypatch):
@@ -64,11 +76,18 @@ def test_scalars_are_those_of_the_events(tmp_path, monkeypatch):
     sink.event(Event("epoch", 12, {"test_loss": 0.25, "test_accuracy": None}))
     sink.close()
     events = list(records(tmp_path))
-    scalars = {value.tag: (event.step, value.simple_value) for event in events for value in event.summary.value}
+    scalars = {
+        value.tag: (event.step, value.simple_value)
+        for event in events
+        for value in event.summary.value
+    }
     assert scalars["train/loss"] == (11, 0.5)
     assert scalars["test/loss"] == (12, 0.25)
     assert not {"train/gradient_norm", "test/accuracy", "epoch", "loss"} & scalars.keys()
-    assert any(event.session_log.status == event_pb2.SessionLog.START and event.step == 11 for event in events)
+    assert any(
+        event.session_log.status == event_pb2.SessionLog.START and event.step == 11
+        for event in events
+    )
 
 
 def test_a_fast_loop_keeps_the_last_value_of_each_name_under_its_own_step(tmp_path, monkeypatch):
@@ -81,7 +100,11 @@ def test_a_fast_loop_keeps_the_last_value_of_each_name_under_its_own_step(tmp_pa
                 run.log(**{"eval/recall@5": 0.75})
         run.log(score=2.0)
     events = list(records(tmp_path / "tensorboard"))
-    scalars = [(value.tag, event.step, str(value.simple_value)) for event in events for value in event.summary.value]
+    scalars = [
+        (value.tag, event.step, str(value.simple_value))
+        for event in events
+        for value in event.summary.value
+    ]
     assert [scalar for scalar in scalars if scalar[0] != "step_ms"] == [
         ("eval/recall@5", 7, "0.75"),
         ("epoch", 50, "4.0"),

@@ -1,8 +1,9 @@
-"""`python -m tests.mutants.cuda`: plants faults in the CUDA kernels, and looks whether tests on the emulator notice.
+"""`python -m tests.mutants.cuda`: plants faults in the CUDA kernels, and looks whether tests on the
+emulator notice.
 
-Each barrier is left out once, which is a race, and each mask of a warp loses half of its lanes once. Kernels whose threads share
-nothing have a race where two threads work on the same elements, and a wrong mask where one works behind an array's end; these, and
-a few more, are planted by hand.
+Each barrier is left out once, which is a race, and each mask of a warp loses half of its lanes
+once. Kernels whose threads share nothing have a race where two threads work on the same elements,
+and a wrong mask where one works behind an array's end; these, and a few more, are planted by hand.
 """
 
 from __future__ import annotations
@@ -109,8 +110,10 @@ LIMIT_S = 120
 
 BARRIER = re.compile(r"__sync(threads|warp)\(\);")
 UNSEEN = (
-    "if (threadIdx.x == 0) last = atomicAdd(ended",  # for other blocks: the emulator runs one block after the other
-    "if (lane < R) gram.of[lane][lane] += little;",  # without it a number of 1e-12 changes by its 1e-12th
+    # for other blocks: the emulator runs one block after the other
+    "if (threadIdx.x == 0) last = atomicAdd(ended",
+    # without it a number of 1e-12 changes by its 1e-12th
+    "if (lane < R) gram.of[lane][lane] += little;",
     "for (int half = 8; half; half /= 2) part += __shfl_xor_sync(",  # which waits for all lanes
 )
 """The code that follows barriers whose absence no test can detect."""
@@ -134,15 +137,23 @@ def planted(file: str) -> list[Planted]:
             if text[match.end() :].lstrip().startswith(UNSEEN):
                 continue
             line = text.count("\n", 0, match.start()) + 1
-            yield Planted(file, text[: match.start()] + new + text[match.end() :], f"line {line}: {description} {match[0]}")
+            yield Planted(
+                file,
+                text[: match.start()] + new + text[match.end() :],
+                f"line {line}: {description} {match[0]}",
+            )
 
     def by_hand() -> Iterator[Planted]:
         for fault in BY_HAND:
             if fault.file == file:
-                assert text.count(fault.old) == 1, f"{file} has {text.count(fault.old)} of {fault.old!r}; expected 1"
+                assert text.count(fault.old) == 1, (
+                    f"{file} has {text.count(fault.old)} of {fault.old!r}; expected 1"
+                )
                 yield Planted(file, text.replace(fault.old, fault.new), fault.description)
 
-    return _in_turn(without(BARRIER, "", "no"), without(MASK, "0xffffu", "half a warp for"), by_hand())
+    return _in_turn(
+        without(BARRIER, "", "no"), without(MASK, "0xffffu", "half a warp for"), by_hand()
+    )
 
 
 def _in_turn(*several: Iterable[Planted]) -> list[Planted]:
@@ -155,9 +166,15 @@ def main() -> int:
     parser.add_argument("--only", default="", help="faults of files whose names contain this")
     parser.add_argument("--what", default="", help="faults whose words contain this")
     parser.add_argument("--first", type=int, default=1, help="number of the fault to begin with")
-    parser.add_argument("--sure", action="store_true", help="do not try first whether tests pass without a fault")
+    parser.add_argument(
+        "--sure", action="store_true", help="do not try first whether tests pass without a fault"
+    )
     options = parser.parse_args()
-    of_files = [[fault for fault in planted(file) if options.what in fault.description] for file in TESTS if options.only in file]
+    of_files = [
+        [fault for fault in planted(file) if options.what in fault.description]
+        for file in TESTS
+        if options.only in file
+    ]
     chosen = _in_turn(*of_files)[options.first - 1 :]
     folder = Path(tempfile.mkdtemp(prefix="hpcai-cuda-"))
     missed = 0
@@ -177,8 +194,18 @@ def main() -> int:
             failure = _failed(copy, fault.file)
             path.write_text(before)
             missed += not failure or failure == BROKEN
-            word = failure if failure == BROKEN else f"caught by {failure}" if failure else "NOT CAUGHT"
-            print(f"[{i}/{options.first + len(chosen) - 1}] {fault.file}: {fault.description}: {word}", flush=True)
+            word = (
+                failure
+                if failure == BROKEN
+                else f"caught by {failure}"
+                if failure
+                else "NOT CAUGHT"
+            )
+            print(
+                f"[{i}/{options.first + len(chosen) - 1}] {fault.file}: {fault.description}: "
+                f"{word}",
+                flush=True,
+            )
     finally:
         shutil.rmtree(folder, ignore_errors=True)
     print(f"{len(chosen) - missed} of {len(chosen)} faults in CUDA kernels caught")
@@ -201,7 +228,9 @@ def _failed(copy: Path, file: str) -> str:
 
 
 def _try(copy: Path, tests: Sequence[str], log: Path) -> None:
-    """Run tests of the copy in a fork of this process, which has loaded what takes long and nothing that they change."""
+    """Run tests of the copy in a fork of this process, which has loaded what takes long and nothing
+    that they change.
+    """
     resource.setrlimit(resource.RLIMIT_CPU, (LIMIT_S, LIMIT_S))
     os.chdir(copy / "tests/cuda")
     with log.open("w") as file:
@@ -214,7 +243,9 @@ def _try(copy: Path, tests: Sequence[str], log: Path) -> None:
     os.environ.update(PYTHONPATH=str(copy), COLUMNS="300", HPCAI_CUPY="required")
     import pytest
 
-    code = pytest.main(["-x", "-q", "-p", "no:cacheprovider", "--timeout", "0", "--tb", "line", *tests])
+    code = pytest.main(
+        ["-x", "-q", "-p", "no:cacheprovider", "--timeout", "0", "--tb", "line", *tests]
+    )
     sys.stdout.flush()
     os._exit(code)
 

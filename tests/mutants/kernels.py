@@ -1,7 +1,9 @@
-"""`python -m tests.mutants.kernels`: plants faults by hand in the C++ kernels, builds each, and looks whether tests notice.
+"""`python -m tests.mutants.kernels`: plants faults by hand in the C++ kernels, builds each, and
+looks whether tests notice.
 
-Each is of a kind that people make: a tie rounded the wrong way, a tail that is forgotten, a NaN that is lost, a bound that is one
-off. Where a kernel is written twice, for vectors and for older machines, tests/ops/test_native.py runs its file for each.
+Each is of a kind that people make: a tie rounded the wrong way, a tail that is forgotten, a NaN
+that is lost, a bound that is one off. Where a kernel is written twice, for vectors and for older
+machines, tests/ops/test_native.py runs its file for each.
 """
 
 from __future__ import annotations
@@ -152,7 +154,8 @@ def main() -> int:
             missed += [] if caught else [fault]
             word = f"caught by {caught}" if caught else "NOT CAUGHT"
             print(
-                f"[{i + 1}/{len(chosen)}] {fault.file}: {fault.description}: {word} ({time.monotonic() - began:.0f} s)",
+                f"[{i + 1}/{len(chosen)}] {fault.file}: {fault.description}: {word} "
+                f"({time.monotonic() - began:.0f} s)",
                 flush=True,
             )
     finally:
@@ -164,7 +167,9 @@ def main() -> int:
 def _caught(fault: Fault, copy: Path, build: Path) -> str:
     path = copy / "kernels" / fault.file
     text = path.read_text()
-    assert text.count(fault.old) == 1, f"{fault.file} has {text.count(fault.old)} of {fault.old!r}; expected 1"
+    assert text.count(fault.old) == 1, (
+        f"{fault.file} has {text.count(fault.old)} of {fault.old!r}; expected 1"
+    )
     try:
         path.write_text(text.replace(fault.old, fault.new))
         return "the compiler" if not _build(copy, build) else "" if _passes(copy) else "tests"
@@ -186,7 +191,12 @@ def _build(copy: Path, build: Path, check: bool = False) -> bool:
             f"-DPython_EXECUTABLE={sys.executable}",
         ]
         subprocess.run(configure, check=True, stdout=subprocess.DEVNULL)
-    done = subprocess.run(["cmake", "--build", str(build), "-j", "2"], stdout=subprocess.DEVNULL, stderr=quiet, check=check)
+    done = subprocess.run(
+        ["cmake", "--build", str(build), "-j", "2"],
+        stdout=subprocess.DEVNULL,
+        stderr=quiet,
+        check=check,
+    )
     for module in build.glob("_native*.so"):
         (copy / "hpcai" / module.name).unlink(missing_ok=True)
         shutil.copy2(module, copy / "hpcai" / module.name)
@@ -194,10 +204,31 @@ def _build(copy: Path, build: Path, check: bool = False) -> bool:
 
 
 def _passes(copy: Path) -> bool:
-    command = [sys.executable, "-m", "pytest", "-x", "-q", "-p", "no:cacheprovider", "--timeout", "60", *TESTS]
-    environment = {**os.environ, "PYTHONPATH": str(copy), "PYTHONDONTWRITEBYTECODE": "1", "HPCAI_KERNELS": "required"}
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-x",
+        "-q",
+        "-p",
+        "no:cacheprovider",
+        "--timeout",
+        "60",
+        *TESTS,
+    ]
+    environment = {
+        **os.environ,
+        "PYTHONPATH": str(copy),
+        "PYTHONDONTWRITEBYTECODE": "1",
+        "HPCAI_KERNELS": "required",
+    }
     running = subprocess.Popen(
-        command, cwd=copy, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True
+        command,
+        cwd=copy,
+        env=environment,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,
     )
     try:
         return running.wait(600) == 0

@@ -42,8 +42,16 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         'request = struct.pack("256s", interface.encode()[:15])',
         'request = struct.pack("256s", interface.encode()[:16])',
     ): ("an interface's name has 15 characters at most"),
-    ("hpcai/reduce/reproducible.py", "BITS = 46", "BITS = 47"): "one bit more than is promised; sums stay below 2**63",
-    ("hpcai/data/preprocessing.py", "_GROUP = 1 << 20", "_GROUP = 1 << 21"): "how much is done at a time",
+    (
+        "hpcai/reduce/reproducible.py",
+        "BITS = 46",
+        "BITS = 47",
+    ): "one bit more than is promised; sums stay below 2**63",
+    (
+        "hpcai/data/preprocessing.py",
+        "_GROUP = 1 << 20",
+        "_GROUP = 1 << 21",
+    ): "how much is done at a time",
     (
         "hpcai/compress/top_k.py",
         "position = sample.size - 1 - int(target * sample.size)",
@@ -76,10 +84,16 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
     ): "how much is done at a time",
     (
         "hpcai/reduce/named.py",
-        "def by_name(name: str, ranks: int, places: Sequence[ArraySpec] = (), seed: int = 0, feedback: bool = True) -> Reducer:",
-        "def by_name(name: str, ranks: int, places: Sequence[ArraySpec] = (), seed: int = 1, feedback: bool = True) -> Reducer:",
+        "def by_name(name: str, ranks: int, places: Sequence[ArraySpec] = (), seed: int = 0, "
+        "feedback: bool = True) -> Reducer:",
+        "def by_name(name: str, ranks: int, places: Sequence[ArraySpec] = (), seed: int = 1, "
+        "feedback: bool = True) -> Reducer:",
     ): _SEED,
-    ("hpcai/comm/launch/relay.py", "line = os.read(fd, 1 << 16)", "line = os.read(fd, 1 << 17)"): "how much is read at a time",
+    (
+        "hpcai/comm/launch/relay.py",
+        "line = os.read(fd, 1 << 16)",
+        "line = os.read(fd, 1 << 17)",
+    ): "how much is read at a time",
     (
         "hpcai/comm/transport/shared_memory/pool.py",
         "POOL_BYTES = 256 << 20",
@@ -112,7 +126,11 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
             "return -1",
         )
     },
-    ("hpcai/comm/transport/mpi/transport.py", "IDLE_REQUESTS = 1024", "IDLE_REQUESTS = 1025"): "how many are kept at most",
+    (
+        "hpcai/comm/transport/mpi/transport.py",
+        "IDLE_REQUESTS = 1024",
+        "IDLE_REQUESTS = 1025",
+    ): "how many are kept at most",
     (
         "hpcai/comm/transport/mpi/transport.py",
         "ALARM_TAG = 32000",
@@ -133,7 +151,11 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         "while len(waiting) < self.size and time.monotonic() < deadline:",
         "while len(waiting) < self.size and time.monotonic() <= deadline:",
     ): "at that very instant it may listen once more",
-    ("hpcai/comm/transport/mpi/transport.py", "time.sleep(0.01)", "time.sleep(0.02)"): "how often it looks for another word",
+    (
+        "hpcai/comm/transport/mpi/transport.py",
+        "time.sleep(0.01)",
+        "time.sleep(0.02)",
+    ): "how often it looks for another word",
     (
         "hpcai/comm/watchdog/watch.py",
         "self.look: Callable[[], float] = lambda: 0.2",
@@ -154,7 +176,11 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         "if type(value) is int and value.bit_length() > 100:",
         "if type(value) is int and value.bit_length() > 101:",
     ): "a bound far beyond every number of a manifest",
-    ("hpcai/checkpoint/shards.py", "LONGEST_BYTES = 1 << 26", "LONGEST_BYTES = 1 << 27"): "how much is done at a time",
+    (
+        "hpcai/checkpoint/shards.py",
+        "LONGEST_BYTES = 1 << 26",
+        "LONGEST_BYTES = 1 << 27",
+    ): "how much is done at a time",
     (
         "hpcai/parallel/stages.py",
         "return min(times[1:]), y.shape",

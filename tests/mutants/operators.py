@@ -1,8 +1,9 @@
 """The faults that can be planted in a Python file, each a piece of text in place of another.
 
-The operators are those of Offutt's sufficient set (Offutt et al., ACM TOSEM 5(2), 1996), relational, logical, arithmetic and
-unary ones, and constants, and besides them statements left out and conditions turned round. What only people read is left alone:
-docstrings, messages, annotations, and the arguments of `raise`.
+The operators are those of Offutt's sufficient set (Offutt et al., ACM TOSEM 5(2), 1996),
+relational, logical, arithmetic and unary ones, and constants, and besides them statements left out
+and conditions turned round. What only people read is left alone: docstrings, messages, annotations,
+and the arguments of `raise`.
 """
 
 from __future__ import annotations
@@ -15,7 +16,9 @@ from typing import NamedTuple
 
 
 class Fault(NamedTuple):
-    """One planted fault: `text` in place of the characters start to end of `file`, a path below the repository."""
+    """One planted fault: `text` in place of the characters start to end of `file`, a path below the
+    repository.
+    """
 
     file: str
     line: int
@@ -34,7 +37,10 @@ class Fault(NamedTuple):
         return f"{self.before}  ->  {self.after}"
 
     def draw(self, seed: int) -> str:
-        """Return the sort key for sampling. Adding or removing a fault does not change the keys of other faults."""
+        """Return the sort key for sampling.
+
+        Adding or removing a fault does not change the keys of other faults.
+        """
         return sha256(f"{seed} {self.file} {self.change}".encode()).hexdigest()
 
     def planted(self, source: str) -> str:
@@ -76,7 +82,9 @@ READ_BY_PEOPLE = (ast.Raise, ast.Import, ast.ImportFrom, ast.Global, ast.Nonloca
 def faults(root: Path, file: str) -> list[Fault]:
     """Return all faults that can be planted in `file`, in the order of its lines."""
     text = (root / file).read_text()
-    return sorted(set(_Finder(file, text).find()), key=lambda fault: (fault.start, fault.end, fault.text))
+    return sorted(
+        set(_Finder(file, text).find()), key=lambda fault: (fault.start, fault.end, fault.text)
+    )
 
 
 class _Finder:
@@ -111,17 +119,29 @@ class _Finder:
             yield self._fault(node, self._source(node.operand))
         elif isinstance(node, ast.Constant):
             yield from self._constant(node)
-        elif isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in CALLS:
+        elif (
+            isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in CALLS
+        ):
             yield self._fault(node.func, CALLS[node.func.id])
         elif isinstance(node, ast.If | ast.IfExp | ast.While) and not _is_type_checking(node.test):
             yield self._fault(node.test, f"(not ({self._source(node.test)}))")
         elif isinstance(node, ast.Break | ast.Continue):
             yield self._fault(node, "continue" if isinstance(node, ast.Break) else "break")
         elif isinstance(node, ast.AugAssign) and not _is_text(node.value):
-            yield from self._operator(node.target, node.value, *(f"{word}=" for word in ARITHMETIC[type(node.op)]))
-        elif isinstance(node, ast.Expr) and isinstance(node.value, ast.Call) and not _only_prints(node.value):
+            yield from self._operator(
+                node.target, node.value, *(f"{word}=" for word in ARITHMETIC[type(node.op)])
+            )
+        elif (
+            isinstance(node, ast.Expr)
+            and isinstance(node.value, ast.Call)
+            and not _only_prints(node.value)
+        ):
             yield self._fault(node, "pass")
-        elif isinstance(node, ast.Return) and node.value is not None and not isinstance(node.value, ast.Constant):
+        elif (
+            isinstance(node, ast.Return)
+            and node.value is not None
+            and not isinstance(node.value, ast.Constant)
+        ):
             yield self._fault(node, "return None")
 
     def _constant(self, node: ast.Constant) -> Iterator[Fault]:
@@ -133,7 +153,10 @@ class _Finder:
             yield self._fault(node, repr(node.value * 2 if node.value else 1.0))
 
     def _operator(self, left: ast.AST, right: ast.AST, old: str, new: str) -> Iterator[Fault]:
-        """Yield a fault for the operator between two expressions. Brackets, comments and line ends may surround it."""
+        """Yield a fault for the operator between two expressions.
+
+        Brackets, comments and line ends may surround it.
+        """
         start = self._place(left)[1]
         end = self._place(right)[0]
         at = self.text.find(old, start, end)
@@ -156,7 +179,9 @@ class _Finder:
         assert isinstance(node, ast.expr | ast.stmt)
         assert node.end_lineno is not None
         assert node.end_col_offset is not None
-        return self._at(node.lineno, node.col_offset), self._at(node.end_lineno, node.end_col_offset)
+        return self._at(node.lineno, node.col_offset), self._at(
+            node.end_lineno, node.end_col_offset
+        )
 
     def _at(self, line: int, column: int) -> int:
         return self.begins[line - 1] + len(self.lines[line - 1].encode()[:column].decode())
@@ -165,13 +190,17 @@ class _Finder:
 def _executed_children(node: ast.AST) -> Iterator[ast.AST]:
     """Yield the children of a node, except those that only people and type checkers read."""
     for name, value in ast.iter_fields(node):
-        if name in ("annotation", "returns", "type_params", "decorator_list") or isinstance(node, ast.JoinedStr):
+        if name in ("annotation", "returns", "type_params", "decorator_list") or isinstance(
+            node, ast.JoinedStr
+        ):
             continue
         for child in value if isinstance(value, list) else [value]:
             if isinstance(child, ast.AST) and not isinstance(child, READ_BY_PEOPLE):
                 if isinstance(child, ast.If) and _is_type_checking(child.test):
                     continue
-                if isinstance(child, ast.Expr) and (isinstance(child.value, ast.Constant) or _only_prints(child.value)):
+                if isinstance(child, ast.Expr) and (
+                    isinstance(child.value, ast.Constant) or _only_prints(child.value)
+                ):
                     continue
                 yield child
 
@@ -181,10 +210,19 @@ def _is_type_checking(test: ast.AST) -> bool:
 
 
 def _is_text(node: ast.AST) -> bool:
-    return any(isinstance(child, ast.JoinedStr) or isinstance(getattr(child, "value", None), str) for child in ast.walk(node))
+    return any(
+        isinstance(child, ast.JoinedStr) or isinstance(getattr(child, "value", None), str)
+        for child in ast.walk(node)
+    )
 
 
 def _only_prints(node: ast.AST) -> bool:
     """Return whether the node is a call that only prints text."""
     name = ast.unparse(node.func) if isinstance(node, ast.Call) else ""
-    return name in ("print", "sys.stderr.write", "sys.stderr.flush", "sys.stdout.flush", "warnings.warn")
+    return name in (
+        "print",
+        "sys.stderr.write",
+        "sys.stderr.flush",
+        "sys.stdout.flush",
+        "warnings.warn",
+    )

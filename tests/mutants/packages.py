@@ -56,11 +56,20 @@ TESTS = {
 LAUNCHED_S = 400
 _RANKS = ("tests under mpirun", ["mpirun", "-n", "3", sys.executable, "-m", "pytest", "-x", "-q"])
 _ELASTIC, _REPLACEMENTS, _FROZEN = (
-    (f"tests of {name}", [sys.executable, "-m", "pytest", "-x", "-q", f"tests/train/elastic/test_{name}.py"])
+    (
+        f"tests of {name}",
+        [sys.executable, "-m", "pytest", "-x", "-q", f"tests/train/elastic/test_{name}.py"],
+    )
     for name in ("recover", "replacements", "frozen")
 )
-_STALL = ("tests of stalls", [sys.executable, "-m", "pytest", "-x", "-q", "tests/comm/watchdog/test_stall.py"])
-_COMMAND = ("tests of the command", [sys.executable, "-m", "pytest", "-x", "-q", "tests/train/test_command.py"])
+_STALL = (
+    "tests of stalls",
+    [sys.executable, "-m", "pytest", "-x", "-q", "tests/comm/watchdog/test_stall.py"],
+)
+_COMMAND = (
+    "tests of the command",
+    [sys.executable, "-m", "pytest", "-x", "-q", "tests/train/test_command.py"],
+)
 _BY_FILE = {
     "hpcai/comm/watchdog/timeouts.py": [_STALL],
     "hpcai/comm/watchdog/watch.py": [_STALL],
@@ -74,7 +83,9 @@ _BY_FILE = {
 
 def files(root: Path, package: str) -> list[str]:
     """Return the package's files below root."""
-    return sorted(str(path.relative_to(root)) for pattern in FILES[package] for path in root.glob(pattern))
+    return sorted(
+        str(path.relative_to(root)) for pattern in FILES[package] for path in root.glob(pattern)
+    )
 
 
 def launched(file: str) -> list[tuple[str, list[str]]]:

@@ -1,4 +1,6 @@
-"""What layers, losses and models do not take: found by introspection, so that a layer without a case here fails."""
+"""What layers, losses and models do not take: found by introspection, so that a layer without a
+case here fails.
+"""
 
 import inspect
 
@@ -26,8 +28,14 @@ def tokens(*shape):
 
 LAYERS = {
     "linear": (layers.linear("l", WIDTH, 3), f(ROWS, WIDTH)),
-    "product": (layers.product("p", Parameter((3, WIDTH), 1.0), Parameter((3,), 1.0), transposed=True), f(ROWS, WIDTH)),
-    "product_gelu": (layers.product_gelu("p", Parameter((WIDTH, 3), 1.0), Parameter((3,), 1.0)), f(ROWS, WIDTH)),
+    "product": (
+        layers.product("p", Parameter((3, WIDTH), 1.0), Parameter((3,), 1.0), transposed=True),
+        f(ROWS, WIDTH),
+    ),
+    "product_gelu": (
+        layers.product_gelu("p", Parameter((WIDTH, 3), 1.0), Parameter((3,), 1.0)),
+        f(ROWS, WIDTH),
+    ),
     "relu": (layers.relu(), f(ROWS, WIDTH)),
     "gelu": (layers.gelu(), f(ROWS, WIDTH)),
     "conv2d": (layers.conv2d("c", 2, 3), f(*IMAGE)),
@@ -43,19 +51,28 @@ LAYERS = {
     "attention": (sequence.attention("a", 2, CONTEXT), f(ROWS, 3 * WIDTH)),
     "dropout": (sequence.dropout("d", 0.5, 0, 0, CONTEXT, WIDTH), f(ROWS, WIDTH)),
 }
-VIEWS = {"reshape", "flatten", "residual", "channels_last", "lazy", "seeded", "_dropout"}  # which compute nothing themselves
+# which compute nothing themselves
+VIEWS = {"reshape", "flatten", "residual", "channels_last", "lazy", "seeded", "_dropout"}
 ANY_ROWS = {("x", f"first dim {defect}") for defect in ("short", "long")} | {("x", "empty")}
-SHAPES = {f"{where} dim {defect}" for where in ("first", *(f"{axis}." for axis in range(1, 4))) for defect in ("short", "long")}
+SHAPES = {
+    f"{where} dim {defect}"
+    for where in ("first", *(f"{axis}." for axis in range(1, 4)))
+    for defect in ("short", "long")
+}
 ANY_SHAPE = {("x", defect) for defect in (*SHAPES, "empty", "one dim more", "other dtype")}
-A_PART = {(key, f"first dim {defect}") for key in ("token", "position") for defect in ("short", "long")}
+A_PART = {
+    (key, f"first dim {defect}") for key in ("token", "position") for defect in ("short", "long")
+}
 """A rank may have a part of a table, so that its length is no dim of anything else."""
 RIGHT = {
     "relu": ANY_SHAPE,
     "gelu": ANY_SHAPE,
     "dropout": ANY_SHAPE - {("x", "one dim more")},
     "max_pool": {("x", defect) for defect in (*SHAPES, "empty", "other dtype")},
-    "conv2d": ANY_ROWS - {("x", "empty")} | {("x", defect) for defect in SHAPES if not defect.startswith("3.")},
-    "group_norm": ANY_ROWS - {("x", "empty")} | {("x", defect) for defect in SHAPES if not defect.startswith("3.")},
+    "conv2d": ANY_ROWS - {("x", "empty")}
+    | {("x", defect) for defect in SHAPES if not defect.startswith("3.")},
+    "group_norm": ANY_ROWS - {("x", "empty")}
+    | {("x", defect) for defect in SHAPES if not defect.startswith("3.")},
     "avg_pool": {("x", defect) for defect in (*SHAPES, "empty", "other dtype")},
     "global_avg_pool": {("x", defect) for defect in (*SHAPES, "other dtype")},
     "sample_dropout": ANY_SHAPE,
@@ -108,26 +125,54 @@ def test_backward(name):
     grads = {key: np.zeros_like(value) for key, value in params.items()}
 
     def fresh():
-        return {key: value.copy() if isinstance(value, np.ndarray) else value for key, value in cache.items()}
+        return {
+            key: value.copy() if isinstance(value, np.ndarray) else value
+            for key, value in cache.items()
+        }
 
     def backward(dy):
         layer.backward(params, fresh(), dy)
 
     def gradients(dy, **argument):
-        layer.gradients(params, {key: np.zeros_like(value) for key, value in grads.items()} | argument, fresh(), dy)
+        layer.gradients(
+            params,
+            {key: np.zeros_like(value) for key, value in grads.items()} | argument,
+            fresh(),
+            dy,
+        )
 
     if name != "embedding":
-        right = RIGHT[name] if "dropout" in name else {("x", "other dtype")} if "pool" in name else ()
-        assert_checked(backward, {"dy": y.copy()}, right={("dy", form) for _, form in right} | strided(name, "dy"))
+        right = (
+            RIGHT[name] if "dropout" in name else {("x", "other dtype")} if "pool" in name else ()
+        )
+        assert_checked(
+            backward,
+            {"dy": y.copy()},
+            right={("dy", form) for _, form in right} | strided(name, "dy"),
+        )
     if layer.gradients is not None:
         right = {
             "unembedding": {("dy", "not contiguous")},
             "conv2d": {("dy", "not contiguous")},
             "product_gelu": {("weight", "overlaps dy")},
         }.get(name, set())
-        skip = A_PART | {(key, f"overlaps {other}") for key in grads for other in grads} | {(key, "0-d") for key in grads}
-        tried = {key: value for key, value in grads.items() if (name, key) != ("product_gelu", "bias")}  # which numpy copies
-        assert_checked(gradients, {"dy": y.copy(), **tried}, writes=list(tried), right=right, skip=skip, partly=True)
+        skip = (
+            A_PART
+            | {(key, f"overlaps {other}") for key in grads for other in grads}
+            | {(key, "0-d") for key in grads}
+        )
+        # which numpy copies
+        tried = {
+            key: value for key, value in grads.items() if (name, key) != ("product_gelu", "bias")
+        }
+        assert_checked(
+            gradients,
+            {"dy": y.copy(), **tried},
+            writes=list(tried),
+            right=right,
+            skip=skip,
+            partly=True,
+        )
 
 
 def strided(name, *arrays):
@@ -144,7 +189,11 @@ def strided(name, *arrays):
 
 LOSSES = {
     "softmax_cross_entropy": (losses.softmax_cross_entropy(), np.array([0, 3, 1]), 4),
-    "softmax_cross_entropy with weights": (losses.softmax_cross_entropy([1, 0, 2, 0.5]), np.array([0, 3, 1]), 4),
+    "softmax_cross_entropy with weights": (
+        losses.softmax_cross_entropy([1, 0, 2, 0.5]),
+        np.array([0, 3, 1]),
+        4,
+    ),
     "mean_squared_error": (losses.mean_squared_error(), f(3, 4).astype(np.float64), None),
     "token_cross_entropy": (losses.token_cross_entropy(tokens=4), np.array([[0, 3, 1]]), 4),
 }
@@ -161,4 +210,10 @@ def test_losses(name):
     if limit is not None:
         right = right - {("target", "other dtype")} | {("target", "list")}
     limits = {} if limit is None else {"target": limit}
-    assert_checked(evaluate, {"dy": f(3, 4), "y": f(3, 4), "target": target}, writes=["dy"], limits=limits, right=right)
+    assert_checked(
+        evaluate,
+        {"dy": f(3, 4), "y": f(3, 4), "target": target},
+        writes=["dy"],
+        limits=limits,
+        right=right,
+    )

@@ -1,4 +1,6 @@
-"""Losses and sparse models are those of their formulas in plain numpy, with weights and temperatures that are not the default."""
+"""Losses and sparse models are those of their formulas in plain numpy, with weights and
+temperatures that are not the default.
+"""
 
 import numpy as np
 import pytest
@@ -43,7 +45,11 @@ TEACHER = RNG.normal(size=(5, 4)) * 3
 TARGETS = RNG.normal(size=Y.shape)
 LOSSES = {
     "plain": (nn.softmax_cross_entropy(), LABELS, entropy),
-    "weights": (nn.softmax_cross_entropy([1, 2, 0, 5]), LABELS, lambda y: entropy(y, weights=[1, 2, 0, 5])),
+    "weights": (
+        nn.softmax_cross_entropy([1, 2, 0, 5]),
+        LABELS,
+        lambda y: entropy(y, weights=[1, 2, 0, 5]),
+    ),
     "squares": (nn.mean_squared_error(), TARGETS, lambda y: ((y - TARGETS) ** 2).mean(1).sum()),
     "tokens": (nn.token_cross_entropy(tokens=4), LABELS[:, None], entropy),
 }
@@ -75,11 +81,16 @@ def test_a_teacher_has_its_weight_and_temperature(heat, weight):
 @pytest.mark.parametrize("model", ["logistic", "fm"])
 def test_sparse_models_are_sums_over_features_and_pairs(tmp_path, model):
     x = np.where(RNG.random((60, 7)) < 0.4, RNG.normal(size=(60, 7)), 0).round(3)
-    lines = (f"{i % 2} " + " ".join(f"{k + 1}:{row[k]}" for k in np.flatnonzero(row)) for i, row in enumerate(x))
+    lines = (
+        f"{i % 2} " + " ".join(f"{k + 1}:{row[k]}" for k in np.flatnonzero(row))
+        for i, row in enumerate(x)
+    )
     (tmp_path / "data.svm").write_text("\n".join(lines) + "\n")
     data = f"svmlight:{tmp_path / 'data.svm'}"
     options = {"factors": 3} if model == "fm" else {}
-    run = hpcai.fit(model, data, epochs=20, batch=8, lr=0.1, run_dir=str(tmp_path / "run"), **options)
+    run = hpcai.fit(
+        model, data, epochs=20, batch=8, lr=0.1, run_dir=str(tmp_path / "run"), **options
+    )
     p = {name.partition(".")[2]: value.astype(float) for name, value in run.parameters.items()}
     first = len(p["weight"]) - 7  # features may count from 0 or 1
     z = x @ p["weight"][first:] + p["bias"]
@@ -88,7 +99,9 @@ def test_sparse_models_are_sums_over_features_and_pairs(tmp_path, model):
         assert v.shape == (7, 3)
         z += sum((v[i] @ v[k]) * x[:, i] * x[:, k] for i in range(7) for k in range(i))
     predicted = hpcai.predictions(str(tmp_path / "run"), data, top=2).columns
-    likely = np.where(predicted["class_1"] == 1, predicted["probability_1"], predicted["probability_2"])
+    likely = np.where(
+        predicted["class_1"] == 1, predicted["probability_1"], predicted["probability_2"]
+    )
     assert np.allclose(likely, 1 / (1 + np.exp(-z)), atol=1e-5)
     assert abs(z).max() > 0.5
 
@@ -130,20 +143,27 @@ def test_a_mean_is_over_samples_even_with_several_regression_targets(tmp_path):
     run = hpcai.run_threads(2, lambda comm: hpcai.fit(CustomModel, data, comm, **options))[0]
     (actual,) = run.parameters.values()
     assert np.allclose(actual, [3, -2] - 0.5 * ([3, -2] - target.mean(0)))
-    assert run.history[-1]["test_loss"] == pytest.approx(((actual - target[:4]) ** 2).sum(1).mean() / 2)
+    assert run.history[-1]["test_loss"] == pytest.approx(
+        ((actual - target[:4]) ** 2).sum(1).mean() / 2
+    )
 
 
 def test_each_hidden_layer_has_the_requested_activation():
     for name, kind in ("relu", "relu"), ("gelu", "gelu"):
         model = nn.mlp((4,), 2, nn.softmax_cross_entropy(), (3, 5), name)
-        assert [layer.name for layer in model.layers if layer.name.startswith(("relu", "gelu"))] == [f"{kind}1", f"{kind}2"]
+        assert [
+            layer.name for layer in model.layers if layer.name.startswith(("relu", "gelu"))
+        ] == [f"{kind}1", f"{kind}2"]
 
 
 def test_all_norms_of_a_gpt_are_of_the_requested_kind():
     for norm, biases in ("layer", 5), ("rms", 0):
         model = gpt(Shape(layers=2, width=8, heads=2, context=4, norm=norm))
         names = [slot.name for slot in model.layout.slots if "norm" in slot.name]
-        assert (len([name for name in names if name.endswith("weight")]), sum(name.endswith("bias") for name in names)) == (
+        assert (
+            len([name for name in names if name.endswith("weight")]),
+            sum(name.endswith("bias") for name in names),
+        ) == (
             5,
             biases,
         )

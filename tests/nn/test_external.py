@@ -19,7 +19,9 @@ def evaluated(model, x, target, training=True, scale=1.0):
     flat = models.initialise(model, 0, np.float64)
     params = models.per_layer(model, flat)
     caches = models.caches(model)
-    y = models.forward(model, params, caches, x, moment=models.BatchPosition(0, 0) if training else None)
+    y = models.forward(
+        model, params, caches, x, moment=models.BatchPosition(0, 0) if training else None
+    )
     dy = np.empty_like(y)
     loss, correct = model.loss.evaluate(dy, y, target, scale)
     grads = models.per_layer(model, np.zeros_like(flat))
@@ -61,7 +63,9 @@ def test_evaluation_computes_only_the_loss_if_it_can():
 
 def test_predictions_are_counted_where_targets_are_classes():
     scores = np.array([[0.0, 1], [1, 0], [2, 3], [5, 4]])
-    predicting = nn.external({"w": W}, lambda p, x, t: (1.0, p), predict=lambda p, x: scores[: len(x)])
+    predicting = nn.external(
+        {"w": W}, lambda p, x, t: (1.0, p), predict=lambda p, x: scores[: len(x)]
+    )
     assert predicting.loss.counts
     assert evaluated(predicting, X, np.array([1, 1, 1, 0]), training=False)[1] == 3
     assert evaluated(predicting, X, TARGET, training=False)[1] == 0
@@ -70,7 +74,9 @@ def test_predictions_are_counted_where_targets_are_classes():
 
 def run_external(gradients, loss=0.0, training=True):
     """What comes of a function that gives these."""
-    return evaluated(nn.external({"w": W}, lambda *a: (loss, gradients)), X, TARGET, training=training)
+    return evaluated(
+        nn.external({"w": W}, lambda *a: (loss, gradients)), X, TARGET, training=training
+    )
 
 
 @pytest.mark.parametrize("dtype", [np.float16, np.float64, np.int64, bfloat16])
@@ -84,22 +90,57 @@ def test_gradients_may_be_any_real_numbers(dtype):
     "make, words",
     [
         (lambda: nn.external({}, half_square), "there are no parameters"),
-        (lambda: nn.external({"w": np.zeros(3, int)}, half_square), "parameter 'w' has dtype int64"),
-        (lambda: nn.external({"w": np.zeros((0, 3))}, half_square), r"'w' has dtype float64 and shape \(0, 3\)"),
+        (
+            lambda: nn.external({"w": np.zeros(3, int)}, half_square),
+            "parameter 'w' has dtype int64",
+        ),
+        (
+            lambda: nn.external({"w": np.zeros((0, 3))}, half_square),
+            r"'w' has dtype float64 and shape \(0, 3\)",
+        ),
         (lambda: nn.external({"w": W}, half_square, reduction="median"), "reduction is 'median'"),
-        (lambda: evaluated(nn.external({"v": W}, lambda *a: (0.0, {"w": W})), X, TARGET), "no gradient of 'v'; it gave 'w'"),
-        (lambda: evaluated(nn.external({"w": W}, lambda *a: (0.0, {"w": W.T})), X, TARGET), r"'w' has shape \(1, 3\); expected"),
-        (lambda: nn.external([W], half_square), "parameters are a list; expected a mapping from names to arrays"),
+        (
+            lambda: evaluated(nn.external({"v": W}, lambda *a: (0.0, {"w": W})), X, TARGET),
+            "no gradient of 'v'; it gave 'w'",
+        ),
+        (
+            lambda: evaluated(nn.external({"w": W}, lambda *a: (0.0, {"w": W.T})), X, TARGET),
+            r"'w' has shape \(1, 3\); expected",
+        ),
+        (
+            lambda: nn.external([W], half_square),
+            "parameters are a list; expected a mapping from names to arrays",
+        ),
         (lambda: run_external({"w": W * 1j}), "the gradient of 'w' has dtype complex128"),
         (lambda: run_external({"w": np.full((3, 1), "a")}), "the gradient of 'w' has dtype <U1"),
-        (lambda: run_external({"w": W, "z": W}), "a gradient of 'z', which is not a parameter; parameters are 'w'"),
-        (lambda: run_external([W]), r"gave \(float, list\); expected \(loss, gradients\)"),
-        (lambda: evaluated(nn.external({"w": W}, lambda *a: {"w": W}), X, TARGET), "loss_and_gradients gave dict; expected"),
-        (lambda: run_external({"w": W}, loss=None), "the loss of loss_and_gradients is NoneType; expected one number"),
-        (lambda: run_external({"w": W}, loss=np.zeros(2)), r"is ndarray of shape \(2,\); expected one number"),
-        (lambda: run_external({"w": W}, loss=None, training=False), "the loss of loss_and_gradients is NoneType"),
         (
-            lambda: evaluated(nn.external({"w": W}, half_square, predict=lambda p, x: x[:2]), X, TARGET, training=False),
+            lambda: run_external({"w": W, "z": W}),
+            "a gradient of 'z', which is not a parameter; parameters are 'w'",
+        ),
+        (lambda: run_external([W]), r"gave \(float, list\); expected \(loss, gradients\)"),
+        (
+            lambda: evaluated(nn.external({"w": W}, lambda *a: {"w": W}), X, TARGET),
+            "loss_and_gradients gave dict; expected",
+        ),
+        (
+            lambda: run_external({"w": W}, loss=None),
+            "the loss of loss_and_gradients is NoneType; expected one number",
+        ),
+        (
+            lambda: run_external({"w": W}, loss=np.zeros(2)),
+            r"is ndarray of shape \(2,\); expected one number",
+        ),
+        (
+            lambda: run_external({"w": W}, loss=None, training=False),
+            "the loss of loss_and_gradients is NoneType",
+        ),
+        (
+            lambda: evaluated(
+                nn.external({"w": W}, half_square, predict=lambda p, x: x[:2]),
+                X,
+                TARGET,
+                training=False,
+            ),
             r"predict gave shape \(2, 3\) for 4 samples",
         ),
     ],
@@ -123,5 +164,7 @@ def test_parameters_of_any_name_begin_where_their_layer_does():
 
 def test_a_weight_must_be_a_function_and_needs_a_loss_over_samples():
     for settings in ({"weight": 3}, {"weight": len, "reduction": "batch"}):
-        with pytest.raises(UsageError, match="weight is for reduction='mean' or 'sum', and a function"):
+        with pytest.raises(
+            UsageError, match="weight is for reduction='mean' or 'sum', and a function"
+        ):
             nn.external({"w": np.zeros(1)}, lambda p, x, target: (0.0, p), **settings)

@@ -26,7 +26,9 @@ def network(change=lambda layer: layer):
 
 
 def passes(model, forward=(models.ALL,), backward=(models.ALL,)):
-    """Return outputs, the input's gradient and the parameters' gradients, from passes over these spans."""
+    """Return outputs, the input's gradient and the parameters' gradients, from passes over these
+    spans.
+    """
     flat = models.initialise(model, 0)
     grads = np.zeros_like(flat)
     params = models.per_layer(model, flat)
@@ -36,7 +38,15 @@ def passes(model, forward=(models.ALL,), backward=(models.ALL,)):
         y = models.forward(model, params, caches, y, span)
     dy = np.cos(y)
     for span in reversed(backward):
-        dy = models.backward(model, params, models.per_layer(model, grads), caches, dy, span=span, need_input_grad=True)
+        dy = models.backward(
+            model,
+            params,
+            models.per_layer(model, grads),
+            caches,
+            dy,
+            span=span,
+            need_input_grad=True,
+        )
     return y, dy, grads
 
 
@@ -55,7 +65,15 @@ def test_a_model_may_be_cut_anywhere_in_either_pass():
 def test_convolutions_take_over_the_pooling_and_relu_after_them():
     model = network()
     fused = fusion.fused(model.layers, models.caches(model), range(len(model.layers)), X)
-    assert [i for i, layer in enumerate(fused) if layer is not model.layers[i]] == [0, 1, 2, 3, 4, 8, 9]
+    assert [i for i, layer in enumerate(fused) if layer is not model.layers[i]] == [
+        0,
+        1,
+        2,
+        3,
+        4,
+        8,
+        9,
+    ]
 
 
 @pytest.mark.parametrize("function", ["forward", "backward"])
@@ -75,8 +93,12 @@ def test_a_wrapped_layer_is_still_called(name, function):
 def test_weights_may_be_functions():
     model = network()
     params = models.per_layer(model, models.initialise(model, 0))
-    functions = [p | {"weight": lambda x, bias, w=p["weight"]: x @ w + bias} if p else p for p in params]
-    np.testing.assert_allclose(models.forward(model, functions, models.caches(model), X), passes(model)[0], atol=1e-6)
+    functions = [
+        p | {"weight": lambda x, bias, w=p["weight"]: x @ w + bias} if p else p for p in params
+    ]
+    np.testing.assert_allclose(
+        models.forward(model, functions, models.caches(model), X), passes(model)[0], atol=1e-6
+    )
 
 
 def test_a_grouped_convolution_is_a_plain_one_with_a_block_diagonal_weight():
@@ -86,7 +108,9 @@ def test_a_grouped_convolution_is_a_plain_one_with_a_block_diagonal_weight():
     bias = rng.normal(size=12)
     whole = np.einsum("tigo,gh->tgiho", weight.reshape(9, 2, 3, 4), np.eye(3)).reshape(9 * 6, 12)
     grouped = nn.conv2d("c", 6, 12, groups=3).forward({"weight": weight, "bias": bias}, {}, x)
-    np.testing.assert_allclose(grouped, nn.conv2d("c", 6, 12).forward({"weight": whole, "bias": bias}, {}, x))
+    np.testing.assert_allclose(
+        grouped, nn.conv2d("c", 6, 12).forward({"weight": whole, "bias": bias}, {}, x)
+    )
 
 
 @pytest.mark.parametrize("side", [1, 6])
@@ -97,7 +121,9 @@ def test_per_sample_gradients_of_a_grouped_convolution(side):
     dy = rng.normal(size=(3, side, side, 8))
     each = np.empty((3, 72, 8))
     for i in range(3):
-        layer.gradients({}, {"weight": each[i], "bias": np.empty(8)}, {"x": x[i : i + 1]}, dy[i : i + 1])
+        layer.gradients(
+            {}, {"weight": each[i], "bias": np.empty(8)}, {"x": x[i : i + 1]}, dy[i : i + 1]
+        )
     terms = per_sample.gradients([per_sample.LayerPass(layer, {"x": x}, dy, 3, WHOLE)])["c.weight"]
     np.testing.assert_allclose(clipping.squared_norms(terms), (each**2).sum((1, 2)))
     weights = np.array([0.5, 0.0, 2.0])
@@ -106,7 +132,14 @@ def test_per_sample_gradients_of_a_grouped_convolution(side):
     np.testing.assert_allclose(total, np.tensordot(weights, each, 1))
 
 
-@pytest.mark.parametrize(("groups", "message"), [(0, "integer"), (1.5, "integer"), (4, "divides 6"), (3, "and 8 out")])
+@pytest.mark.parametrize(
+    ("groups", "message"), [(0, "integer"), (1.5, "integer"), (4, "divides 6"), (3, "and 8 out")]
+)
 def test_wrong_groups_are_refused(groups, message):
     with pytest.raises(UsageError, match=message):
-        nn.sequential("own", nn.conv2d("c", outputs=8, groups=groups), loss=nn.softmax_cross_entropy(), inputs=(4, 4, 6))
+        nn.sequential(
+            "own",
+            nn.conv2d("c", outputs=8, groups=groups),
+            loss=nn.softmax_cross_entropy(),
+            inputs=(4, 4, 6),
+        )

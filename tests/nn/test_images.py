@@ -1,4 +1,6 @@
-"""Residual nets and inferred shapes: gradients against PyTorch and finite differences, ranks, and refusals."""
+"""Residual nets and inferred shapes: gradients against PyTorch and finite differences, ranks, and
+refusals.
+"""
 
 import numpy as np
 import pytest
@@ -29,9 +31,15 @@ def own(data=None):
     """Every new layer, a branch that ends in ReLU, and a residual inside a residual."""
     return inferred(
         nn.conv2d("stem", outputs=4),
-        *nn.residual("outer", *nn.residual("inner", nn.conv2d("conv", outputs=4), nn.relu()), nn.dropout(0.2)),
+        *nn.residual(
+            "outer", *nn.residual("inner", nn.conv2d("conv", outputs=4), nn.relu()), nn.dropout(0.2)
+        ),
         nn.residual_block("block", 8, stride=2, dropout=0.3),
-        *nn.residual("down", nn.conv2d("strided", outputs=8, kernel=2, pad=0, stride=2), shortcut=[nn.avg_pool()]),
+        *nn.residual(
+            "down",
+            nn.conv2d("strided", outputs=8, kernel=2, pad=0, stride=2),
+            shortcut=[nn.avg_pool()],
+        ),
         nn.group_norm("norm"),
         nn.flatten(),
         nn.dropout(0.5),
@@ -54,7 +62,9 @@ def evaluate(model, flat, x, labels, moment=None, defer=False):
 
 
 @pytest.mark.parametrize("defer", [False, True])
-@pytest.mark.parametrize("build", [own, lambda: nn.resnet((8, 8), 10, LOSS, (4, 8), 2, 0.25)], ids=["own", "resnet"])
+@pytest.mark.parametrize(
+    "build", [own, lambda: nn.resnet((8, 8), 10, LOSS, (4, 8), 2, 0.25)], ids=["own", "resnet"]
+)
 def test_gradients_equal_finite_differences(build, defer):
     model = build()
     moment = BatchPosition(3, 5)
@@ -64,9 +74,15 @@ def test_gradients_equal_finite_differences(build, defer):
     _, grads = evaluate(model, flat, x, labels, moment, defer)
     for slot in model.layout.slots:
         direction = np.zeros_like(flat)
-        direction[slot.start : slot.stop] = np.random.default_rng(2).normal(size=slot.stop - slot.start)
-        high, low = (evaluate(model, flat + step * direction, x, labels, moment)[0] for step in (1e-7, -1e-7))
-        assert grads @ direction == pytest.approx((high - low) / 2e-7, rel=1e-5, abs=1e-6), slot.name
+        direction[slot.start : slot.stop] = np.random.default_rng(2).normal(
+            size=slot.stop - slot.start
+        )
+        high, low = (
+            evaluate(model, flat + step * direction, x, labels, moment)[0] for step in (1e-7, -1e-7)
+        )
+        assert grads @ direction == pytest.approx((high - low) / 2e-7, rel=1e-5, abs=1e-6), (
+            slot.name
+        )
 
 
 def torch_scores(torch, p, x):
@@ -74,13 +90,18 @@ def torch_scores(torch, p, x):
     f = torch.nn.functional
 
     def conv(name, x, stride=1):
-        return f.conv2d(x, p[f"{name}.weight"], p[f"{name}.bias"], stride, p[f"{name}.weight"].shape[2] // 2)
+        return f.conv2d(
+            x, p[f"{name}.weight"], p[f"{name}.bias"], stride, p[f"{name}.weight"].shape[2] // 2
+        )
 
     def normal(name, x):
         return f.relu(f.group_norm(x, x.shape[1] // 4, p[f"{name}.weight"], p[f"{name}.bias"]))
 
     def branch(name, x, stride):
-        return conv(f"{name}/conv2", normal(f"{name}/norm2", conv(f"{name}/conv1", normal(f"{name}/norm1", x), stride)))
+        return conv(
+            f"{name}/conv2",
+            normal(f"{name}/norm2", conv(f"{name}/conv1", normal(f"{name}/norm1", x), stride)),
+        )
 
     x = f.max_pool2d(conv("stem", x), 2)
     x = x + branch("block1", x, 1)
@@ -96,7 +117,10 @@ def test_loss_and_gradients_equal_pytorchs(tmp_path):
     path, _ = trained(tmp_path, "resnet", (x, labels), channels=(8, 24))
     stored = weights.read(path)
     restored = restore(path)
-    p = {name: torch.tensor(array, dtype=torch.float64, requires_grad=True) for name, array in state_dict(stored).items()}
+    p = {
+        name: torch.tensor(array, dtype=torch.float64, requires_grad=True)
+        for name, array in state_dict(stored).items()
+    }
     model = restored.model
     flat = np.zeros(restored.model.layout.size, np.float32)
     for name, view in arena.views(flat, model.layout).items():
@@ -106,8 +130,15 @@ def test_loss_and_gradients_equal_pytorchs(tmp_path):
     expected = torch.nn.functional.cross_entropy(y, torch.from_numpy(labels), reduction="sum")
     expected.backward()
     assert loss == pytest.approx(expected.item(), rel=1e-5)
-    for name, gradient in state_dict(stored._replace(arrays=arena.views(grads, model.layout))).items():
-        np.testing.assert_allclose(gradient, p[name].grad, atol=2e-5 * max(1.0, p[name].grad.abs().max().item()), err_msg=name)
+    for name, gradient in state_dict(
+        stored._replace(arrays=arena.views(grads, model.layout))
+    ).items():
+        np.testing.assert_allclose(
+            gradient,
+            p[name].grad,
+            atol=2e-5 * max(1.0, p[name].grad.abs().max().item()),
+            err_msg=name,
+        )
 
 
 @pytest.mark.parametrize("size", [1, 2, 3])
@@ -120,26 +151,46 @@ def test_average_pooling_takes_the_mean_of_whole_tiles(size):
 
 def test_inferred_sizes_are_those_written_out():
     lazy = inferred(
-        nn.conv2d("c", outputs=6, stride=2), nn.group_norm("n"), nn.flatten(), nn.linear("l", outputs=3), inputs=(9, 8, 2)
+        nn.conv2d("c", outputs=6, stride=2),
+        nn.group_norm("n"),
+        nn.flatten(),
+        nn.linear("l", outputs=3),
+        inputs=(9, 8, 2),
     )
-    written = nn.conv2d("c", 2, 6, stride=2), nn.group_norm("n", 6), nn.flatten((5, 4, 6)), nn.linear("l", 120, 3)
-    np.testing.assert_array_equal(models.initialise(lazy, 1), models.initialise(nn.sequential("own", *written, loss=LOSS), 1))
+    written = (
+        nn.conv2d("c", 2, 6, stride=2),
+        nn.group_norm("n", 6),
+        nn.flatten((5, 4, 6)),
+        nn.linear("l", 120, 3),
+    )
+    np.testing.assert_array_equal(
+        models.initialise(lazy, 1), models.initialise(nn.sequential("own", *written, loss=LOSS), 1)
+    )
 
 
-@pytest.mark.parametrize("channels, groups", [(1, 1), (6, 1), (8, 2), (20, 5), (32, 8), (37, 1), (256, 8)])
+@pytest.mark.parametrize(
+    "channels, groups", [(1, 1), (6, 1), (8, 2), (20, 5), (32, 8), (37, 1), (256, 8)]
+)
 def test_the_default_groups(channels, groups):
     assert nn.group_norm("n", channels).settings["groups"] == groups
 
 
 def dropped(model, x, moment):
-    return models.forward(model, models.per_layer(model, models.initialise(model, 0)), models.caches(model), x, moment=moment)
+    return models.forward(
+        model,
+        models.per_layer(model, models.initialise(model, 0)),
+        models.caches(model),
+        x,
+        moment=moment,
+    )
 
 
 def test_dropout_depends_on_seed_step_layer_and_position_only():
     model = inferred(nn.dropout(0.25), nn.dropout(rate=0.25), inputs=(10, 20))
     x = np.ones((30, 10, 20), np.float32)
     whole = dropped(model, x, BatchPosition(4, 0))
-    assert (whole != 0).mean() == pytest.approx(0.75**2, abs=0.03)  # the two layers have different masks
+    # the two layers have different masks
+    assert (whole != 0).mean() == pytest.approx(0.75**2, abs=0.03)
     assert whole.mean() == pytest.approx(1, abs=0.05)
     np.testing.assert_array_equal(dropped(model, x[7:], BatchPosition(4, 7)), whole[7:])
     assert (dropped(model, x, BatchPosition(5, 0)) != whole).any()
@@ -150,14 +201,20 @@ def test_dropout_depends_on_seed_step_layer_and_position_only():
 def test_dropout_of_tokens_counts_whole_sequences():
     model = inferred(nn.embedding("e", 9, 6, 4), nn.dropout("drop", 0.5), inputs=(4,))
     x = np.arange(20).reshape(5, 4) % 9
-    np.testing.assert_array_equal(dropped(model, x[2:], BatchPosition(0, 2)), dropped(model, x, BatchPosition(0, 0))[8:])
+    np.testing.assert_array_equal(
+        dropped(model, x[2:], BatchPosition(0, 2)), dropped(model, x, BatchPosition(0, 0))[8:]
+    )
 
 
 def test_the_seed_of_a_run_reaches_dropout(tmp_path):
     digits = from_arrays(np.ones((50, 8, 8), np.float32), np.arange(50) % 10)
     for model in (f"--model {__name__}:own", "--model resnet --dropout 0.5"):
-        built = [build_model(options(tmp_path, *model.split(), "--seed", seed), digits) for seed in "001"]
-        first, again, other = (dropped(each, np.ones((2, 8, 8), np.float32), BatchPosition(0, 0)) for each in built)
+        built = [
+            build_model(options(tmp_path, *model.split(), "--seed", seed), digits) for seed in "001"
+        ]
+        first, again, other = (
+            dropped(each, np.ones((2, 8, 8), np.float32), BatchPosition(0, 0)) for each in built
+        )
         assert (first == again).all()
         assert (first != other).any()
 
@@ -175,7 +232,17 @@ RESNET = "--model resnet --channels 4,8 --blocks 2 --dropout 0.2 --augment crop:
 @pytest.mark.slow
 @pytest.mark.parametrize("model", [RESNET, f"--model {__name__}:own"], ids=["resnet", "own"])
 def test_ranks_meshes_and_a_resume_give_the_parameters_of_one_rank(tmp_path, model):
-    flags = [*model.split(), "--dtype", "f64", "--optimizer", "momentum", "--batch", "14", "--seed", "7"]
+    flags = [
+        *model.split(),
+        "--dtype",
+        "f64",
+        "--optimizer",
+        "momentum",
+        "--batch",
+        "14",
+        "--seed",
+        "7",
+    ]
     train(1, options(tmp_path, *flags, "--steps", "6", run="one"))
     train(3, options(tmp_path, *flags, "--steps", "2", "--zero", "3"))
     pipeline = "--mesh pp=2 --micro-batches 2 --pipeline-schedule zb-h1"
@@ -189,13 +256,19 @@ def test_ranks_meshes_and_a_resume_give_the_parameters_of_one_rank(tmp_path, mod
 def test_a_resume_with_other_blocks_is_refused(tmp_path):
     train(1, options(tmp_path, *RESNET.split(), "--steps", "1"))
     with pytest.raises(CheckpointError, match="made with --blocks 2, but this run has --blocks 3"):
-        train(1, options(tmp_path, *RESNET.split(), "--steps", "2", "--resume", "auto", "--blocks", "3"))
+        train(
+            1,
+            options(tmp_path, *RESNET.split(), "--steps", "2", "--resume", "auto", "--blocks", "3"),
+        )
 
 
 @pytest.mark.parametrize(
     "build, message",
     [
-        (lambda: inferred(nn.flatten(), inputs=None), r"layer 'flatten' gets its sizes, got None; .*inputs=data.shape"),
+        (
+            lambda: inferred(nn.flatten(), inputs=None),
+            r"layer 'flatten' gets its sizes, got None; .*inputs=data.shape",
+        ),
         (lambda: inferred(nn.flatten(), inputs=(8, -1)), "expected the shape of a sample"),
         (lambda: nn.linear("l", 10), "got None; to infer the inputs, give only outputs=N"),
         (lambda: nn.conv2d("c", 32), "give only outputs=N"),
@@ -211,13 +284,34 @@ def test_a_resume_with_other_blocks_is_refused(tmp_path):
         (lambda: nn.resnet((8, 8), 3, LOSS, blocks=0), "expected blocks"),
         (lambda: nn.resnet((64,), 3, LOSS), "model resnet needs images"),
         (lambda: nn.flatten().forward({}, {}, np.ones((1, 2))), "has no sizes yet"),
-        (lambda: inferred(nn.conv2d("c", outputs=6), nn.group_norm("n", groups=4)), "divides 6 channels, got 4"),
-        (lambda: inferred(nn.conv2d("c", outputs=6), inputs=(64,)), r"expected images .* got samples of shape \(64,\)"),
-        (lambda: inferred(nn.conv2d("c", outputs=6, kernel=11, pad=0)), "at least as large as the kernel"),
-        (lambda: inferred(nn.conv2d("c", outputs=6), nn.max_pool(size=9)), "its output would be empty"),
-        (lambda: inferred(nn.conv2d("c", outputs=6), nn.linear("l", outputs=3)), r"put nn.flatten\(\) or"),
-        (lambda: inferred(nn.flatten(), *nn.residual("r", nn.linear("l", outputs=1))), r"gives \(64,\) like the shortcut"),
-        (lambda: inferred(*nn.residual("r", nn.relu()), *nn.residual("r", nn.relu())), "two residual blocks are called 'r'"),
+        (
+            lambda: inferred(nn.conv2d("c", outputs=6), nn.group_norm("n", groups=4)),
+            "divides 6 channels, got 4",
+        ),
+        (
+            lambda: inferred(nn.conv2d("c", outputs=6), inputs=(64,)),
+            r"expected images .* got samples of shape \(64,\)",
+        ),
+        (
+            lambda: inferred(nn.conv2d("c", outputs=6, kernel=11, pad=0)),
+            "at least as large as the kernel",
+        ),
+        (
+            lambda: inferred(nn.conv2d("c", outputs=6), nn.max_pool(size=9)),
+            "its output would be empty",
+        ),
+        (
+            lambda: inferred(nn.conv2d("c", outputs=6), nn.linear("l", outputs=3)),
+            r"put nn.flatten\(\) or",
+        ),
+        (
+            lambda: inferred(nn.flatten(), *nn.residual("r", nn.linear("l", outputs=1))),
+            r"gives \(64,\) like the shortcut",
+        ),
+        (
+            lambda: inferred(*nn.residual("r", nn.relu()), *nn.residual("r", nn.relu())),
+            "two residual blocks are called 'r'",
+        ),
     ],
 )
 def test_refusals(build, message):

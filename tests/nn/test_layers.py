@@ -23,7 +23,9 @@ LAYERS = {
     "max_pool": (layers.max_pool(), (2, 4, 5, 3)),
     "max_pool 3": (layers.max_pool(size=3), (2, 7, 6, 2)),
 }
-EVERYWHERE = LAYERS | {f"{name} on a device": (device.across(layer), shape) for name, (layer, shape) in LAYERS.items()}
+EVERYWHERE = LAYERS | {
+    f"{name} on a device": (device.across(layer), shape) for name, (layer, shape) in LAYERS.items()
+}
 
 
 def random_params(layer, seed):
@@ -136,4 +138,5 @@ def test_a_convolution_pads_as_asked():
     for pad, shape in ((0, (3, 4)), (None, (5, 6)), (1, (5, 6)), (2, (7, 8))):
         y = layers.conv2d("c", 1, 1, 3, pad).forward(ones, {}, x)
         assert y.shape == (1, *shape, 1)
-        assert y[0, 0, 0, 0] == min(3, 3 - (1 if pad is None else pad)) ** 2  # the ones below the first corner
+        # the ones below the first corner
+        assert y[0, 0, 0, 0] == min(3, 3 - (1 if pad is None else pad)) ** 2

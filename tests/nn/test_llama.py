@@ -30,8 +30,23 @@ EVERYTHING = {
     "score_scale": 0.7,
     "logit_cap": 3,
 }
-SIZES = {"layers": 2, "width": 12, "heads": 6, "kv_heads": 3, "head_width": 4, "hidden_width": 7, "context": 8}
-RUN = SIZES | {"architecture": json.dumps(EVERYTHING), "batch": 8, "steps": 4, "dtype": "f64", "clip_norm": 0.1, "dropout": 0.1}
+SIZES = {
+    "layers": 2,
+    "width": 12,
+    "heads": 6,
+    "kv_heads": 3,
+    "head_width": 4,
+    "hidden_width": 7,
+    "context": 8,
+}
+RUN = SIZES | {
+    "architecture": json.dumps(EVERYTHING),
+    "batch": 8,
+    "steps": 4,
+    "dtype": "f64",
+    "clip_norm": 0.1,
+    "dropout": 0.1,
+}
 
 
 @pytest.mark.slow
@@ -53,8 +68,12 @@ def test_gradients_are_differences_of_the_loss(settings):
 
     loss(flat, grads := np.zeros_like(flat))
     for name, shape in ((slot.name, slot.shape) for slot in model.layout.slots):
-        arena.views(step := np.zeros_like(flat), model.layout)[name][...] = 1e-6 * rng.standard_normal(shape)
-        assert (loss(flat + step) - loss(flat - step)) / 2 == pytest.approx(grads @ step, rel=1e-4, abs=1e-12), name
+        arena.views(step := np.zeros_like(flat), model.layout)[name][...] = (
+            1e-6 * rng.standard_normal(shape)
+        )
+        assert (loss(flat + step) - loss(flat - step)) / 2 == pytest.approx(
+            grads @ step, rel=1e-4, abs=1e-12
+        ), name
 
 
 def trained(folder, data, ranks=1, **options):
@@ -77,7 +96,13 @@ def test_any_mesh_trains_the_parameters_of_one_rank(tmp_path, ranks, options):
     data = text(tmp_path)
     same = {name: options[name] for name in options.keys() & {"tied", "optimizer"}}
     tolerance = 1e-5 if "optimizer" in options else 1e-9
-    assert np.abs(trained(tmp_path / "many", data, ranks, **options) - trained(tmp_path / "one", data, **same)).max() < tolerance
+    assert (
+        np.abs(
+            trained(tmp_path / "many", data, ranks, **options)
+            - trained(tmp_path / "one", data, **same)
+        ).max()
+        < tolerance
+    )
 
 
 @pytest.mark.slow
@@ -85,7 +110,12 @@ def test_a_run_resumes_on_another_mesh_but_not_with_another_architecture(tmp_pat
     data = text(tmp_path)
     trained(tmp_path / "cut", data, 2, mesh="tp=2", steps=2)
     with pytest.raises(CheckpointError, match="was made with --architecture"):
-        trained(tmp_path / "cut", data, resume="auto", architecture=json.dumps(EVERYTHING | {"window": 4}))
+        trained(
+            tmp_path / "cut",
+            data,
+            resume="auto",
+            architecture=json.dumps(EVERYTHING | {"window": 4}),
+        )
     resumed = trained(tmp_path / "cut", data, 2, zero=1, resume="auto")
     assert np.abs(resumed - trained(tmp_path / "whole", data)).max() < 1e-9
 
@@ -94,7 +124,9 @@ def test_a_run_resumes_on_another_mesh_but_not_with_another_architecture(tmp_pat
 def test_compressed_gradients_train_nearly_alike(tmp_path):
     data = text(tmp_path)
     options = {"mesh": "dp=2,tp=2", "dtype": "f32", "optimizer": "sgd", "compress_smallest": 1}
-    exact, rounded = (trained(tmp_path / codec, data, 4, **options, compress=codec) for codec in ("none", "bf16"))
+    exact, rounded = (
+        trained(tmp_path / codec, data, 4, **options, compress=codec) for codec in ("none", "bf16")
+    )
     assert 0 < np.abs(exact - rounded).max() < 1e-3
 
 
@@ -111,7 +143,10 @@ def test_the_cache_gives_the_scores_of_training_and_the_same_bits_in_any_batch(t
             engine.submit(i, GenerationRequest(prompt, 41 - len(prompt)))
         while engine.busy:
             outputs += engine.step()
-        return [[(output.token, output.logprob) for output in outputs if output.id == i] for i in range(3)]
+        return [
+            [(output.token, output.logprob) for output in outputs if output.id == i]
+            for i in range(3)
+        ]
 
     together = answers(3, 64)
     assert together == answers(1, 5)
@@ -134,7 +169,10 @@ def test_operations_agree_with_their_references(flag):
         ("rotary_into", (6, 108), (normal(6, 2, 5, 6), *angles)),
         ("rotary_backward_into", (6, 2, 5, 6), (normal(6, 108), *angles)),
     ]:
-        actual, expected = (getattr(module, name)(np.empty(shape, np.float32), *arguments) for module in (ops, reference))
+        actual, expected = (
+            getattr(module, name)(np.empty(shape, np.float32), *arguments)
+            for module in (ops, reference)
+        )
         np.testing.assert_allclose(actual, expected, rtol=1e-4, atol=1e-4, err_msg=name)
 
 

@@ -20,7 +20,9 @@ def test_the_kept_weights_match_pytorch(left, among):
     expected = layer.parametrizations.weight[0].mask.numpy() == 0
     weight = layer.parametrizations.weight.original.detach().numpy()  # (outputs, inputs)
     np.testing.assert_array_equal(pruning.n_m_mask(np.abs(weight), left, among, True), expected)
-    np.testing.assert_array_equal(pruning.n_m_mask(np.abs(weight.T), left, among, False), expected.T)
+    np.testing.assert_array_equal(
+        pruning.n_m_mask(np.abs(weight.T), left, among, False), expected.T
+    )
 
 
 def test_equal_weights_and_a_last_group_that_is_shorter():
@@ -38,6 +40,8 @@ def test_arrays_without_inputs_have_no_pattern():
 
 def test_a_model_without_matrices_is_pruned_only_by_name():
     shapes = {"norm.weight": (4,), "embedding.token": (9, 4)}
-    with pytest.raises(UsageError, match=r"no matrix to prune; name arrays: it has norm\.weight, embedding\.token"):
+    with pytest.raises(
+        UsageError, match=r"no matrix to prune; name arrays: it has norm\.weight, embedding\.token"
+    ):
         pruning.prunable(shapes)
     assert pruning.prunable(shapes, ["*.token"]) == ["embedding.token"]

@@ -44,7 +44,9 @@ def arrays_of(model, flat):
             name = f"{layer.name}.{key}"
             arrays[name] = x
             if key == layer.matrix:
-                arrays[name], arrays[f"{name}.scale"] = quantised.rounded(x, INT8, int(layer.transposed))
+                arrays[name], arrays[f"{name}.scale"] = quantised.rounded(
+                    x, INT8, int(layer.transposed)
+                )
                 arrays[f"{name}.inputs"] = np.array([0.05, 128], np.float32)
     return arrays
 
@@ -54,7 +56,9 @@ def test_a_quantised_model_is_close_to_the_original():
     flat = models.initialise(model, 0)
     x = np.random.default_rng(1).normal(size=(9, 20)).astype(np.float32)
     expected = models.forward(model, models.per_layer(model, flat), models.caches(model), x)
-    actual = models.forward(model, quantised.per_layer(model, model, arrays_of(model, flat)), models.caches(model), x)
+    actual = models.forward(
+        model, quantised.per_layer(model, model, arrays_of(model, flat)), models.caches(model), x
+    )
     assert 0 < np.abs(actual - expected).max() < 0.05
 
 
@@ -64,7 +68,9 @@ def test_a_parameter_that_is_missing_or_of_another_shape_is_named(name):
     arrays = arrays_of(model, models.initialise(model, 0))
     for other in ({}, {name: np.ones((2, 2), arrays[name].dtype)}):
         with pytest.raises(CheckpointError, match=name.removesuffix(".scale")):
-            quantised.per_layer(model, model, {key: x for key, x in arrays.items() if key != name} | other)
+            quantised.per_layer(
+                model, model, {key: x for key, x in arrays.items() if key != name} | other
+            )
 
 
 def test_a_model_without_matrices_is_not_quantised():

@@ -1,4 +1,6 @@
-"""Training with rounded numbers: what PyTorch's fake quantization computes, and what the small model will compute."""
+"""Training with rounded numbers: what PyTorch's fake quantization computes, and what the small
+model will compute.
+"""
 
 import numpy as np
 import pytest
@@ -17,14 +19,18 @@ INT8 = np.dtype(np.int8)
 
 
 @pytest.mark.parametrize("library", ["numpy", "cupy"])
-@pytest.mark.parametrize("form", [Form(INT8, 0), Form(INT8, 1), Form(int4, 0, 32), Form(int4, 1, 64)])
+@pytest.mark.parametrize(
+    "form", [Form(INT8, 0), Form(INT8, 1), Form(int4, 0, 32), Form(int4, 1, 64)]
+)
 @pytest.mark.parametrize("shape", [(1, 1), (64, 7), (100, 33), (33, 100), (128, 128)])
 def test_weights_are_those_that_the_levels_stand_for(library, form, shape):
     weight = np.random.default_rng(0).normal(size=shape).astype(np.float32)
     weight[:, 0] = 0
     expected = quantised.dequantise(*quantised.rounded(weight, *form, narrows=False), form.group)
     for dtype in (np.float32, np.float64):
-        actual = quantising.rounded_weight(device.on(device.library(library), weight.astype(dtype)), form)
+        actual = quantising.rounded_weight(
+            device.on(device.library(library), weight.astype(dtype)), form
+        )
         assert actual.dtype == dtype
         assert (device.off(actual) == expected).all()
 
@@ -41,12 +47,17 @@ def learned(model, flat, x, dy):
 
 @pytest.mark.parametrize("name", ["int8", "int4:32"])
 def test_outputs_and_gradients_are_those_of_pytorch(name):
-    """torch rounds weights by channel (int4: by group) and inputs as a whole; a quarter of the inputs lie beyond the levels."""
+    """torch rounds weights by channel (int4: by group) and inputs as a whole; a quarter of the
+    inputs lie beyond the levels.
+    """
     torch = pytest.importorskip("torch")
     whole = models.mlp((128,), 5, models.default_loss(5), (64,))
     model, ranges = quantising.quantising(whole, name)
     rng = np.random.default_rng(1)
-    flat, x, dy = models.initialise(whole, 0), *(rng.normal(size=(40, n)).astype(np.float32) for n in (128, 5))
+    flat, x, dy = (
+        models.initialise(whole, 0),
+        *(rng.normal(size=(40, n)).astype(np.float32) for n in (128, 5)),
+    )
     if ranges is not None:
         ranges.known[...] = [[0.5, 1.2], [0.0, 0.3]]
     actual, grads = learned(model, flat, x, dy)
@@ -57,7 +68,11 @@ def test_outputs_and_gradients_are_those_of_pytorch(name):
         top = 127 if name == "int8" else 7
         scale = rows.detach().abs().amax(1) / top
         zero = torch.zeros(len(rows), dtype=torch.int32)
-        return torch.fake_quantize_per_channel_affine(rows, scale, zero, 0, -top, top).reshape(weight.T.shape).T
+        return (
+            torch.fake_quantize_per_channel_affine(rows, scale, zero, 0, -top, top)
+            .reshape(weight.T.shape)
+            .T
+        )
 
     def narrowed(x, i):
         if ranges is None:
@@ -66,8 +81,13 @@ def test_outputs_and_gradients_are_those_of_pytorch(name):
         scale = (below + above) / 255
         return torch.fake_quantize_per_tensor_affine(x, scale, round(below / scale), 0, 255)
 
-    own = {key: torch.tensor(x, requires_grad=True) for key, x in arena.views(flat, whole.layout).items()}
-    hidden = torch.relu(narrowed(torch.tensor(x), 0) @ rounded(own["linear1.weight"]) + own["linear1.bias"])
+    own = {
+        key: torch.tensor(x, requires_grad=True)
+        for key, x in arena.views(flat, whole.layout).items()
+    }
+    hidden = torch.relu(
+        narrowed(torch.tensor(x), 0) @ rounded(own["linear1.weight"]) + own["linear1.bias"]
+    )
     y = narrowed(hidden, 1) @ rounded(own["linear2.weight"]) + own["linear2.bias"]
     y.backward(torch.tensor(dy))
     np.testing.assert_allclose(actual, y.detach().numpy(), atol=2e-5)
@@ -97,9 +117,14 @@ def test_scales_that_ranks_would_share_are_refused():
     def program(mesh):
         model = gpt.gpt(shape, split=tensor.split(mesh.tp))
         quantising.quantising(model, "int4:32")
-        with pytest.raises(UsageError, match=r"block1/attention/out\.weight .* 64 inputs into parts of 32; take dp and pp$"):
+        with pytest.raises(
+            UsageError,
+            match=r"block1/attention/out\.weight .* 64 inputs into parts of 32; take dp and pp$",
+        ):
             quantising.quantising(model, "int4")
-        with pytest.raises(UsageError, match="all inputs of block1/attention/out.weight .* or --quantize int4"):
+        with pytest.raises(
+            UsageError, match="all inputs of block1/attention/out.weight .* or --quantize int4"
+        ):
             quantising.quantising(model, "int8")
 
     on_mesh("tp=2", program)

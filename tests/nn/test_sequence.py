@@ -41,7 +41,9 @@ def test_the_whole_gradient_equals_finite_differences(kind, moment):
             moved[i] += 1e-5
             high = evaluate(model, moved, moment)[0]
             moved[i] -= 2e-5
-            assert grads[i] == pytest.approx((high - evaluate(model, moved, moment)[0]) / 2e-5, rel=1e-6, abs=2e-6), slot.name
+            assert grads[i] == pytest.approx(
+                (high - evaluate(model, moved, moment)[0]) / 2e-5, rel=1e-6, abs=2e-6
+            ), slot.name
 
 
 @pytest.mark.parametrize("kind", ["layer", "rms"])
@@ -51,13 +53,18 @@ def test_on_a_device_loss_and_gradient_are_the_same(kind, dtype):
     moment = sequence.BatchPosition(3, 5)
     flat = models.initialise(model, 0, dtype) * 5
     loss, grads = evaluate(model, flat, moment)
-    on_device = device.off(evaluate(model, *device.on(device.library("cupy"), [flat, moment, X, TARGET])))
+    on_device = device.off(
+        evaluate(model, *device.on(device.library("cupy"), [flat, moment, X, TARGET]))
+    )
     tolerance = 1e-4 if dtype == np.float32 else 1e-11
     assert float(on_device[0]) == pytest.approx(float(loss), rel=tolerance)
     for slot in model.layout.slots:
         expected = grads[slot.start : slot.stop]
         np.testing.assert_allclose(
-            on_device[1][slot.start : slot.stop], expected, atol=tolerance * np.abs(expected).max(), err_msg=slot.name
+            on_device[1][slot.start : slot.stop],
+            expected,
+            atol=tolerance * np.abs(expected).max(),
+            err_msg=slot.name,
         )
 
 
@@ -70,7 +77,14 @@ def test_residual_adds_its_input_and_its_gradient():
     x, dy = np.random.default_rng(0).normal(size=(2, 4, 3))
     y = models.forward(model, params, caches, x)
     np.testing.assert_allclose(y, x + x @ params[1]["weight"] + params[1]["bias"])
-    dx = models.backward(model, params, models.per_layer(model, np.zeros_like(flat)), caches, dy, need_input_grad=True)
+    dx = models.backward(
+        model,
+        params,
+        models.per_layer(model, np.zeros_like(flat)),
+        caches,
+        dy,
+        need_input_grad=True,
+    )
     np.testing.assert_allclose(dx, dy + dy @ params[1]["weight"].T)
 
 
@@ -100,7 +114,10 @@ def test_a_tied_model_has_one_matrix_and_parts_of_it_agree():
     assert [slot.name for slot in untied.layout.slots] == [*names, "head.token"]
     last = models.parts(tied, [slice(len(tied.layers) - 3, len(tied.layers))])
     assert models.borrowed(last, tied) == "head.token"
-    both = [models.per_layer(model, models.initialise(model, 3))[i]["token"] for model, i in ((tied, 0), (last, 2))]
+    both = [
+        models.per_layer(model, models.initialise(model, 3))[i]["token"]
+        for model, i in ((tied, 0), (last, 2))
+    ]
     np.testing.assert_array_equal(*both)
 
 
@@ -109,7 +126,9 @@ def test_a_later_byte_changes_no_earlier_score():
     params = models.per_layer(model, models.initialise(model, 0, np.float64) * 5)
     other = X.copy()
     other[:, 4] = (other[:, 4] + 1) % 11
-    a, b = (models.forward(model, params, models.caches(model), x).reshape(3, 6, 11) for x in (X, other))
+    a, b = (
+        models.forward(model, params, models.caches(model), x).reshape(3, 6, 11) for x in (X, other)
+    )
     np.testing.assert_array_equal(a[:, :4], b[:, :4])
     assert (a[:, 4:] != b[:, 4:]).any()
 
@@ -140,7 +159,9 @@ def test_memory_is_reused_only_when_unreferenced():
     del first
     assert memory.empty((100, 100), np.float32).ctypes.data != place
     del kept
-    assert place in {array.ctypes.data for array in [memory.empty((100, 100), np.float32) for _ in range(3)]}
+    assert place in {
+        array.ctypes.data for array in [memory.empty((100, 100), np.float32) for _ in range(3)]
+    }
 
 
 @pytest.mark.parametrize("has_huge_pages", [True, False])
@@ -153,7 +174,10 @@ def test_blocks_of_several_slabs_are_aligned_and_apart(monkeypatch, has_huge_pag
     for i, array in enumerate(arrays):
         array[0] = array[-1] = i
     starts = sorted((array.ctypes.data, len(array)) for array in arrays)
-    assert all(start % 64 == 0 and start + size <= after for (start, size), (after, _) in itertools.pairwise(starts))
+    assert all(
+        start % 64 == 0 and start + size <= after
+        for (start, size), (after, _) in itertools.pairwise(starts)
+    )
     assert [(array[0], array[-1]) for array in arrays] == [(i, i) for i in range(len(arrays))]
 
 
@@ -162,11 +186,18 @@ def test_blocks_of_several_slabs_are_aligned_and_apart(monkeypatch, has_huge_pag
 def test_memory_has_the_requested_shape_and_dtype(shape, dtype):
     array = memory.empty(shape, dtype)
     array[...] = 1
-    assert (array.shape, array.dtype, array.flags.c_contiguous, array.flags.writeable) == (shape, dtype, True, True)
+    assert (array.shape, array.dtype, array.flags.c_contiguous, array.flags.writeable) == (
+        shape,
+        dtype,
+        True,
+        True,
+    )
 
 
 def test_dropout_of_a_part_of_a_batch_is_that_part_of_the_whole():
-    """Five samples of six rows of four: from sample 2 on, and the second half of the rows on another tensor-parallel rank."""
+    """Five samples of six rows of four: from sample 2 on, and the second half of the rows on
+    another tensor-parallel rank.
+    """
     x = np.random.default_rng(0).normal(size=(30, 4))
 
     def dropped(rows, first, split=sequence.WHOLE, step=3):
@@ -176,6 +207,8 @@ def test_dropout_of_a_part_of_a_batch_is_that_part_of_the_whole():
     whole = dropped(x, 10)
     assert 30 < np.count_nonzero(whole) < 90
     np.testing.assert_array_equal(dropped(x[12:], 12), whole[12:])
-    np.testing.assert_array_equal(dropped(x[15:], 10, sequence.WHOLE._replace(place=1, parts=2)), whole[15:])
+    np.testing.assert_array_equal(
+        dropped(x[15:], 10, sequence.WHOLE._replace(place=1, parts=2)), whole[15:]
+    )
     assert (dropped(x, 11) != whole).any()
     assert (dropped(x, 10, step=4) != whole).any()

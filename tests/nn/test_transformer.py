@@ -1,4 +1,6 @@
-"""One description of a transformer: from options, from a manifest, and to and from the config of transformers."""
+"""One description of a transformer: from options, from a manifest, and to and from the config of
+transformers.
+"""
 
 import dataclasses
 import json
@@ -34,7 +36,10 @@ def random_settings(family, seed):
         "hidden_width": rng.choice([None, 5]),
     }
     if family == "gpt":
-        return settings | {"gelu": rng.choice(["exact", "tanh"]), "dropout": rng.choice([0.0, 0.25])}
+        return settings | {
+            "gelu": rng.choice(["exact", "tanh"]),
+            "dropout": rng.choice([0.0, 0.25]),
+        }
     architecture = Architecture(
         positions=settings["context"],
         epsilon=rng.choice([1e-5, 1e-3]),
@@ -47,7 +52,10 @@ def random_settings(family, seed):
 
 
 def shapes_of(model):
-    return {name: parameter.whole or parameter.shape for name, parameter in models.parameters(model).items()}
+    return {
+        name: parameter.whole or parameter.shape
+        for name, parameter in models.parameters(model).items()
+    }
 
 
 @pytest.mark.parametrize("family", LANGUAGE)
@@ -69,7 +77,9 @@ def test_options_manifest_and_config_give_the_same_description(family):
 
 
 @pytest.mark.parametrize(
-    ("module", "build", "shape"), [(gpt, gpt.gpt, gpt.Shape), (llama, llama.llama, llama.LlamaShape)], ids=LANGUAGE
+    ("module", "build", "shape"),
+    [(gpt, gpt.gpt, gpt.Shape), (llama, llama.llama, llama.LlamaShape)],
+    ids=LANGUAGE,
 )
 def test_a_public_shape_is_the_model_of_the_same_options(module, build, shape):
     family = build.__name__
@@ -81,7 +91,13 @@ def test_a_public_shape_is_the_model_of_the_same_options(module, build, shape):
 
 def test_sizes_are_filled_in():
     model = Transformer.from_settings("llama", {"layers": 3, "width": 24, "heads": 4, "context": 8})
-    assert (model.kv_heads, model.head_width, model.hidden_width, model.max_positions, model.norm) == (4, 6, 96, 8, "rms")
+    assert (
+        model.kv_heads,
+        model.head_width,
+        model.hidden_width,
+        model.max_positions,
+        model.norm,
+    ) == (4, 6, 96, 8, "rms")
     assert pickle.loads(pickle.dumps(model)) == model
     with pytest.raises(dataclasses.FrozenInstanceError):
         model.layers = 4
@@ -100,7 +116,9 @@ def test_another_context_keeps_the_parameters(family):
 
 
 def test_every_setting_of_an_architecture_survives_its_text():
-    changed = Architecture(9, 0.5, ROPE, 3, (1, 2), ROPE, ("up",), True, True, 1.0, True, 2.0, 3.0, 4.0, 5.0)
+    changed = Architecture(
+        9, 0.5, ROPE, 3, (1, 2), ROPE, ("up",), True, True, 1.0, True, 2.0, 3.0, 4.0, 5.0
+    )
     assert changed.changed() == list(Architecture._fields)
     assert Architecture.from_json(changed.to_json()) == changed
 

@@ -1,4 +1,6 @@
-"""The kernels of quantized products for VNNI, on any processor: their text with each instruction as a function (vnni.hpp)."""
+"""The kernels of quantized products for VNNI, on any processor: their text with each instruction as
+a function (vnni.hpp).
+"""
 
 import ctypes
 import shutil
@@ -36,14 +38,26 @@ def emulated(tmp_path_factory):
     changed = text.replace("#include <immintrin.h>", '#include "vnni.hpp"')
     assert changed.count("vnni.hpp") == 1
     (folder / "emulated.cpp").write_text(changed + ENTRIES)
-    flags = ["-std=c++17", "-O1", "-shared", "-fPIC", "-ffp-contract=off", f"-I{KERNELS}", f"-I{Path(__file__).parent}"]
-    subprocess.run([compiler, *flags, folder / "emulated.cpp", "-o", folder / "emulated.so"], check=True)
+    flags = [
+        "-std=c++17",
+        "-O1",
+        "-shared",
+        "-fPIC",
+        "-ffp-contract=off",
+        f"-I{KERNELS}",
+        f"-I{Path(__file__).parent}",
+    ]
+    subprocess.run(
+        [compiler, *flags, folder / "emulated.cpp", "-o", folder / "emulated.so"], check=True
+    )
     kernels = ctypes.CDLL(str(folder / "emulated.so"))
 
     def call(name, *passed):
         kernels[name](
             *(
-                KINDS[type(argument)](argument) if type(argument) in KINDS else ctypes.c_void_p(argument.ctypes.data)
+                KINDS[type(argument)](argument)
+                if type(argument) in KINDS
+                else ctypes.c_void_p(argument.ctypes.data)
                 for argument in passed
             )
         )

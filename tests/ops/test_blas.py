@@ -1,4 +1,6 @@
-"""The threads of numpy's BLAS are a rank's share of the cores, unless the environment says how many."""
+"""The threads of numpy's BLAS are a rank's share of the cores, unless the environment says how
+many.
+"""
 
 import threadpoolctl
 
@@ -17,8 +19,14 @@ def test_threads_are_limited_unless_a_variable_sets_them(monkeypatch):
         assert {pool["num_threads"] for pool in threadpoolctl.threadpool_info()} <= {1}
         blas.limit_threads(2)
         with blas.one_thread():
-            assert (blas.threads, {pool["num_threads"] for pool in threadpoolctl.threadpool_info()}) == (1, {1})
-        assert (blas.threads, {pool["num_threads"] for pool in threadpoolctl.threadpool_info()}) == (2, {2})
+            assert (
+                blas.threads,
+                {pool["num_threads"] for pool in threadpoolctl.threadpool_info()},
+            ) == (1, {1})
+        assert (
+            blas.threads,
+            {pool["num_threads"] for pool in threadpoolctl.threadpool_info()},
+        ) == (2, {2})
         blas.limit_threads(1)
         monkeypatch.setenv("MKL_NUM_THREADS", "7")
         blas.default_threads(3)

@@ -1,4 +1,6 @@
-"""The block kernels equal their reference, bit for bit, on hard values, odd lengths and all formats."""
+"""The block kernels equal their reference, bit for bit, on hard values, odd lengths and all
+formats.
+"""
 
 import itertools
 
@@ -59,7 +61,13 @@ def assert_same_bytes(a, b):
 def test_encode_and_decode_equal_the_reference(form, with_memory, key):
     for kind, n in itertools.product(KINDS, SIZES):
         x = values(kind, n)
-        memory = values("normal", n, 1) * np.float32(0.1) if with_memory and kind != "tiny" else x * 0 if with_memory else None
+        memory = (
+            values("normal", n, 1) * np.float32(0.1)
+            if with_memory and kind != "tiny"
+            else x * 0
+            if with_memory
+            else None
+        )
         bad, scales, packed, kept = encoded(blocks, x, form, memory, key)
         reference_value = encoded(codecs, x, form, memory, key)
         assert bad == reference_value[0]
@@ -69,10 +77,14 @@ def test_encode_and_decode_equal_the_reference(form, with_memory, key):
             np.testing.assert_array_equal(kept, reference_value[3])
         for weight in (1.0, 1 / 3):
             plain = blocks.decode_blocks_into(np.full_like(x, np.nan), scales, packed, form, weight)
-            expected = codecs.decode_blocks_into(np.empty_like(x), scales, packed, form, weight, False)
+            expected = codecs.decode_blocks_into(
+                np.empty_like(x), scales, packed, form, weight, False
+            )
             np.testing.assert_array_equal(plain, expected)
             acc = np.ones_like(x)
-            np.testing.assert_array_equal(blocks.add_blocks_into(acc, scales, packed, form, weight), np.float32(1) + expected)
+            np.testing.assert_array_equal(
+                blocks.add_blocks_into(acc, scales, packed, form, weight), np.float32(1) + expected
+            )
 
 
 @pytest.mark.parametrize("form", ["int8", "int4", "fp8"])
@@ -82,7 +94,11 @@ def test_errors_are_within_what_the_format_promises(form):
         _, scales, packed, _ = encoded(blocks, x, form, None, None)
         y = blocks.decode_blocks_into(np.empty_like(x), scales, packed, form)
         top = np.repeat(np.abs(x.reshape(-1, 256)).max(1), 256).astype(np.float64)
-        bound = {"int8": top / 253, "int4": top / 13.9, "fp8": np.maximum(np.abs(x) / 15.9, top * 2.0**-18)}[form]
+        bound = {
+            "int8": top / 253,
+            "int4": top / 13.9,
+            "fp8": np.maximum(np.abs(x) / 15.9, top * 2.0**-18),
+        }[form]
         assert (np.abs(y - x.astype(np.float64)) <= bound + 1e-37).all()
 
 
@@ -90,13 +106,16 @@ def test_every_fp8_value_is_kept_and_ties_go_to_even():
     every = np.arange(256, dtype=np.uint8).view(float8).astype(np.float32)
     every = np.sort(every[np.isfinite(every)])
     between = (every[1:] + every[:-1]) / 2
-    x = np.concatenate([every, between, np.nextafter(between, np.float32(np.inf)), [448.0]]).astype(np.float32)
+    x = np.concatenate([every, between, np.nextafter(between, np.float32(np.inf)), [448.0]]).astype(
+        np.float32
+    )
     rows = np.full((len(x), 256), 448, np.float32)
     rows[:, 0] = x
     _, scales, packed, _ = encoded(blocks, rows.reshape(-1), "fp8", None, None)
     assert (scales == 1).all()
     np.testing.assert_array_equal(
-        packed.view(float8).astype(np.float32).reshape(-1, 256)[:, 0], x.astype(float8).astype(np.float32)
+        packed.view(float8).astype(np.float32).reshape(-1, 256)[:, 0],
+        x.astype(float8).astype(np.float32),
     )
 
 
@@ -107,14 +126,16 @@ def test_random_rounding_is_right_on_average(form):
     for key in range(3000):
         _, scales, packed, _ = encoded(blocks, x, form, None, key)
         total += blocks.decode_blocks_into(np.empty_like(x), scales, packed, form)
-    spacing = {"int8": scales[0], "int4": scales[0], "fp8": np.abs(x) / 8 + scales[0] * 2.0**-9}[form]
+    spacing = {"int8": scales[0], "int4": scales[0], "fp8": np.abs(x) / 8 + scales[0] * 2.0**-9}[
+        form
+    ]
     assert (np.abs(total / 3000 - x) < 5 * spacing / 2 / np.sqrt(3000) + 1e-6).mean() > 0.98
 
 
 @pytest.mark.parametrize("sign", [1, -1])
 def test_random_rounding_of_a_blocks_largest_value_stays_within_the_levels(sign):
-    # Where 1 / scale is rounded up, the largest value is a little more than 127 levels: one of some 100,000 would be rounded
-    # to 128, which is no level, or -128, which stands for NaN.
+    # Where 1 / scale is rounded up, the largest value is a little more than 127 levels: one of some
+    # 100,000 would be rounded to 128, which is no level, or -128, which stands for NaN.
     tops = np.linspace(1, 2, 1000, dtype=np.float32)
     over = tops * (np.float32(1) / (tops / np.float32(127))) > 127
     x = np.full(1 << 21, sign * tops[over][0], np.float32)
@@ -136,7 +157,9 @@ def test_a_value_equal_to_the_threshold_is_selected_at_any_index(with_memory):
     for place in range(131):
         x = np.zeros(131, np.float32)
         x[place] = -0.5
-        index, value, actual = blocks.select_above(x, 0.5, 4, np.zeros_like(x) if with_memory else None)
+        index, value, actual = blocks.select_above(
+            x, 0.5, 4, np.zeros_like(x) if with_memory else None
+        )
         assert (index.tolist(), value.tolist(), actual) == ([place], [-0.5], 1)
 
 

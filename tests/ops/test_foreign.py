@@ -1,4 +1,6 @@
-"""Arrays of other libraries in collectives, messages and reducers: in place, and in the order of their own streams."""
+"""Arrays of other libraries in collectives, messages and reducers: in place, and in the order of
+their own streams.
+"""
 
 import numpy as np
 import pytest
@@ -18,7 +20,10 @@ class WithInterface:
     def __init__(self, memory, stream=None, read_only=False):
         self.memory = memory
         address = memory.data.ptr, read_only
-        self.__cuda_array_interface__ = memory.__cuda_array_interface__ | {"stream": stream and stream.ptr, "data": address}
+        self.__cuda_array_interface__ = memory.__cuda_array_interface__ | {
+            "stream": stream and stream.ptr,
+            "data": address,
+        }
 
 
 class WithDlpack:
@@ -38,7 +43,11 @@ class WithDlpack:
             return self.memory.__dlpack__(**named)
 
 
-KINDS = {"host": ("numpy", WithDlpack), "DLPack": ("cupy", WithDlpack), "interface": ("cupy", WithInterface)}
+KINDS = {
+    "host": ("numpy", WithDlpack),
+    "DLPack": ("cupy", WithDlpack),
+    "interface": ("cupy", WithInterface),
+}
 
 
 @pytest.fixture(params=KINDS)
@@ -87,10 +96,15 @@ def test_a_change_of_the_chunk_reaches_the_array(make):
 
 
 REDUCERS = {
-    **{name: lambda name=name: by_name(name, 2) for name in ("none", "int8", "int8sum", "randomk:0.5")},
+    **{
+        name: lambda name=name: by_name(name, 2)
+        for name in ("none", "int8", "int8sum", "randomk:0.5")
+    },
     "without feedback": lambda: by_name("bf16", 2, feedback=False),
     "policy": lambda: policy(by_name("int8", 2), warmup=1),
-    "parts": lambda: by_parts([(slice(0, 100), by_name("none", 2)), (slice(100, 600), by_name("sign", 2))]),
+    "parts": lambda: by_parts(
+        [(slice(0, 100), by_name("none", 2)), (slice(100, 600), by_name("sign", 2))]
+    ),
 }
 
 
@@ -191,7 +205,10 @@ def test_a_view_shows_what_the_arrays_own_stream_has_yet_to_write(monkeypatch):
     monkeypatch.setattr(xp.cuda.machine, "LATE_S", 60)
     with own:
         memory[...] = source
-    with xp.cuda.Stream(non_blocking=True), foreign.Borrowed(WithInterface(memory, own)).using() as view:
+    with (
+        xp.cuda.Stream(non_blocking=True),
+        foreign.Borrowed(WithInterface(memory, own)).using() as view,
+    ):
         seen = view.get().tolist()
     xp.cuda.Device().synchronize()
     assert seen == [1] * 4
@@ -220,8 +237,12 @@ def test_an_array_that_may_not_be_written_is_refused_on_all_ranks_but_can_be_sen
         "expected a GPU array that cupy can write to, got .*WithInterface: it is read-only": WithInterface(
             xp.zeros(2), None, True
         ),
-        "expected a GPU array that cupy can write to, got .*Immutable: it is read-only": Immutable(xp.zeros(2)),
-        "expected a numpy array, got .*WithDlpack, which numpy cannot write to": WithDlpack(np.broadcast_to(0.0, 2)),
+        "expected a GPU array that cupy can write to, got .*Immutable: it is read-only": Immutable(
+            xp.zeros(2)
+        ),
+        "expected a numpy array, got .*WithDlpack, which numpy cannot write to": WithDlpack(
+            np.broadcast_to(0.0, 2)
+        ),
     }
 
     def program(comm, x, words):
@@ -235,7 +256,9 @@ def test_an_array_that_may_not_be_written_is_refused_on_all_ranks_but_can_be_sen
 
     for words, x in arrays.items():
         threads.run(2, program, x, words)
-        with pytest.raises(TypeError, match="int8, error feedback expected an array that it can write to"):
+        with pytest.raises(
+            TypeError, match="int8, error feedback expected an array that it can write to"
+        ):
             by_name("int8", 2).init(x)
     assert threads.run(1, send_to_itself, next(iter(arrays.values()))) == [[0, 0]]
 
@@ -245,7 +268,10 @@ def test_an_interface_without_an_address_is_refused_on_all_ranks():
     del x.__cuda_array_interface__["data"]
 
     def program(comm):
-        with pytest.raises(RankMismatch if comm.rank else TypeError, match="expected a GPU array that cupy can write to"):
+        with pytest.raises(
+            RankMismatch if comm.rank else TypeError,
+            match="expected a GPU array that cupy can write to",
+        ):
             comm.allreduce(np.zeros(2) if comm.rank else x)
 
     threads.run(2, program)

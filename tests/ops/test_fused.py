@@ -23,7 +23,9 @@ def rng(seed=0):
 def test_gather(dtype, rows):
     table = rng().integers(0, 255, (10, 7)).astype(rows)
     index = np.array([3, 3, 0, 9])
-    out = [v.gather_into(np.empty((4, 7), dtype), table, index, 2 / 255, -1) for v in (fused, layers)]
+    out = [
+        v.gather_into(np.empty((4, 7), dtype), table, index, 2 / 255, -1) for v in (fused, layers)
+    ]
     close(*out, dtype)
 
 
@@ -31,14 +33,24 @@ def test_gather(dtype, rows):
 @pytest.mark.parametrize("operation", ["relu_into", "gelu_into"])
 def test_activations(dtype, operation):
     x = np.concatenate([rng().normal(0, 3, 101), [0, -0.0, 30, -30]]).astype(dtype).reshape(5, 21)
-    close(getattr(ops, operation)(np.empty_like(x), x), getattr(layers, operation)(np.empty_like(x), x), dtype, 10)
+    close(
+        getattr(ops, operation)(np.empty_like(x), x),
+        getattr(layers, operation)(np.empty_like(x), x),
+        dtype,
+        10,
+    )
 
 
 @pytest.mark.parametrize("dtype", F)
 @pytest.mark.parametrize("operation", ["relu_backward_into", "gelu_backward_into"])
 def test_activations_backward(dtype, operation):
     x, dy = rng().normal(0, 2, (2, 5, 21)).astype(dtype)
-    close(getattr(fused, operation)(np.empty_like(x), dy, x), getattr(layers, operation)(np.empty_like(x), dy, x), dtype, 10)
+    close(
+        getattr(fused, operation)(np.empty_like(x), dy, x),
+        getattr(layers, operation)(np.empty_like(x), dy, x),
+        dtype,
+        10,
+    )
 
 
 def test_relu_lets_nan_pass():
@@ -58,12 +70,18 @@ def test_softmax_cross_entropy(dtype, b):
     logits = (rng().normal(size=(b, 10)) * 30).astype(dtype)
     labels = rng(1).integers(0, 10, b)
     if b:
-        out = [(dx := np.empty_like(logits), *v.softmax_cross_entropy_into(dx, logits, labels, 0.25)) for v in (fused, layers)]
+        out = [
+            (dx := np.empty_like(logits), *v.softmax_cross_entropy_into(dx, logits, labels, 0.25))
+            for v in (fused, layers)
+        ]
         close(out[0][0], out[1][0], dtype)
         assert out[0][1] == pytest.approx(out[1][1], rel=1e-6)
         assert out[0][2] == out[1][2]
     else:
-        assert fused.softmax_cross_entropy_into(np.empty_like(logits), logits, labels, 1.0) == (0, 0)
+        assert fused.softmax_cross_entropy_into(np.empty_like(logits), logits, labels, 1.0) == (
+            0,
+            0,
+        )
 
 
 @pytest.mark.parametrize("dtype", F)
@@ -88,7 +106,9 @@ def test_weighted_softmax_cross_entropy(dtype, b):
     assert correct == fused.softmax_cross_entropy_into(plain, logits, labels, 0.25)[1]
     if b:
         expected = np.empty_like(logits)
-        assert loss == pytest.approx(layers.weighted_softmax_cross_entropy_into(expected, logits, labels, weights, 0.25)[0])
+        assert loss == pytest.approx(
+            layers.weighted_softmax_cross_entropy_into(expected, logits, labels, weights, 0.25)[0]
+        )
         close(actual, expected, dtype)
     same = fused.weighted_softmax_cross_entropy_into(actual, logits, labels, np.ones(4), 0.25)
     assert same == fused.softmax_cross_entropy_into(plain, logits, labels, 0.25)
@@ -99,7 +119,10 @@ def test_weighted_softmax_cross_entropy(dtype, b):
 def test_mean_squared_error(dtype):
     y, target = rng().normal(size=(2, 6, 3))
     y = y.astype(dtype)
-    out = [(dy := np.empty_like(y), *v.mean_squared_error_into(dy, y, target, 0.5)) for v in (products, layers)]
+    out = [
+        (dy := np.empty_like(y), *v.mean_squared_error_into(dy, y, target, 0.5))
+        for v in (products, layers)
+    ]
     close(out[0][0], out[1][0], dtype)
     assert out[0][1] == pytest.approx(out[1][1])
 
@@ -112,7 +135,11 @@ def test_im2col_and_back(dtype, kernel, pad):
     cols = [v.im2col_into(np.full(shape, np.nan, dtype), x, kernel, pad) for v in (fused, layers)]
     np.testing.assert_array_equal(*cols)
     cols = rng(1).normal(size=shape).astype(dtype)
-    close(*[v.col2im_into(np.full_like(x, np.nan), cols, kernel, pad) for v in (fused, layers)], dtype, 10)
+    close(
+        *[v.col2im_into(np.full_like(x, np.nan), cols, kernel, pad) for v in (fused, layers)],
+        dtype,
+        10,
+    )
 
 
 @pytest.mark.parametrize("dtype", F)

@@ -1,4 +1,6 @@
-"""Products with weights of 16, 8 and 4 bits, and cached grouped-query attention: kernels, references and plain formulas agree."""
+"""Products with weights of 16, 8 and 4 bits, and cached grouped-query attention: kernels,
+references and plain formulas agree.
+"""
 
 import numpy as np
 import pytest
@@ -11,11 +13,19 @@ from hpcai.ops.reference import generation as reference
 F32 = np.float32
 needs_kernels = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
 implementations = pytest.mark.parametrize(
-    "implementation", [pytest.param(generation, id="kernels", marks=needs_kernels), pytest.param(reference, id="reference")]
+    "implementation",
+    [
+        pytest.param(generation, id="kernels", marks=needs_kernels),
+        pytest.param(reference, id="reference"),
+    ],
 )
 all_bits = pytest.mark.parametrize("bits", [4, 8, 16])
-sizes = pytest.mark.parametrize("size", [(1, 1, 1), (3, 33, 7), (4, 64, 32), (7, 200, 49), (131, 96, 70)])
-"""Rows, inputs and columns: below, at and beyond the edges of groups, blocks, tiles, panels and rows that are kept together."""
+sizes = pytest.mark.parametrize(
+    "size", [(1, 1, 1), (3, 33, 7), (4, 64, 32), (7, 200, 49), (131, 96, 70)]
+)
+"""Rows, inputs and columns: below, at and beyond the edges of groups, blocks, tiles, panels and
+rows that are kept together.
+"""
 
 
 def normal(*shape):
@@ -23,7 +33,9 @@ def normal(*shape):
 
 
 def pack(implementation, weight, bits):
-    return implementation.pack_lowbit_into(np.full(generation.packed_lowbit(*weight.shape, bits), 99, np.uint8), weight, bits)
+    return implementation.pack_lowbit_into(
+        np.full(generation.packed_lowbit(*weight.shape, bits), 99, np.uint8), weight, bits
+    )
 
 
 def product(implementation, x, weight, bits, bias=None):
@@ -52,9 +64,16 @@ def test_kernels_agree_with_the_references(size, bits):
     weight = normal(n, k).T
     bias = normal(n)
     weight[:32, 0] = 0
-    for ours, theirs in zip(*(reference.unpacked(pack(i, weight, bits), bits) for i in (generation, reference)), strict=True):
+    for ours, theirs in zip(
+        *(reference.unpacked(pack(i, weight, bits), bits) for i in (generation, reference)),
+        strict=True,
+    ):
         np.testing.assert_array_equal(ours, theirs)
-    np.testing.assert_allclose(product(generation, x, weight, bits, bias), product(reference, x, weight, bits, bias), atol=3e-5)
+    np.testing.assert_allclose(
+        product(generation, x, weight, bits, bias),
+        product(reference, x, weight, bits, bias),
+        atol=3e-5,
+    )
 
 
 @implementations
@@ -64,7 +83,9 @@ def test_a_row_has_the_same_bits_in_any_batch(implementation, bits):
     weight = normal(100, 40)
     together = product(implementation, x, weight, bits)
     for rows in (slice(0, 1), slice(5, 7), slice(1, 4), slice(126, 135)):
-        np.testing.assert_array_equal(product(implementation, x[rows], weight, bits), together[rows])
+        np.testing.assert_array_equal(
+            product(implementation, x[rows], weight, bits), together[rows]
+        )
 
 
 @implementations
@@ -91,7 +112,10 @@ def test_numbers_that_are_not_finite_spoil_only_their_row_or_column(implementati
 def attend(implementation, x, dtype, window, cap, normed, half, cuts=()):
     """Return the outputs of one sequence, whose rows come in parts."""
     length, heads, members, width = x.shape
-    keys, values = (np.full((8, heads, *page), np.nan, dtype) for page in ((width, 16), (16, -(-width // 16) * 16)))
+    keys, values = (
+        np.full((8, heads, *page), np.nan, dtype)
+        for page in ((width, 16), (16, -(-width // 16) * 16))
+    )
     y = np.empty((length, heads * (members - 2) * width), F32)
     turns = normal(length, half)
     angles = np.stack([np.cos(turns), np.sin(turns)], 1)
@@ -100,7 +124,19 @@ def attend(implementation, x, dtype, window, cap, normed, half, cuts=()):
     for rows in np.split(np.arange(length), cuts):
         part = slice(rows[0], rows[-1] + 1)
         implementation.grouped_attention_into(
-            y[part], keys, values, x[part], np.ones_like(rows), rows, tables, angles[part], norms, 0.2, window, cap, 1e-6
+            y[part],
+            keys,
+            values,
+            x[part],
+            np.ones_like(rows),
+            rows,
+            tables,
+            angles[part],
+            norms,
+            0.2,
+            window,
+            cap,
+            1e-6,
         )
     return y
 
@@ -117,7 +153,9 @@ def attend(implementation, x, dtype, window, cap, normed, half, cuts=()):
         (2, 6, 3, 0, 0.01, True),
     ],
 )
-def test_attention_agrees_with_the_reference_however_a_sequence_is_cut(dtype, group, width, half, window, cap, normed):
+def test_attention_agrees_with_the_reference_however_a_sequence_is_cut(
+    dtype, group, width, half, window, cap, normed
+):
     case = normal(115, 2, group + 2, width), dtype, window, cap, normed, half
     whole = attend(generation, *case)
     np.testing.assert_allclose(whole, attend(reference, *case), atol=1e-5 if dtype is F32 else 5e-3)
@@ -129,4 +167,6 @@ def test_the_bound_gate_agrees_with_the_reference(gelu):
     x = normal(3, 74) * F32([[1], [10], [1e4]])
     y = np.empty((3, 37), F32)
     generation.bind_gate(y, x, gelu)()
-    np.testing.assert_allclose(y, gated.gate_into(np.empty(y.shape), x.astype(np.float64), gelu), rtol=1e-5, atol=1e-6)
+    np.testing.assert_allclose(
+        y, gated.gate_into(np.empty(y.shape), x.astype(np.float64), gelu), rtol=1e-5, atol=1e-6
+    )

@@ -1,4 +1,6 @@
-"""The operations of dynamiq: the kernels and a device give the reference's bytes, and invalid widths are refused."""
+"""The operations of dynamiq: the kernels and a device give the reference's bytes, and invalid
+widths are refused.
+"""
 
 import numpy as np
 import pytest
@@ -16,7 +18,11 @@ def results(codec, x):
     plain = codec.encode(x, None)[0]
     kept = codec.keep(x, memory, None)[0]
     floats = [memory, codec.decode(plain, x.size), codec.add(acc, kept, -0.5)]
-    return [plain[0].tobytes(), kept[0].tobytes(), *(np.where(np.isnan(y), np.nan, y).tobytes() for y in floats)]
+    return [
+        plain[0].tobytes(),
+        kept[0].tobytes(),
+        *(np.where(np.isnan(y), np.nan, y).tobytes() for y in floats),
+    ]
 
 
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
@@ -37,9 +43,16 @@ def test_a_device_gives_the_same_bytes(kind):
 
 @pytest.mark.parametrize("widths", [[1, 2], [9, 0], [5, 5]])
 def test_invalid_widths_are_refused(widths):
-    arrays = np.zeros((9, 32), np.uint8), np.ones(2, np.float32), np.ones((2, 16), np.uint8), np.uint8(widths)
+    arrays = (
+        np.zeros((9, 32), np.uint8),
+        np.ones(2, np.float32),
+        np.ones((2, 16), np.uint8),
+        np.uint8(widths),
+    )
     x = np.ones(300, np.float32)
-    with pytest.raises(ValueError, match="expected widths of 0 or 2 to 8 bits with a sum of at most 9"):
+    with pytest.raises(
+        ValueError, match="expected widths of 0 or 2 to 8 bits with a sum of at most 9"
+    ):
         groups.decode_groups_into(x, *arrays, 1.0, False)
     with pytest.raises(ValueError, match="expected widths"):
         groups.encode_groups_into(*arrays, x, False)

@@ -9,12 +9,23 @@ from hpcai.ops.reference import packed as reference
 
 IMPLEMENTATIONS = [
     pytest.param(
-        operations, id="kernels", marks=pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
+        operations,
+        id="kernels",
+        marks=pytest.mark.skipif(not native.is_native(), reason="native kernels are not built"),
     ),
     pytest.param(reference, id="reference"),
 ]
-SIZES = [(1, 1, 1, 8), (3, 5, 7, 32), (1, 784, 100, 64), (5, 128, 16, 32), (9, 400, 17, 128), (70, 200, 33, 64)]
-"""Rows, inputs, columns, group: below, at and beyond the edges of steps, groups, panels and rows that are kept together."""
+SIZES = [
+    (1, 1, 1, 8),
+    (3, 5, 7, 32),
+    (1, 784, 100, 64),
+    (5, 128, 16, 32),
+    (9, 400, 17, 128),
+    (70, 200, 33, 64),
+]
+"""Rows, inputs, columns, group: below, at and beyond the edges of steps, groups, panels and rows
+that are kept together.
+"""
 
 
 def case(size):
@@ -22,7 +33,13 @@ def case(size):
     rng = np.random.default_rng(k)
     levels = rng.integers(-8, 8, (k, n), np.int8)
     x = rng.normal(size=(m, k)).astype(np.float32)
-    return x, levels, rng.uniform(0.5, 2, (-(-k // group), n)).astype(np.float32), group, rng.normal(size=n).astype(np.float32)
+    return (
+        x,
+        levels,
+        rng.uniform(0.5, 2, (-(-k // group), n)).astype(np.float32),
+        group,
+        rng.normal(size=n).astype(np.float32),
+    )
 
 
 def product(implementation, x, levels, scales, group, bias=None):
@@ -40,7 +57,8 @@ def test_the_product_equals_the_dequantised_product(implementation, size):
     x, levels, scales, group, bias = case(size)
     weight = levels * np.repeat(scales, group, 0)[: len(levels)].astype(np.float64)
     off = np.abs(product(implementation, x, levels, scales, group, bias) - (x @ weight + bias))
-    assert (off <= np.abs(x).max() / 2**16 * np.abs(weight).sum(0) * 1.01 + 1e-6).all()  # half of a level of each input
+    # half of a level of each input
+    assert (off <= np.abs(x).max() / 2**16 * np.abs(weight).sum(0) * 1.01 + 1e-6).all()
 
 
 @pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
@@ -80,7 +98,9 @@ def test_non_finite_inputs_give_nan(implementation):
     for bad in (np.nan, np.inf, -np.inf):
         x = np.ones((2, 64), np.float32)
         x[0, 40] = bad
-        actual = product(implementation, x, np.ones((64, 3), np.int8), np.ones((2, 3), np.float32), 32)
+        actual = product(
+            implementation, x, np.ones((64, 3), np.int8), np.ones((2, 3), np.float32), 32
+        )
         assert np.isnan(actual[0]).all()
         np.testing.assert_allclose(actual[1], 64, rtol=1e-6)
 

@@ -1,4 +1,6 @@
-"""Integer sums: kernels equal their reference bit for bit, and lanes do not overflow into each other."""
+"""Integer sums: kernels equal their reference bit for bit, and lanes do not overflow into each
+other.
+"""
 
 import itertools
 
@@ -21,7 +23,13 @@ def lanes_of(x, memory, lane, limit):
     scales[scales < 2.0**-126] = 0
     lanes = integers.encode_lanes_into(np.empty(x.size, lane), scales, memory, limit)
     mean = integers.decode_lanes_into(np.empty_like(x), lanes, scales, limit, 1)
-    return tops, lanes, memory, mean, integers.decode_lanes_into(np.empty_like(x), lanes, scales, limit, 2)
+    return (
+        tops,
+        lanes,
+        memory,
+        mean,
+        integers.decode_lanes_into(np.empty_like(x), lanes, scales, limit, 2),
+    )
 
 
 @pytest.mark.parametrize(("lane", "limit"), [(np.uint8, 63), (np.uint8, 1), (np.uint16, 1023)])
@@ -72,7 +80,8 @@ def test_fixed_point_equals_the_reference_and_is_exact(monkeypatch):
 def test_clipped_values_stay_in_the_residual(built, monkeypatch):
     if not built:
         monkeypatch.setattr(native, "_native", None)
-    before = np.array([-700, -5, -4.5, -0.5, 0, 0.5, 1.5, 4.5, 6, 700], np.float32)  # in units of the scale, which is a half
+    # in units of the scale, which is a half
+    before = np.array([-700, -5, -4.5, -0.5, 0, 0.5, 1.5, 4.5, 6, 700], np.float32)
     memory = before / 2
     lanes = np.empty(len(before), np.uint8)
     integers.encode_lanes_into(lanes, np.array([0.5], np.float32), memory, 5)
@@ -86,4 +95,14 @@ def test_fixed_point_rounds_to_nearest_even(built, monkeypatch):
     if not built:
         monkeypatch.setattr(native, "_native", None)
     x = np.array([0.5, 1.5, 2.5, -0.5, -1.5, 0.75, -0.75, 0.25, 1e6 + 0.5], np.float32) * 8
-    assert integers.add_fixed_into(np.ones(9, np.int64), x, 3).tolist() == [1, 3, 3, 1, -1, 2, 0, 1, 1000001]
+    assert integers.add_fixed_into(np.ones(9, np.int64), x, 3).tolist() == [
+        1,
+        3,
+        3,
+        1,
+        -1,
+        2,
+        0,
+        1,
+        1000001,
+    ]

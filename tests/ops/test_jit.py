@@ -1,4 +1,7 @@
-"""Numba is imported at a loop's first call. One process of a node compiles, and loops work whatever the cache's state."""
+"""Numba is imported at a loop's first call.
+
+One process of a node compiles, and loops work whatever the cache's state.
+"""
 
 import os
 import subprocess
@@ -64,17 +67,25 @@ def test_one_of_three_processes_compiles_and_nothing_is_written_beside_the_sourc
     program.write_text(PROGRAM)
     variables = environment(TMPDIR=str(tmp_path), NUMBA_CACHE_DIR="")
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    processes = [subprocess.Popen([sys.executable, program], env=variables, **pipes) for _ in range(3)]
+    processes = [
+        subprocess.Popen([sys.executable, program], env=variables, **pipes) for _ in range(3)
+    ]
     for process in processes:
         process.stdout.readline()
     for process in processes:  # all begin at once
         process.stdin.close()
         process.stdin = None
-    assert sorted(process.communicate(timeout=200)[0] for process in processes) == ["70 0\n", "70 0\n", "70 1\n"]
+    assert sorted(process.communicate(timeout=200)[0] for process in processes) == [
+        "70 0\n",
+        "70 0\n",
+        "70 1\n",
+    ]
     assert os.listdir(program.parent) == ["program.py"]
 
 
-def test_the_cache_is_on_the_nodes_disk_unless_numba_is_told_another_folder(scratch, monkeypatch, tmp_path):
+def test_the_cache_is_on_the_nodes_disk_unless_numba_is_told_another_folder(
+    scratch, monkeypatch, tmp_path
+):
     assert [compilations(), compilations()] == [1, 0]
     assert list(scratch.glob("numba/*/*plus*.nbi"))
     assert caching.config.CACHE_DIR == ""
@@ -102,7 +113,9 @@ def test_a_full_disk_or_no_folder_only_costs_a_compilation(scratch, monkeypatch)
     assert compilations() == 1
 
 
-def test_a_frozen_compiler_is_not_waited_for_and_a_failed_one_gives_up_its_turn(scratch, monkeypatch):
+def test_a_frozen_compiler_is_not_waited_for_and_a_failed_one_gives_up_its_turn(
+    scratch, monkeypatch
+):
     monkeypatch.setattr(node_disk, "COMPILE_WAIT_S", 0.1)
     with pytest.raises(Exception, match="nopython"):
         jit.compiled(plus)(1, "text")

@@ -8,16 +8,32 @@ from hpcai.ops import packed as levels
 from hpcai.ops.reference import packed as packed_reference
 
 IMPLEMENTATIONS = [
-    pytest.param(levels, id="kernels", marks=pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")),
+    pytest.param(
+        levels,
+        id="kernels",
+        marks=pytest.mark.skipif(not native.is_native(), reason="native kernels are not built"),
+    ),
     pytest.param(packed_reference, id="reference"),
 ]
-SIZES = [(1, 1, 1), (3, 5, 7), (1, 784, 100), (4, 17, 64), (9, 400, 16), (66, 31, 129), (70, 1100, 33)]
-"""Rows, products in a sum, columns: below, at and beyond the edges of tiles, panels and rows that are kept together."""
+SIZES = [
+    (1, 1, 1),
+    (3, 5, 7),
+    (1, 784, 100),
+    (4, 17, 64),
+    (9, 400, 16),
+    (66, 31, 129),
+    (70, 1100, 33),
+]
+"""Rows, products in a sum, columns: below, at and beyond the edges of tiles, panels and rows that
+are kept together.
+"""
 
 
 def product(implementation, x, weight, *rest):
     k, n = weight.shape
-    packed = implementation.pack_levels_into(np.full(levels.packed_levels(k, n), 99, np.uint8), weight)
+    packed = implementation.pack_levels_into(
+        np.full(levels.packed_levels(k, n), 99, np.uint8), weight
+    )
     out = np.full((len(x) + 1, n), 7, np.float32)
     implementation.level_product_into(out[:-1], x, packed, *rest)
     assert (out[-1] == 7).all()
@@ -32,21 +48,32 @@ def test_the_product_equals_the_product_of_rounded_values(implementation, size, 
     rng = np.random.default_rng(k)
     weight = rng.integers(-127, 128, (n, k) if transposed else (k, n), np.int8)
     x, scales, bias = (rng.normal(size=shape).astype(np.float32) for shape in ((m, k), n, n))
-    actual = product(implementation, x, weight.T if transposed else weight, scales, 0.0123, 101, bias)
+    actual = product(
+        implementation, x, weight.T if transposed else weight, scales, 0.0123, 101, bias
+    )
     rounded = np.clip(np.rint(x / np.float32(0.0123)) + 101, 0, 255) - 101
     sums = rounded.astype(np.int64) @ (weight.T if transposed else weight)
-    np.testing.assert_array_equal(actual, sums.astype(np.float32) * (np.float32(0.0123) * scales) + bias)
+    np.testing.assert_array_equal(
+        actual, sums.astype(np.float32) * (np.float32(0.0123) * scales) + bias
+    )
 
 
 @pytest.mark.parametrize("implementation", IMPLEMENTATIONS)
 @pytest.mark.parametrize("zero", [0, 128, 255])
 @pytest.mark.parametrize("weight", [-128, -127, 127])
 def test_the_largest_sums_are_exact(implementation, zero, weight):
-    """Sums of 16 bits, which instructions before VNNI have, would be cut off at 32767; here one is near 2**31."""
+    """Sums of 16 bits, which instructions before VNNI have, would be cut off at 32767; here one is
+    near 2**31.
+    """
     k = levels.MOST
     for x, level in ((1e9, 255), (-1e9, 0), (np.inf, 255), (np.nan, 0)):
         actual = product(
-            implementation, np.full((5, k), x, np.float32), np.full((k, 3), weight, np.int8), np.ones(3, np.float32), 1.0, zero
+            implementation,
+            np.full((5, k), x, np.float32),
+            np.full((k, 3), weight, np.int8),
+            np.ones(3, np.float32),
+            1.0,
+            zero,
         )
         assert (actual == np.float32((level - zero) * weight * k)).all()
 
@@ -63,8 +90,13 @@ def test_quantize_linear_of_onnx_gives_the_same_levels(implementation):
     reference = pytest.importorskip("onnx.reference")
     helper = pytest.importorskip("onnx.helper")
     node = helper.make_node("QuantizeLinear", ["x", "scale", "zero"], ["y"])
-    kinds = (helper.make_tensor_value_info(name, kind, None) for name, kind in (("x", 1), ("scale", 1), ("zero", 2)))
-    graph = helper.make_graph([node], "levels", list(kinds), [helper.make_tensor_value_info("y", 2, None)])
+    kinds = (
+        helper.make_tensor_value_info(name, kind, None)
+        for name, kind in (("x", 1), ("scale", 1), ("zero", 2))
+    )
+    graph = helper.make_graph(
+        [node], "levels", list(kinds), [helper.make_tensor_value_info("y", 2, None)]
+    )
     x = np.random.default_rng(0).normal(size=(300, 1)).astype(np.float32)
     x[:50, 0] = (np.arange(50) - 25 + 0.5) * np.float32(0.03)
     passed = {"x": x, "scale": np.float32(0.03), "zero": np.uint8(77)}
@@ -81,7 +113,14 @@ def test_sums_that_could_overflow_are_refused():
         levels.level_product_into(out, x, packed, np.ones(1, np.float32), 1.0, 0)
     for scale, zero in ((0.0, 0), (np.nan, 0), (1.0, 256), (1.0, -1)):
         with pytest.raises(ValueError, match="a scale above 0, and a zero from 0 to 255"):
-            levels.level_product_into(out, x[:, :1], packed[: levels.packed_levels(1, 1)], np.ones(1, np.float32), scale, zero)
+            levels.level_product_into(
+                out,
+                x[:, :1],
+                packed[: levels.packed_levels(1, 1)],
+                np.ones(1, np.float32),
+                scale,
+                zero,
+            )
 
 
 @pytest.mark.parametrize("size", SIZES)
@@ -94,4 +133,6 @@ def test_the_text_for_vnni_gives_the_same_bits(emulated, size):
     out = np.empty((m, n), np.float32)
     emulated("pack", packed, weight, n, 1, n, k)
     emulated("product", out, x, packed, scales, bias, m, n, k, 0.0123, 101.0)
-    np.testing.assert_array_equal(out, product(packed_reference, x, weight, scales, 0.0123, 101, bias))
+    np.testing.assert_array_equal(
+        out, product(packed_reference, x, weight, scales, 0.0123, 101, bias)
+    )

@@ -1,4 +1,6 @@
-"""The lossless codec: every bit comes back, the kernels write the reference's bytes, and damaged payloads are refused."""
+"""The lossless codec: every bit comes back, the kernels write the reference's bytes, and damaged
+payloads are refused.
+"""
 
 import numpy as np
 import pytest
@@ -10,7 +12,19 @@ from tests import device
 
 SIZES = (0, 1, 2, 7, 9, 17, 63, 64, 65, 255, 256, 257, 300, 1023, 2821)
 SPECIAL = np.uint32(
-    [0, 1 << 31, 1, 0x80010000, 0x007FFFFF, 0x7F800000, 0xFF800000, 0x7FC00000, 0xFFC12345, 0x7F810001, 0x7F7FFFFF]
+    [
+        0,
+        1 << 31,
+        1,
+        0x80010000,
+        0x007FFFFF,
+        0x7F800000,
+        0xFF800000,
+        0x7FC00000,
+        0xFFC12345,
+        0x7F810001,
+        0x7F7FFFFF,
+    ]
 )
 KINDS = {
     "normal": lambda rng, x: x,
@@ -23,7 +37,9 @@ KINDS = {
     "subnormal": lambda rng, x: x * 1e-38,
     "huge": lambda rng, x: x * 5e37,
     "special": lambda rng, x: rng.choice(SPECIAL, x.size).view(np.float32),
-    "some special": lambda rng, x: np.where(rng.random(x.size) < 0.03, rng.choice(SPECIAL, x.size).view(np.float32), x),
+    "some special": lambda rng, x: np.where(
+        rng.random(x.size) < 0.03, rng.choice(SPECIAL, x.size).view(np.float32), x
+    ),
     "random bits": lambda rng, x: rng.integers(0, 2**32, x.size, np.uint32).view(np.float32),
 }
 
@@ -49,11 +65,16 @@ def test_every_bit_comes_back_and_the_payload_is_the_reference_s(kind, dtype):
         out = np.ones_like(x)
         assert payload.tobytes() == encoded(x, reference.encode_lossless_into).tobytes()
         assert reference.decode_lossless_into(out, payload)
-        assert out.tobytes() == decode_lossless_into(np.ones_like(x), payload).tobytes() == x.tobytes()
+        assert (
+            out.tobytes() == decode_lossless_into(np.ones_like(x), payload).tobytes() == x.tobytes()
+        )
 
 
 def test_every_bf16_comes_back_in_order_and_shuffled():
-    for bits in (np.arange(1 << 16, dtype=np.uint16), np.random.default_rng(0).permutation(1 << 16).astype(np.uint16)):
+    for bits in (
+        np.arange(1 << 16, dtype=np.uint16),
+        np.random.default_rng(0).permutation(1 << 16).astype(np.uint16),
+    ):
         x = bits.view(DTYPES["bf16"])
         assert decode_lossless_into(np.empty_like(x), encoded(x)).tobytes() == x.tobytes()
 
@@ -82,12 +103,24 @@ def test_a_damaged_payload_is_refused_or_decoded_as_the_reference_does(kind, dty
     payload = encoded(x)
     out = np.empty_like(x)
     expected = np.empty_like(x)
-    for other in (payload[:0], payload[:1], payload[:-1], payload[:300], np.append(payload, payload[:1]), np.tile(payload, 3)):
-        with pytest.raises(ValueError, match=r"expected the lossless payload of b?float\d+\[900\], got \d+ other bytes"):
+    for other in (
+        payload[:0],
+        payload[:1],
+        payload[:-1],
+        payload[:300],
+        np.append(payload, payload[:1]),
+        np.tile(payload, 3),
+    ):
+        with pytest.raises(
+            ValueError,
+            match=r"expected the lossless payload of b?float\d+\[900\], got \d+ other bytes",
+        ):
             decode_lossless_into(out, other.copy())
     for _ in range(25):
         damaged = payload.copy()
-        damaged[rng.integers(0, rng.choice([40, payload.size]), 2)] = rng.choice([0, 1, 2, 3, 4, 8, 9, 255], 2)
+        damaged[rng.integers(0, rng.choice([40, payload.size]), 2)] = rng.choice(
+            [0, 1, 2, 3, 4, 8, 9, 255], 2
+        )
         if reference.decode_lossless_into(expected, damaged):
             assert decode_lossless_into(out, damaged).tobytes() == expected.tobytes()
         else:

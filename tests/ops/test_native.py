@@ -20,7 +20,9 @@ pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels a
 
 
 def hard(name, n, seed, offset=0):
-    """n values, among them zeros of both signs, subnormals, the extremes, infinities and NaN; not aligned with offset > 0."""
+    """n values, among them zeros of both signs, subnormals, the extremes, infinities and NaN; not
+    aligned with offset > 0.
+    """
     rng = np.random.default_rng([seed, n])
     dtype = DTYPES[name]
     out = np.empty(n + offset, dtype)[offset:]
@@ -66,7 +68,9 @@ def test_fold(name, op):
 @pytest.mark.parametrize("op", ["sum", "max", "min", "prod"])
 @pytest.mark.parametrize("name", DTYPES)
 def test_fold_ranks(name, op):
-    """In rank order, through a wider accumulator, rounded once; into all arrays, from `start` to `stop` and nowhere else."""
+    """In rank order, through a wider accumulator, rounded once; into all arrays, from `start` to
+    `stop` and nowhere else.
+    """
     for ranks, n, offset in itertools.product((2, 3, 5), (*SIZES, 127, 128, 129, 300), (0, 1)):
         xs = [hard(name, n, rank, offset) for rank in range(ranks)]
         start = n // 5
@@ -132,14 +136,41 @@ def test_without_the_kernels_the_reference_serves(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not native.is_native() or "HPCAI_LANES" in os.environ, reason="once, with native kernels")
+@pytest.mark.skipif(
+    not native.is_native() or "HPCAI_LANES" in os.environ, reason="once, with native kernels"
+)
 @pytest.mark.parametrize("lanes", ["v3", "none"])
 def test_older_instruction_sets_obey_the_same_laws(lanes):
-    names = ("native", "blocks", "integers", "products", "sequence", "levels", "pruned", "images", "packed", "generation")
-    files = [str(Path(__file__).with_name(f"test_{name}.py")) for name in (*names, "lossless", "groups")]
+    names = (
+        "native",
+        "blocks",
+        "integers",
+        "products",
+        "sequence",
+        "levels",
+        "pruned",
+        "images",
+        "packed",
+        "generation",
+    )
+    files = [
+        str(Path(__file__).with_name(f"test_{name}.py")) for name in (*names, "lossless", "groups")
+    ]
     files.append(str(Path(__file__).parents[1] / "comm/test_same_bytes.py"))
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-k", "not float64 and not numba", *files]
-    done = subprocess.run(command, capture_output=True, text=True, env=os.environ | {"HPCAI_LANES": lanes})
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-q",
+        "-p",
+        "no:cacheprovider",
+        "-k",
+        "not float64 and not numba",
+        *files,
+    ]
+    done = subprocess.run(
+        command, capture_output=True, text=True, env=os.environ | {"HPCAI_LANES": lanes}
+    )
     assert done.returncode == 0, done.stdout
 
 
@@ -147,7 +178,8 @@ def test_older_instruction_sets_obey_the_same_laws(lanes):
 def test_one_nan_stays_one_nan_wherever_it_stands(name):
     for place in range(70):
         x = np.ones(70, np.float32)
-        x.view(np.uint32)[place] = 0x7F800001  # a NaN that is infinity where its low bits are cut off
+        # a NaN that is infinity where its low bits are cut off
+        x.view(np.uint32)[place] = 0x7F800001
         y = native.cast_into(np.empty(70, DTYPES[name]), x)
         assert np.flatnonzero(np.isnan(y.astype(np.float32))).tolist() == [place]
 
@@ -180,21 +212,36 @@ def test_a_checkout_without_kernels_names_the_installation_that_has_them(tmp_pat
     assert native.remedy() == "reinstall with a C++17 compiler"
     (tmp_path / "hpcai").mkdir()
     (tmp_path / "hpcai" / "_native.so").touch()
-    assert native.remedy().startswith(f"the package in {tmp_path}/hpcai has them: start Python in another folder than ")
+    assert native.remedy().startswith(
+        f"the package in {tmp_path}/hpcai has them: start Python in another folder than "
+    )
 
 
-def test_missing_kernels_are_explained_by_the_error_of_their_build_or_of_loading_them(tmp_path, monkeypatch):
+def test_missing_kernels_are_explained_by_the_error_of_their_build_or_of_loading_them(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr(native, "__file__", str(tmp_path / "ops/native.py"))
     (tmp_path / "build_error.txt").write_text("GNU 11.3.0: fold.cpp:3:1: error: no")
-    assert native.remedy() == "their build failed with GNU 11.3.0: fold.cpp:3:1: error: no; correct that and reinstall"
+    assert (
+        native.remedy()
+        == "their build failed with GNU 11.3.0: fold.cpp:3:1: error: no; correct that and reinstall"
+    )
     monkeypatch.setattr(native, "_load_error", "version GLIBCXX_3.4.30 not found")
     assert native.remedy() == "they cannot be loaded: version GLIBCXX_3.4.30 not found"
 
 
 @pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
 def test_an_unknown_instruction_set_is_refused_also_without_init():
-    program = "import numpy as np; from hpcai.ops import native; native.fold_into(np.ones(2), np.ones(2), 'sum')"
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, env=os.environ | {"HPCAI_LANES": "v5"})
+    program = (
+        "import numpy as np; from hpcai.ops import native; native.fold_into(np.ones(2), "
+        "np.ones(2), 'sum')"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", program],
+        capture_output=True,
+        text=True,
+        env=os.environ | {"HPCAI_LANES": "v5"},
+    )
     assert "ValueError: HPCAI_LANES: expected v3 or none, got 'v5'" in done.stderr
 
 
@@ -203,5 +250,7 @@ def test_the_processor_is_asked_for_every_extension_that_the_compiler_may_use():
     if not (root / "kernels").exists():
         pytest.skip("there is no source")
     lists = re.findall(r"set\(AVX\d+ (.*)\)", (root / "CMakeLists.txt").read_text())
-    requested = re.findall(r'(?:supports\("|bit_)(\w+)', (root / "kernels/cpu/simd.cpp").read_text())
+    requested = re.findall(
+        r'(?:supports\("|bit_)(\w+)', (root / "kernels/cpu/simd.cpp").read_text()
+    )
     assert {name.lower() for name in requested} == set(" ".join(lists).split()) - {"${AVX2}"}

@@ -1,4 +1,6 @@
-"""The native check accepts exactly the calls that Python's check accepts, also after it has cached similar calls."""
+"""The native check accepts exactly the calls that Python's check accepts, also after it has cached
+similar calls.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +58,14 @@ def grown(takes):
 
 def arguments(**changed):
     x = np.arange(6, dtype=np.float32).reshape(3, 2)
-    passed = {"out": np.zeros((3, 4), np.float32), "x": x, "index": np.array([2, 0, 1]), "more": None, "times": 2, "rate": 0.5}
+    passed = {
+        "out": np.zeros((3, 4), np.float32),
+        "x": x,
+        "index": np.array([2, 0, 1]),
+        "more": None,
+        "times": 2,
+        "rate": 0.5,
+    }
     return {**passed, **changed}
 
 
@@ -88,7 +97,10 @@ VALUES = {
 
 
 def outcome(operation, passed):
-    passed = {name: x.copy(order="K") if isinstance(x, np.ndarray) and x.flags.c_contiguous else x for name, x in passed.items()}
+    passed = {
+        name: x.copy(order="K") if isinstance(x, np.ndarray) and x.flags.c_contiguous else x
+        for name, x in passed.items()
+    }
     try:
         out, *rest = operation(**{name: x for name, x in passed.items() if x is not NO})
     except (TypeError, ValueError) as error:
@@ -132,7 +144,12 @@ def test_overlapping_arrays_are_refused_after_a_cached_call(takes):
     raw = np.zeros(64, np.float32)
     out = raw[:12].reshape(3, 4)
     operation(**arguments(out=out, x=raw[12:18].reshape(3, 2)))
-    for x in (raw[11:17].reshape(3, 2), raw[4:10].reshape(3, 2), raw[23:5:-3].reshape(3, 2), raw[8:20].reshape(3, 4)[:, ::2]):
+    for x in (
+        raw[11:17].reshape(3, 2),
+        raw[4:10].reshape(3, 2),
+        raw[23:5:-3].reshape(3, 2),
+        raw[8:20].reshape(3, 4)[:, ::2],
+    ):
         with pytest.raises(ValueError, match="overlap"):
             operation(**arguments(out=out, x=x))
     operation(**arguments(out=out, x=raw[29:11:-3].reshape(3, 2)))
@@ -186,8 +203,16 @@ def test_the_check_is_reentrant(takes):
 
 def test_a_checked_operation_has_the_attributes_of_its_function(takes):
     operation = grown(takes)
-    assert (operation.__name__, operation.__wrapped__, operation.__module__) == ("operation", operation.unchecked, __name__)
-    for wrong in (lambda: operation(), lambda: operation(*range(11)), lambda: operation(**arguments(), nothing=1)):
+    assert (operation.__name__, operation.__wrapped__, operation.__module__) == (
+        "operation",
+        operation.unchecked,
+        __name__,
+    )
+    for wrong in (
+        lambda: operation(),
+        lambda: operation(*range(11)),
+        lambda: operation(**arguments(), nothing=1),
+    ):
         with pytest.raises(TypeError, match="argument"):
             wrong()
     assert pickle.loads(pickle.dumps(ops.fold_into)) is ops.fold_into

@@ -1,4 +1,6 @@
-"""Products with packed weights and attention over pages: right, and with the same bits whatever is computed beside a row."""
+"""Products with packed weights and attention over pages: right, and with the same bits whatever is
+computed beside a row.
+"""
 
 import numpy as np
 import pytest
@@ -9,7 +11,9 @@ from hpcai.ops.reference import packed as reference
 
 IMPLEMENTATIONS = [
     pytest.param(
-        operations, id="kernels", marks=pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
+        operations,
+        id="kernels",
+        marks=pytest.mark.skipif(not native.is_native(), reason="native kernels are not built"),
     ),
     pytest.param(reference, id="reference"),
 ]
@@ -37,7 +41,9 @@ def test_packed_product(implementation, size, transposed):
     right = packed(implementation, weight)
     out = np.full((m + 1, n), 7, np.float32)
     implementation.packed_product_into(out[:m], x, right, bias)
-    np.testing.assert_allclose(out[:m], x.astype(np.float64) @ weight + bias, rtol=0, atol=2e-6 * (k + 1))
+    np.testing.assert_allclose(
+        out[:m], x.astype(np.float64) @ weight + bias, rtol=0, atol=2e-6 * (k + 1)
+    )
     assert (out[m] == 7).all()
     implementation.packed_product_into(out[:m], x, right)
     np.testing.assert_allclose(out[:m], x.astype(np.float64) @ weight, rtol=0, atol=2e-6 * (k + 1))
@@ -59,7 +65,12 @@ class Cache:
     def __init__(self, heads, width, longest=6):
         self.keys = np.full((40, heads, width, 16), np.nan, np.float32)
         self.values = np.full((40, heads, 16, operations.padded(width)), np.nan, np.float32)
-        self.tables = np.random.default_rng(3).permutation(40)[: 2 * longest].reshape(2, longest).astype(np.int32)
+        self.tables = (
+            np.random.default_rng(3)
+            .permutation(40)[: 2 * longest]
+            .reshape(2, longest)
+            .astype(np.int32)
+        )
 
     def attend(self, implementation, x, slots, positions):
         y = np.full((len(x), x.shape[1] // 3), np.nan, np.float32)

@@ -37,7 +37,9 @@ def by_kernel(monkeypatch):
 
 
 def factor(rows, columns, lies, seed):
-    """A matrix that lies by rows, by columns, or in every third row and second column of a larger one."""
+    """A matrix that lies by rows, by columns, or in every third row and second column of a larger
+    one.
+    """
     x = np.random.default_rng(seed).normal(size=(rows, columns)).astype(np.float32)
     if lies == "apart":
         larger = np.full((rows * 3, columns * 2), np.nan, np.float32)
@@ -76,7 +78,9 @@ def test_an_element_of_a_product_has_the_same_bits_wherever_it_is_computed(by_ke
     for left in (a[:35], a[:35].T.copy().T, np.repeat(a[:35], 2, 1)[:, ::2], a[34::-1]):
         for right in (b[:, :21], b[:, :21].T.copy().T):
             products.matmul_into(part, left, right, bias[:21].copy())
-            np.testing.assert_array_equal(part[:: -1 if left.strides[0] < 0 else 1], whole[:35, :21])
+            np.testing.assert_array_equal(
+                part[:: -1 if left.strides[0] < 0 else 1], whole[:35, :21]
+            )
 
 
 @needs_kernels
@@ -86,7 +90,12 @@ def test_non_finite_values_stay_in_their_row_and_column(by_kernel):
     a[5, 3], a[9, 0], a[11, 7], b[19, 36] = np.nan, np.inf, -np.inf, np.inf
     out = products.matmul_into(np.empty((13, 37), np.float32), a, b, None)
     reference_value = np.full((13, 37), 20.0)
-    reference_value[:, 36], reference_value[9], reference_value[11], reference_value[5] = np.inf, np.inf, -np.inf, np.nan
+    reference_value[:, 36], reference_value[9], reference_value[11], reference_value[5] = (
+        np.inf,
+        np.inf,
+        -np.inf,
+        np.nan,
+    )
     reference_value[11, 36] = np.nan
     np.testing.assert_array_equal(out, reference_value)
 
@@ -96,13 +105,21 @@ def test_one_matrix_may_be_both_factors_and_one_row_be_all_of_them(by_kernel):
     x = factor(40, 40, "rows", 0)
     row = factor(1, 40, "rows", 1)
     close = {"rtol": 0, "atol": 1e-4}
-    np.testing.assert_allclose(products.matmul_into(np.empty_like(x), x, x.T), x.astype(np.float64) @ x.T, **close)
+    np.testing.assert_allclose(
+        products.matmul_into(np.empty_like(x), x, x.T), x.astype(np.float64) @ x.T, **close
+    )
     same = np.broadcast_to(row, (40, 40))
-    np.testing.assert_allclose(products.matmul_into(np.empty_like(x), same, same.T), same.astype(np.float64) @ same.T, **close)
+    np.testing.assert_allclose(
+        products.matmul_into(np.empty_like(x), same, same.T),
+        same.astype(np.float64) @ same.T,
+        **close,
+    )
 
 
 def test_one_thread_takes_the_kernel_where_it_is_faster_for_every_object_that_says_f32(monkeypatch):
-    """A dtype that came by pickle, as arrays from other ranks have it, is another object than numpy's own."""
+    """A dtype that came by pickle, as arrays from other ranks have it, is another object than
+    numpy's own.
+    """
     taken = []
     kernels = SimpleNamespace(product=lambda out, a, b, bias: taken.append(1))
     monkeypatch.setattr(native, "_native", kernels)

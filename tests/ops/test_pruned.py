@@ -9,7 +9,9 @@ from hpcai.ops.reference import packed
 
 IMPLEMENTATIONS = [
     pytest.param(
-        operations, id="kernels", marks=pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
+        operations,
+        id="kernels",
+        marks=pytest.mark.skipif(not native.is_native(), reason="native kernels are not built"),
     ),
     pytest.param(packed, id="reference"),
 ]
@@ -44,7 +46,8 @@ def test_a_row_has_the_same_bits_among_any_others():
     whole = operations.pruned_product_into(np.empty((7, 50), np.float32), x, *packed)
     for i in range(7):
         np.testing.assert_array_equal(
-            operations.pruned_product_into(np.empty((1, 50), np.float32), x[i : i + 1], *packed), whole[i : i + 1]
+            operations.pruned_product_into(np.empty((1, 50), np.float32), x[i : i + 1], *packed),
+            whole[i : i + 1],
         )
 
 
@@ -55,15 +58,24 @@ def test_each_weight_is_in_one_step():
     first = 0
     for strip, last in enumerate(ends):
         for i in range(first, last):
-            np.add.at(actual, (starts[i] + (places[i] >> packed.BITS & 7), np.arange(8) + 8 * strip), values[i])
+            np.add.at(
+                actual,
+                (starts[i] + (places[i] >> packed.BITS & 7), np.arange(8) + 8 * strip),
+                values[i],
+            )
         first = last
     np.testing.assert_array_equal(actual[:, :33], weight)
     assert last == len(values) < 100 * 5
 
 
-@pytest.mark.parametrize(("name", "at", "value", "limit"), [("starts", 1, 93, 93), ("starts", 1, -1, 93), ("ends", 0, 10**6, "")])
+@pytest.mark.parametrize(
+    ("name", "at", "value", "limit"),
+    [("starts", 1, 93, 93), ("starts", 1, -1, 93), ("ends", 0, 10**6, "")],
+)
 def test_steps_that_would_read_elsewhere_are_refused(name, at, value, limit):
     packed = operations.pack_pruned(sparse(100, 9, 0.5))
     packed[at][-1] = value
     with pytest.raises(ValueError, match=f"every {name} from 0 to below {limit}"):
-        operations.pruned_product_into(np.empty((1, 9), np.float32), np.zeros((1, 100), np.float32), *packed)
+        operations.pruned_product_into(
+            np.empty((1, 9), np.float32), np.zeros((1, 100), np.float32), *packed
+        )

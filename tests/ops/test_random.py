@@ -8,7 +8,22 @@ from hpcai.nn.sequence import BatchPosition
 from hpcai.ops import random
 from hpcai.reduce import power_sgd
 
-SEEDS = [0, 1, 5, 2**31, 2**32 - 1, 2**32, 2**32 + 1, 2**53, 2**53 + 1, 2**63 - 1, 2**63, 2**63 + 1, 2**64 - 2, 2**64 - 1]
+SEEDS = [
+    0,
+    1,
+    5,
+    2**31,
+    2**32 - 1,
+    2**32,
+    2**32 + 1,
+    2**53,
+    2**53 + 1,
+    2**63 - 1,
+    2**63,
+    2**63 + 1,
+    2**64 - 2,
+    2**64 - 1,
+]
 BELOW_FLOATS = [seed for seed in SEEDS if seed < 2**63]
 
 
@@ -22,7 +37,9 @@ def initial(seed):
 
 
 def rounded(seed):
-    return quantize.int8(stochastic=True, seed=seed).encode(np.linspace(0, 1, 512, dtype=np.float32), 0)[0][0]
+    return quantize.int8(stochastic=True, seed=seed).encode(
+        np.linspace(0, 1, 512, dtype=np.float32), 0
+    )[0][0]
 
 
 def blocks(seed):
@@ -36,7 +53,9 @@ USES = {
     "dropout": dropped,
     "stochastic rounding": rounded,
     "random blocks": blocks,
-    "power_sgd": lambda seed: power_sgd.power_sgd(1, [(0, (16, 16))], seed=seed).init(np.zeros(256, np.float32))[0],
+    "power_sgd": lambda seed: power_sgd.power_sgd(1, [(0, (16, 16))], seed=seed).init(
+        np.zeros(256, np.float32)
+    )[0],
 }
 
 
@@ -49,7 +68,9 @@ def test_every_seed_is_a_stream_of_its_own(use):
 @pytest.mark.parametrize("use", USES)
 def test_invalid_seeds_are_refused(use):
     for seed in (-1, 2**64, 10**23, 1 << 20000):
-        with pytest.raises(ValueError, match=r"from 0 to 2\^64-1, got (-1|\d+|a number of 20001 bits)$"):
+        with pytest.raises(
+            ValueError, match=r"from 0 to 2\^64-1, got (-1|\d+|a number of 20001 bits)$"
+        ):
             USES[use](seed)
     for seed in (1.0, "1", None):
         with pytest.raises(TypeError):
@@ -67,5 +88,9 @@ def test_streams_are_numpys():
 
 
 def test_a_long_seed_is_not_a_short_one_and_a_number():
-    assert random.sequence(2**32, 7, 0).generate_state(1) != random.sequence(0, 1, 7).generate_state(1)
-    assert random.sequence(7 * 2**32 + 1, 9).generate_state(1) != random.sequence(1, 7, 9).generate_state(1)
+    assert random.sequence(2**32, 7, 0).generate_state(1) != random.sequence(
+        0, 1, 7
+    ).generate_state(1)
+    assert random.sequence(7 * 2**32 + 1, 9).generate_state(1) != random.sequence(
+        1, 7, 9
+    ).generate_state(1)

@@ -17,7 +17,9 @@ def rng(seed=0):
 
 
 def close(actual, expected, dtype, scale=1.0):
-    np.testing.assert_allclose(actual, expected, rtol=0, atol=scale * (2e-6 if dtype == np.float32 else 1e-12))
+    np.testing.assert_allclose(
+        actual, expected, rtol=0, atol=scale * (2e-6 if dtype == np.float32 else 1e-12)
+    )
 
 
 @pytest.mark.parametrize("dtype", F)
@@ -38,10 +40,16 @@ def test_norm(dtype, shape, centred, implementation):
     factor = 1 / np.sqrt((middle**2).mean(1, keepdims=True) + sequence.EPSILON)
     expected = middle * factor
     close(y, expected * weight + (bias if centred else 0), dtype, 4)
-    back = slope - expected * (slope * expected).mean(1, keepdims=True) - (slope.mean(1, keepdims=True) if centred else 0)
+    back = (
+        slope
+        - expected * (slope * expected).mean(1, keepdims=True)
+        - (slope.mean(1, keepdims=True) if centred else 0)
+    )
     close(dx, back * factor, dtype, 100)  # rows of one element have a factor of 300
     dweight, dbias = np.full((2, shape[1]), np.nan, dtype)
-    implementation.layer_norm_gradients_into(dweight, dbias if centred else None, dy, x, mean, inverse)
+    implementation.layer_norm_gradients_into(
+        dweight, dbias if centred else None, dy, x, mean, inverse
+    )
     close(dweight, (dy * expected).sum(0), dtype, 10)
     if centred:
         close(dbias, dy.sum(0, dtype=np.float64), dtype, 10)
@@ -49,7 +57,8 @@ def test_norm(dtype, shape, centred, implementation):
 
 @pytest.mark.parametrize("dtype", F)
 @pytest.mark.parametrize(
-    "context, heads, width, b", [(1, 1, 1, 1), (7, 3, 5, 2), (16, 2, 8, 3), (130, 2, 20, 1), (300, 1, 33, 1), (4, 2, 3, 0)]
+    "context, heads, width, b",
+    [(1, 1, 1, 1), (7, 3, 5, 2), (16, 2, 8, 3), (130, 2, 20, 1), (300, 1, 33, 1), (4, 2, 3, 0)],
 )
 def test_attention(dtype, context, heads, width, b):
     x = rng().normal(size=(b * context, 3 * heads * width)).astype(dtype)
@@ -63,7 +72,9 @@ def test_attention(dtype, context, heads, width, b):
         rows = slice(s * context, (s + 1) * context)
         for h in range(heads):
             columns = slice(h * width, (h + 1) * width)
-            q, k, v = (x[rows, i * heads * width :][:, columns].astype(np.float64) for i in range(3))
+            q, k, v = (
+                x[rows, i * heads * width :][:, columns].astype(np.float64) for i in range(3)
+            )
             scores = np.where(np.tri(context, dtype=bool), q @ k.T / np.sqrt(width), -np.inf)
             p = np.exp(scores - scores.max(1, keepdims=True))
             p /= p.sum(1, keepdims=True)
@@ -118,7 +129,9 @@ def test_embedding(dtype):
     dy = rng(2).normal(size=(8, 3)).astype(dtype)
     y = sequence.embed_into(np.empty((8, 3), dtype), tokens, table, 3, positions)
     inside = (tokens >= 3) & (tokens < 8)
-    expected = np.where(inside[:, None], table[np.where(inside, tokens - 3, 0)], 0) + np.tile(positions, (2, 1))
+    expected = np.where(inside[:, None], table[np.where(inside, tokens - 3, 0)], 0) + np.tile(
+        positions, (2, 1)
+    )
     close(y, expected, dtype)
     close(sequence.embed_into(y, tokens, table, 3), expected - np.tile(positions, (2, 1)), dtype)
     dtable = np.full_like(table, np.nan)
@@ -147,7 +160,10 @@ def test_cross_entropy_of_cut_columns(dtype, implementation):
     logits = (rng().normal(size=(6, 10)) * 20).astype(dtype)
     labels = rng(1).integers(0, 10, 6)
     top = np.maximum(
-        *(implementation.row_max_into(np.empty(6, dtype), np.ascontiguousarray(half)) for half in (logits[:, :5], logits[:, 5:]))
+        *(
+            implementation.row_max_into(np.empty(6, dtype), np.ascontiguousarray(half))
+            for half in (logits[:, :5], logits[:, 5:])
+        )
     )
     parts = []
     for first in (0, 5):
@@ -163,7 +179,10 @@ def test_cross_entropy_of_cut_columns(dtype, implementation):
     p = np.exp(wide - wide.max(1, keepdims=True))
     p /= p.sum(1, keepdims=True)
     np.testing.assert_allclose(
-        np.log(sums) - picked, -np.log(p[np.arange(6), labels]), rtol=1e-12, atol=1e-6 if dtype == np.float32 else 1e-14
+        np.log(sums) - picked,
+        -np.log(p[np.arange(6), labels]),
+        rtol=1e-12,
+        atol=1e-6 if dtype == np.float32 else 1e-14,
     )
     close(np.hstack([parts[0][0], parts[1][0]]), 0.5 * (p - np.eye(10)[labels]), dtype)
 
@@ -193,7 +212,11 @@ def test_bias_with_gelu_and_sums_of_columns(dtype, shape):
 def test_gelu_by_tanh(dtype, kernel, monkeypatch):
     if not kernel:
         monkeypatch.setattr(native, "is_native", lambda: False)
-    z = np.concatenate([np.linspace(-9, 9, 1000), [-1e4, -50, 0, 50, 90, 1e4]]).astype(dtype).reshape(2, -1)
+    z = (
+        np.concatenate([np.linspace(-9, 9, 1000), [-1e4, -50, 0, 50, 90, 1e4]])
+        .astype(dtype)
+        .reshape(2, -1)
+    )
     bias = np.full(z.shape[1], 0.25, dtype)
     y = z.copy()
     slope = np.full_like(z, np.nan)
@@ -214,7 +237,9 @@ def test_loss_of_logits_that_are_not_finite_is_not_finite(columns):
         x = rng().normal(size=(3, columns)).astype(np.float32)
         x[1, columns // 2] = broken
         with np.errstate(all="ignore"):
-            loss, _ = losses.token_cross_entropy(tokens=columns).evaluate(np.empty_like(x), x, np.zeros((1, 3), np.int64), 1.0)
+            loss, _ = losses.token_cross_entropy(tokens=columns).evaluate(
+                np.empty_like(x), x, np.zeros((1, 3), np.int64), 1.0
+            )
         assert not np.isfinite(loss)
 
 
@@ -226,7 +251,9 @@ def test_row_operations_require_contiguous_arrays_that_fit():
 
 
 def test_a_sum_of_squares_has_the_same_bits_on_every_machine():
-    """Each 32nd square, then the rest, then these sums, all in their order: test_native.py looks at older processors too."""
+    """Each 32nd square, then the rest, then these sums, all in their order: test_native.py looks at
+    older processors too.
+    """
     for n in (0, 5, 32, 1000, 4999):
         x = rng(n).normal(size=n).astype(np.float32)
         squares = x.astype(np.float64) ** 2

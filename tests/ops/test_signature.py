@@ -1,4 +1,6 @@
-"""Every public operation refuses what it does not take: found by introspection, so that an operation without a case here fails."""
+"""Every public operation refuses what it does not take: found by introspection, so that an
+operation without a case here fails.
+"""
 
 import importlib
 import inspect
@@ -75,7 +77,11 @@ CASES = {
         (),
         {("a", "not contiguous"), ("b", "not contiguous")},
     ),
-    "gather_into": ({"out": f(3, 4), "rows": f(5, 4), "index": i(0, 4, 4)}, (0.5, 1.0), {*TABLE, ("out", "other dtype")}),
+    "gather_into": (
+        {"out": f(3, 4), "rows": f(5, 4), "index": i(0, 4, 4)},
+        (0.5, 1.0),
+        {*TABLE, ("out", "other dtype")},
+    ),
     "gather_into bytes": (
         {"out": f(3, 4), "rows": u8(5, 4), "index": i(0, 4, 4)},
         (0.5, 1.0),
@@ -93,44 +99,102 @@ CASES = {
     "relu_backward_into": ({"dx": f(3, 4), "dy": f(3, 4), "y": f(3, 4)}, (), set()),
     "gelu_into": ({"out": f(3, 4), "x": f(3, 4)}, (), set()),
     "gelu_backward_into": ({"dx": f(3, 4), "dy": f(3, 4), "x": f(3, 4)}, (), set()),
-    "softmax_cross_entropy_into": ({"dlogits": f(3, 4), "logits": f(3, 4), "labels": i(0, 3, 1)}, (1.0,), set()),
+    "softmax_cross_entropy_into": (
+        {"dlogits": f(3, 4), "logits": f(3, 4), "labels": i(0, 3, 1)},
+        (1.0,),
+        set(),
+    ),
     "weighted_softmax_cross_entropy_into": (
         {"dlogits": f(3, 4), "logits": f(3, 4), "labels": i(0, 3, 1), "weights": wide(4)},
         (1.0,),
         set(),
     ),
-    "mean_squared_error_into": ({"dy": f(3, 4), "y": f(3, 4), "target": wide(3, 4)}, (1.0,), {("target", "other dtype")}),
+    "mean_squared_error_into": (
+        {"dy": f(3, 4), "y": f(3, 4), "target": wide(3, 4)},
+        (1.0,),
+        {("target", "other dtype")},
+    ),
     "im2col_into": ({"cols": f(2 * 4 * 3, 18), "x": f(2, 4, 3, 2)}, (3, 1), set()),
     "col2im_into": ({"dx": f(2, 4, 3, 2), "cols": f(2 * 4 * 3, 18)}, (3, 1), set()),
-    "conv2d_into": ({"y": f(2, 4, 3, 5), "x": f(2, 4, 3, 2), "weight": f(18, 5), "bias": f(5)}, (3, 1, 1), set()),
+    "conv2d_into": (
+        {"y": f(2, 4, 3, 5), "x": f(2, 4, 3, 2), "weight": f(18, 5), "bias": f(5)},
+        (3, 1, 1),
+        set(),
+    ),
     "conv2d_into with pooling": (
-        {"y": f(2, 2, 1, 6), "x": f(2, 4, 2, 2), "weight": f(9, 6), "bias": f(6), "winner": u8(2, 2, 1, 6)},
+        {
+            "y": f(2, 2, 1, 6),
+            "x": f(2, 4, 2, 2),
+            "weight": f(9, 6),
+            "bias": f(6),
+            "winner": u8(2, 2, 1, 6),
+        },
         (3, 1, 1, 2, 2, True),
         {("x", "1. dim long"), ("x", "2. dim long")},
     ),
-    "conv2d_gradients_into": ({"dweight": f(18, 5), "dbias": f(5), "dy": f(2, 4, 3, 5), "x": f(2, 4, 3, 2)}, (3, 1, 1), set()),
-    "conv2d_backward_into": ({"dx": f(2, 4, 3, 2), "dy": f(2, 4, 3, 5), "weight": f(18, 5)}, (3, 1, 1), set()),
+    "conv2d_gradients_into": (
+        {"dweight": f(18, 5), "dbias": f(5), "dy": f(2, 4, 3, 5), "x": f(2, 4, 3, 2)},
+        (3, 1, 1),
+        set(),
+    ),
+    "conv2d_backward_into": (
+        {"dx": f(2, 4, 3, 2), "dy": f(2, 4, 3, 5), "weight": f(18, 5)},
+        (3, 1, 1),
+        set(),
+    ),
     "group_norm_into": (
-        {"y": f(2, 4, 3, 6), "mean": f(2, 6), "inverse": f(2, 6), "x": f(2, 4, 3, 6), "weight": f(6), "bias": f(6)},
+        {
+            "y": f(2, 4, 3, 6),
+            "mean": f(2, 6),
+            "inverse": f(2, 6),
+            "x": f(2, 4, 3, 6),
+            "weight": f(6),
+            "bias": f(6),
+        },
         (2,),
         set(),
     ),
     "group_norm_gradients_into": (
-        {"dweight": f(2, 6), "dbias": f(2, 6), "dy": f(2, 4, 3, 6), "x": f(2, 4, 3, 6), "mean": f(2, 6), "inverse": f(2, 6)},
+        {
+            "dweight": f(2, 6),
+            "dbias": f(2, 6),
+            "dy": f(2, 4, 3, 6),
+            "x": f(2, 4, 3, 6),
+            "mean": f(2, 6),
+            "inverse": f(2, 6),
+        },
         (),
         set(),
     ),
     "group_norm_summed_gradients_into": (
-        {"dweight": f(6), "dbias": f(6), "dy": f(2, 4, 3, 6), "x": f(2, 4, 3, 6), "mean": f(2, 6), "inverse": f(2, 6)},
+        {
+            "dweight": f(6),
+            "dbias": f(6),
+            "dy": f(2, 4, 3, 6),
+            "x": f(2, 4, 3, 6),
+            "mean": f(2, 6),
+            "inverse": f(2, 6),
+        },
         (),
         set(),
     ),
     "group_norm_backward_into": (
-        {"dx": f(2, 4, 3, 6), "dy": f(2, 4, 3, 6), "x": f(2, 4, 3, 6), "mean": f(2, 6), "inverse": f(2, 6), "weight": f(6)},
+        {
+            "dx": f(2, 4, 3, 6),
+            "dy": f(2, 4, 3, 6),
+            "x": f(2, 4, 3, 6),
+            "mean": f(2, 6),
+            "inverse": f(2, 6),
+            "weight": f(6),
+        },
         (2,),
         set(),
     ),
-    "avg_pool_into": ({"out": f(2, 2, 2, 3), "x": f(2, 4, 6, 3)}, (2, 3), {("x", "1. dim long"), ("x", "2. dim long")}),
+    "avg_pool_into": (
+        {"out": f(2, 2, 2, 3), "x": f(2, 4, 6, 3)},
+        (2, 3),
+        {("x", "1. dim long"), ("x", "2. dim long")},
+    ),
     "avg_pool_backward_into": (
         {"dx": f(2, 4, 6, 3), "dy": f(2, 2, 2, 3)},
         (2, 3),
@@ -150,7 +214,11 @@ CASES = {
     "sgd_into": ({"p": f(9), "g": f(9)}, (0.1, 1.0, 0.0), set()),
     "momentum_into": ({"p": f(9), "g": f(9), "m": f(9)}, (0.1, 0.9, 1.0, 0.0), set()),
     "nesterov_into": ({"p": f(9), "g": f(9), "m": f(9)}, (0.1, 0.9, 1.0, 0.0), set()),
-    "adam_into": ({"p": f(9), "g": f(9), "m": f(9), "v": f(9)}, (0.1, 0.9, 0.99, 1e-8, 0.1, 0.1, 1.0, 0.0, False), set()),
+    "adam_into": (
+        {"p": f(9), "g": f(9), "m": f(9), "v": f(9)},
+        (0.1, 0.9, 0.99, 1e-8, 0.1, 0.1, 1.0, 0.0, False),
+        set(),
+    ),
     "lamb_direction_into": (
         {"u": f(9), "p": f(9), "g": f(9), "m": f(9), "v": f(9)},
         (0.9, 0.99, 1e-8, 0.1, 0.1, 1.0, 0.0),
@@ -177,24 +245,50 @@ CASES = {
     "bias_gelu_into by tanh": ({"y": f(3, 4), "slope": f(3, 4), "bias": f(4)}, (True,), set()),
     "multiply_and_sum_into": ({"x": f(3, 4), "by": f(3, 4), "sums": f(4)}, (), set()),
     "column_sums_into": ({"sums": f(4), "x": f(3, 4)}, (), {("x", w) for w in FIRST[:2]}),
-    "row_max_into": ({"top": f(3), "x": f(3, 4)}, (), {("x", w) for w in ("1. dim short", "1. dim long")}),
+    "row_max_into": (
+        {"top": f(3), "x": f(3, 4)},
+        (),
+        {("x", w) for w in ("1. dim short", "1. dim long")},
+    ),
     "exponentials_into": (
-        {"out": f(3, 4), "sums": wide(3), "picked": wide(3), "x": f(3, 4), "top": f(3), "labels": i(0, 3, 9)},
+        {
+            "out": f(3, 4),
+            "sums": wide(3),
+            "picked": wide(3),
+            "x": f(3, 4),
+            "top": f(3),
+            "labels": i(0, 3, 9),
+        },
         (),
         set(),
     ),
-    "layer_norm_into": ({"y": f(3, 4), "mean": f(3), "inverse": f(3), "x": f(3, 4), "weight": f(4), "bias": f(4)}, (), set()),
+    "layer_norm_into": (
+        {"y": f(3, 4), "mean": f(3), "inverse": f(3), "x": f(3, 4), "weight": f(4), "bias": f(4)},
+        (),
+        set(),
+    ),
     "gate_into": ({"y": f(3, 4), "x": f(3, 8)}, (), set()),
     "gate_backward_into": ({"dx": f(3, 8), "dy": f(3, 4), "x": f(3, 8)}, (), set()),
     "rotary_into": ({"y": f(3, 48), "x": f(3, 2, 4, 4), "cos": f(3, 2), "sin": f(3, 2)}, (), set()),
-    "rotary_backward_into": ({"dx": f(3, 2, 4, 4), "dy": f(3, 48), "cos": f(3, 2), "sin": f(3, 2)}, (), set()),
+    "rotary_backward_into": (
+        {"dx": f(3, 2, 4, 4), "dy": f(3, 48), "cos": f(3, 2), "sin": f(3, 2)},
+        (),
+        set(),
+    ),
     "layer_norm_backward_into": (
         {"dx": f(3, 4), "dy": f(3, 4), "x": f(3, 4), "mean": f(3), "inverse": f(3), "weight": f(4)},
         (True,),
         set(),
     ),
     "layer_norm_gradients_into": (
-        {"dweight": f(4), "dbias": f(4), "dy": f(3, 4), "x": f(3, 4), "mean": f(3), "inverse": f(3)},
+        {
+            "dweight": f(4),
+            "dbias": f(4),
+            "dy": f(3, 4),
+            "x": f(3, 4),
+            "mean": f(3),
+            "inverse": f(3),
+        },
         (),
         set(),
     ),
@@ -203,11 +297,18 @@ CASES = {
         (),
         {("weight", w) for w in ("1. dim short", "1. dim long", "not contiguous")},
     ),
-    "packed_product_into": ({"out": f(3, 5), "x": f(3, 4), "packed": f(64), "bias": f(5)}, (), set()),
+    "packed_product_into": (
+        {"out": f(3, 5), "x": f(3, 4), "packed": f(64), "bias": f(5)},
+        (),
+        set(),
+    ),
     "pack_levels_into": (
         {"packed": u8(128), "weight": u8(4, 5).astype(np.int8)},
         (),
-        {("weight", w) for w in ("first dim short", "1. dim short", "1. dim long", "not contiguous")},
+        {
+            ("weight", w)
+            for w in ("first dim short", "1. dim short", "1. dim long", "not contiguous")
+        },
     ),
     "level_product_into": (
         {"out": f(3, 5), "x": f(3, 4), "packed": u8(128), "scales": f(5), "bias": f(5)},
@@ -227,7 +328,16 @@ CASES = {
     "pack_lowbit_into": (
         {"packed": u8(1, 1, 1152), "weight": f(4, 5)},
         (4,),
-        {("weight", w) for w in ("first dim short", "first dim long", "1. dim short", "1. dim long", "not contiguous")},
+        {
+            ("weight", w)
+            for w in (
+                "first dim short",
+                "first dim long",
+                "1. dim short",
+                "1. dim long",
+                "not contiguous",
+            )
+        },
     ),
     "lowbit_product_into": (
         {"out": f(3, 5), "x": f(3, 4), "packed": u8(1, 1, 1152, below=60), "bias": f(5)},
@@ -247,7 +357,8 @@ CASES = {
             "norms": f(2, 4),
         },
         (0.5, 0, 0.0, 1e-5),
-        {("tables", w) for w in ("first dim long", "1. dim short", "1. dim long")} | {("angles", "2. dim short")},
+        {("tables", w) for w in ("first dim long", "1. dim short", "1. dim long")}
+        | {("angles", "2. dim short")},
     ),
     "pruned_product_into": (
         {
@@ -276,32 +387,83 @@ CASES = {
         {("tables", w) for w in ("first dim long", "1. dim short", "1. dim long")},
     ),
     "attention_into": ({"y": f(6, 4), "norms": f(2, 2, 3), "x": f(6, 12)}, (2,), set()),
-    "attention_backward_into": ({"dx": f(6, 12), "dy": f(6, 4), "y": f(6, 4), "norms": f(2, 2, 3), "x": f(6, 12)}, (2,), set()),
-    "attention_into packed": ({"y": f(6, 4), "norms": f(2, 2, 3), "x": f(6, 12), "spans": SPANS}, (2,), set()),
-    "gqa_into": ({"y": f(6, 16), "norms": f(2, 4, 3), "x": f(6, 2, 4, 4), "spans": SPANS}, (2, 1.5), set()),
+    "attention_backward_into": (
+        {"dx": f(6, 12), "dy": f(6, 4), "y": f(6, 4), "norms": f(2, 2, 3), "x": f(6, 12)},
+        (2,),
+        set(),
+    ),
+    "attention_into packed": (
+        {"y": f(6, 4), "norms": f(2, 2, 3), "x": f(6, 12), "spans": SPANS},
+        (2,),
+        set(),
+    ),
+    "gqa_into": (
+        {"y": f(6, 16), "norms": f(2, 4, 3), "x": f(6, 2, 4, 4), "spans": SPANS},
+        (2, 1.5),
+        set(),
+    ),
     "gqa_backward_into": (
-        {"dx": f(6, 2, 4, 4), "dy": f(6, 16), "y": f(6, 16), "norms": f(2, 4, 3), "x": f(6, 2, 4, 4), "spans": SPANS},
+        {
+            "dx": f(6, 2, 4, 4),
+            "dy": f(6, 16),
+            "y": f(6, 16),
+            "norms": f(2, 4, 3),
+            "x": f(6, 2, 4, 4),
+            "spans": SPANS,
+        },
         (2, 1.5),
         set(),
     ),
     "spans_into": ({"spans": SPANS, "target": i(5, -2, 5, -1, 5, -2).reshape(2, 3)}, (), set()),
-    "count_targets_into": ({"count": wide(1), "target": i(5, -2, 0, -1)}, (), {("target", w) for w in (*FIRST, "one dim more")}),
-    "rotate_into": ({"y": f(6, 2, 4, 4), "x": f(6, 2, 4, 4), "cos": f(3, 2), "sin": f(3, 2), "spans": SPANS}, (0.5, True), set()),
-    "head_norm_into": ({"y": f(3, 2, 4, 5), **HEAD_NORM, "query": f(5), "key": f(5)}, (1.0, 1e-5), set()),
+    "count_targets_into": (
+        {"count": wide(1), "target": i(5, -2, 0, -1)},
+        (),
+        {("target", w) for w in (*FIRST, "one dim more")},
+    ),
+    "rotate_into": (
+        {"y": f(6, 2, 4, 4), "x": f(6, 2, 4, 4), "cos": f(3, 2), "sin": f(3, 2), "spans": SPANS},
+        (0.5, True),
+        set(),
+    ),
+    "head_norm_into": (
+        {"y": f(3, 2, 4, 5), **HEAD_NORM, "query": f(5), "key": f(5)},
+        (1.0, 1e-5),
+        set(),
+    ),
     "head_norm_backward_into": (
         {"dx": f(3, 2, 4, 5), "dy": f(3, 2, 4, 5), **HEAD_NORM, "query": f(5), "key": f(5)},
         (1.0,),
         set(),
     ),
-    "head_norm_gradients_into": ({"dquery": f(5), "dkey": f(5), "dy": f(3, 2, 4, 5), **HEAD_NORM}, (), set()),
+    "head_norm_gradients_into": (
+        {"dquery": f(5), "dkey": f(5), "dy": f(3, 2, 4, 5), **HEAD_NORM},
+        (),
+        set(),
+    ),
     "scale_into": ({"y": f(3, 4), "x": f(3, 4)}, (0.3,), set()),
     "soft_cap_into": ({"y": f(3, 4), "tanh": f(3, 4), "x": f(3, 4)}, (2.0,), set()),
     "soft_cap_backward_into": ({"dx": f(3, 4), "dy": f(3, 4), "tanh": f(3, 4)}, (), set()),
-    "encode_blocks_into": ({"scales": f(2), "packed": u8(257), "x": f(257), "memory": f(257)}, {"form": "int8"}, set()),
-    "decode_blocks_into": ({"out": f(257), "scales": f(2), "packed": u8(129)}, ("int4",), {("out", "first dim long")}),
-    "add_blocks_into": ({"acc": f(257), "scales": f(2), "packed": u8(33)}, ("sign",), {("acc", "first dim long")}),
+    "encode_blocks_into": (
+        {"scales": f(2), "packed": u8(257), "x": f(257), "memory": f(257)},
+        {"form": "int8"},
+        set(),
+    ),
+    "decode_blocks_into": (
+        {"out": f(257), "scales": f(2), "packed": u8(129)},
+        ("int4",),
+        {("out", "first dim long")},
+    ),
+    "add_blocks_into": (
+        {"acc": f(257), "scales": f(2), "packed": u8(33)},
+        ("sign",),
+        {("acc", "first dim long")},
+    ),
     "select_above": ({"x": f(70), "memory": f(70)}, {"threshold": 1.0, "room": 5}, set()),
-    "scatter_add_into": ({"acc": f(9), "index": i(0, 8, 3, dtype=np.uint32), "value": f(3)}, (), {("acc", "first dim long")}),
+    "scatter_add_into": (
+        {"acc": f(9), "index": i(0, 8, 3, dtype=np.uint32), "value": f(3)},
+        (),
+        {("acc", "first dim long")},
+    ),
     "scatter_zero_into": (
         {"out": f(9), "index": i(0, 8, 3, dtype=np.uint32)},
         (),
@@ -323,7 +485,12 @@ CASES = {
         {("x", "first dim short"), ("x", "first dim long"), *(("index", w) for w in FIRST)},
     ),
     "put_first_into": (
-        {"cells": SAMPLES["cells"], "heads": i(0, 0, 0), "starts": SAMPLES["starts"], "kept": i(-1, 1)},
+        {
+            "cells": SAMPLES["cells"],
+            "heads": i(0, 0, 0),
+            "starts": SAMPLES["starts"],
+            "kept": i(-1, 1),
+        },
         (),
         {("cells", "first dim long"), ("kept", "first dim short")},
     ),
@@ -332,7 +499,11 @@ CASES = {
         (2, 3),
         SPARSE,
     ),
-    "orthonormalise_into": ({"p": f(7, 2)}, ((3, 4),), {("p", "1. dim short"), ("p", "1. dim long")}),
+    "orthonormalise_into": (
+        {"p": f(7, 2)},
+        ((3, 4),),
+        {("p", "1. dim short"), ("p", "1. dim long")},
+    ),
     "block_tops_into": ({"tops": f(2), "x": f(257), "memory": f(257)}, (), set()),
     "encode_lanes_into": ({"lanes": u8(257), "scales": f(2), "memory": f(257)}, (63,), set()),
     "decode_lanes_into": ({"out": f(257), "lanes": u8(257), "scales": f(2)}, (63, 2), set()),
@@ -369,13 +540,22 @@ def operation(name):
 
 
 def test_every_public_operation_has_a_signature_and_a_case():
-    public = {*ops.__all__, *(name for name in vars(integers) if name.endswith("_into"))} - NO_ARRAYS
+    public = {
+        *ops.__all__,
+        *(name for name in vars(integers) if name.endswith("_into")),
+    } - NO_ARRAYS
     assert public == {name.split()[0] for name in CASES}
     for name in public:
-        arrays = {p for p, passed in inspect.signature(operation(name)).parameters.items() if "Array" in str(passed.annotation)}
+        arrays = {
+            p
+            for p, passed in inspect.signature(operation(name)).parameters.items()
+            if "Array" in str(passed.annotation)
+        }
         assert arrays == {rule.name for rule in operation(name).rules}, name
         annotated = inspect.signature(operation(name)).parameters.values()
-        assert all(passed.annotation is not inspect.Parameter.empty for passed in annotated), f"{name}: a scalar is not declared"
+        assert all(passed.annotation is not inspect.Parameter.empty for passed in annotated), (
+            f"{name}: a scalar is not declared"
+        )
 
 
 def test_no_operation_of_the_package_is_unchecked():
@@ -391,7 +571,11 @@ def test_no_operation_of_the_package_is_unchecked():
 def test_the_last_arguments_may_be_left_out_if_they_have_defaults():
     tokens = i(2, 3, 2)
     table = f(5, 4)
-    for passed, expected in (((), table[tokens]), ((2,), table[tokens - 2]), ((2, f(1, 4) * 0), table[tokens - 2])):
+    for passed, expected in (
+        ((), table[tokens]),
+        ((2,), table[tokens - 2]),
+        ((2, f(1, 4) * 0), table[tokens - 2]),
+    ):
         np.testing.assert_array_equal(ops.embed_into(f(3, 4), tokens, table, *passed), expected)
     with pytest.raises(TypeError, match="'table'"):
         ops.embed_into(f(3, 4), tokens)
@@ -407,7 +591,13 @@ def test_invalid_arguments_are_refused(name):
         more = (
             scalars
             if isinstance(scalars, dict)
-            else dict(zip([parameter for parameter in names if parameter not in arrays], scalars, strict=False))
+            else dict(
+                zip(
+                    [parameter for parameter in names if parameter not in arrays],
+                    scalars,
+                    strict=False,
+                )
+            )
         )
         return call(**passed, **more)
 
@@ -415,7 +605,9 @@ def test_invalid_arguments_are_refused(name):
     before = {key: x.copy() for key, x in arrays.items()}
     by_name(**before)
     changed = {key for key, x in arrays.items() if x.tobytes() != before[key].tobytes()}
-    assert changed <= set(writes), f"{name} writes {changed - set(writes)}, which it does not declare"
+    assert changed <= set(writes), (
+        f"{name} writes {changed - set(writes)}, which it does not declare"
+    )
     limits = LIMITS.get(name.split()[0], {})
     assert assert_checked(by_name, arrays, writes=writes, limits=limits, right=right) > 5
 

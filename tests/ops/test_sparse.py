@@ -22,12 +22,19 @@ def drawn(seed=0):
     starts = np.concatenate([[0], np.cumsum(lengths)])
     features = np.concatenate([np.sort(rng.choice(FEATURES, n, replace=False)) for n in lengths])
     cells = packed(features, rng.normal(size=len(features)))
-    parameters = [rng.normal(size=FEATURES), rng.normal(size=1), 0.3 * rng.normal(size=(FEATURES, WIDTH))]
+    parameters = [
+        rng.normal(size=FEATURES),
+        rng.normal(size=1),
+        0.3 * rng.normal(size=(FEATURES, WIDTH)),
+    ]
     return cells, starts, rng.integers(0, 2, ROWS), parameters
 
 
 def steps(module, matrix, parameters, work, kept=NONE, ranks=1, share=64):
-    """Make steps on copies of weights, bias and, if given, factors. Returns: all parameters, and the sums of losses."""
+    """Make steps on copies of weights, bias and, if given, factors.
+
+    Returns: all parameters, and the sums of losses.
+    """
     (cells, starts, labels), (weight, bias, *more) = matrix, [one.copy() for one in parameters]
     cells = cells.copy()
     heads = np.empty(ROWS, np.int64)[: len(labels)]
@@ -39,7 +46,11 @@ def steps(module, matrix, parameters, work, kept=NONE, ranks=1, share=64):
     for table, column in tables:
         column[places] = table[kept[places]]
     shared[0, 0] = bias[0]
-    curvature, (rows, ends, rates), losses = np.linspace(2, 0, len(kept)).astype(weight.dtype), work, np.zeros(len(work[1]))
+    curvature, (rows, ends, rates), losses = (
+        np.linspace(2, 0, len(kept)).astype(weight.dtype),
+        work,
+        np.zeros(len(work[1])),
+    )
     passed = weight, shared, curvature, cells, starts, heads, labels, rows, ends, rates, losses
     module.sparse_steps_into(*passed, np.zeros(1, np.int64), ranks, share, factors)
     for table, column in tables:
@@ -49,11 +60,19 @@ def steps(module, matrix, parameters, work, kept=NONE, ranks=1, share=64):
 
 @pytest.mark.parametrize("dtype, close", [(np.float64, 1e-12), (np.float32, 1e-4)])
 @pytest.mark.parametrize("count", [2, 3], ids=["logistic", "fm"])
-@pytest.mark.parametrize("kept", [NONE, np.array([-1, 33, 2, -1]), np.array([-1, 33, 34, 35])], ids=["none", "two", "three"])
+@pytest.mark.parametrize(
+    "kept",
+    [NONE, np.array([-1, 33, 2, -1]), np.array([-1, 33, 34, 35])],
+    ids=["none", "two", "three"],
+)
 @pytest.mark.parametrize("ranks, share", [(1, 5000), (4, 100)])
 def test_each_fast_step_is_that_of_the_reference(count, dtype, close, kept, ranks, share):
     *matrix, parameters = drawn()
-    work = np.random.default_rng(1).integers(0, ROWS, 2500), np.array([70, 70, 2500]), np.array([0.1, 9.0, 0.02])
+    work = (
+        np.random.default_rng(1).integers(0, ROWS, 2500),
+        np.array([70, 70, 2500]),
+        np.array([0.1, 9.0, 0.02]),
+    )
     passed = matrix, [one.astype(dtype) for one in parameters[:count]], work, kept, ranks, share
     for one, other in zip(steps(fast, *passed), steps(reference, *passed), strict=True):
         np.testing.assert_allclose(one, other, rtol=close, atol=close)
@@ -63,12 +82,22 @@ def test_a_single_rank_learns_the_same_with_copies_of_frequent_features():
     *matrix, parameters = drawn()
     work = np.arange(ROWS), np.array([ROWS]), np.array([0.1])
     plain = steps(fast, matrix, parameters, work)
-    for one, other in zip(plain, steps(fast, matrix, parameters, work, np.array([-1, 33, 2, 35])), strict=True):
+    for one, other in zip(
+        plain, steps(fast, matrix, parameters, work, np.array([-1, 33, 2, 35])), strict=True
+    ):
         np.testing.assert_allclose(one, other, rtol=1e-12, atol=1e-12)
 
 
 @pytest.mark.parametrize(
-    "score, label, loss", [(1e35, 1, 0), (-1e35, 0, 0), (-1e35, 1, 1e35), (1e35, 0, 1e35), (-800, 1, 800), (0, 1, np.log(2))]
+    "score, label, loss",
+    [
+        (1e35, 1, 0),
+        (-1e35, 0, 0),
+        (-1e35, 1, 1e35),
+        (1e35, 0, 1e35),
+        (-800, 1, 800),
+        (0, 1, np.log(2)),
+    ],
 )
 def test_losses_of_extreme_scores_are_right(score, label, loss):
     matrix = packed(np.zeros(1, int), np.ones(1)), np.array([0, 1]), np.array([label])
@@ -80,17 +109,28 @@ def test_losses_of_extreme_scores_are_right(score, label, loss):
 
 def test_non_finite_values_show_in_the_loss():
     matrix = packed(np.zeros(1, int), np.ones(1)), np.array([0, 1]), np.array([1])
-    assert np.isnan(steps(fast, matrix, [np.array([np.nan]), np.zeros(1)], (np.zeros(2, int), np.array([2]), np.ones(1)))[-1][0])
+    assert np.isnan(
+        steps(
+            fast,
+            matrix,
+            [np.array([np.nan]), np.zeros(1)],
+            (np.zeros(2, int), np.array([2]), np.ones(1)),
+        )[-1][0]
+    )
 
 
 def lockstep(ranks, told, share=64, features=64, count=16384):
-    """The mean loss at the end, where each rank makes `share` steps before any knows what the others have learned.
+    """The mean loss at the end, where each rank makes `share` steps before any knows what the
+    others have learned.
 
     told: the number of ranks by which the steps weigh their changes.
     """
     rng = np.random.default_rng(0)
-    drawn = (features ** rng.random((count, 8))).astype(int)  # feature f in about 1 / f of the samples
-    labels = (rng.random(count) < 1 / (1 + np.exp(-rng.normal(0, 1, features)[drawn].sum(1)))).astype(int)
+    # feature f in about 1 / f of the samples
+    drawn = (features ** rng.random((count, 8))).astype(int)
+    labels = (
+        rng.random(count) < 1 / (1 + np.exp(-rng.normal(0, 1, features)[drawn].sum(1)))
+    ).astype(int)
     cells = packed(drawn.reshape(-1), np.ones(drawn.size))
     starts = np.arange(0, drawn.size + 1, 8)
     heads = np.full(count, 8)
@@ -105,7 +145,9 @@ def lockstep(ranks, told, share=64, features=64, count=16384):
             rows = (at + rank * share + np.arange(share)) % count
             samples = (cells, starts, heads, labels)
             work = (rows, np.array([share]), np.full(1, 0.1), losses)
-            fast.sparse_steps_into(np.zeros(features), own, curvature, *samples, *work, np.zeros(1, int), told, share)
+            fast.sparse_steps_into(
+                np.zeros(features), own, curvature, *samples, *work, np.zeros(1, int), told, share
+            )
             shared += own - before
     return losses[0] / ranks / share
 
@@ -119,9 +161,15 @@ def test_many_ranks_learn_as_much_as_one():
 
 @pytest.mark.parametrize("name", ["logistic", "fm"])
 def test_a_step_is_that_of_the_dense_gradient(name):
-    """One sample: the change of the parameters is -rate times the model's gradient, which finite differences confirm."""
+    """One sample: the change of the parameters is -rate times the model's gradient, which finite
+    differences confirm.
+    """
     loss = losses.softmax_cross_entropy()
-    model = sparse.logistic(FEATURES, 2, loss) if name == "logistic" else sparse.fm(FEATURES, 2, loss, WIDTH)
+    model = (
+        sparse.logistic(FEATURES, 2, loss)
+        if name == "logistic"
+        else sparse.fm(FEATURES, 2, loss, WIDTH)
+    )
     cells, starts, labels, parameters = drawn(3)
     own = dict(zip(("weight", "bias", "factors"), parameters, strict=False))
     own = {key: own[key] for key in model.layers[0].parameters}
@@ -145,6 +193,11 @@ def test_a_step_is_that_of_the_dense_gradient(name):
                 moved[key][at] += step
                 ends.append(evaluated(moved)[0])
             assert grads[key][at] == pytest.approx((ends[0] - ends[1]) / 2e-6, abs=1e-7)
-    *after, _ = steps(fast, (cells, starts, labels), list(own.values()), (np.array([row]), np.array([1]), np.array([0.5])))
+    *after, _ = steps(
+        fast,
+        (cells, starts, labels),
+        list(own.values()),
+        (np.array([row]), np.array([1]), np.array([0.5])),
+    )
     for (key, before), value in zip(own.items(), after, strict=True):
         np.testing.assert_allclose(before - value, 0.5 * grads[key], atol=1e-12)

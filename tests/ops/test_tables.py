@@ -41,7 +41,9 @@ def stated_in_python():
         "place_bits": checks.OFFSET_BITS,
         "slot_alignment": protocols.ALIGNMENT,
         "most_ranks": node.MOST_RANKS,
-        "formats": tuple((name.upper(), bits, *levels.get(name, ())) for name, bits in blocks.FORMATS.items()),
+        "formats": tuple(
+            (name.upper(), bits, *levels.get(name, ())) for name, bits in blocks.FORMATS.items()
+        ),
         "block": blocks.BLOCK,
         "smallest_scale": codecs.SMALLEST_SCALE,
         "lane_types": tuple(shapes.LETTERS["L"].split("|")),
@@ -57,13 +59,19 @@ def test_every_table_of_the_kernels_is_the_one_of_python():
     theirs = native.kernels().tables()
     ours = stated_in_python()
     assert theirs.keys() == ours.keys()
-    assert {name: (table, ours[name]) for name, table in theirs.items() if table != ours[name]} == {}
+    assert {
+        name: (table, ours[name]) for name, table in theirs.items() if table != ours[name]
+    } == {}
 
 
 def test_python_numbers_its_enumerations_from_zero_in_table_order():
     assert tuple(getattr(node, name) for name in node.STATUSES) == tuple(range(len(node.STATUSES)))
-    assert tuple(checks.KINDS.index(kind) for kind in checks.NATIVE_KINDS) == tuple(range(len(checks.NATIVE_KINDS)))
-    assert [*(FOLD_CODES[dtype] for dtype in (DTYPES | CPU_DTYPES).values()), checks.BYTES] == list(range(len(FOLD_CODES) + 1))
+    assert tuple(checks.KINDS.index(kind) for kind in checks.NATIVE_KINDS) == tuple(
+        range(len(checks.NATIVE_KINDS))
+    )
+    assert [*(FOLD_CODES[dtype] for dtype in (DTYPES | CPU_DTYPES).values()), checks.BYTES] == list(
+        range(len(FOLD_CODES) + 1)
+    )
     assert list(native.OPERATIONS.values()) == list(range(len(native.OPERATIONS)))
 
 
@@ -83,7 +91,9 @@ def test_a_key_has_its_numbers_where_its_fields_say():
 
 
 def test_the_short_way_compares_the_same_numbers_as_the_long_way(monkeypatch):
-    """Rank 0 goes the short way, where C++ makes the key, and rank 1 the long way, where Python does."""
+    """Rank 0 goes the short way, where C++ makes the key, and rank 1 the long way, where Python
+    does.
+    """
     long_way = Communicator._checked_collective
     went = set()
 
@@ -99,9 +109,13 @@ def test_the_short_way_compares_the_same_numbers_as_the_long_way(monkeypatch):
                     continue  # the long way, in two parts
                 if op in ("max", "min") and np.dtype(dtype).kind == "c":
                     continue  # refused
-                if op in checks.LOGICAL or (op in checks.BITWISE and np.dtype(dtype).kind not in "iu"):
+                if op in checks.LOGICAL or (
+                    op in checks.BITWISE and np.dtype(dtype).kind not in "iu"
+                ):
                     continue  # the long way, or refused
-                comm.allreduce(np.full(shape, 1 + comm.rank, dtype, order="F"), op, algorithm=algorithm)
+                comm.allreduce(
+                    np.full(shape, 1 + comm.rank, dtype, order="F"), op, algorithm=algorithm
+                )
                 x = np.full(shape, 1 + comm.rank, dtype)
                 comm.allreduce(x, op, algorithm=algorithm)
                 comm.reduce_scatter(x, "".join(op), algorithm=algorithm)

@@ -1,4 +1,6 @@
-"""Each loop that has a twin in C++ gives the twin's bits, so results do not depend on whether the kernels are built."""
+"""Each loop that has a twin in C++ gives the twin's bits, so results do not depend on whether the
+kernels are built.
+"""
 
 import numpy as np
 import pytest
@@ -18,8 +20,12 @@ def f(*shape, scale=3.0):
 
 
 def extreme():
-    """Return 1,003 values, which fill no integer of vectors, with those at which an exponential is cut off."""
-    return np.concatenate([f(993), np.array([0, -0.0, 13.3, -13.3, 90, -90, 1e-40, np.inf, -np.inf, np.nan], F)])
+    """Return 1,003 values, which fill no integer of vectors, with those at which an exponential is
+    cut off.
+    """
+    return np.concatenate(
+        [f(993), np.array([0, -0.0, 13.3, -13.3, 90, -90, 1e-40, np.inf, -np.inf, np.nan], F)]
+    )
 
 
 def integers(*values):
@@ -35,7 +41,13 @@ TOKENS = integers(2, 6, 1, 7, 2, 4, 3)  # 1 and 7 are not in a table of 5 rows t
 ADAM = scalars(0.9, 0.999, 0.1, 0.001, 1e-8, 0.19, 0.002, 0.7, 0.01)
 CASES = {
     fused._gather: [
-        (f(3, 37), RNG.uniform(0, 255, (5, 37)).astype(dtype), integers(4, 0, 4), F(2 / 255), F(-0.9))
+        (
+            f(3, 37),
+            RNG.uniform(0, 255, (5, 37)).astype(dtype),
+            integers(4, 0, 4),
+            F(2 / 255),
+            F(-0.9),
+        )
         for dtype in (np.uint8, F, np.float64)
     ],
     fused._im2col: [
@@ -44,7 +56,10 @@ CASES = {
         (f(4, 25), f(1, 2, 2, 1), 5, 2, 1),  # a field is wider than the image
     ],
     fused._relu_backward: [(f(N), f(N), extreme())],
-    fused._softmax_cross_entropy: [(f(7, 11), f(7, 11, scale=30), TOKENS, 0.3), (f(0, 3), f(0, 3), integers(), 1.0)],
+    fused._softmax_cross_entropy: [
+        (f(7, 11), f(7, 11, scale=30), TOKENS, 0.3),
+        (f(0, 3), f(0, 3), integers(), 1.0),
+    ],
     fused._weighted_softmax_cross_entropy: [(f(7, 8), f(7, 8), TOKENS, RNG.uniform(size=8), 0.3)],
     fused._sgd: [(f(N), extreme(), *scalars(0.1, 0.7, 0.01))],
     fused._momentum: [(f(N), extreme(), f(N), *scalars(0.1, 0.9, 0.7, 0.01))],
@@ -54,12 +69,18 @@ CASES = {
     fused._lamb_step: [(f(N), extreme(), F(0.3))],
     sequence.gelu_f32: [(f(N), extreme())],
     sequence.gelu_backward_f32: [(f(N), f(N), extreme())],
-    sequence._embed: [(f(7, 19), TOKENS, f(5, 19), 2, positions, 1) for positions in (f(3, 19), f(1, 0))],
-    sequence._embed_backward: [(f(5, 19), positions, f(7, 19), TOKENS, 2) for positions in (f(3, 19), f(1, 0))],
+    sequence._embed: [
+        (f(7, 19), TOKENS, f(5, 19), 2, positions, 1) for positions in (f(3, 19), f(1, 0))
+    ],
+    sequence._embed_backward: [
+        (f(5, 19), positions, f(7, 19), TOKENS, 2) for positions in (f(3, 19), f(1, 0))
+    ],
     sequence._dropout: [(f(N), extreme(), U(2**64 - 5), U(2**64 - 500), U(2**30), F(4 / 3))],
     sequence._cross_entropy_backward: [(f(7, 5), RNG.uniform(1, 9, 7), TOKENS, 2, F(0.3))],
     gated._gate: [(f(17, 59), np.hstack([extreme().reshape(17, 59), f(17, 59)]), F(1.6), F(0.07))],
-    gated._gate_backward: [(f(17, 118), f(17, 59), np.hstack([extreme().reshape(17, 59), f(17, 59)]), F(1.6), F(0.07))],
+    gated._gate_backward: [
+        (f(17, 118), f(17, 59), np.hstack([extreme().reshape(17, 59), f(17, 59)]), F(1.6), F(0.07))
+    ],
     gated._rotary: [(f(5, 3 * 2 * 3 * 41), f(5, 2, 5, 41), f(3, 19), f(3, 19), F(0.3))],
     gated._rotary_backward: [(f(5, 2, 5, 41), f(5, 3 * 2 * 3 * 41), f(3, 19), f(3, 19), F(0.3))],
 }
@@ -69,20 +90,31 @@ def outcome(function, arguments):
     """Return the function's result, and the bits of its arrays afterwards. All NaNs count as one."""
     copies = [x.copy() if isinstance(x, np.ndarray) else x for x in arguments]
     result = function(*copies)
-    return result, [np.where(x != x, np.nan, x).tobytes() for x in copies if isinstance(x, np.ndarray)]
+    return result, [
+        np.where(x != x, np.nan, x).tobytes() for x in copies if isinstance(x, np.ndarray)
+    ]
 
 
 def test_every_twin_has_a_case():
-    loops = {x for module in (fused, gated, sequence) for x in vars(module).values() if isinstance(x, jit.NativeLoop)}
+    loops = {
+        x
+        for module in (fused, gated, sequence)
+        for x in vars(module).values()
+        if isinstance(x, jit.NativeLoop)
+    }
     assert loops == set(CASES)
-    assert {loop._twin for loop in loops} == {name for name in dir(native.kernels().fused) if not name.startswith("_")}
+    assert {loop._twin for loop in loops} == {
+        name for name in dir(native.kernels().fused) if not name.startswith("_")
+    }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("loop", CASES, ids=lambda loop: loop._twin)
 def test_a_twin_has_the_bits_of_numba(loop):
     for arguments in CASES[loop]:
-        assert outcome(getattr(native.kernels().fused, loop._twin), arguments) == outcome(loop.dispatcher(), arguments)
+        assert outcome(getattr(native.kernels().fused, loop._twin), arguments) == outcome(
+            loop.dispatcher(), arguments
+        )
 
 
 def test_a_twin_leaves_other_arrays_untouched():

@@ -1,4 +1,6 @@
-"""What optimizers, schedules and clipping do not take: arrays, steps, and hyper-parameters in the wrong place or out of range."""
+"""What optimizers, schedules and clipping do not take: arrays, steps, and hyper-parameters in the
+wrong place or out of range.
+"""
 
 import inspect
 
@@ -43,11 +45,15 @@ BAD = {key: (*values, *NO_NUMBERS, *([np.inf] * (key in COUNTS))) for key, value
 
 def test_every_optimizer_and_schedule_is_known_here():
     functions = {
-        name for name, value in vars(optimizers).items() if inspect.isfunction(value) and value.__module__ == optimizers.__name__
+        name
+        for name, value in vars(optimizers).items()
+        if inspect.isfunction(value) and value.__module__ == optimizers.__name__
     }
     assert {name for name in functions if not name.startswith("_")} == MAKERS.keys()
     functions = {
-        name for name, value in vars(schedules).items() if inspect.isfunction(value) and value.__module__ == schedules.__name__
+        name
+        for name, value in vars(schedules).items()
+        if inspect.isfunction(value) and value.__module__ == schedules.__name__
     }
     assert {name for name in functions if not name.startswith("_")} == SCHEDULES.keys()
 
@@ -61,8 +67,15 @@ def test_updates_refuse_arrays_that_do_not_fit(name):
     def update(params, grads, **state):
         optimizer.update(params, grads, state, 0, 0.1, 1.0)
 
-    right = {("grads", fault) for fault in FORMS} | ({("params", "other dtype")} if not state else set())
-    assert_checked(update, {"params": params, "grads": params.copy(), **state}, writes=("params", *state), right=right)
+    right = {("grads", fault) for fault in FORMS} | (
+        {("params", "other dtype")} if not state else set()
+    )
+    assert_checked(
+        update,
+        {"params": params, "grads": params.copy(), **state},
+        writes=("params", *state),
+        right=right,
+    )
 
 
 @pytest.mark.parametrize("name", MAKERS)
@@ -132,7 +145,9 @@ def test_schedules_count_steps_from_0(name):
         schedule = make(0.1, **needed, warmup=warmup)
         assert schedule(np.int64(3)) == schedule(3)
         for step in BAD["step"]:
-            with pytest.raises(ValueError, match="a schedule: expected step to be an integer of at least 0, got"):
+            with pytest.raises(
+                ValueError, match="a schedule: expected step to be an integer of at least 0, got"
+            ):
                 schedule(step)
 
 
@@ -155,13 +170,21 @@ def test_a_schedule_takes_an_integer_of_numpy_as_its_step():
 
 def test_the_default_hyperparameters_are_those_of_the_papers():
     def defaults(function):
-        return {name: p.default for name, p in inspect.signature(function).parameters.items() if p.default is not p.empty}
+        return {
+            name: p.default
+            for name, p in inspect.signature(function).parameters.items()
+            if p.default is not p.empty
+        }
 
     betas = {"beta1": 0.9, "beta2": 0.999}
     assert defaults(optimizers.adam).items() >= (betas | {"eps": 1e-8, "weight_decay": 0}).items()
     assert defaults(optimizers.adamw) == betas | {"eps": 1e-8, "weight_decay": 0.01}
     assert defaults(optimizers.lamb) == betas | {"eps": 1e-6, "weight_decay": 0.01}
-    assert defaults(optimizers.momentum) == defaults(optimizers.nesterov) == {"mu": 0.9, "weight_decay": 0}
+    assert (
+        defaults(optimizers.momentum)
+        == defaults(optimizers.nesterov)
+        == {"mu": 0.9, "weight_decay": 0}
+    )
     assert defaults(optimizers.muon)["mu"] == 0.95
 
 

@@ -1,4 +1,6 @@
-"""Clipping: what is longer than the limit becomes as long as the limit, from the first bit above it; all else stays."""
+"""Clipping: what is longer than the limit becomes as long as the limit, from the first bit above
+it; all else stays.
+"""
 
 import math
 
@@ -46,7 +48,8 @@ def test_a_non_finite_norm_has_no_factor(norm, limit):
 def test_the_norm_is_the_euclidean_one_in_f64(dtype):
     assert clip.norm(np.array([3, 0, -4], dtype)) == 5.0
     assert clip.norm(np.full(10_000, 0.5, dtype)) == 50.0
-    assert clip.norm(np.array([3e30, -4e30], dtype)) == pytest.approx(5e30, rel=1e-6)  # whose squares are beyond f32
+    # whose squares are beyond f32
+    assert clip.norm(np.array([3e30, -4e30], dtype)) == pytest.approx(5e30, rel=1e-6)
     assert clip.norm(np.zeros(5, dtype)) == clip.norm(np.zeros(0, dtype)) == 0.0
     assert math.isnan(clip.norm(np.array([1, np.nan], dtype)))
     assert clip.norm(np.array([1, -np.inf], dtype)) == math.inf

@@ -1,4 +1,6 @@
-"""Optimizers and schedules with all their arguments at once, none of which has its default, are those of plain numpy."""
+"""Optimizers and schedules with all their arguments at once, none of which has its default, are
+those of plain numpy.
+"""
 
 import math
 
@@ -17,7 +19,9 @@ SCALE = 0.4
 
 def direction(g, state, beta1, beta2, eps):
     t = state["t"] = state.get("t", 0) + 1
-    state["m"], state["v"] = (b * state.get(k, 0) + (1 - b) * x for k, b, x in (("m", beta1, g), ("v", beta2, g * g)))
+    state["m"], state["v"] = (
+        b * state.get(k, 0) + (1 - b) * x for k, b, x in (("m", beta1, g), ("v", beta2, g * g))
+    )
     return state["m"] / (1 - beta1**t) / (np.sqrt(state["v"] / (1 - beta2**t)) + eps)
 
 
@@ -39,10 +43,19 @@ ADAM = {"beta1": 0.7, "beta2": 0.9, "eps": 0.02, "weight_decay": 0.3}
 BETAS = (0.7, 0.9, 0.02)
 CASES = {
     "sgd": (optim.sgd(weight_decay=0.3), lambda p, g, state: g + 0.3 * p),
-    "momentum": (optim.momentum(mu=0.6, weight_decay=0.3), lambda p, g, state: polyak(p, g, state, 0.6, 0.3)),
-    "nesterov": (optim.nesterov(mu=0.6, weight_decay=0.3), lambda p, g, state: ahead(p, g, state, 0.6, 0.3)),
+    "momentum": (
+        optim.momentum(mu=0.6, weight_decay=0.3),
+        lambda p, g, state: polyak(p, g, state, 0.6, 0.3),
+    ),
+    "nesterov": (
+        optim.nesterov(mu=0.6, weight_decay=0.3),
+        lambda p, g, state: ahead(p, g, state, 0.6, 0.3),
+    ),
     "adam": (optim.adam(**ADAM), lambda p, g, state: direction(g + 0.3 * p, state, *BETAS)),
-    "adam, decoupled": (optim.adam(**ADAM, decoupled=True), lambda p, g, state: direction(g, state, *BETAS) + 0.3 * p),
+    "adam, decoupled": (
+        optim.adam(**ADAM, decoupled=True),
+        lambda p, g, state: direction(g, state, *BETAS) + 0.3 * p,
+    ),
     "adamw": (optim.adamw(**ADAM), lambda p, g, state: direction(g, state, *BETAS) + 0.3 * p),
     "lamb": (optim.lamb(LAYOUT, **ADAM), lambda p, g, state: lamb(p, g, state, *BETAS, decay=0.3)),
 }
@@ -90,9 +103,13 @@ def cosine(at):
     ("schedule", "textbook"),
     [
         (schedules.constant(2.0, warmup=3), [0.5, 1, 1.5, 2, 2, 2, 2]),
-        (schedules.cosine(1.0, steps=6, warmup=2, final=0.2), [1 / 3, 2 / 3, *map(cosine, (0, 0.25, 0.5, 0.75, 1, 1))]),
+        (
+            schedules.cosine(1.0, steps=6, warmup=2, final=0.2),
+            [1 / 3, 2 / 3, *map(cosine, (0, 0.25, 0.5, 0.75, 1, 1))],
+        ),
         (schedules.step(8.0, every=3, factor=0.5, warmup=1), [4, 8, 8, 4, 4, 4, 2]),
-        (schedules.step(8.0, every=2, factor=0.5, warmup=3), [1, 2, 3, 4, 2, 2, 1]),  # towards the rate that follows
+        # towards the rate that follows
+        (schedules.step(8.0, every=2, factor=0.5, warmup=3), [1, 2, 3, 4, 2, 2, 1]),
     ],
     ids=["constant", "cosine", "step", "step, long warm-up"],
 )
@@ -105,4 +122,5 @@ def test_lamb_moves_arrays_that_begin_as_zeros():
     optimizer = optim.lamb(LAYOUT, weight_decay=0.0)
     optimizer.update(p, np.ones_like(p), optimizer.init(p), 0, 0.5, 1.0)
     for where in WHERE:
-        assert np.allclose(p[where], -0.5, atol=1e-5)  # without a norm of its own an array goes as far as by Adam
+        # without a norm of its own an array goes as far as by Adam
+        assert np.allclose(p[where], -0.5, atol=1e-5)

@@ -91,9 +91,15 @@ CASES = {
     "adam": (optimizers.adam(weight_decay=0.1), lambda p, g: textbook_adam(p, g, 0.1, False)),
     "adamw": (optimizers.adamw(weight_decay=0.1), lambda p, g: textbook_adam(p, g, 0.1, True)),
     "lamb": (optimizers.lamb(LAYOUT, weight_decay=0.1), lambda p, g: textbook_lamb(p, g, 0.1)),
-    "muon": (optimizers.muon(LAYOUT, LAYOUT.slots[:1], weight_decay=0.1), lambda p, g: textbook_muon(p, g, 0.1)),
+    "muon": (
+        optimizers.muon(LAYOUT, LAYOUT.slots[:1], weight_decay=0.1),
+        lambda p, g: textbook_muon(p, g, 0.1),
+    ),
 }
-CASES |= {f"{name} on a device": (device.across(optimizer), textbook) for name, (optimizer, textbook) in CASES.items()}
+CASES |= {
+    f"{name} on a device": (device.across(optimizer), textbook)
+    for name, (optimizer, textbook) in CASES.items()
+}
 
 
 @pytest.mark.parametrize("scale", [1.0, 0.25])
@@ -121,7 +127,9 @@ def test_muon_is_that_of_torch(shape, monkeypatch):
     rng = np.random.default_rng(0)
     params = rng.normal(size=layout.size)
     weight = torch.nn.Parameter(torch.tensor(params.reshape(shape)))
-    theirs = torch.optim.Muon([weight], lr=0.01, weight_decay=0.1, momentum=0.95, adjust_lr_fn="match_rms_adamw")
+    theirs = torch.optim.Muon(
+        [weight], lr=0.01, weight_decay=0.1, momentum=0.95, adjust_lr_fn="match_rms_adamw"
+    )
     ours = optimizers.muon(layout, layout.slots, weight_decay=0.1)
     state = ours.init(params)
     for step in range(100):

@@ -31,7 +31,10 @@ STEPS = 4
 WARM_STEPS = 2
 
 NUMBERS_BYTES = 64
-"""What a step may copy to the host in all: the loss, the norm and the like. The smallest activation has 128 bytes."""
+"""What a step may copy to the host in all: the loss, the norm and the like.
+
+The smallest activation has 128 bytes.
+"""
 
 
 def train_all():
@@ -52,7 +55,13 @@ def train_all():
 
     loop._step = counted
     for name, flags in RUNS.items():
-        arguments = [*flags.replace("TEXT", str(folder / "text")).split(), "--steps", str(STEPS), "--optimizer", "momentum"]
+        arguments = [
+            *flags.replace("TEXT", str(folder / "text")).split(),
+            "--steps",
+            str(STEPS),
+            "--optimizer",
+            "momentum",
+        ]
         for place in ("cpu", "cuda"):
             steps.clear()
             loop.fit(options(folder, *arguments, "--device", place, run=f"{name} {place}"), comm)
@@ -90,13 +99,17 @@ def test_no_array_is_copied_to_the_host_and_nothing_is_allocated(trained, name):
 def test_the_host_waits_only_on_events(trained, name):
     for steps in steps_of(trained, name):
         for calls in steps[WARM_STEPS:]:
-            assert not [call for call in calls if call.kind in ("wait", "poll") and call.name != "event"]
+            assert not [
+                call for call in calls if call.kind in ("wait", "poll") and call.name != "event"
+            ]
 
 
 @pytest.mark.parametrize("name", RUNS)
 def test_losses_and_parameters_are_those_of_the_cpu(trained, name):
     def numbers(place):
-        lines = map(json.loads, (trained / f"{name} {place}" / "metrics.jsonl").read_text().splitlines())
+        lines = map(
+            json.loads, (trained / f"{name} {place}" / "metrics.jsonl").read_text().splitlines()
+        )
         return [(line["loss"], line["grad_norm"]) for line in lines]
 
     tolerance = 3e-2 if "bf16" in name else 1e-4

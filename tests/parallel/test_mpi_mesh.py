@@ -24,13 +24,21 @@ SPLITS = {
         "dp=2 --zero 1 --overlap always",
     ],
     3: ["pp=3", "dp=3 --zero 2", "pp=3 --pipeline-schedule gpipe --recompute"],
-    4: ["dp=2,tp=2 --zero 1", "tp=2,pp=2", "dp=2,pp=2 --zero 3 --pipeline-schedule zb-h1", "tp=4", "pp=4"],
+    4: [
+        "dp=2,tp=2 --zero 1",
+        "tp=2,pp=2",
+        "dp=2,pp=2 --zero 3 --pipeline-schedule zb-h1",
+        "tp=4",
+        "pp=4",
+    ],
 }
 
 
 @pytest.fixture
 def folder(comm):
-    """One folder for all ranks. (pytest's tmp_path, used by several processes, leaves folders open and warns at its end.)"""
+    """One folder for all ranks. (pytest's tmp_path, used by several processes, leaves folders open
+    and warns at its end.)
+    """
     path = comm.on_root(lambda: owned.folder("mesh"))
     yield path
     comm.barrier()
@@ -47,15 +55,21 @@ def test_a_mesh_of_processes_trains_the_model_of_one(folder, comm, case):
     content = np.random.default_rng(0).choice(np.frombuffer(b"abcd efgh\n", np.uint8), 4000)
     comm.on_root(lambda: text.write_bytes(content.tobytes()))
     flags = ["--data", f"text:{text}", *MODEL, "--batch", "24", "--dtype", "f64", "--steps", "10"]
-    chosen = parser.parse([*flags, "--mesh", *splits[case].split(), "--run-dir", str(folder / "mesh")])
-    alone = parser.parse([*flags, "--micro-batches", "1", "--run-dir", str(folder / f"alone{comm.rank}")])
+    chosen = parser.parse(
+        [*flags, "--mesh", *splits[case].split(), "--run-dir", str(folder / "mesh")]
+    )
+    alone = parser.parse(
+        [*flags, "--micro-batches", "1", "--run-dir", str(folder / f"alone{comm.rank}")]
+    )
     actual = fit(chosen, comm)
     expected = threads.run(1, lambda single: fit(alone, single))[0]
     assert actual["epoch_losses"] == pytest.approx(expected["epoch_losses"], rel=1e-10)
     assert actual["test_loss"] == pytest.approx(expected["test_loss"], rel=1e-10)
 
     def differences():
-        reference, all_ = (format.read(resume.newest(folder / run))[1].arrays for run in ("alone0", "mesh"))
+        reference, all_ = (
+            format.read(resume.newest(folder / run))[1].arrays for run in ("alone0", "mesh")
+        )
         return {name: float(np.abs(all_[name] - array).max()) for name, array in reference.items()}
 
     for name, difference in comm.on_root(differences).items():

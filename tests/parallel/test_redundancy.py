@@ -15,14 +15,33 @@ from tests.train.test_loop import options
 @pytest.mark.parametrize("more", [(), ("--class-weights", "1,2,3,4,5,6,7,8,9,100")])
 @pytest.mark.parametrize("optimizer", ["adam", "momentum", "sgd"])
 def test_a_backup_has_the_bits_of_the_shard(tmp_path, optimizer, more):
-    chosen = options(tmp_path, *FLAGS, "--zero", "1", "--redundancy", "1", "--optimizer", optimizer, "--clip-norm", "0.5", *more)
+    chosen = options(
+        tmp_path,
+        *FLAGS,
+        "--zero",
+        "1",
+        "--redundancy",
+        "1",
+        "--optimizer",
+        optimizer,
+        "--clip-norm",
+        "0.5",
+        *more,
+    )
 
     def program(comm):
         dataset = class_weights.resolve(chosen.class_weights, load(chosen, comm), comm)
         replica = new_replica(chosen, dataset, comm)
         for at in range(5):
             share = slice(10 * comm.rank, 10 * comm.rank + 10)
-            train_step(replica, dataset.x_train[share].astype("f8"), dataset.y_train[share], 10 * comm.size, at, 0.1)
+            train_step(
+                replica,
+                dataset.x_train[share].astype("f8"),
+                dataset.y_train[share],
+                10 * comm.size,
+                at,
+                0.1,
+            )
         replica.mesh.dp.barrier()
         return replica.buffers.optimizer, find_state(replica.state, Redundant).backup.state
 

@@ -1,4 +1,6 @@
-"""Schedules: everything is done once and in an order that can be, bubbles are those of the papers, memory is bounded."""
+"""Schedules: everything is done once and in an order that can be, bubbles are those of the papers,
+memory is bounded.
+"""
 
 from collections import Counter
 
@@ -24,13 +26,17 @@ CASES = sorted(set(cases()))
 
 
 @pytest.mark.parametrize("name, ranks, micros, chunks", CASES)
-def test_every_stage_sees_every_micro_batch_once_each_way_and_nothing_waits_for_itself(name, ranks, micros, chunks):
+def test_every_stage_sees_every_micro_batch_once_each_way_and_nothing_waits_for_itself(
+    name, ranks, micros, chunks
+):
     plan = schedules.plan(name, ranks, micros, chunks)
     for order in plan:
         counts = Counter(order)
         assert max(counts.values()) == 1
         kinds = "FIW" if name == "zb-h1" else "FB"
-        assert counts.keys() == {schedules.Action(k, m, c) for k in kinds for m in range(micros) for c in range(chunks)}
+        assert counts.keys() == {
+            schedules.Action(k, m, c) for k in kinds for m in range(micros) for c in range(chunks)
+        }
     timelines = schedules.simulate(plan, EQUAL, message_s=0.1)  # raises if it cannot be
     done = {}
     for rank, works in enumerate(timelines):
@@ -45,11 +51,15 @@ def test_every_stage_sees_every_micro_batch_once_each_way_and_nothing_waits_for_
             assert work.start >= done["I", stage, micro].end
 
 
-@pytest.mark.parametrize("name, ranks, micros, chunks", [case for case in CASES if case[2] >= case[1]])
+@pytest.mark.parametrize(
+    "name, ranks, micros, chunks", [case for case in CASES if case[2] >= case[1]]
+)
 def test_bubbles_are_those_of_the_papers(name, ranks, micros, chunks):
     plan = schedules.plan(name, ranks, micros, chunks)
     bubble = schedules.bubble(schedules.simulate(plan, EQUAL))
-    assert bubble == pytest.approx(schedules.bubble_in_theory(name, ranks, micros, EQUAL, chunks), abs=1e-9)
+    assert bubble == pytest.approx(
+        schedules.bubble_in_theory(name, ranks, micros, EQUAL, chunks), abs=1e-9
+    )
 
 
 @pytest.mark.parametrize("ranks", RANKS)
@@ -64,7 +74,9 @@ def test_kept_activations_are_bounded(ranks):
 
     micros = 4 * ranks
     assert [most(order) for order in schedules.plan("gpipe", ranks, micros)] == [micros] * ranks
-    assert [most(order) for order in schedules.plan("1f1b", ranks, micros)] == [ranks - r for r in range(ranks)]
+    assert [most(order) for order in schedules.plan("1f1b", ranks, micros)] == [
+        ranks - r for r in range(ranks)
+    ]
     assert max(most(order) for order in schedules.plan("zb-h1", ranks, micros)) == ranks
 
 

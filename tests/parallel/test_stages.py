@@ -21,7 +21,9 @@ def test_the_cut_minimises_the_slowest_stage(seed):
     assert [i for span in spans for i in range(span.start, span.stop)] == list(range(len(costs)))
     assert all(span.start < span.stop for span in spans)
     ways = itertools.combinations(range(1, len(costs)), count - 1)
-    best = min(max(costs[a:b].sum() for a, b in itertools.pairwise([0, *way, len(costs)])) for way in ways)
+    best = min(
+        max(costs[a:b].sum() for a, b in itertools.pairwise([0, *way, len(costs)])) for way in ways
+    )
     assert max(costs[span].sum() for span in spans) == pytest.approx(best)
 
 

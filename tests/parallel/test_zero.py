@@ -10,7 +10,9 @@ def test_gathered_parameters_are_those_of_every_layer(tmp_path):
         chosen = options(tmp_path, "--hidden", "24", "--zero", zero)
         replica = new_replica(chosen, load(chosen, comm), comm)
         assert len(replica.weights) == len(replica.model.layers)
-        return [{name: array.tolist() for name, array in layer.items()} for layer in replica.weights]
+        return [
+            {name: array.tolist() for name, array in layer.items()} for layer in replica.weights
+        ]
 
     (expected,) = threads.run(1, lambda comm: weights(comm, "0"))
     assert any(expected)

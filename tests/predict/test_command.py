@@ -35,12 +35,15 @@ def test_killed_and_started_again_every_row_comes_once(tmp_path, ready):
     rng = random.Random(0)
     file = tmp_path / "some.csv"
     for kills in range(KILLS + 1):
-        job = command.start(rng.choice([1, 2, 3]), *arguments, file, program=PROGRAM, errors=tmp_path / "errors")
+        job = command.start(
+            rng.choice([1, 2, 3]), *arguments, file, program=PROGRAM, errors=tmp_path / "errors"
+        )
         if kills < KILLS:
             command.wait_for(lambda: glob.glob(f"{tmp_path}/.some.csv.*/[0-9]*") or file.exists())
             time.sleep(rng.random() / 5)
             command.end(job)
-    assert job.wait(150) == 0, (tmp_path / "errors").read_text()  # which also removes what a kill just after the end has left
+    # which also removes what a kill just after the end has left
+    assert job.wait(150) == 0, (tmp_path / "errors").read_text()
     assert file.read_bytes() == (tmp_path / "whole.csv").read_bytes()
     assert file.read_text().count("\n") == ROWS + 1
     assert sorted(entry.name for entry in tmp_path.iterdir()) == ["errors", "some.csv", "whole.csv"]
@@ -61,12 +64,16 @@ def test_metrics_are_printed_and_written(tmp_path, ready):
 
 def test_a_table_that_does_not_fit_ends_all_ranks_with_one_line(tmp_path, ready):
     (tmp_path / "bad.csv").write_text("a,kind\n1,x\n")
-    code, _, err = command.run(2, ready[0], "--data", tmp_path / "bad.csv", "--output", tmp_path / "o.csv", program=PROGRAM)
+    code, _, err = command.run(
+        2, ready[0], "--data", tmp_path / "bad.csv", "--output", tmp_path / "o.csv", program=PROGRAM
+    )
     assert code == 1
     assert err.count("hpcai.predict: error:") == 1
     assert "has no column 'b'" in err
     assert not (tmp_path / "o.csv").exists()
-    code, _, err = command.run(2, ready[0], "--data", ready[1], "--outptu", "o.csv", program=PROGRAM)
+    code, _, err = command.run(
+        2, ready[0], "--data", ready[1], "--outptu", "o.csv", program=PROGRAM
+    )
     assert code == 2
     assert "--output" in err
 
@@ -93,7 +100,9 @@ def test_memory_that_runs_out_ends_all_ranks_with_one_line(tmp_path, ready):
         sys.exit(__main__.main(sys.argv[2:]))
     """
     for first in 0, 1:  # on all ranks, and on one for which the other waits
-        code, _, err = command.run(2, first, path, "--data", data, "--output", tmp_path / "o.csv", program=("-c", program))
+        code, _, err = command.run(
+            2, first, path, "--data", data, "--output", tmp_path / "o.csv", program=("-c", program)
+        )
         assert code != 0
         assert "memory ran out (Unable to allocate 1.00 EiB" in err
         assert "Traceback" not in err

@@ -28,14 +28,19 @@ def table(folder, rows=400, name="table.csv", seed=0):
     lines = ["id,a,b,kind,size,price"]
     for i, (a, b) in enumerate(rng.random((rows, 2))):
         kind = "xyz"[int(rng.integers(3))]
-        lines.append(f"{i},{a:.3f},{b * 1e6:.1f},{kind},{'big' if a + (kind == 'x') > 0.8 else 'small'},{1000 + 50 * a - b:.4f}")
+        lines.append(
+            f"{i},{a:.3f},{b * 1e6:.1f},{kind},{'big' if a + (kind == 'x') > 0.8 else 'small'},{1000 + 50 * a - b:.4f}"
+        )
     (folder / name).write_text("\n".join(lines) + "\n")
     return f"csv:{folder / name}"
 
 
 def sparse(folder):
     rng = np.random.default_rng(0)
-    lines = [f"{i % 2 * 2 - 1} {1 + i % 2}:{rng.random():.3f} {3 + int(rng.integers(9))}:1" for i in range(80)]
+    lines = [
+        f"{i % 2 * 2 - 1} {1 + i % 2}:{rng.random():.3f} {3 + int(rng.integers(9))}:1"
+        for i in range(80)
+    ]
     (folder / "some.svm").write_text("\n".join(lines))
     return f"svmlight:{folder / 'some.svm'}"
 
@@ -47,7 +52,12 @@ def archive(folder):
     return f"npz:{folder / 'some.npz'}"
 
 
-SIZE = {"label_column": "size", "ignore_columns": ("id", "price"), "categorical_columns": ("kind",), "hidden": (8,)}
+SIZE = {
+    "label_column": "size",
+    "ignore_columns": ("id", "price"),
+    "categorical_columns": ("kind",),
+    "hidden": (8,),
+}
 PRICE = SIZE | {"label_column": "price", "ignore_columns": ("id", "size")}
 CASES = {
     "softmax digits": ("softmax", lambda folder: "digits", {}),
@@ -68,18 +78,28 @@ def test_metrics_are_those_that_training_reported(tmp_path, case):
     model, data, options = CASES[case]
     data = data(tmp_path)
     path, run = trained(tmp_path, model, data, **options)
-    meshes = ["", "tp=2", "pp=2"] if model == "gpt" else ["", "pp=2"] if model in ("mlp", "cnn", "resnet") else [""]
+    meshes = (
+        ["", "tp=2", "pp=2"]
+        if model == "gpt"
+        else ["", "pp=2"]
+        if model in ("mlp", "cnn", "resnet")
+        else [""]
+    )
     for mesh in meshes:
-        by_rank = hpcai.run_threads(2, lambda comm, mesh=mesh: predictions(path, data, comm, rows="test", mesh=mesh))
+        by_rank = hpcai.run_threads(
+            2, lambda comm, mesh=mesh: predictions(path, data, comm, rows="test", mesh=mesh)
+        )
         summary = by_rank[0].summary
         assert by_rank[1].summary == summary
         assert summary["test_loss"] == pytest.approx(run.summary["test_loss"], rel=1e-5)
         assert summary.get("test_accuracy") == run.summary["test_accuracy"]
         for name in FIGURES:
             if run.summary.get(name) is not None:
-                assert summary[name] == (pytest.approx(run.summary[name], rel=1e-5) if "test" in name else run.summary[name]), (
-                    name
-                )
+                assert summary[name] == (
+                    pytest.approx(run.summary[name], rel=1e-5)
+                    if "test" in name
+                    else run.summary[name]
+                ), name
         if model == "gpt":
             assert summary["bits_per_byte"] == pytest.approx(run.summary["bits_per_byte"], rel=1e-5)
 
@@ -118,7 +138,9 @@ def test_all_formats_have_every_row_once_on_any_number_of_ranks(tmp_path, ready,
     contents = set()
     for ranks in (1, 2, 3):
         file = tmp_path / f"{ranks}.{ending}"
-        predicted = hpcai.run_threads(ranks, lambda comm, file=file: predictions(path, data, comm, output=file, top=1))[0]
+        predicted = hpcai.run_threads(
+            ranks, lambda comm, file=file: predictions(path, data, comm, output=file, top=1)
+        )[0]
         assert predicted.rows == 3000
         contents.add(file.read_bytes())
     assert len(contents) == 1
@@ -130,7 +152,9 @@ def test_all_formats_have_every_row_once_on_any_number_of_ranks(tmp_path, ready,
     lines = file.read_text().splitlines()
     rows = [*csv.DictReader(lines)] if ending == "csv" else [json.loads(line) for line in lines]
     assert [row["prediction"] for row in rows] == expected["prediction"].tolist()
-    assert np.allclose([float(row["probability_1"]) for row in rows], expected["probability_1"], atol=1e-5)
+    assert np.allclose(
+        [float(row["probability_1"]) for row in rows], expected["probability_1"], atol=1e-5
+    )
 
 
 class Killed(BaseException):
@@ -159,7 +183,9 @@ def test_a_run_interrupted_at_any_point_continues(tmp_path, ready, monkeypatch):
     while not file.exists():
         calls[0] = int(rng.integers(1, 9))
         try:
-            hpcai.run_threads(int(rng.integers(1, 4)), lambda comm: predictions(path, data, comm, output=file))
+            hpcai.run_threads(
+                int(rng.integers(1, 4)), lambda comm: predictions(path, data, comm, output=file)
+            )
         except Killed:
             ended += 1
     assert ended > 3
@@ -186,9 +212,9 @@ def test_a_part_is_claimed_once_in_each_run(tmp_path):
         other = parts.FolderStore(tmp_path / "a.csv", "x")
         done, other.claims = store.begin()
         assert not done
-        assert [(other.claim(number), store.claim(number), other.claim(number)) for number in range(3)] == [
-            (True, False, False)
-        ] * 3
+        assert [
+            (other.claim(number), store.claim(number), other.claim(number)) for number in range(3)
+        ] == [(True, False, False)] * 3
 
 
 def test_a_command_knows_that_another_has_written_the_file(tmp_path):
@@ -214,20 +240,34 @@ def test_parts_of_other_options_are_not_reused(tmp_path, ready, monkeypatch):
 
 
 BAD = {
-    "no column": ("a,kind\n1,x\n", DataError, "has no column 'b', which the model was trained on; its columns are a, kind"),
-    "text": ("a,b,kind\n1,2,x\n1,two,x\n", DataError, "line 3, column 'b': expected a number, as in training, got 'two'"),
-    "empty": ("a,b,kind\n,2,x\n", DataError, "line 2, column 'a': expected a number, got a missing value; fill it"),
+    "no column": (
+        "a,kind\n1,x\n",
+        DataError,
+        "has no column 'b', which the model was trained on; its columns are a, kind",
+    ),
+    "text": (
+        "a,b,kind\n1,2,x\n1,two,x\n",
+        DataError,
+        "line 3, column 'b': expected a number, as in training, got 'two'",
+    ),
+    "empty": (
+        "a,b,kind\n,2,x\n",
+        DataError,
+        "line 2, column 'a': expected a number, got a missing value; fill it",
+    ),
     "far": ("a,b,kind\n1e300,2,x\n", DataError, "column 'a': 1e+300 is beyond any scale"),
     "ragged": ("a,b,kind\n1,2\n", DataError, "line 2: 2 cells where the header has 3"),
     "other label": (
         "a,b,kind,size\n1,2,x,huge\n",
         DataError,
-        "column 'size': 'huge' is none of the model's classes (big, small); correct it, or leave labels unread (--no-labels",
+        "column 'size': 'huge' is none of the model's classes (big, small); correct it, or leave "
+        "labels unread (--no-labels",
     ),
     "label to be filled in": (
         "a,b,kind,size\n1,2,x,\n",
         DataError,
-        "line 2, column 'size': a row has no label; leave it out, or leave labels unread (--no-labels, in Python labels=False)",
+        "line 2, column 'size': a row has no label; leave it out, or leave labels unread "
+        "(--no-labels, in Python labels=False)",
     ),
     "twice": ("a,b,b,kind\n1,2,3,x\n", DataError, "has two columns 'b'"),
 }
@@ -239,7 +279,12 @@ def test_a_table_that_does_not_fit_is_refused_by_its_column(tmp_path, ready, cas
     (tmp_path / "bad.csv").write_text(content)
     (tmp_path / "o.csv").write_text("of an earlier command")
     with pytest.raises(error) as raised:
-        hpcai.run_threads(2, lambda comm: predictions(ready[0], f"csv:{tmp_path / 'bad.csv'}", comm, output=tmp_path / "o.csv"))
+        hpcai.run_threads(
+            2,
+            lambda comm: predictions(
+                ready[0], f"csv:{tmp_path / 'bad.csv'}", comm, output=tmp_path / "o.csv"
+            ),
+        )
     assert words in str(raised.value)
     assert "-columns" not in str(raised.value)
     assert sorted(entry.name for entry in tmp_path.iterdir()) == ["bad.csv", "o.csv"]
@@ -252,8 +297,16 @@ def test_invalid_data_and_options_are_refused(tmp_path, ready):
         ({"checkpoint": str(tmp_path)}, CheckpointError, "holds no checkpoint"),
         ({"data": "digits"}, UsageError, "was trained on csv, and cannot take digits"),
         ({"data": "csv:absent"}, DataError, "there is no file absent"),
-        ({"output": tmp_path / "o.txt"}, UsageError, "expected a file that ends in .csv, .tsv, .jsonl, .*npz"),
-        ({"output": tmp_path / "made" / "o.csv", "data": f"csv:{tmp_path}/absent"}, DataError, "there is no file"),
+        (
+            {"output": tmp_path / "o.txt"},
+            UsageError,
+            "expected a file that ends in .csv, .tsv, .jsonl, .*npz",
+        ),
+        (
+            {"output": tmp_path / "made" / "o.csv", "data": f"csv:{tmp_path}/absent"},
+            DataError,
+            "there is no file",
+        ),
         ({"output": data.partition(":")[2]}, UsageError, "is the file of the data"),
         ({"mesh": "tp=2"}, UsageError, "needs a multiple of 2 ranks"),
     ]:
@@ -274,18 +327,41 @@ def test_names_of_several_lines_are_cells_of_csv(tmp_path):
 
 
 def test_a_spreadsheet_runs_no_class_and_programs_find_the_others_unchanged(tmp_path):
-    run = ['=HYPERLINK("http://a.example";"b")', "=cmd|' /c calc'!A0", "\t+SUM(1)", "-[b.xls]c!$A$1", "='file:///a'#$b.A1"]
-    others = ["+", "-", "=", "@home", "-5 to 0", "- other (which?)", "-great!", "+1 (555) 3", "a=SUM(1)", "'", "-1.5", "\tx"]
+    run = [
+        '=HYPERLINK("http://a.example";"b")',
+        "=cmd|' /c calc'!A0",
+        "\t+SUM(1)",
+        "-[b.xls]c!$A$1",
+        "='file:///a'#$b.A1",
+    ]
+    others = [
+        "+",
+        "-",
+        "=",
+        "@home",
+        "-5 to 0",
+        "- other (which?)",
+        "-great!",
+        "+1 (555) 3",
+        "a=SUM(1)",
+        "'",
+        "-1.5",
+        "\tx",
+    ]
     names = np.array(run + others)
     x = np.eye(len(names))
-    path, trained_run = trained(tmp_path, "softmax", (np.repeat(x, 5, 0), np.repeat(names, 5)), steps=60, lr=0.1)
+    path, trained_run = trained(
+        tmp_path, "softmax", (np.repeat(x, 5, 0), np.repeat(names, 5)), steps=60, lr=0.1
+    )
     assert (trained_run.predict(x) == names).all()
     np.savez(tmp_path / "x.npz", x=x)
     for ending in "csv", "jsonl":
         predictions(path, f"npz:{tmp_path / 'x.npz'}", output=tmp_path / f"o.{ending}")
     with open(tmp_path / "o.csv", newline="") as file:
         assert [row[0] for row in csv.reader(file)][1:] == [*(f"'{name}" for name in run), *others]
-    assert [json.loads(line)["prediction"] for line in (tmp_path / "o.jsonl").read_text().splitlines()] == [*names]
+    assert [
+        json.loads(line)["prediction"] for line in (tmp_path / "o.jsonl").read_text().splitlines()
+    ] == [*names]
 
 
 def test_names_of_classes_are_no_formulas_in_the_picture(tmp_path):
@@ -294,13 +370,23 @@ def test_names_of_classes_are_no_formulas_in_the_picture(tmp_path):
 
     names = [r"$\frac$", "$ 0 - $ 10", r"a\$b$", "x_1"]
     drawn = []
-    classes = [{"name": name, "precision": 1.0, "recall": 1.0, "f1": 1.0, "support": 1} for name in names]
+    classes = [
+        {"name": name, "precision": 1.0, "recall": 1.0, "f1": 1.0, "support": 1} for name in names
+    ]
     preprocess = text.Text._preprocess_math
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(text.Text, "_preprocess_math", lambda self, s: drawn.append(parsed := preprocess(self, s)) or parsed)
-        confusion.plot({"classes": classes, "confusion": np.eye(4, dtype=int).tolist()}, tmp_path / "a.png")
+        patch.setattr(
+            text.Text,
+            "_preprocess_math",
+            lambda self, s: drawn.append(parsed := preprocess(self, s)) or parsed,
+        )
+        confusion.plot(
+            {"classes": classes, "confusion": np.eye(4, dtype=int).tolist()}, tmp_path / "a.png"
+        )
         curve.plot(tmp_path / "none.jsonl", [], tmp_path / "b.png", r"$\frac$.csv", target="$ a $")
-        curve.range_test([0.1, 1.0], [1.0, 2.0], [1.0, 2.0], 0.1, tmp_path / "c.png", r"my$\frac$, batch 1")
+        curve.range_test(
+            [0.1, 1.0], [1.0, 2.0], [1.0, 2.0], 0.1, tmp_path / "c.png", r"my$\frac$, batch 1"
+        )
     assert matplotlib.get_backend().lower() == "agg"
     for name in [*names, r"$\frac$.csv", r"my$\frac$, batch 1"]:
         assert (name, False) in drawn
@@ -312,8 +398,13 @@ def test_arrays_in_three_lines(tmp_path):
     predicted = hpcai.predictions(path, x)
     assert (predicted.columns["prediction"] == run.predict(x)).all()
     judged = hpcai.predictions(path, (x, np.repeat(["ash", "oak"], 15)))
-    assert judged.summary["test_accuracy"] == (predicted.columns["prediction"] == np.repeat(["ash", "oak"], 15)).mean()
-    with pytest.raises(DataError, match=r"x is float64 of shape \(30, 3\); the model takes numbers, \(n, 2\)"):
+    assert (
+        judged.summary["test_accuracy"]
+        == (predicted.columns["prediction"] == np.repeat(["ash", "oak"], 15)).mean()
+    )
+    with pytest.raises(
+        DataError, match=r"x is float64 of shape \(30, 3\); the model takes numbers, \(n, 2\)"
+    ):
         hpcai.predictions(path, np.zeros((30, 3)))
     with pytest.raises(DataError, match="'fir' is none of the model's classes"):
         hpcai.predictions(path, (x, np.repeat(["ash", "fir"], 15)))
@@ -321,7 +412,10 @@ def test_arrays_in_three_lines(tmp_path):
 
 def test_a_model_of_ones_own_is_given_as_fit_took_it(tmp_path):
     x, _ = mine.points()
-    for model, objects in (mine.model, [mine.model(hpcai.data.from_arrays(*mine.points()))]), (mine.Program, [mine.Program()]):
+    for model, objects in (
+        (mine.model, [mine.model(hpcai.data.from_arrays(*mine.points()))]),
+        (mine.Program, [mine.Program()]),
+    ):
         path, run = trained(tmp_path, model, mine.points())
         for form in (model, *objects):
             predicted = hpcai.predictions(path, mine.points(), model=form)
@@ -329,21 +423,28 @@ def test_a_model_of_ones_own_is_given_as_fit_took_it(tmp_path):
             assert predicted.summary["test_accuracy"] > 0
         with pytest.raises(UsageError, match="model gave int; expected an hpcai.nn.Model"):
             hpcai.predictions(path, x, model=mine.wrong)
-        with pytest.raises(CheckpointError, match="a model that is not hpcai's own; give that model too"):
+        with pytest.raises(
+            CheckpointError, match="a model that is not hpcai's own; give that model too"
+        ):
             hpcai.predictions(path, x)
 
 
 def test_columns_of_frames_are_found_by_their_names(tmp_path):
     x = np.random.default_rng(0).standard_normal((40, 2))
     names = np.array(["ash", "oak"])[(x[:, 0] > 0).astype(int)]
-    path, run = trained(tmp_path, "mlp", (Frame(a=x[:, 0], b=x[:, 1]), names), steps=60, lr=0.02, hidden=(8,))
+    path, run = trained(
+        tmp_path, "mlp", (Frame(a=x[:, 0], b=x[:, 1]), names), steps=60, lr=0.02, hidden=(8,)
+    )
     for frame in Frame(a=x[:, 0], b=x[:, 1]), Frame(more=names, b=x[:, 1], a=x[:, 0]):
         assert (run.predict(frame) == run.predict(x)).all()
         predicted = hpcai.predictions(path, (frame, names))
         assert (predicted.columns["prediction"] == run.predict(x)).all()
         assert predicted.summary["test_accuracy"] > 0.9
     for call in run.predict, partial(hpcai.predictions, path):
-        with pytest.raises(DataError, match="x has no column 'b', which the model was trained on; its columns are a, c"):
+        with pytest.raises(
+            DataError,
+            match="x has no column 'b', which the model was trained on; its columns are a, c",
+        ):
             call(Frame(a=x[:, 0], c=x[:, 1]))
         with pytest.raises(DataError, match="x has masked values"):
             call(np.ma.masked_array(x, x > 1))
@@ -351,7 +452,11 @@ def test_columns_of_frames_are_found_by_their_names(tmp_path):
 
 @pytest.mark.parametrize("model", ["mlp", "logistic"])
 def test_a_model_of_a_table_reads_frames_as_it_reads_files(tmp_path, model):
-    options = SIZE if model == "mlp" else {key: SIZE[key] for key in SIZE if key != "hidden"} | {"hash_bits": 10}
+    options = (
+        SIZE
+        if model == "mlp"
+        else {key: SIZE[key] for key in SIZE if key != "hidden"} | {"hash_bits": 10}
+    )
     path, run = trained(tmp_path, model, table(tmp_path), steps=100, **options)
     with open(tmp_path / "table.csv") as file:
         rows = [*csv.DictReader(file)]
@@ -366,7 +471,9 @@ def test_a_model_of_a_table_reads_frames_as_it_reads_files(tmp_path, model):
     with pytest.raises(DataError, match="has no column 'a', which the model was trained on"):
         run.predict(frame[["kind", "b"]])
     frame.found["a"][7] = np.nan
-    with pytest.raises(DataError, match="row 8, column 'a': expected a number, got a missing value"):
+    with pytest.raises(
+        DataError, match="row 8, column 'a': expected a number, got a missing value"
+    ):
         hpcai.predictions(path, frame)
     if model == "mlp":
         for call in run.predict, partial(hpcai.predictions, path):
@@ -386,7 +493,8 @@ def test_bytes_are_told_from_parts_of_them(tmp_path):
         assert (read({"input": same}) == x).all()
     for call in run.predict, partial(hpcai.predictions, path), lambda x: read({"input": x}):
         with pytest.raises(
-            (DataError, HttpError), match="numbers from 0 to 1, but those for training are whole ones from 0 to 255"
+            (DataError, HttpError),
+            match="numbers from 0 to 1, but those for training are whole ones from 0 to 255",
         ):
             call(x / x.max())
 
@@ -398,8 +506,13 @@ def test_scores_that_are_not_finite_raise(tmp_path, monkeypatch):
         hpcai.predictions(path, np.zeros((3, 2)))
 
 
-@pytest.mark.parametrize("replicas, fewest, most", [(1, 1, 1), (16, 16, 16), (17, 8, 9), (100, 14, 15)])
+@pytest.mark.parametrize(
+    "replicas, fewest, most", [(1, 1, 1), (16, 16, 16), (17, 8, 9), (100, 14, 15)]
+)
 def test_a_few_replicas_compete_for_each_part(tmp_path, replicas, fewest, most):
-    stores = [parts.FolderStore(tmp_path / "a.csv", "x", None, replica, replicas) for replica in range(replicas)]
+    stores = [
+        parts.FolderStore(tmp_path / "a.csv", "x", None, replica, replicas)
+        for replica in range(replicas)
+    ]
     competitors = [sum(store.may_claim(number) for store in stores) for number in range(40)]
     assert (min(competitors), max(competitors)) == (fewest, most)

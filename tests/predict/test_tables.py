@@ -25,7 +25,13 @@ def model(tmp_path_factory):
     folder = tmp_path_factory.mktemp("model")
     rows = "".join(f"{i % 7 / 7},{'xy'[i % 2]},{['Łódź', 'Łuków'][i % 2]}\n" for i in range(40))
     (folder / "towns.csv").write_text(f"a,kind,town\n{rows}", "utf-8")
-    return trained(folder, "softmax", f"csv:{folder / 'towns.csv'}", label_column="town", categorical_columns=("kind",))[0]
+    return trained(
+        folder,
+        "softmax",
+        f"csv:{folder / 'towns.csv'}",
+        label_column="town",
+        categorical_columns=("kind",),
+    )[0]
 
 
 @pytest.fixture
@@ -50,11 +56,17 @@ def test_kept_columns_come_first_stay_texts_and_keep_their_names(model, command)
     kept = predictions(model, "new.csv", keep_columns="id,prediction").columns
     names = [*kept]
     assert (names[:2], len(names)) == (["id", "prediction"], 3)
-    expected = [dict(zip(names, row, strict=True)) for row in (("007", "old", labels[0]), ("008", "a,b", labels[1]))]
+    expected = [
+        dict(zip(names, row, strict=True))
+        for row in (("007", "old", labels[0]), ("008", "a,b", labels[1]))
+    ]
     assert [kept[name].tolist() for name in names] == [["007", "008"], ["old", "a,b"], labels]
     for ending in ("csv", "jsonl", "parquet", "feather"):
         command("--keep-columns", "id,prediction", "--output", f"out.{ending}")
-    assert Path("out.csv").read_text("utf-8") == f'{",".join(names)}\n007,old,{labels[0]}\n008,"a,b",{labels[1]}\n'
+    assert (
+        Path("out.csv").read_text("utf-8")
+        == f'{",".join(names)}\n007,old,{labels[0]}\n008,"a,b",{labels[1]}\n'
+    )
     assert [*map(json.loads, Path("out.jsonl").read_text("utf-8").splitlines())] == expected
     assert parquet.read_table("out.parquet").to_pylist() == expected
     assert feather.read_table("out.feather").to_pylist() == expected
@@ -66,15 +78,22 @@ def test_a_csv_with_kept_columns_has_the_notation_of_the_data(model, command):
     command("--keep-columns", "a", "--top", "1", "--output", "kept.csv")
     header, *rows = (line.split(";") for line in Path("kept.csv").read_text("utf-16").splitlines())
     assert header == ["a", "prediction", "class_1", "probability_1"]
-    assert [row[:2] for row in rows] == [["0,25", expected["prediction"][0]], ["1,5", expected["prediction"][1]]]
-    assert [row[3] for row in rows] == [f"{p:.6g}".replace(".", ",") for p in expected["probability_1"]]
+    assert [row[:2] for row in rows] == [
+        ["0,25", expected["prediction"][0]],
+        ["1,5", expected["prediction"][1]],
+    ]
+    assert [row[3] for row in rows] == [
+        f"{p:.6g}".replace(".", ",") for p in expected["probability_1"]
+    ]
     command("--top", "1", "--output", "plain.csv")
     assert Path("plain.csv").read_text("utf-8").startswith("prediction,class_1,probability_1\n")
 
 
 def test_a_class_that_the_encoding_of_the_data_lacks_is_refused(command):
     Path("new.csv").write_text("name,a,kind\nZoë,0.5,x\n", "cp1252")
-    assert "which has no 'Ł'; write FILE.xlsx or FILE.jsonl" in command("--keep-columns", "name", "--output", "o.csv", code=2)
+    assert "which has no 'Ł'; write FILE.xlsx or FILE.jsonl" in command(
+        "--keep-columns", "name", "--output", "o.csv", code=2
+    )
     assert not Path("o.csv").exists()
 
 
@@ -107,7 +126,14 @@ def test_a_picture_needs_matplotlib_and_labels(command, monkeypatch):
 
 def test_several_targets_have_a_column_each_in_their_own_units(tmp_path):
     data = table(tmp_path, rows=60)
-    path, _ = trained(tmp_path, "mlp", data, label_column="price,b", ignore_columns=("id", "kind", "size"), hidden=(4,))
+    path, _ = trained(
+        tmp_path,
+        "mlp",
+        data,
+        label_column="price,b",
+        ignore_columns=("id", "kind", "size"),
+        hidden=(4,),
+    )
     columns = predictions(path, data).columns
     assert [*columns] == ["prediction_price", "prediction_b"]
     assert 950 < columns["prediction_price"].mean() < 1100

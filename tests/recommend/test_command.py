@@ -1,4 +1,6 @@
-"""`python -m hpcai.recommend`: the generator's promise, the AUC that training reaches, ratings, and resumed runs."""
+"""`python -m hpcai.recommend`: the generator's promise, the AUC that training reaches, ratings, and
+resumed runs.
+"""
 
 import json
 import os
@@ -54,13 +56,17 @@ def test_auc_counts_pairs():
     rng = np.random.default_rng(0)
     scores = rng.integers(9, size=200)
     clicked = rng.random(200) < 0.3
-    assert model.auc(scores, clicked) == pytest.approx((np.sign(scores[clicked, None] - scores[~clicked]).mean() + 1) / 2)
+    assert model.auc(scores, clicked) == pytest.approx(
+        (np.sign(scores[clicked, None] - scores[~clicked]).mean() + 1) / 2
+    )
 
 
 @pytest.mark.slow
 def test_training_comes_within_two_thousandths_of_the_best_auc(recommend):
     output = recommend(1, *SMALL, "--steps=2000", "--checkpoint-steps=2000")
-    reached, best = map(float, re.search(r"AUC (\S+) \(best possible: \S+, (\S+)\)", output).groups())
+    reached, best = map(
+        float, re.search(r"AUC (\S+) \(best possible: \S+, (\S+)\)", output).groups()
+    )
     assert best > 0.8
     assert best - 0.002 < reached <= best
 
@@ -70,7 +76,9 @@ def test_training_comes_within_two_thousandths_of_the_best_auc(recommend):
 def test_a_signalled_run_resumes_on_other_ranks_with_the_bits_of_one_process(recommend, tmp_path):
     options = (*SMALL, "--steps=300", "--checkpoint-steps=100", "--resume=auto", "--user=7")
     expected = recommend(1, *options, "--run-dir=one")
-    endless = start(2, *SMALL, "--steps=1000000000", "--checkpoint-steps=20", "--run-dir=left", program=PROGRAM)
+    endless = start(
+        2, *SMALL, "--steps=1000000000", "--checkpoint-steps=20", "--run-dir=left", program=PROGRAM
+    )
     try:
         wait_for(lambda: format.all_in(tmp_path / "left/checkpoints"))
         os.kill(children(endless, b"hpcai.recommend")[-1], signal.SIGUSR1)
@@ -93,16 +101,36 @@ def test_a_signalled_run_resumes_on_other_ranks_with_the_bits_of_one_process(rec
 
 
 def write_ratings(path, separator, header=""):
-    """Users like the items whose id has the parity of their own. User 11 has not rated the items 100 to 105."""
-    pairs = [(user, item) for user in range(10, 50) for item in range(100, 130) if user != 11 or item > 105]
-    path.write_text(header + "".join(separator.join(map(str, (u, i, 2.5 + 2 * (u % 2 == i % 2), 9e8))) + "\n" for u, i in pairs))
+    """Users like the items whose id has the parity of their own.
+
+    User 11 has not rated the items 100 to 105.
+    """
+    pairs = [
+        (user, item)
+        for user in range(10, 50)
+        for item in range(100, 130)
+        if user != 11 or item > 105
+    ]
+    path.write_text(
+        header
+        + "".join(
+            separator.join(map(str, (u, i, 2.5 + 2 * (u % 2 == i % 2), 9e8))) + "\n"
+            for u, i in pairs
+        )
+    )
 
 
 @pytest.mark.parametrize(
     "name, separator, header",
-    [("ratings.csv", ",", "userId,movieId,rating,timestamp\n"), ("ratings.dat", "::", ""), ("u.data", "\t", "")],
+    [
+        ("ratings.csv", ",", "userId,movieId,rating,timestamp\n"),
+        ("ratings.dat", "::", ""),
+        ("u.data", "\t", ""),
+    ],
 )
-def test_movielens_files_give_unrated_items_that_the_user_likes(name, separator, header, recommend, tmp_path):
+def test_movielens_files_give_unrated_items_that_the_user_likes(
+    name, separator, header, recommend, tmp_path
+):
     write_ratings(tmp_path / name, separator, header)
     output = recommend(2, "--data=.", "--batch=500", "--lr=0.1", "--user=11", "--top=9")
     assert "1,194 ratings of 40 users on 30 items" in output
@@ -112,7 +140,12 @@ def test_movielens_files_give_unrated_items_that_the_user_likes(name, separator,
 
 
 def test_an_epoch_has_each_rating_once_and_no_test_rating():
-    source = clicks.rated(clicks.indexed(np.array([(user, 0, 3 + user % 2) for user in range(200)], clicks.RECORD), 0), 0)
+    source = clicks.rated(
+        clicks.indexed(
+            np.array([(user, 0, 3 + user % 2) for user in range(200)], clicks.RECORD), 0
+        ),
+        0,
+    )
     first, second = source.train(np.arange(360)).ids["user"].reshape(2, 180).tolist()
     assert first != second
     assert sorted(first) == sorted(second)
@@ -152,14 +185,18 @@ def test_a_resumed_run_refuses_other_settings(recommend, monkeypatch):
 
 
 @pytest.mark.parametrize("run_dir", ["", "unknown://bucket", "file/run"])
-def test_a_folder_that_takes_no_checkpoints_is_refused_before_the_first_step(run_dir, recommend, tmp_path, monkeypatch):
+def test_a_folder_that_takes_no_checkpoints_is_refused_before_the_first_step(
+    run_dir, recommend, tmp_path, monkeypatch
+):
     (tmp_path / "file").touch()
     monkeypatch.setattr(model, "train_step", None)
     with pytest.raises(HpcaiError):
         recommend(2, f"--run-dir={run_dir}")
 
 
-def test_a_penalty_shrinks_the_factors_and_generated_clicks_have_none_by_default(recommend, tmp_path, monkeypatch):
+def test_a_penalty_shrinks_the_factors_and_generated_clicks_have_none_by_default(
+    recommend, tmp_path, monkeypatch
+):
     monkeypatch.setattr(clicks, "TEST_SAMPLES", 1000)
     params = {}
     for name, flags in {"default": [], "none": ["--l2=0"], "large": ["--l2=10"]}.items():
@@ -183,7 +220,9 @@ def no_space(*arguments):
 
 def test_a_full_disk_is_refused_before_the_first_step(recommend, monkeypatch):
     monkeypatch.setattr(LocalStore, "probe", no_space)
-    with pytest.raises(CheckpointError, match="cannot be written to runs/recommend: .*No space left on device"):
+    with pytest.raises(
+        CheckpointError, match="cannot be written to runs/recommend: .*No space left on device"
+    ):
         recommend(2, *SMALL, "--steps=1")
 
 
@@ -193,7 +232,11 @@ def test_only_the_last_checkpoint_must_be_written(recommend, monkeypatch, capsys
     monkeypatch.setattr(LocalStore, "write", no_space)
     with pytest.raises(CheckpointError, match="No space"):
         recommend(2, *SMALL, "--steps=3", "--checkpoint-steps=1")
-    assert re.findall(r"step-0*(\d) could not be written", capsys.readouterr().err) == ["1", "2", "3"]
+    assert re.findall(r"step-0*(\d) could not be written", capsys.readouterr().err) == [
+        "1",
+        "2",
+        "3",
+    ]
 
 
 def test_a_resumed_run_has_the_metrics_of_each_step_and_a_report(recommend, tmp_path, monkeypatch):
@@ -214,7 +257,9 @@ def test_a_resumed_run_has_the_metrics_of_each_step_and_a_report(recommend, tmp_
     recommend(2, *options, "--run-dir=many")
     shutil.rmtree(tmp_path / "many/checkpoints/step-000000005")
     output = recommend(3, *options, "--run-dir=many")
-    records = [json.loads(line) for line in (tmp_path / "many/metrics.jsonl").read_text().splitlines()]
+    records = [
+        json.loads(line) for line in (tmp_path / "many/metrics.jsonl").read_text().splitlines()
+    ]
     assert [record["loss"] for record in records] == pytest.approx(losses, rel=1e-5)
     assert [record["step"] for record in records if "test_auc" in record] == [2, 4, 5]
     summary = json.loads((tmp_path / "many/summary.json").read_text())

@@ -28,7 +28,12 @@ def test_curves_grow_and_are_the_same_on_all_ranks():
 @pytest.mark.parametrize("size", [2, 4])
 def test_a_prediction_adds_the_link_s_time_for_the_bytes_sent(size):
     """On a link of 1 us a byte coding does not matter."""
-    link = LinkModel(dict.fromkeys(advice.KINDS, TimeCurve((0, 1000), (0.0, 1e-3))), call_s=0.0, byte_s=1e-6, hidden=1.0)
+    link = LinkModel(
+        dict.fromkeys(advice.KINDS, TimeCurve((0, 1000), (0.0, 1e-3))),
+        call_s=0.0,
+        byte_s=1e-6,
+        hidden=1.0,
+    )
     n = 10_240
     other = 256
 
@@ -41,7 +46,8 @@ def test_a_prediction_adds_the_link_s_time_for_the_bytes_sent(size):
     assert all(result == results[0] for result in results)
     plain, int8 = results[0]
     assert plain.wire_s == pytest.approx(4 * (n + other) * 1e-6)
-    assert int8.wire_s == pytest.approx(size * (n + other) * (1 + 4 / 256) * 1e-6, rel=1e-3)  # rows are padded
+    # rows are padded
+    assert int8.wire_s == pytest.approx(size * (n + other) * (1 + 4 / 256) * 1e-6, rel=1e-3)
     assert int8.coding_s > 0
     assert plain.sent == pytest.approx(2 * (size - 1) / size * 4 * (n + other))
 
@@ -49,7 +55,12 @@ def test_a_prediction_adds_the_link_s_time_for_the_bytes_sent(size):
 def test_the_best_choice_must_beat_the_first_by_a_margin():
     stay = Prediction("none", 0.0, 1.0, 0.0)
     assert advice.best([stay, Prediction("int8", 0.5, 0.48, 0.0)]).name == "none"
-    assert advice.best([stay, Prediction("int8", 0.5, 0.4, 0.0), Prediction("int4", 0.5, 0.3, 0.0)]).name == "int4"
+    assert (
+        advice.best(
+            [stay, Prediction("int8", 0.5, 0.4, 0.0), Prediction("int4", 0.5, 0.3, 0.0)]
+        ).name
+        == "int4"
+    )
 
 
 def test_backward_hides_a_fraction_of_the_shorter_time_but_not_the_last_bucket():
@@ -59,12 +70,21 @@ def test_backward_hides_a_fraction_of_the_shorter_time_but_not_the_last_bucket()
     assert [prediction.hidden_s for prediction in long_backward] == [0.375, 0.0625]
     assert [prediction.seconds for prediction in long_backward] == [0.875, 0.6875]
     assert advice.with_overlap([slow], share=1.0, backward_s=0.5)[0].seconds == 0.75
-    assert advice.best(advice.with_overlap([slow, short], share=1.0, backward_s=10.0)).name == "none"
+    assert (
+        advice.best(advice.with_overlap([slow, short], share=1.0, backward_s=10.0)).name == "none"
+    )
 
 
 def test_the_last_bucket_s_communication_time_is_predicted():
-    link = LinkModel(dict.fromkeys(advice.KINDS, TimeCurve((0, 1000), (0.0, 1e-3))), call_s=0.0, byte_s=1e-6, hidden=1.0)
-    plain = threads.run(2, lambda comm: advice.predict([(1000, exact()), (50, exact())], comm, link))[0]
+    link = LinkModel(
+        dict.fromkeys(advice.KINDS, TimeCurve((0, 1000), (0.0, 1e-3))),
+        call_s=0.0,
+        byte_s=1e-6,
+        hidden=1.0,
+    )
+    plain = threads.run(
+        2, lambda comm: advice.predict([(1000, exact()), (50, exact())], comm, link)
+    )[0]
     assert (plain.wire_s, plain.last_s) == pytest.approx((4200e-6, 200e-6))
 
 
@@ -75,10 +95,16 @@ def test_measured_overlap_is_a_fraction_that_all_ranks_agree_on():
 
 
 def test_reducers_get_finite_gradients_of_every_length():
-    assert np.isfinite(threads.run(2, lambda comm: advice.predict([(0, exact())], comm, advice.measure_link(comm, 8)))[0].seconds)
+    assert np.isfinite(
+        threads.run(
+            2, lambda comm: advice.predict([(0, exact())], comm, advice.measure_link(comm, 8))
+        )[0].seconds
+    )
 
 
-@pytest.mark.parametrize("largest, last", [(1, 1024), (5000, 5000), (100_000, 100_000), (1 << 20, 1 << 20)])
+@pytest.mark.parametrize(
+    "largest, last", [(1, 1024), (5000, 5000), (100_000, 100_000), (1 << 20, 1 << 20)]
+)
 def test_a_curve_is_measured_at_few_sizes_up_to_the_largest(monkeypatch, largest, last):
     monkeypatch.setattr(advice, "measure_seconds", lambda comm, call: 0.0)
     sizes = advice._measure_curve(SimpleNamespace(size=2), len, np.empty, largest).sizes
@@ -95,16 +121,35 @@ def test_a_curve_ends_where_calls_take_long(monkeypatch):
 
 def test_a_curve_has_straight_lines_and_does_not_fall_beyond_its_end():
     curve = TimeCurve((100, 200, 400), (1.0, 3.0, 4.0))
-    assert [curve.at(n) for n in (0, 100, 150, 200, 300, 400, 600, 1400)] == [1.0, 1.0, 2.0, 3.0, 3.5, 4.0, 5.0, 9.0]
+    assert [curve.at(n) for n in (0, 100, 150, 200, 300, 400, 600, 1400)] == [
+        1.0,
+        1.0,
+        2.0,
+        3.0,
+        3.5,
+        4.0,
+        5.0,
+        9.0,
+    ]
     assert TimeCurve((100, 200), (2.0, 1.0)).at(1000) == 1.0
     assert TimeCurve((100,), (2.0,)).at(1000) == 2.0
 
 
 def test_a_stream_is_timed_with_and_without_copies(monkeypatch):
-    """Ten arrays with two copies each. Copying alone takes 0.1 s, short arrays 0.03 s more, so that bytes of long ones, 0.23 s
-    without copies, take 0.2 s; both together 0.25 s instead of 0.33 s: of the 0.1 s of copying 0.08 s are hidden.
+    """Ten arrays with two copies each.
+
+    Copying alone takes 0.1 s, short arrays 0.03 s more, so that bytes of long ones, 0.23 s without
+    copies, take 0.2 s; both together 0.25 s instead of 0.33 s: of the 0.1 s of copying 0.08 s are
+    hidden.
     """
-    times = {"a copy": 5e-3, "alone": 1e-2, "copies": 0.1, "short": 0.13, "long": 0.23, "long, with copies": 0.25}
+    times = {
+        "a copy": 5e-3,
+        "alone": 1e-2,
+        "copies": 0.1,
+        "short": 0.13,
+        "long": 0.23,
+        "long, with copies": 0.25,
+    }
     seconds = iter(times.values())
     monkeypatch.setattr(advice, "measure_seconds", lambda comm, call: next(seconds))
     part = advice.PART_BYTES
@@ -114,7 +159,9 @@ def test_a_stream_is_timed_with_and_without_copies(monkeypatch):
 
 
 @pytest.mark.parametrize("alone_s, count", [(1.0, 8), (0.1 / 40, 40), (1e-6, 64)])
-def test_a_stream_has_as_many_arrays_as_take_a_tenth_of_a_second_within_bounds(monkeypatch, alone_s, count):
+def test_a_stream_has_as_many_arrays_as_take_a_tenth_of_a_second_within_bounds(
+    monkeypatch, alone_s, count
+):
     """By what a call is said to cost: 0.1 s more than copying for all of them."""
     seconds = iter([1.0, alone_s, 0.1, 0.2, 0.5, 0.5])
     monkeypatch.setattr(advice, "measure_seconds", lambda comm, call: next(seconds))
@@ -122,9 +169,13 @@ def test_a_stream_has_as_many_arrays_as_take_a_tenth_of_a_second_within_bounds(m
 
 
 def test_a_disturbed_measurement_of_short_arrays_makes_no_long_one_of_streams(monkeypatch):
-    """The last of the short arrays took 1 s, for once: continued to a part that would be minutes, with as many copies each."""
+    """The last of the short arrays took 1 s, for once: continued to a part that would be minutes,
+    with as many copies each.
+    """
     monkeypatch.setattr(
-        advice, "_measure_curve", lambda comm, call, make, largest: TimeCurve((128, 512, 1024), (1e-5, 1e-5, 1.0))
+        advice,
+        "_measure_curve",
+        lambda comm, call, make, largest: TimeCurve((128, 512, 1024), (1e-5, 1e-5, 1.0)),
     )
     copied = []
     inner = np.copyto
@@ -141,8 +192,15 @@ def test_a_disturbed_measurement_of_short_arrays_makes_no_long_one_of_streams(mo
 
 @pytest.mark.parametrize("hidden, coding_s", [(0.0, 6.0), (0.5, 5.0), (1.0, 4.0)])
 def test_coding_overlaps_with_a_stream_as_far_as_the_link_allows(monkeypatch, hidden, coding_s):
-    """A stream of 3 arrays of 1000 bytes, 3 s in all: of 6 s of coding, of which 2 s could hide, those may. Median of three."""
-    curves = {kind: TimeCurve((0, 1000), (0.0, s)) for kind, s in zip(advice.KINDS, (1.0, 2.0, 4.0, 8.0), strict=True)}
+    """A stream of 3 arrays of 1000 bytes, 3 s in all: of 6 s of coding, of which 2 s could hide,
+    those may.
+
+    Median of three.
+    """
+    curves = {
+        kind: TimeCurve((0, 1000), (0.0, s))
+        for kind, s in zip(advice.KINDS, (1.0, 2.0, 4.0, 8.0), strict=True)
+    }
 
     def coding(reducer, gradient, comm, counting):
         counting.calls += [Sent("gradient", 500), Sent("allreduce", 1000), Sent("alltoall", 250)]
@@ -150,7 +208,9 @@ def test_coding_overlaps_with_a_stream_as_far_as_the_link_allows(monkeypatch, hi
         return [(60.0, 2.0), (6.0, 2.0), (0.6, 0.2)]
 
     monkeypatch.setattr(advice, "_measure_coding", coding)
-    prediction = advice.predict([(10, exact()), (20, exact())], SilentRank(0, 2), LinkModel(curves, 0.25, 1e-3, hidden))
+    prediction = advice.predict(
+        [(10, exact()), (20, exact())], SilentRank(0, 2), LinkModel(curves, 0.25, 1e-3, hidden)
+    )
     assert prediction.coding_s == pytest.approx(2 * coding_s)
     assert prediction.wire_s == pytest.approx(2 * (0.5 + 2.0 + 2.0 + 3 * 0.25 + 3.0))
     assert prediction.seconds == prediction.coding_s + prediction.wire_s
@@ -164,9 +224,18 @@ def test_no_more_coding_hides_than_the_stream_takes(monkeypatch):
 
     monkeypatch.setattr(advice, "_measure_coding", coding)
     flat = dict.fromkeys(advice.KINDS, TimeCurve((0,), (0.0,)))
-    assert advice.predict([(10, exact())], SilentRank(0, 2), LinkModel(flat, 0.0, 1e-3, 0.5)).coding_s == 9.0 - 0.5 * 1.0
+    assert (
+        advice.predict([(10, exact())], SilentRank(0, 2), LinkModel(flat, 0.0, 1e-3, 0.5)).coding_s
+        == 9.0 - 0.5 * 1.0
+    )
 
 
-@pytest.mark.parametrize("seconds, name", [(1.0, "none"), (0.96, "none"), (0.953, "none"), (0.952, "int8"), (0.5, "int8")])
+@pytest.mark.parametrize(
+    "seconds, name",
+    [(1.0, "none"), (0.96, "none"), (0.953, "none"), (0.952, "int8"), (0.5, "int8")],
+)
 def test_another_choice_must_be_five_percent_faster(seconds, name):
-    assert advice.best([Prediction("none", 0.5, 0.5, 0.0), Prediction("int8", seconds, 0.0, 0.0)]).name == name
+    assert (
+        advice.best([Prediction("none", 0.5, 0.5, 0.0), Prediction("int8", seconds, 0.0, 0.0)]).name
+        == name
+    )

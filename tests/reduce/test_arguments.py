@@ -1,4 +1,7 @@
-"""Reducers refuse invalid arguments. The reducers are found by introspection, so that a reducer without a case fails."""
+"""Reducers refuse invalid arguments.
+
+The reducers are found by introspection, so that a reducer without a case fails.
+"""
 
 import inspect
 
@@ -17,7 +20,11 @@ MORE = {
     "policy": policy.policy(combine.by_gather(cast.bf16()), smallest=10, warmup=1),
     "power_sgd": power_sgd.power_sgd(2, [(0, (20, 10))]),
 }
-ALL = {name: reducer for name, reducer in REDUCERS.items() if not name.endswith(" own") and name != "exact"} | MORE
+ALL = {
+    name: reducer
+    for name, reducer in REDUCERS.items()
+    if not name.endswith(" own") and name != "exact"
+} | MORE
 ALONE = {("x", defect) for defect in ("first dim short", "first dim long", "empty")}
 """A reducer without a state takes an array of any length."""
 
@@ -27,9 +34,12 @@ def test_every_reducer_has_a_case():
         name
         for module in (combine, integer_sum, policy, power_sgd, reproducible)
         for name, value in vars(module).items()
-        if inspect.isfunction(value) and value.__module__ == module.__name__ and value.__annotations__.get("return") == "Reducer"
+        if inspect.isfunction(value)
+        and value.__module__ == module.__name__
+        and value.__annotations__.get("return") == "Reducer"
     }
-    assert factories - {"exact"} == {name.split()[0] for name in ALL}  # exact is the communicator's all-reduce
+    # exact is the communicator's all-reduce
+    assert factories - {"exact"} == {name.split()[0] for name in ALL}
 
 
 @pytest.mark.parametrize("name", ALL)
@@ -74,7 +84,12 @@ def test_parts_that_do_not_cover_the_array_are_refused():
     short = policy.by_parts([(slice(0, 3), exact), (slice(3, 9), exact)])
     for n in (8, 10):
         with pytest.raises(ValueError, match=r"by_parts expected .* got"):
-            threads.run(1, lambda comm, n=n: short.reduce(np.zeros(n, np.float32), comm, short.init(np.zeros(9, np.float32))))
+            threads.run(
+                1,
+                lambda comm, n=n: short.reduce(
+                    np.zeros(n, np.float32), comm, short.init(np.zeros(9, np.float32))
+                ),
+            )
 
 
 def test_seeds_of_factors_are_whole_numbers_below_2_to_the_64():

@@ -46,7 +46,9 @@ def history(reducer, n, comm):
 
 def agrees(name, lengths, comm):
     in_turn = error_feedback(by_scatter(PLAIN[name]()))
-    return [history(by_name(name, comm.size), n, comm) == history(in_turn, n, comm) for n in lengths]
+    return [
+        history(by_name(name, comm.size), n, comm) == history(in_turn, n, comm) for n in lengths
+    ]
 
 
 @pytest.mark.parametrize("name", PLAIN)

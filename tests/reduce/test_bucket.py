@@ -1,4 +1,6 @@
-"""`BucketReducer` computes what the public reducers compute, and its counters keep the format of released checkpoints."""
+"""`BucketReducer` computes what the public reducers compute, and its counters keep the format of
+released checkpoints.
+"""
 
 from typing import Any, NamedTuple
 
@@ -23,7 +25,10 @@ MATRIX = [(0, (20, 30))]
 
 
 def new_reducer(choices, ranks, feedback=True):
-    parts = [BucketPart(where, by_name(name, ranks, MATRIX, feedback=False), feedback) for where, name in choices]
+    parts = [
+        BucketPart(where, by_name(name, ranks, MATRIX, feedback=False), feedback)
+        for where, name in choices
+    ]
     reducer = BucketReducer(parts, smallest=100, warmup=2)
     reducer.init(np.zeros(choices[-1][0].stop, np.float32))
     return reducer
@@ -35,7 +40,12 @@ def test_the_bits_and_counters_are_those_of_the_composed_public_reducers(ranks, 
     def program(comm):
         reducer = new_reducer(CHOICES, ranks, feedback)
         rng = np.random.default_rng(comm.rank)
-        composed = by_parts([(where, policy(by_name(name, ranks, MATRIX, feedback=feedback), 100, 2)) for where, name in CHOICES])
+        composed = by_parts(
+            [
+                (where, policy(by_name(name, ranks, MATRIX, feedback=feedback), 100, 2))
+                for where, name in CHOICES
+            ]
+        )
         state = composed.init(np.zeros(1500, np.float32))
         assert reducer.name == composed.name
         for _ in range(5):
@@ -56,7 +66,12 @@ def test_the_bits_and_counters_are_those_of_the_composed_public_reducers(ranks, 
         ([(slice(0, 200), "randomk:0.1")], 2, True, [7, [None, 5]]),
         ([(slice(0, 200), "randomk:0.1")], 2, False, [7, 5]),
         ([(slice(0, 200), "bf16")], 3, True, [7, [None, [None, None, None]]]),
-        ([(slice(0, 200), "randomk:0.1"), (slice(200, 210), "bf16")], 2, True, [[7, [None, 5]], [7, None]]),
+        (
+            [(slice(0, 200), "randomk:0.1"), (slice(200, 210), "bf16")],
+            2,
+            True,
+            [[7, [None, 5]], [7, None]],
+        ),
     ],
 )
 def test_counters_have_the_format_of_released_checkpoints(choices, ranks, feedback, stored):

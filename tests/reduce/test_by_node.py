@@ -1,4 +1,6 @@
-"""Compression by node: the laws of reducers on several nodes, the bytes that leave a node, and the checks of both levels."""
+"""Compression by node: the laws of reducers on several nodes, the bytes that leave a node, and the
+checks of both levels.
+"""
 
 from collections import Counter
 
@@ -52,7 +54,9 @@ def test_the_layouts_are_what_their_letters_say():
 
 
 @every_layout
-@pytest.mark.parametrize("name, n", [*((name, N) for name in CODECS), ("int8", 0), ("int8", 1), ("int8", 40_000)])
+@pytest.mark.parametrize(
+    "name, n", [*((name, N) for name in CODECS), ("int8", 0), ("int8", 1), ("int8", 40_000)]
+)
 def test_all_ranks_get_the_same_mean_and_nothing_is_lost(hosts, name, n):
     results = reduced_once(hosts, by_name(name, len(hosts), feedback=False), n)
     assert len({result.mean.tobytes() for result in results}) == 1
@@ -81,8 +85,12 @@ def test_error_feedback_delivers_everything_also_from_the_residuals_of_another_l
         return delivered, total_residual(state, comm)
 
     results = on_nodes(hosts, program)
-    submitted = sum(true_mean(ranks, step=step) for step in (0, 1, 2, 10, *([11] if name == "int4" else [])))
-    np.testing.assert_allclose(results[0][0] + np.mean([owed for _, owed in results], 0), submitted, atol=1e-5)
+    submitted = sum(
+        true_mean(ranks, step=step) for step in (0, 1, 2, 10, *([11] if name == "int4" else []))
+    )
+    np.testing.assert_allclose(
+        results[0][0] + np.mean([owed for _, owed in results], 0), submitted, atol=1e-5
+    )
     for node in NodeLayout(hosts).nodes:  # it has one residual
         assert np.count_nonzero([results[rank][1] for rank in node], axis=0).max() == 1
 
@@ -99,7 +107,9 @@ def test_nodes_give_the_bits_of_single_ranks_with_the_nodes_means(hosts):
         return reducer.reduce(x, comm, reducer.init(x)).mean
 
     by_nodes = on_nodes(hosts, lambda comm: mean(comm, layout.node_of(comm.rank)))[0]
-    assert by_nodes.tobytes() == on_nodes("a" * nodes, lambda comm: mean(comm, comm.rank))[0].tobytes()
+    assert (
+        by_nodes.tobytes() == on_nodes("a" * nodes, lambda comm: mean(comm, comm.rank))[0].tobytes()
+    )
 
 
 @pytest.mark.slow
@@ -118,14 +128,21 @@ def test_the_sum_on_a_node_does_not_overflow_fp16():
 
 
 @pytest.mark.parametrize("cut, lengths", [(0, [76_800]), (3, [25_344, 25_344, 26_112])])
-def test_a_user_s_codec_encodes_each_element_once_a_node_and_is_cut_only_where_it_allows(cut, lengths):
+def test_a_user_s_codec_encodes_each_element_once_a_node_and_is_cut_only_where_it_allows(
+    cut, lengths
+):
     encoded = []
 
     def encode(x, state):
         encoded.append(x.size)
         return (np.rint(x.reshape(-1, 3) * 100).astype(np.int16),), state
 
-    codec = Codec("hundredths", encode, lambda payload, n: payload[0].reshape(n).astype(np.float32) / 100, cut=cut)
+    codec = Codec(
+        "hundredths",
+        encode,
+        lambda payload, n: payload[0].reshape(n).astype(np.float32) / 100,
+        cut=cut,
+    )
     results = reduced_once("aaabbb", error_feedback(by_gather(codec)), 76_800)
     assert sorted(encoded) == sorted(2 * lengths)
     np.testing.assert_allclose(results[0].mean, true_mean(6, 76_800), atol=0.0051)
@@ -153,7 +170,9 @@ def test_a_node_with_another_length_is_an_error_on_all_ranks_and_changes_no_arra
 
 
 def bytes_on_links(monkeypatch, hosts, reducer):
-    """Return the bytes that the transport carries from the busiest node in a reduction, after the one that splits the ranks."""
+    """Return the bytes that the transport carries from the busiest node in a reduction, after the
+    one that splits the ranks.
+    """
     sent = Counter()
     send = ThreadTransport.send
     node_of = {}
@@ -186,7 +205,8 @@ def test_the_counted_bytes_are_those_that_leave_a_node(monkeypatch, hosts, name)
     composed = by_parts([(slice(0, 60_000), int4), (slice(60_000, N), by_gather(quantize.fp8()))])
     reducer = composed if name == "composed" else by_name(name, len(hosts))
     counted = bytes_between_nodes(NodeLayout(hosts), reducer if name == "composed" else name, N)
-    assert bytes_on_links(monkeypatch, hosts, reducer) == pytest.approx(counted, abs=1024)  # ranks also compare their calls
+    # ranks also compare their calls
+    assert bytes_on_links(monkeypatch, hosts, reducer) == pytest.approx(counted, abs=1024)
 
 
 def large_layout(nodes, per_node, kind):
@@ -198,7 +218,10 @@ def large_layout(nodes, per_node, kind):
 
 
 @pytest.mark.parametrize("kind", ["even", "uneven", "cyclic"])
-@pytest.mark.parametrize("nodes, per_node", [(2, 6), (12, 8), (100, 128), pytest.param(1000, 128, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "nodes, per_node",
+    [(2, 6), (12, 8), (100, 128), pytest.param(1000, 128, marks=pytest.mark.slow)],
+)
 def test_codecs_keep_their_ratio_on_full_nodes(nodes, per_node, kind):
     layout = large_layout(nodes, per_node, kind)
     nbytes = 25 << 20
@@ -214,15 +237,26 @@ def test_nothing_leaves_a_single_node():
 
 @pytest.mark.parametrize(
     "hosts, name, warns",
-    [("aabbcc", "topk:0.4", True), ("abc", "topk:0.4", True), ("aabbcc", "topk:0.3", False), ("aaaaaa", "topk:0.4", False)],
+    [
+        ("aabbcc", "topk:0.4", True),
+        ("abc", "topk:0.4", True),
+        ("aabbcc", "topk:0.3", False),
+        ("aaaaaa", "topk:0.4", False),
+    ],
 )
 def test_a_codec_that_sends_more_than_none_says_so_once(hosts, name, warns, capsys):
     combine._warn_of_surplus.cache_clear()
     for _ in range(2):
         reduced_once(hosts, by_name(name, len(hosts)))
     said = [line.partition(";")[0] for line in capsys.readouterr().err.splitlines()]
-    assert said == [f"hpcai: warning: {name} sends more bytes between 3 nodes than no compression"] * warns
-    assert (bytes_between_nodes(NodeLayout(hosts), name, N) > bytes_between_nodes(NodeLayout(hosts), "none", N)) == warns
+    assert (
+        said
+        == [f"hpcai: warning: {name} sends more bytes between 3 nodes than no compression"] * warns
+    )
+    assert (
+        bytes_between_nodes(NodeLayout(hosts), name, N)
+        > bytes_between_nodes(NodeLayout(hosts), "none", N)
+    ) == warns
 
 
 def test_counting_tells_the_levels_apart():
@@ -234,7 +268,13 @@ def test_counting_tells_the_levels_apart():
         return [f"{call.level} {call.kind}" for call in counting.calls]
 
     on_node = ["node reduce_scatter", "node allreduce"], ["node allgather", "node broadcast"]
-    assert on_nodes("aabbcc", program)[0] == ["all allreduce", *on_node[0], "rail alltoall", "rail allgather", *on_node[1]]
+    assert on_nodes("aabbcc", program)[0] == [
+        "all allreduce",
+        *on_node[0],
+        "rail alltoall",
+        "rail allgather",
+        *on_node[1],
+    ]
 
 
 def test_a_prediction_counts_the_bytes_of_a_node_and_is_equal_on_all_ranks():
@@ -242,7 +282,9 @@ def test_a_prediction_counts_the_bytes_of_a_node_and_is_equal_on_all_ranks():
     free = TimeCurve((0,), (0.0,))
     curves = dict.fromkeys([*advice.KINDS, *(f"node {kind}" for kind in advice.NODE_KINDS)], free)
     link = LinkModel(curves, call_s=0.0, byte_s=1e-6, hidden=0.0)
-    predictions = on_nodes("aaabb", lambda comm: advice.predict([(N, by_name("int8", 5))], comm, link))
+    predictions = on_nodes(
+        "aaabb", lambda comm: advice.predict([(N, by_name("int8", 5))], comm, link)
+    )
     assert len(set(predictions)) == 1
     assert predictions[0].sent == bytes_between_nodes(NodeLayout("aaabb"), "int8", N)
     assert predictions[0].wire_s == pytest.approx(N * (1 + 4 / 256) * 1e-6, rel=1e-3)
@@ -267,7 +309,9 @@ def verified_reduction(comm):
 
 @every_layout
 def test_checks_change_no_bit(hosts):
-    assert set(on_nodes(hosts, verified_reduction)) == {reduced_once(hosts, by_name("int8", len(hosts)))[0].mean.tobytes()}
+    assert set(on_nodes(hosts, verified_reduction)) == {
+        reduced_once(hosts, by_name("int8", len(hosts)))[0].mean.tobytes()
+    }
 
 
 @pytest.mark.parametrize(
@@ -280,7 +324,9 @@ def test_checks_change_no_bit(hosts):
         ("aabb", "allgather", False, {1, 3}),
     ],
 )
-def test_a_payload_damaged_on_either_level_is_named_on_all_ranks(monkeypatch, hosts, call, on_node, ends):
+def test_a_payload_damaged_on_either_level_is_named_on_all_ranks(
+    monkeypatch, hosts, call, on_node, ends
+):
     intact = getattr(Communicator, call)
     struck = []
 

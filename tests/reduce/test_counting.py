@@ -17,7 +17,14 @@ def test_calls_and_the_time_of_coding_are_counted():
             with cost.of(comm, "auto") as counting:
                 time.sleep(0.02)
                 counting.allreduce(np.ones(6, np.float32))
-                assert len(list(counting.allgather_each(np.zeros((2, 3), np.float32) for _ in range(2)))) == 2
+                assert (
+                    len(
+                        list(
+                            counting.allgather_each(np.zeros((2, 3), np.float32) for _ in range(2))
+                        )
+                    )
+                    == 2
+                )
         return cost
 
     for cost in threads.run(2, program):
@@ -39,7 +46,9 @@ def test_a_silent_rank_receives_its_own_data_from_all_ranks():
         assert x.tolist() == [[2.0, 3.0]] * 3
     (x,) = silent.allgather_each([np.arange(6.0).reshape(3, 2)])
     assert x.tolist() == [[2.0, 3.0]] * 3
-    (x,) = silent.exchange_each([np.arange(6.0).reshape(3, 2)], lambda came: came + np.arange(3.0)[:, None])
+    (x,) = silent.exchange_each(
+        [np.arange(6.0).reshape(3, 2)], lambda came: came + np.arange(3.0)[:, None]
+    )
     assert x.tolist() == [[0.0, 1.0], [3.0, 4.0], [4.0, 5.0]]
     whole = np.arange(3.0)
     assert silent.allreduce(whole) is whole
@@ -91,7 +100,9 @@ def test_seconds_of_coding_and_communication_are_separated_exactly(monkeypatch):
 
 
 def test_seconds_of_an_exchange_are_separated_too(monkeypatch):
-    """Making rows takes 1 s, sending them 2, owning them 32, sending that 3, taking it 4; coding of one exchange alone hides nothing."""
+    """Making rows takes 1 s, sending them 2, owning them 32, sending that 3, taking it 4; coding of
+    one exchange alone hides nothing.
+    """
     clock = Clock()
     monkeypatch.setattr(counting, "perf_counter", clock)
 
@@ -120,7 +131,9 @@ def test_seconds_of_an_exchange_are_separated_too(monkeypatch):
 
 @pytest.mark.parametrize("kind, expected", [("alltoall", 3 * 200), ("allgather", 3 * 100)])
 def test_the_busiest_of_unequal_nodes_counts(kind, expected):
-    """Five ranks with rows of 100 bytes: three send two rows each to the other node, or the other node needs their three rows."""
+    """Five ranks with rows of 100 bytes: three send two rows each to the other node, or the other
+    node needs their three rows.
+    """
     assert counting.node_bytes(Sent(kind, 500), NodeLayout.of_sizes([3, 2])) == expected
 
 

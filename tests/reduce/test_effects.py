@@ -29,7 +29,11 @@ def arrived(make, steps=1, ranks=2, same=True):
         return means
 
     results = hpcai.run_threads(ranks, program)
-    assert all(np.array_equal(mean, other) for means in results for mean, other in zip(means, results[0], strict=True))
+    assert all(
+        np.array_equal(mean, other)
+        for means in results
+        for mean, other in zip(means, results[0], strict=True)
+    )
     return results[0]
 
 
@@ -38,21 +42,30 @@ MEAN = (gradients(0) + gradients(1)) / 2
 
 @pytest.mark.parametrize("name", ["randomk:0.1", "powersgd:2"])
 def test_the_seed_determines_random_choices(name):
-    means = [arrived(lambda ranks, seed=seed: by_name(name, ranks, [(0, (64, 64))], seed=seed))[0] for seed in (0, 0, 1)]
+    means = [
+        arrived(lambda ranks, seed=seed: by_name(name, ranks, [(0, (64, 64))], seed=seed))[0]
+        for seed in (0, 0, 1)
+    ]
     assert np.array_equal(means[0], means[1])
     assert abs(means[0] - means[2]).max() > 0.1
 
 
 @pytest.mark.parametrize("name", ["topk:0.25", "int4", "sign"])
 def test_the_residual_is_delivered_later_only_with_feedback(name):
-    with_it, without = (arrived(lambda ranks, on=on: by_name(name, ranks, feedback=on), 12) for on in (True, False))
-    off = [np.linalg.norm(np.mean(means, 0) - MEAN) / np.linalg.norm(MEAN) for means in (with_it, without)]
+    with_it, without = (
+        arrived(lambda ranks, on=on: by_name(name, ranks, feedback=on), 12) for on in (True, False)
+    )
+    off = [
+        np.linalg.norm(np.mean(means, 0) - MEAN) / np.linalg.norm(MEAN)
+        for means in (with_it, without)
+    ]
     assert off[0] < off[1] / 2
     assert all(np.array_equal(mean, without[0]) for mean in without)
 
 
 @pytest.mark.parametrize(
-    ("name", "kept"), [("topk:0.25", 0.25), ("topk:0.05", 0.05), ("randomk:0.5", 0.5), ("randomk:0.125", 0.125)]
+    ("name", "kept"),
+    [("topk:0.25", 0.25), ("topk:0.05", 0.05), ("randomk:0.5", 0.5), ("randomk:0.125", 0.125)],
 )
 def test_a_ratio_is_the_share_that_each_rank_sends(name, kept):
     means = arrived(lambda ranks: by_name(name, ranks), ranks=1)[0]
@@ -65,8 +78,13 @@ def test_a_ratio_is_the_share_that_each_rank_sends(name, kept):
 
 def test_compression_begins_after_the_warm_up_and_for_long_arrays():
     for warmup in (0, 2):
-        means = arrived(lambda ranks, warmup=warmup: policy(by_name("sign", ranks), smallest=N, warmup=warmup), 4)
-        assert [bool(np.allclose(mean, MEAN, atol=1e-6)) for mean in means] == [True] * warmup + [False] * (4 - warmup)
+        means = arrived(
+            lambda ranks, warmup=warmup: policy(by_name("sign", ranks), smallest=N, warmup=warmup),
+            4,
+        )
+        assert [bool(np.allclose(mean, MEAN, atol=1e-6)) for mean in means] == [True] * warmup + [
+            False
+        ] * (4 - warmup)
     means = arrived(lambda ranks: policy(by_name("sign", ranks), smallest=N + 1, warmup=0), 2)
     assert all(np.allclose(mean, MEAN, atol=1e-6) for mean in means)
 
@@ -91,9 +109,17 @@ def test_each_part_counts_its_own_arrays():
     cuts = slice(0, 2000), slice(2000, N)
 
     def make(ranks):
-        return by_parts([(cut, policy(by_name("sign", ranks), warmup=warmup)) for cut, warmup in zip(cuts, (2, 1), strict=True)])
+        return by_parts(
+            [
+                (cut, policy(by_name("sign", ranks), warmup=warmup))
+                for cut, warmup in zip(cuts, (2, 1), strict=True)
+            ]
+        )
 
-    exactly = [[bool(np.allclose(mean[cut], MEAN[cut], atol=1e-6)) for cut in cuts] for mean in arrived(make, 3)]
+    exactly = [
+        [bool(np.allclose(mean[cut], MEAN[cut], atol=1e-6)) for cut in cuts]
+        for mean in arrived(make, 3)
+    ]
     assert exactly == [[True, True], [True, False], [False, False]]
 
 

@@ -1,4 +1,6 @@
-"""Reducers on GPU arrays: the bits of the CPU, few kernels and collectives on any number of ranks, and no wait for the device."""
+"""Reducers on GPU arrays: the bits of the CPU, few kernels and collectives on any number of ranks,
+and no wait for the device.
+"""
 
 import sys
 import threading
@@ -33,7 +35,10 @@ from tests.ops.test_blocks import KINDS, values
 pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning")
 
 ARGUMENTS = {"BITS": "4", "RATIO": "0.1", "RANK": "2"}
-NAMES = [f"{base}:{ARGUMENTS[argument]}" if argument else base for base, _, argument in (row.partition(":") for row in CODECS)]
+NAMES = [
+    f"{base}:{ARGUMENTS[argument]}" if argument else base
+    for base, _, argument in (row.partition(":") for row in CODECS)
+]
 """A value of --compress for every row of the table."""
 
 IN_ROWS = ["bf16", "fp16", "fp8", "int8", "int4", "sign", "dynamiq:4", "topk:0.1"]
@@ -55,7 +60,9 @@ def arrays_in(x):
 
 
 def history(hosts, reducer, xp, gradients):
-    """Return for each rank all means, residuals and states of reductions of the arrays that gradients(rank) gives."""
+    """Return for each rank all means, residuals and states of reductions of the arrays that
+    gradients(rank) gives.
+    """
 
     def program(comm):
         arrays = [device.on(xp, x) for x in gradients(comm.rank)]
@@ -67,7 +74,8 @@ def history(hosts, reducer, xp, gradients):
             seen += arrays_in(reduced)
         return seen
 
-    with mock.patch.object(by_node, "MIN_ELEMENTS_PER_NODE", 256):  # so that short arrays use all rails
+    # so that short arrays use all rails
+    with mock.patch.object(by_node, "MIN_ELEMENTS_PER_NODE", 256):
         return on_nodes(hosts, program)
 
 
@@ -89,15 +97,20 @@ def steps_of(n, *kinds):
 @pytest.mark.parametrize("name", IN_ROWS)
 def test_means_residuals_and_states_have_the_bits_of_the_cpu(cupy, name, hosts):
     reducer = by_name(name, len(hosts))
-    results = assert_bits_of_the_cpu(hosts, reducer, cupy, steps_of(2_051, "normal", "normal", "not finite"))
+    results = assert_bits_of_the_cpu(
+        hosts, reducer, cupy, steps_of(2_051, "normal", "normal", "not finite")
+    )
     last_mean = 2 * len(results[0]) // 3
-    assert all(np.isfinite(seen[0]).all() and not np.isfinite(seen[last_mean]).all() for seen in results)
+    assert all(
+        np.isfinite(seen[0]).all() and not np.isfinite(seen[last_mean]).all() for seen in results
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [*IN_ROWS, "int8sum", "reproducible"])
 def test_hard_values_without_feedback_have_the_bits_of_the_cpu(cupy, name):
-    kinds = [kind for kind in KINDS if kind != "zeros" or name != "topk:0.1"]  # the sign of a residual's zero may differ
+    # the sign of a residual's zero may differ
+    kinds = [kind for kind in KINDS if kind != "zeros" or name != "topk:0.1"]
     assert_bits_of_the_cpu("aa", by_name(name, 2, feedback=False), cupy, steps_of(515, *kinds))
 
 
@@ -111,7 +124,9 @@ def test_short_arrays_leave_ranks_and_rails_without_a_chunk(cupy, name, n):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["int8sum", "randomk:0.1", "reproducible"])
 def test_sums_have_the_bits_of_the_cpu(cupy, name):
-    assert_bits_of_the_cpu("aaa", by_name(name, 3), cupy, steps_of(1_001, "normal", "normal", "not finite"))
+    assert_bits_of_the_cpu(
+        "aaa", by_name(name, 3), cupy, steps_of(1_001, "normal", "normal", "not finite")
+    )
 
 
 @pytest.mark.slow
@@ -124,7 +139,9 @@ def test_power_sgd_agrees_with_the_cpu(cupy, rank):
         steps[0][1561:1625] = 0  # its Q becomes zero, and must get the previous one back
         return steps
 
-    actual, expected = (history("aa", by_name(f"powersgd:{rank}", 2, places), xp, gradients) for xp in (cupy, np))
+    actual, expected = (
+        history("aa", by_name(f"powersgd:{rank}", 2, places), xp, gradients) for xp in (cupy, np)
+    )
     for a, b in zip(actual[1], expected[1], strict=True):
         np.testing.assert_allclose(a, b, atol=1e-4)
 
@@ -149,7 +166,11 @@ def test_reductions_on_two_streams_share_no_scratch(cupy, name):
     """Nothing orders the streams, and the host is far ahead of both."""
     places = [(0, (16, 32))]
     comm = SilentRank(0, 1)
-    reducer = error_feedback(by_gather(quantize.int8(stochastic=True))) if name == "stochastic" else by_name(name, 1, places)
+    reducer = (
+        error_feedback(by_gather(quantize.int8(stochastic=True)))
+        if name == "stochastic"
+        else by_name(name, 1, places)
+    )
     gradients = [values("normal", 600, seed) for seed in range(6)]
     arrays = device.on(cupy, gradients)
     states = [reducer.init(arrays[0]) for _ in range(2)]
@@ -158,7 +179,8 @@ def test_reductions_on_two_streams_share_no_scratch(cupy, name):
     for i, x in enumerate(arrays):
         with streams[i % 2]:
             _, _, states[i % 2] = reducer.reduce(x, comm, states[i % 2])
-        cupy.asarray(np.full(64, np.nan, np.float32)).get()  # takes what went back to the pool of the default stream
+        # takes what went back to the pool of the default stream
+        cupy.asarray(np.full(64, np.nan, np.float32)).get()
     cupy.cuda.Device().synchronize()
 
     states = [reducer.init(gradients[0]) for _ in range(2)]
@@ -185,7 +207,9 @@ def test_a_codec_that_counts_its_pieces_gets_those_of_the_cpu(cupy, combined, mo
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("combined", "hosts"), [(by_gather, "aabb"), (by_scatter, "aaa")])
-def test_a_codec_of_two_functions_gets_aligned_gpu_arrays_in_one_piece(cupy, combined, hosts, monkeypatch):
+def test_a_codec_of_two_functions_gets_aligned_gpu_arrays_in_one_piece(
+    cupy, combined, hosts, monkeypatch
+):
     lengths = {np: [], cupy: []}
 
     def encode(x, state):
@@ -260,7 +284,13 @@ class Idle(SilentRank):
         if not has_two_levels(self.layout):
             return None
         nodes = len(self.layout.nodes)
-        return Levels(Idle(0, len(self.layout.nodes[0])), Idle(0, nodes), self.layout.smallest, nodes, self.size)
+        return Levels(
+            Idle(0, len(self.layout.nodes[0])),
+            Idle(0, nodes),
+            self.layout.smallest,
+            nodes,
+            self.size,
+        )
 
     def allgather(self, x):
         return x
@@ -284,11 +314,15 @@ def test_a_bucket_takes_few_kernels_and_no_wait_on_any_number_of_ranks(cupy, nam
         if name.startswith("topk") and len(sizes) > 64:  # each rank would hold 5 GB of payloads
             continue
         with device.calls(dry=True):
-            calls, collectives = repeated_calls(name, Idle(0, sum(sizes), NodeLayout.of_sizes(sizes)), x)
+            calls, collectives = repeated_calls(
+                name, Idle(0, sum(sizes), NodeLayout.of_sizes(sizes)), x
+            )
         kinds = Counter(call.kind for call in calls)
         assert kinds["kernel"] <= MAX_KERNELS[name], (sizes, calls)
         assert len(collectives) <= 4, (sizes, collectives)
-        assert kinds.keys() <= {"kernel", "memset"} | ({"to device", "poll"} if name.startswith("randomk") else set()), calls
+        assert kinds.keys() <= {"kernel", "memset"} | (
+            {"to device", "poll"} if name.startswith("randomk") else set()
+        ), calls
 
 
 @device.only_standin
@@ -315,19 +349,30 @@ def planned_kernels(sent, layout):
     call = Call(sent.kind, sent.nbytes)
     algorithm = cost_model.choose_for(call, table.WorldShape.of(rail), cost_model.Constants())
     schedule = table.build(rail, 0, call, algorithm, gpu.DEVICE_PACING, opens=False)
-    return sum(isinstance(action, Fold | gpu_plan.Copies) for action in gpu_plan.plan(schedule.steps, is_staged=False))
+    return sum(
+        isinstance(action, Fold | gpu_plan.Copies)
+        for action in gpu_plan.plan(schedule.steps, is_staged=False)
+    )
 
 
 @device.only_standin
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "sizes", [[64], [1] * 64, [4] * 16, [4] * 250, [1] * 1000, [4] * 1000], ids=lambda sizes: f"{len(sizes)} x {sizes[0]}"
+    "sizes",
+    [[64], [1] * 64, [4] * 16, [4] * 250, [1] * 1000, [4] * 1000],
+    ids=lambda sizes: f"{len(sizes)} x {sizes[0]}",
 )
 def test_an_int8_bucket_takes_at_most_12_kernels_on_many_ranks(cupy, sizes):
     layout = NodeLayout.of_sizes(sizes)
     with device.calls(dry=True):
-        calls, collectives = repeated_calls("int8", Idle(0, layout.size, layout), cupy.empty(BUCKET + 3, np.float32))
-    assert sum(call.kind == "kernel" for call in calls) + sum(planned_kernels(sent, layout) for sent in collectives) <= 12
+        calls, collectives = repeated_calls(
+            "int8", Idle(0, layout.size, layout), cupy.empty(BUCKET + 3, np.float32)
+        )
+    assert (
+        sum(call.kind == "kernel" for call in calls)
+        + sum(planned_kernels(sent, layout) for sent in collectives)
+        <= 12
+    )
 
 
 def python_calls(name, sizes, x):
@@ -337,7 +382,11 @@ def python_calls(name, sizes, x):
     bucket = bucket_of(name, comm.size, x)
     bucket.reduce(x, comm)
     profile = sys.getprofile()
-    sys.setprofile(lambda frame, event, argument: events.update([event] * frame.f_code.co_filename.startswith(PACKAGE_DIR)))
+    sys.setprofile(
+        lambda frame, event, argument: events.update(
+            [event] * frame.f_code.co_filename.startswith(PACKAGE_DIR)
+        )
+    )
     try:
         bucket.reduce(x, comm)
     finally:

@@ -1,4 +1,6 @@
-"""GradientReducer on the gradients of PyTorch and JAX, against each library's gradient of the whole batch."""
+"""GradientReducer on the gradients of PyTorch and JAX, against each library's gradient of the whole
+batch.
+"""
 
 import copy
 import dataclasses
@@ -16,11 +18,15 @@ X = np.random.default_rng(0).standard_normal((7, 4), np.float32)
 SHARES = [slice(0, 4), slice(4, 6), slice(6, 7)]
 
 
-@pytest.mark.parametrize(("dtype", "tolerance"), [("float32", 1e-6), ("float64", 1e-14), ("bfloat16", 3e-2)])
+@pytest.mark.parametrize(
+    ("dtype", "tolerance"), [("float32", 1e-6), ("float64", 1e-14), ("bfloat16", 3e-2)]
+)
 def test_pytorch(dtype, tolerance):
     torch = pytest.importorskip("torch")
     torch.manual_seed(0)
-    whole = torch.nn.Sequential(torch.nn.Linear(4, 3), torch.nn.Tanh(), torch.nn.Linear(3, 2)).to(getattr(torch, dtype))
+    whole = torch.nn.Sequential(torch.nn.Linear(4, 3), torch.nn.Tanh(), torch.nn.Linear(3, 2)).to(
+        getattr(torch, dtype)
+    )
     whole[0].bias.requires_grad_(False)
     x = torch.from_numpy(X).to(getattr(torch, dtype))
     models = [copy.deepcopy(whole) for _ in SHARES]
@@ -70,7 +76,10 @@ def test_jax():
     def loss(params, x):
         return jnp.mean(jnp.tanh(x @ params["layer"].w + params["layer"].b) * params["scale"][0])
 
-    params = {"layer": Layer(jnp.ones((4, 3)) / 4, jnp.zeros(3)), "scale": (jnp.array(2, jnp.bfloat16), None)}
+    params = {
+        "layer": Layer(jnp.ones((4, 3)) / 4, jnp.zeros(3)),
+        "scale": (jnp.array(2, jnp.bfloat16), None),
+    }
     expected = jax.grad(loss)(params, X)
     parts = [jax.grad(loss)(params, X[share]) for share in SHARES]
     before = jax.tree.map(np.array, parts)
@@ -92,5 +101,7 @@ def test_jax():
         for got, wanted in zip(jax.tree.leaves(mean), jax.tree.leaves(expected), strict=True):
             assert isinstance(got, jax.Array)
             assert (got.dtype, got.committed) == (wanted.dtype, False)
-            np.testing.assert_allclose(np.float32(got), np.float32(wanted), atol=1e-2 if got.itemsize == 2 else 1e-6)
+            np.testing.assert_allclose(
+                np.float32(got), np.float32(wanted), atol=1e-2 if got.itemsize == 2 else 1e-6
+            )
     assert jax.tree.all(jax.tree.map(np.array_equal, parts, before))

@@ -30,11 +30,17 @@ CODECS = ["bf16", "int8", "sign", "int8sum", "topk:0.1", "randomk:0.1", "powersg
 def either_path(request, monkeypatch):
     if request.param == "python":
         for module in ("gradient_nest", "gradient_arrays"):
-            monkeypatch.setattr(f"hpcai.reduce.{module}.native", collections.namedtuple("Absent", "kernels")(lambda: None))
+            monkeypatch.setattr(
+                f"hpcai.reduce.{module}.native",
+                collections.namedtuple("Absent", "kernels")(lambda: None),
+            )
 
 
 def mixed(rank, step=0):
-    """Return a nest with every kind of numpy leaf. Odd ranks and steps have other orders of keys and of elements."""
+    """Return a nest with every kind of numpy leaf.
+
+    Odd ranks and steps have other orders of keys and of elements.
+    """
     rng = np.random.default_rng([rank, step])
     is_odd = (rank + step) % 2
     long = gradient_means.MAX_PACKED_ELEMENTS // 2 + 1
@@ -55,12 +61,17 @@ def mixed(rank, step=0):
 
 def model(rank, step):
     rng = np.random.default_rng([rank, step])
-    return {"w": rng.standard_normal((300, 170), np.float32), "b": [rng.standard_normal(n, np.float32) for n in (5, 9000)]}
+    return {
+        "w": rng.standard_normal((300, 170), np.float32),
+        "b": [rng.standard_normal(n, np.float32) for n in (5, 9000)],
+    }
 
 
 def flat(nest):
     leaves = sorted((str(path), leaf) for path, leaf in nests.leaves(nest) if leaf is not None)
-    return np.concatenate([np.asarray(device.off(leaf), np.float64).reshape(-1) for _, leaf in leaves])
+    return np.concatenate(
+        [np.asarray(device.off(leaf), np.float64).reshape(-1) for _, leaf in leaves]
+    )
 
 
 def true_sum(ranks, steps):
@@ -83,7 +94,9 @@ def errors_of(ranks, program):
 
 @pytest.mark.parametrize("weights", [None, (3, 0.5, 70_000), (0, 2, 1)])
 @pytest.mark.parametrize("hosts", ["aaa", "aab"])
-def test_leaves_of_any_type_and_strides_meet_by_name_and_change_in_place(either_path, hosts, weights):
+def test_leaves_of_any_type_and_strides_meet_by_name_and_change_in_place(
+    either_path, hosts, weights
+):
     def program(comm):
         reducer = GradientReducer(comm)
         steps = [mixed(comm.rank, step) for step in range(2)]
@@ -96,9 +109,13 @@ def test_leaves_of_any_type_and_strides_meet_by_name_and_change_in_place(either_
         inputs = [dict(nests.leaves(mixed(rank, step))) for rank in range(3)]
         for path, leaf in nests.leaves(results[0][step]):
             if leaf is not None:
-                expected = np.average([leaves[path].astype(np.float64) for leaves in inputs], 0, weights or (1, 1, 1))
+                expected = np.average(
+                    [leaves[path].astype(np.float64) for leaves in inputs], 0, weights or (1, 1, 1)
+                )
                 tolerance = {2: 1e-2, 4: 1e-6, 8: 1e-14}[leaf.itemsize]
-                np.testing.assert_allclose(leaf.astype(np.float64), expected, rtol=tolerance, atol=tolerance)
+                np.testing.assert_allclose(
+                    leaf.astype(np.float64), expected, rtol=tolerance, atol=tolerance
+                )
         assert all(np.array_equal(flat(result[step]), flat(results[0][step])) for result in results)
 
 
@@ -125,7 +142,10 @@ def test_a_rank_without_samples_may_have_nan_and_an_array_may_occur_twice(compre
 
 def test_400_arrays_take_one_collective_and_no_python_for_each(monkeypatch):
     def program(comm):
-        grads = {f"layer{i}": {"w": np.ones((4, 4), np.float32), "b": np.ones(4, np.float32)} for i in range(200)}
+        grads = {
+            f"layer{i}": {"w": np.ones((4, 4), np.float32), "b": np.ones(4, np.float32)}
+            for i in range(200)
+        }
         reducer = GradientReducer(comm)
         reducer.mean(grads)
         comm.barrier()
@@ -140,7 +160,11 @@ def test_400_arrays_take_one_collective_and_no_python_for_each(monkeypatch):
 
 
 def good():
-    return {"a": np.ones((2, 3), np.float32), "b": [np.ones(3, np.float32), np.ones(3, np.float32)], "c": None}
+    return {
+        "a": np.ones((2, 3), np.float32),
+        "b": [np.ones(3, np.float32), np.ones(3, np.float32)],
+        "c": None,
+    }
 
 
 def read_only(x):
@@ -159,7 +183,10 @@ MISTAKES = {
     "integers": (lambda g: g | {"a": np.ones((2, 3), int)}, "int64"),
     "number": (lambda g: g | {"a": np.float32(1)}, "np.array(x)"),
     "read-only": (lambda g: g | {"a": read_only(g["a"])}, "read-only"),
-    "broadcast": (lambda g: g | {"a": np.lib.stride_tricks.as_strided(g["a"], (2, 3), (0, 4))}, "broadcast"),
+    "broadcast": (
+        lambda g: g | {"a": np.lib.stride_tricks.as_strided(g["a"], (2, 3), (0, 4))},
+        "broadcast",
+    ),
     "key": (lambda g: g | {object(): np.ones(1)}, "keys"),
     "nothing": (lambda g: iter(()), "expected a"),
 }
@@ -168,7 +195,9 @@ MISTAKES = {
 @pytest.mark.parametrize("compress", ["none", "int8"])
 @pytest.mark.parametrize("good_calls", [0, 1])
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_one_ranks_other_nest_is_one_error_on_all_and_changes_nothing(mistake, good_calls, compress):
+def test_one_ranks_other_nest_is_one_error_on_all_and_changes_nothing(
+    mistake, good_calls, compress
+):
     change, expected = MISTAKES[mistake]
 
     def program(comm):
@@ -189,20 +218,33 @@ def test_one_ranks_other_nest_is_one_error_on_all_and_changes_nothing(mistake, g
 
 
 @pytest.mark.parametrize("compress", ["none", "int8"])
-@pytest.mark.parametrize("weights", [(1, None), (0, 0), (1, -1), (1, float("nan")), (1, "2"), (1, np.ones(2))])
+@pytest.mark.parametrize(
+    "weights", [(1, None), (0, 0), (1, -1), (1, float("nan")), (1, "2"), (1, np.ones(2))]
+)
 def test_wrong_weights(compress, weights):
-    assert "weight: expected" in errors_of(2, lambda comm: GradientReducer(comm, compress).mean(good(), weights[comm.rank]))
+    assert "weight: expected" in errors_of(
+        2, lambda comm: GradientReducer(comm, compress).mean(good(), weights[comm.rank])
+    )
 
 
 def test_wrong_settings():
     assert "compress: expected the same" in errors_of(
         2, lambda comm: GradientReducer(comm, ["int8", "fp8"][comm.rank]).mean(good())
     )
-    assert errors_of(1, lambda comm: GradientReducer(comm, "int9")).startswith("compress: expected one of")
+    assert errors_of(1, lambda comm: GradientReducer(comm, "int9")).startswith(
+        "compress: expected one of"
+    )
     assert "warmup_steps" in errors_of(1, lambda comm: GradientReducer(comm, warmup_steps=-1))
     assert "compress=" in errors_of(1, lambda comm: GradientReducer("int8"))
-    stateful = Codec("stateful", lambda x, state: ((x,), state), lambda payload, n: payload[0], init=np.zeros_like)
-    assert "state of stateful" in errors_of(2, lambda comm: GradientReducer(comm, stateful, min_elements=0).mean(good()))
+    stateful = Codec(
+        "stateful",
+        lambda x, state: ((x,), state),
+        lambda payload, n: payload[0],
+        init=np.zeros_like,
+    )
+    assert "state of stateful" in errors_of(
+        2, lambda comm: GradientReducer(comm, stateful, min_elements=0).mean(good())
+    )
 
 
 def run_steps(hosts, compress, steps, saved=None, **settings):
@@ -213,7 +255,11 @@ def run_steps(hosts, compress, steps, saved=None, **settings):
         if saved is not None:
             read = []
             meta = json.loads(json.dumps(saved[0].meta))
-            reducer.restore(reducer.read(meta, saved[0].shared, lambda rank: read.append(rank) or saved[rank].own))
+            reducer.restore(
+                reducer.read(
+                    meta, saved[0].shared, lambda rank: read.append(rank) or saved[rank].own
+                )
+            )
             assert len(read) <= -(-len(saved) // comm.size)
         delivered = sum(flat(reducer.mean(model(comm.rank, step))) for step in steps)
         return delivered, flat(reducer.owed(like=model(0, 0))), reducer.save()
@@ -254,11 +300,14 @@ def test_what_is_owed_survives_other_ranks_and_codecs(seed):
 def test_weighted_means_lose_nothing_under_compression():
     def program(comm):
         reducer = GradientReducer(comm, "int4")
-        return sum(flat(reducer.mean(model(comm.rank, step), weight=comm.rank + step)) for step in range(3)) + flat(
-            reducer.owed()
-        )
+        return sum(
+            flat(reducer.mean(model(comm.rank, step), weight=comm.rank + step)) for step in range(3)
+        ) + flat(reducer.owed())
 
-    expected = sum(np.average([flat(model(rank, step)) for rank in range(3)], 0, np.arange(3) + step) for step in range(3))
+    expected = sum(
+        np.average([flat(model(rank, step)) for rank in range(3)], 0, np.arange(3) + step)
+        for step in range(3)
+    )
     np.testing.assert_allclose(threads.run(3, program)[0], expected, atol=2e-5)
 
 
@@ -274,7 +323,10 @@ def test_a_step_that_is_not_finite_shows_in_the_mean_and_leaves_the_state(compre
             assert np.count_nonzero(~np.isfinite(flat(reducer.mean(grads)))) == 1
         return flat(reducer.mean(model(comm.rank, 1)))
 
-    assert np.array_equal(threads.run(3, lambda comm: program(comm, True)), threads.run(3, lambda comm: program(comm, False)))
+    assert np.array_equal(
+        threads.run(3, lambda comm: program(comm, True)),
+        threads.run(3, lambda comm: program(comm, False)),
+    )
 
 
 @pytest.mark.parametrize("compress", ["fp16", "powersgd:1"])
@@ -318,9 +370,13 @@ def test_state_dict():
         reducer.mean(model(comm.rank, 0))
         state = pickle.loads(pickle.dumps(reducer.state_dict()))
         other.load_state_dict(state)
-        with pytest.raises(UsageError, match=r"grads\['w'\]: expected \[300, 170\].*got \[170, 300\]"):
+        with pytest.raises(
+            UsageError, match=r"grads\['w'\]: expected \[300, 170\].*got \[170, 300\]"
+        ):
             other.mean(model(0, 0) | {"w": np.ones((170, 300), np.float32)})
-        assert np.array_equal(flat(other.mean(model(comm.rank, 1))), flat(reducer.mean(model(comm.rank, 1))))
+        assert np.array_equal(
+            flat(other.mean(model(comm.rank, 1))), flat(reducer.mean(model(comm.rank, 1)))
+        )
         damaged = [
             {},
             state | {"rank": 1 - comm.rank},
@@ -349,11 +405,17 @@ def test_gpu_arrays_get_the_bits_of_the_cpu(compress):
             if on_gpu:
                 grads |= {name: cupy.asarray(grads[name]) for name in ("w", "long")}
                 grads["b"] = [cupy.asarray(x) for x in grads["b"]]
-            reducer.mean(grads | {"w": grads["w"].T, "b": [WithDlpack(x) for x in grads["b"]]}, weight=1 + 2 * comm.rank)
+            reducer.mean(
+                grads | {"w": grads["w"].T, "b": [WithDlpack(x) for x in grads["b"]]},
+                weight=1 + 2 * comm.rank,
+            )
             reducer.load_state_dict(reducer.state_dict())
         return flat(grads)
 
-    assert np.array_equal(threads.run(2, lambda comm: program(comm, True)), threads.run(2, lambda comm: program(comm, False)))
+    assert np.array_equal(
+        threads.run(2, lambda comm: program(comm, True)),
+        threads.run(2, lambda comm: program(comm, False)),
+    )
 
 
 @pytest.mark.mpi
@@ -366,5 +428,6 @@ def test_the_default_communicator_is_the_jobs(comm):
 def test_the_benchmark_agrees_with_mpi4py(comm):
     from bench import gradient_reducer
 
-    for call in gradient_reducer.sides(comm, count=6, elements=5).values():  # which compares the results
+    # which compares the results
+    for call in gradient_reducer.sides(comm, count=6, elements=5).values():
         call()

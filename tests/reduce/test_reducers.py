@@ -1,4 +1,6 @@
-"""The laws of reducers: nothing is lost, over time nothing is lost, and all ranks have the same bytes."""
+"""The laws of reducers: nothing is lost, over time nothing is lost, and all ranks have the same
+bytes.
+"""
 
 import numpy as np
 import pytest
@@ -36,7 +38,15 @@ REDUCERS = {
     **{
         f"{way.__name__} {codec.name}": way(codec)
         for way in (by_gather, by_scatter)
-        for codec in (cast.bf16(), cast.fp16(), quantize.int8(), quantize.int4(stochastic=True), quantize.fp8(), sign.sign(), OWN)
+        for codec in (
+            cast.bf16(),
+            cast.fp16(),
+            quantize.int8(),
+            quantize.int4(stochastic=True),
+            quantize.fp8(),
+            sign.sign(),
+            OWN,
+        )
     },
     "by_gather dynamiq": by_gather(dynamiq.dynamiq(3)),
     "by_scatter dynamiq": by_scatter(dynamiq.dynamiq()),
@@ -45,11 +55,26 @@ REDUCERS = {
     "power_sgd of no matrix": power_sgd(2, []),
     "integer_sum": integer_sum(),
     "reproducible": reproducible(),
-    "by_parts": by_parts([(slice(0, 3), exact()), (slice(3, 3), exact()), (slice(3, None), by_gather(quantize.int8()))]),
+    "by_parts": by_parts(
+        [
+            (slice(0, 3), exact()),
+            (slice(3, 3), exact()),
+            (slice(3, None), by_gather(quantize.int8())),
+        ]
+    ),
 }
-ON_A_DEVICE = "exact", "by_sum bf16", "by_sum random_k", "by_gather int8", "by_scatter int4", "by_gather top_k", "integer_sum"
+ON_A_DEVICE = (
+    "exact",
+    "by_sum bf16",
+    "by_sum random_k",
+    "by_gather int8",
+    "by_scatter int4",
+    "by_gather top_k",
+    "integer_sum",
+)
 EVERYWHERE = REDUCERS | {
-    f"{n} on a device": device.across(REDUCERS[n]) for n in (*ON_A_DEVICE, "by_scatter dynamiq", "reproducible", "by_parts")
+    f"{n} on a device": device.across(REDUCERS[n])
+    for n in (*ON_A_DEVICE, "by_scatter dynamiq", "reproducible", "by_parts")
 }
 SIZES = (0, 1, 2, 3, 10, 101, 257, 4099)
 
@@ -64,7 +89,8 @@ def tolerance(name):
 
 
 @pytest.mark.parametrize(
-    "name, size", [(name, size) for name in EVERYWHERE for size in ((1, 2, 3, 5) if name in REDUCERS else (3,))]
+    "name, size",
+    [(name, size) for name in EVERYWHERE for size in ((1, 2, 3, 5) if name in REDUCERS else (3,))],
 )
 def test_nothing_is_lost_and_all_ranks_have_the_same_bytes(name, size):
     reducer = EVERYWHERE[name]
@@ -74,19 +100,28 @@ def test_nothing_is_lost_and_all_ranks_have_the_same_bytes(name, size):
         for n in SIZES:
             x = data(comm.rank, n)
             done = reducer.reduce(x.copy(), comm, reducer.init(x))
-            out.append((done.mean.copy(), np.zeros(n) if done.residual is None else done.residual.copy()))
+            out.append(
+                (done.mean.copy(), np.zeros(n) if done.residual is None else done.residual.copy())
+            )
         return out
 
     results = threads.run(size, program)
     for i, n in enumerate(SIZES):
         means = [result[i][0] for result in results]
         assert len({mean.tobytes() for mean in means}) == 1
-        sent = np.mean([data(rank, n) - results[rank][i][1].astype(np.float64) for rank in range(size)], 0)
+        sent = np.mean(
+            [data(rank, n) - results[rank][i][1].astype(np.float64) for rank in range(size)], 0
+        )
         scale = 1 + np.abs(sent).max(initial=0)
-        np.testing.assert_allclose(means[0], sent, atol=tolerance(name) * scale, rtol=tolerance(name))
+        np.testing.assert_allclose(
+            means[0], sent, atol=tolerance(name) * scale, rtol=tolerance(name)
+        )
 
 
-@pytest.mark.parametrize("name, size", [(name, size) for name in EVERYWHERE for size in ((1, 3) if name in REDUCERS else (3,))])
+@pytest.mark.parametrize(
+    "name, size",
+    [(name, size) for name in EVERYWHERE for size in ((1, 3) if name in REDUCERS else (3,))],
+)
 def test_over_time_delivered_means_plus_residuals_are_the_true_means(name, size):
     reducer = error_feedback(EVERYWHERE[name])
     n = 1000
@@ -102,7 +137,10 @@ def test_over_time_delivered_means_plus_residuals_are_the_true_means(name, size)
         return delivered, total_residual(state, comm)
 
     results = threads.run(size, program)
-    true = sum(np.mean([data(rank, n, step).astype(np.float64) for rank in range(size)], 0) for step in range(steps))
+    true = sum(
+        np.mean([data(rank, n, step).astype(np.float64) for rank in range(size)], 0)
+        for step in range(steps)
+    )
     residuals = np.mean([memory.astype(np.float64) for _, memory in results], 0)
     scale = np.abs(true).max() * (steps if "by_sum bf16" in name else 1)
     np.testing.assert_allclose(results[0][0] + residuals, true, atol=10 * tolerance(name) * scale)
@@ -115,7 +153,9 @@ MORE = {"power_sgd": PLACED, "power_sgd on a device": device.across(PLACED)}
 @pytest.mark.parametrize("size", [1, 3])
 @pytest.mark.parametrize("name", [*EVERYWHERE, *MORE])
 def test_a_residual_is_delivered_or_kept_exactly_once(name, size):
-    """Also a memory that another reducer left behind, as at a resume with another --compress: full of values everywhere."""
+    """Also a memory that another reducer left behind, as at a resume with another --compress: full
+    of values everywhere.
+    """
     inner = (EVERYWHERE | MORE)[name]
     n = 1000
     reducer = error_feedback(inner)
@@ -129,7 +169,9 @@ def test_a_residual_is_delivered_or_kept_exactly_once(name, size):
     results = threads.run(size, program)
     true = np.mean([data(rank, n).astype(np.float64) + data(rank, n, 7) for rank in range(size)], 0)
     left = np.mean([memory.astype(np.float64) for _, memory in results], 0)
-    np.testing.assert_allclose(results[0][0] + left, true, atol=10 * tolerance(name) * np.abs(true).max())
+    np.testing.assert_allclose(
+        results[0][0] + left, true, atol=10 * tolerance(name) * np.abs(true).max()
+    )
     if name.startswith(("exact", "reproducible")):
         assert not left.any()
 
@@ -177,9 +219,13 @@ def test_feedback_delivers_small_values_later():
 
 
 @pytest.mark.parametrize("size", [1, 3])
-@pytest.mark.parametrize("codec", [quantize.int8(), cast.bf16(), dynamiq.dynamiq(), OWN], ids=lambda codec: codec.name)
+@pytest.mark.parametrize(
+    "codec", [quantize.int8(), cast.bf16(), dynamiq.dynamiq(), OWN], ids=lambda codec: codec.name
+)
 def test_pieces_give_the_same_result_as_whole_chunks(size, codec, monkeypatch):
-    """Over messages and in shared memory: the same bytes as in one exchange, for arrays of several pieces."""
+    """Over messages and in shared memory: the same bytes as in one exchange, for arrays of several
+    pieces.
+    """
     n = 2 * size * PIECE + 5 * blocks.BLOCK + 7
 
     def program(comm, codec):
@@ -204,7 +250,9 @@ class InTurn(SilentRank):
 
 
 class Travelling(SilentRank):
-    """Arrays are under way until the next one was taken, and must not change meanwhile; threads copy what they send at once."""
+    """Arrays are under way until the next one was taken, and must not change meanwhile; threads
+    copy what they send at once.
+    """
 
     def in_turn(self, arrays, arrive):
         sent = None
@@ -219,7 +267,9 @@ class Travelling(SilentRank):
         return self.in_turn(arrays, self.allgather)
 
     def exchange_each(self, arrays, own):
-        return self.allgather_each(map(own, self.in_turn(arrays, lambda x: self.alltoall(x.copy()))))
+        return self.allgather_each(
+            map(own, self.in_turn(arrays, lambda x: self.alltoall(x.copy())))
+        )
 
 
 @pytest.mark.parametrize("way", [by_gather, by_scatter])
@@ -237,7 +287,10 @@ def test_rounds_cover_each_element_once_in_its_owner_s_chunk(n, cut):
     assert cut or len(steps) == 1
     for rank in range(3):
         pieces = [pieces[rank] for pieces in steps]
-        assert np.concatenate([np.arange(n)[piece] for piece in pieces]).tolist() == list(range(n))[owned_chunk(n, 3, rank)]
+        assert (
+            np.concatenate([np.arange(n)[piece] for piece in pieces]).tolist()
+            == list(range(n))[owned_chunk(n, 3, rank)]
+        )
         assert all(piece.stop - piece.start <= PIECE for piece in pieces) or not cut
 
 
@@ -264,7 +317,8 @@ def test_sent_bytes_match_the_documented_cost():
     x = np.ones(1024, np.float32)
     assert sent(exact(), x, 4) == 2 * 3 / 4 * 4096
     assert sent(REDUCERS["by_gather int8"], x, 4) == 3 * (1024 + 16)
-    assert sent(REDUCERS["by_scatter int8"], x, 4) == 2 * 3 * (256 + 8)  # 4 bytes of scale and 4 to the next multiple of 8
+    # 4 bytes of scale and 4 to the next multiple of 8
+    assert sent(REDUCERS["by_scatter int8"], x, 4) == 2 * 3 * (256 + 8)
     assert sent(integer_sum(), x, 4) == 2 * 3 / 4 * (1024 + 16)
     assert sent(REDUCERS["by_gather top_k"], x, 2) == 8 * 51
     assert sent(power_sgd(2, [(0, (20, 30))]), x, 2) == 4 * (2 * 50 + 424)
@@ -286,14 +340,18 @@ def test_sums_of_integers_are_those_of_the_levels_whoever_adds_them(size):
     results = threads.run(size, program)
     sent = np.mean([data(rank, n) - results[rank][1].astype(np.float64) for rank in range(size)], 0)
     np.testing.assert_allclose(results[0][0], sent, atol=1e-6)
-    top = np.maximum.reduceat(np.max([np.abs(data(rank, n)) for rank in range(size)], 0), np.arange(0, n, 256))
+    top = np.maximum.reduceat(
+        np.max([np.abs(data(rank, n)) for rank in range(size)], 0), np.arange(0, n, 256)
+    )
     limit = 127 // size if size < 32 else 32767 // size
     true = np.mean([data(rank, n).astype(np.float64) for rank in range(size)], 0)
     assert (np.abs(results[0][0] - true) <= np.repeat(top, 256)[:n] / limit / 2 * 1.001).all()
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
-@pytest.mark.parametrize("reducer", [integer_sum(), reproducible()], ids=lambda reducer: reducer.name)
+@pytest.mark.parametrize(
+    "reducer", [integer_sum(), reproducible()], ids=lambda reducer: reducer.name
+)
 def test_integer_sums_propagate_non_finite_values_from_any_rank(reducer, value):
     def program(comm):
         x = np.ones(1000, np.float32)
@@ -312,9 +370,13 @@ def test_reproducible_sums_do_not_depend_on_who_adds_what_in_which_order():
     def program(comm, order):
         return reproducible().reduce(contributions[order[comm.rank]].copy(), comm, None).mean
 
-    first_order, other = (threads.run(6, program, order)[0] for order in (range(6), [5, 2, 0, 4, 1, 3]))
+    first_order, other = (
+        threads.run(6, program, order)[0] for order in (range(6), [5, 2, 0, 4, 1, 3])
+    )
     assert first_order.tobytes() == other.tobytes()
-    np.testing.assert_allclose(first_order, np.mean(contributions, 0, dtype=np.float64), rtol=1e-6, atol=1e-9)
+    np.testing.assert_allclose(
+        first_order, np.mean(contributions, 0, dtype=np.float64), rtol=1e-6, atol=1e-9
+    )
 
 
 def test_names_describe_the_composition():
@@ -326,7 +388,9 @@ PLACES = [(0, (20, 30)), (600, (7,)), (620, (40, 8)), (940, (3, 3))]
 
 @pytest.mark.parametrize("size", [1, 2, 3])
 def test_power_sgd_loses_nothing_and_is_exact_for_matrices_of_its_rank(size):
-    """The mean of matrices of rank 1 has at most rank `size`; vectors and small matrices travel as they are."""
+    """The mean of matrices of rank 1 has at most rank `size`; vectors and small matrices travel as
+    they are.
+    """
     reducer = power_sgd(3, PLACES)
     n = 960
 
@@ -335,7 +399,9 @@ def test_power_sgd_loses_nothing_and_is_exact_for_matrices_of_its_rank(size):
         x = rng.normal(size=n).astype(np.float32)
         for start, shape in PLACES:
             if len(shape) == 2:
-                x[start : start + shape[0] * shape[1]] = np.outer(rng.normal(size=shape[0]), rng.normal(size=shape[1])).ravel()
+                x[start : start + shape[0] * shape[1]] = np.outer(
+                    rng.normal(size=shape[0]), rng.normal(size=shape[1])
+                ).ravel()
         return x
 
     def program(comm):
@@ -385,7 +451,9 @@ def test_a_gradient_is_gathered_in_parts_that_are_cut_where_codecs_cut():
         (9, 4 * PART),
     ):
         cuts = gather_parts(n, cut)
-        assert [i for cut in cuts for i in (cut.start, cut.stop)][1:-1:2] == [cut.start for cut in cuts][1:]
+        assert [i for cut in cuts for i in (cut.start, cut.stop)][1:-1:2] == [
+            cut.start for cut in cuts
+        ][1:]
         assert (cuts[0].start, cuts[-1].stop) == (0, n)
         step = max(cut, PART // cut * cut) if cut else n
         assert all(cut.stop - cut.start == step for cut in cuts[:-1])

@@ -1,4 +1,6 @@
-"""The rules of --robust as reducers: against their definitions and against ByzFL, with arrays that are not finite, and by name."""
+"""The rules of --robust as reducers: against their definitions and against ByzFL, with arrays that
+are not finite, and by name.
+"""
 
 import importlib.util
 import sys
@@ -16,7 +18,9 @@ NAMES = ["clip", "clip:1.5", "centered", "centered:0.7", "median", "trimmed:1"]
 
 
 def reduced(name, rounds):
-    """Return the results of a reducer for arrays (rounds, ranks, n), which must be the same on all ranks."""
+    """Return the results of a reducer for arrays (rounds, ranks, n), which must be the same on all
+    ranks.
+    """
 
     def program(comm):
         reducer = robust.by_name(name)
@@ -42,16 +46,24 @@ def by_definition(name, rounds):
     center = 0
     for vectors in rounds.astype(np.float64):
         if base in ("median", "trimmed"):
-            yield np.median(vectors, axis=0) if base == "median" else np.sort(vectors, axis=0)[1:-1].mean(0)
+            yield (
+                np.median(vectors, axis=0)
+                if base == "median"
+                else np.sort(vectors, axis=0)[1:-1].mean(0)
+            )
             continue
         norms = np.linalg.norm(vectors - center, axis=1, keepdims=True)
-        result = center + ((vectors - center) * np.minimum(1, float(argument or np.median(norms)) / norms)).mean(0)
+        result = center + (
+            (vectors - center) * np.minimum(1, float(argument or np.median(norms)) / norms)
+        ).mean(0)
         center = result * (base == "centered")
         yield result
 
 
 @pytest.mark.parametrize("name", NAMES)
-@pytest.mark.parametrize("ranks, n", [(3, 1), (4, 4100), (5, 33), (robust.MAX_NETWORK_ROWS + 1, 40)])
+@pytest.mark.parametrize(
+    "ranks, n", [(3, 1), (4, 4100), (5, 33), (robust.MAX_NETWORK_ROWS + 1, 40)]
+)
 def test_a_rule_follows_its_definition(name, ranks, n, monkeypatch):
     monkeypatch.setattr(robust, "SEGMENT", 1)
     rounds = drawn(ranks, n, np.float64)
@@ -80,14 +92,28 @@ def test_too_few_ranks_for_trimming_give_the_median():
 
 @pytest.mark.parametrize(
     "name",
-    ["", "krum", "Median", "median:1", "trimmed", "trimmed:0", "trimmed:1.5", "clip:", "clip:0", "clip:-1", "centered:nan"],
+    [
+        "",
+        "krum",
+        "Median",
+        "median:1",
+        "trimmed",
+        "trimmed:0",
+        "trimmed:1.5",
+        "clip:",
+        "clip:0",
+        "clip:-1",
+        "centered:nan",
+    ],
 )
 def test_a_wrong_name_is_refused(name):
     with pytest.raises(UsageError, match=r"--robust.*expected"):
         robust.by_name(name)
 
 
-@pytest.mark.parametrize("maker, argument", [(robust.clip, 0.0), (robust.centered, np.nan), (robust.trimmed, -1)])
+@pytest.mark.parametrize(
+    "maker, argument", [(robust.clip, 0.0), (robust.centered, np.nan), (robust.trimmed, -1)]
+)
 def test_a_wrong_argument_is_refused(maker, argument):
     with pytest.raises(ValueError, match="expected"):
         maker(argument)
@@ -103,16 +129,22 @@ def _byzfl():
 @pytest.mark.slow
 @pytest.mark.usefixtures("_byzfl")
 @pytest.mark.parametrize("name", [*NAMES, "trimmed:2"])
-@pytest.mark.parametrize("ranks, dtype, tolerance", [(10, np.float32, 1e-6), (7, np.float64, 1e-12)])
+@pytest.mark.parametrize(
+    "ranks, dtype, tolerance", [(10, np.float32, 1e-6), (7, np.float64, 1e-12)]
+)
 def test_a_rule_equals_byzfl(name, ranks, dtype, tolerance):
     rounds = drawn(ranks, 1003, dtype)
     rule = bench.their_rule(name)
-    np.testing.assert_allclose(reduced(name, rounds), [rule(vectors) for vectors in rounds], rtol=0, atol=tolerance)
+    np.testing.assert_allclose(
+        reduced(name, rounds), [rule(vectors) for vectors in rounds], rtol=0, atol=tolerance
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("_byzfl", "clean_environment")
-@pytest.mark.parametrize("rule, attack", list(zip(bench.RULES[1:], list(bench.ATTACKS)[1:], strict=True)))
+@pytest.mark.parametrize(
+    "rule, attack", list(zip(bench.RULES[1:], list(bench.ATTACKS)[1:], strict=True))
+)
 def test_training_under_attack_is_as_accurate_as_with_byzfl(rule, attack):
     digits = sources.load("digits", None, None, ())
     ours, theirs = (side(digits, rule, attack, 60) for side in (bench.ours, bench.theirs))

@@ -46,15 +46,25 @@ def named(size, program):
     ],
 )
 def test_the_majority_decides_between_copies(values, expected):
-    assert named(len(values), lambda comm: verify.require_equal(comm, {"a": [1], "b": np.float32(values[comm.rank])})) == expected
+    assert (
+        named(
+            len(values),
+            lambda comm: verify.require_equal(comm, {"a": [1], "b": np.float32(values[comm.rank])}),
+        )
+        == expected
+    )
 
 
 @pytest.mark.parametrize("size", [2, 3, 5])
-@pytest.mark.parametrize("wrong_calls", [(), (0,), (1,), range(5)], ids=["none", "replay", "own", "always"])
+@pytest.mark.parametrize(
+    "wrong_calls", [(), (0,), (1,), range(5)], ids=["none", "replay", "own", "always"]
+)
 def test_a_replay_names_the_rank_unless_two_ranks_keep_disagreeing(size, wrong_calls):
     def program(comm):
         calls = itertools.count()
-        result = verify.replay(comm, lambda rank: {"g": rank + 0.5 * (next(calls) in wrong_calls and comm.rank == 1)})
+        result = verify.replay(
+            comm, lambda rank: {"g": rank + 0.5 * (next(calls) in wrong_calls and comm.rank == 1)}
+        )
         assert result == {"g": comm.rank}
 
     expected = ((0, 1), False) if size == 2 and len(wrong_calls) > 1 else ((1,), True)
@@ -67,19 +77,30 @@ def test_a_verified_sum_is_the_sum(dtype, size, n, monkeypatch):
     monkeypatch.setattr(verify, "SEGMENT_BYTES", 1)
     x = np.random.default_rng(0).integers(-9, 9, (size, n))
     for op, expected in (("sum", x.sum(0)), ("max", x.max(0))):
-        for result in threads.run(size, lambda comm, op=op: verify.Verified(comm).allreduce(x[comm.rank].astype(dtype), op)):
+        for result in threads.run(
+            size,
+            lambda comm, op=op: verify.Verified(comm).allreduce(x[comm.rank].astype(dtype), op),
+        ):
             np.testing.assert_array_equal(result.astype(np.int64), expected)
 
 
 def test_a_rank_that_adds_wrongly_is_named(monkeypatch):
     fold = verify._fold_rows
-    monkeypatch.setattr(verify, "_fold_rows", lambda rows, op: fold(rows, op) + (threading.current_thread().name == "rank 2"))
+    monkeypatch.setattr(
+        verify,
+        "_fold_rows",
+        lambda rows, op: fold(rows, op) + (threading.current_thread().name == "rank 2"),
+    )
     assert named(4, lambda comm: verify.Verified(comm).allreduce(np.ones(100))) == ((2,), True)
 
 
 @pytest.mark.parametrize("codec", ["none", "int8", "topk:0.1", "powersgd:2"])
-@pytest.mark.parametrize("senders, expected", [((), None), ((0,), ((0, 2), False)), ((0, 3), ((2,), True))])
-def test_a_damaged_payload_names_its_ends_and_two_name_their_common_rank(monkeypatch, codec, senders, expected):
+@pytest.mark.parametrize(
+    "senders, expected", [((), None), ((0,), ((0, 2), False)), ((0, 3), ((2,), True))]
+)
+def test_a_damaged_payload_names_its_ends_and_two_name_their_common_rank(
+    monkeypatch, codec, senders, expected
+):
     allgather = Communicator.allgather
 
     def damaging(comm, x):
@@ -114,7 +135,9 @@ def test_a_wrong_call_is_no_corruption(call, error):
 
 
 def test_a_verified_mean_is_for_floats():
-    means = threads.run(2, lambda comm: verify.Verified(comm).allreduce(np.float32([1, comm.rank]), "mean").tolist())
+    means = threads.run(
+        2, lambda comm: verify.Verified(comm).allreduce(np.float32([1, comm.rank]), "mean").tolist()
+    )
     assert means == [[1, 0.5]] * 2
     with pytest.raises(ValueError, match="the mean of floats; got 'mean' of int32"):
         verify.Verified(threads.alone()).allreduce(np.ones(2, np.int32), "mean")

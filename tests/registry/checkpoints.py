@@ -30,7 +30,12 @@ IDENTITY = {
 def checkpoint(folder, seed=0):
     """The path of a run's folder with one checkpoint; the seed makes its parameters."""
     rng = np.random.default_rng(seed)
-    shapes = {"linear1.weight": (3, 4), "linear1.bias": (4,), "linear2.weight": (4, 2), "linear2.bias": (2,)}
+    shapes = {
+        "linear1.weight": (3, 4),
+        "linear1.bias": (4,),
+        "linear2.weight": (4, 2),
+        "linear2.bias": (2,),
+    }
     arrays = {name: rng.standard_normal(shape).astype(np.float32) for name, shape in shapes.items()}
     weights.write(weights.Weights(arrays, IDENTITY, INPUTS), folder)
     return str(folder)

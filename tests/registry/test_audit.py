@@ -33,13 +33,27 @@ def test_a_whole_history_has_all_heads_that_it_ever_had(folder):
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        (lambda folder: entry(folder, 2).unlink(), "up to 000000000005.json, got no 000000000002.json"),
+        (
+            lambda folder: entry(folder, 2).unlink(),
+            "up to 000000000005.json, got no 000000000002.json",
+        ),
         (lambda folder: (folder / "log" / "5.json").touch(), "expected only entries, got 5.json"),
-        (lambda folder: entry(folder, 2).write_text(entry(folder, 2).read_text().replace("evaluation", "export")), "damaged"),
+        (
+            lambda folder: entry(folder, 2).write_text(
+                entry(folder, 2).read_text().replace("evaluation", "export")
+            ),
+            "damaged",
+        ),
         (lambda folder: entry(folder, 2).write_text("{"), "damaged"),
         (lambda folder: entry(folder, 2).write_bytes(entry(folder, 3).read_bytes()), "damaged"),
         (lambda folder: entry(folder, 5).unlink(), "is truncated"),
-        (lambda folder: (entry(folder, 5).unlink(), changes.require(Registry(folder), "staging", [])), "was rewritten"),
+        (
+            lambda folder: (
+                entry(folder, 5).unlink(),
+                changes.require(Registry(folder), "staging", []),
+            ),
+            "was rewritten",
+        ),
     ],
 )
 def test_changes_of_the_past_are_noticed(folder, change, message):
@@ -52,8 +66,14 @@ def test_changes_of_the_past_are_noticed(folder, change, message):
 def test_entries_that_no_writer_of_ours_makes_are_refused(folder):
     last = json.loads(entry(folder, 5).read_text())
     number, _, hash = verifying.head(Registry(folder)).partition(":")
-    for more in ({"action": "explode"}, {"action": "promote", "name": "none", "version": 1, "stage": "staging"}, {}):
-        entry(folder, 6).write_text(json.dumps({"number": int(number) + 1, "previous": hash, "by": last["by"], **more}))
+    for more in (
+        {"action": "explode"},
+        {"action": "promote", "name": "none", "version": 1, "stage": "staging"},
+        {},
+    ):
+        entry(folder, 6).write_text(
+            json.dumps({"number": int(number) + 1, "previous": hash, "by": last["by"], **more})
+        )
         with pytest.raises(CheckpointError, match="its entry 6 does not fit"):
             verifying.verify(Registry(folder))
 
@@ -74,8 +94,14 @@ def test_a_reader_that_stays_open_finds_a_later_gap(folder):
     for number in (6, 7, 8):
         entry(folder, number).unlink()
     before = contents(folder)
-    for use in (reader.read, lambda: changes.require(reader, "staging", []), lambda: changes.collect(reader)):
-        with pytest.raises(CheckpointError, match="up to 000000000009.json, got no 000000000006.json"):
+    for use in (
+        reader.read,
+        lambda: changes.require(reader, "staging", []),
+        lambda: changes.collect(reader),
+    ):
+        with pytest.raises(
+            CheckpointError, match="up to 000000000009.json, got no 000000000006.json"
+        ):
             use()
     assert contents(folder) == before
 
@@ -98,7 +124,9 @@ def test_polling_finds_a_gap_at_its_next_listing(folder, monkeypatch):
 def test_a_copy_at_a_url_with_a_gap_is_refused(folder):
     system = pytest.importorskip("fsspec").filesystem("memory")
     for number in (1, 2, 5):
-        system.pipe_file(f"/{folder.name}/log/{entry(folder, number).name}", entry(folder, number).read_bytes())
+        system.pipe_file(
+            f"/{folder.name}/log/{entry(folder, number).name}", entry(folder, number).read_bytes()
+        )
     try:
         with pytest.raises(CheckpointError, match="got no 000000000003.json"):
             Registry(f"memory://{folder.name}").read()

@@ -36,7 +36,9 @@ def stages(registry, name="ash"):
     return [version.stage for version in registry.state.models[name].versions]
 
 
-def test_many_writers_that_are_killed_change_a_registry_as_if_one_after_another(tmp_path, monkeypatch):
+def test_many_writers_that_are_killed_change_a_registry_as_if_one_after_another(
+    tmp_path, monkeypatch
+):
     folder = tmp_path / "models"
     notes = tmp_path / "notes"
     notes.mkdir()
@@ -45,16 +47,30 @@ def test_many_writers_that_are_killed_change_a_registry_as_if_one_after_another(
     for stage in ("staging", "production"):
         monkeypatch.setenv("LOGNAME", stage)
         changes.require(registry, stage, [])
-    how = {"writers": 8, "count": CALLS, "kills": CALLS // 2, "pause_s": 0.1 if CALLS < 100 else 0.2, "seed": os.getpid()}
+    how = {
+        "writers": 8,
+        "count": CALLS,
+        "kills": CALLS // 2,
+        "pause_s": 0.1 if CALLS < 100 else 0.2,
+        "seed": os.getpid(),
+    }
     settings = how | {"folder": str(folder), "checkpoints": paths, "notes": str(notes)}
-    subprocess.run([sys.executable, "-m", "tests.registry.writers", json.dumps(settings)], check=True)
-    assert len(list(notes.iterdir())) > CALLS // 2  # each writer that was killed had another one after it
-    calls = [*writers.noted(notes), *(writers.Call(who, ("require",), 0.0) for who in ("staging", "production"))]
+    subprocess.run(
+        [sys.executable, "-m", "tests.registry.writers", json.dumps(settings)], check=True
+    )
+    # each writer that was killed had another one after it
+    assert len(list(notes.iterdir())) > CALLS // 2
+    calls = [
+        *writers.noted(notes),
+        *(writers.Call(who, ("require",), 0.0) for who in ("staging", "production")),
+    ]
     models, entries = writers.judge(folder, calls)
     assert len(entries) > CALLS
     for name, judged in models.items():
         if name:
-            present = [version for version in registry.state.models[name].versions if not version.removed]
+            present = [
+                version for version in registry.state.models[name].versions if not version.removed
+            ]
             assert {version.number: version.stage for version in present} == judged.stage
             for version in present:
                 assert verified(registry, str(version))
@@ -98,7 +114,9 @@ def test_gates_are_required_before_a_stage(tmp_path, registry):
     assert str(changes.promote(registry, "ash", "production")) == "ash/3"
 
 
-def test_collecting_keeps_the_newest_archived_versions_also_where_there_are_fewer(registry, tmp_path):
+def test_collecting_keeps_the_newest_archived_versions_also_where_there_are_fewer(
+    registry, tmp_path
+):
     changes.register(registry, "ash", str(tmp_path / "run0"))
     for number in (1, 2, 3):
         changes.promote(registry, f"ash/{number}", "archived")
@@ -124,7 +142,10 @@ def test_collecting_leaves_foreign_files(registry):
 
 def test_equal_files_lie_there_once_and_outlive_each_other(registry, tmp_path):
     again = changes.register(registry, "elm", str(tmp_path / "run0"))
-    ours, first = (next(Path(registry.path(version)).glob("*.safetensors")) for version in (again, registry.find("ash/1")))
+    ours, first = (
+        next(Path(registry.path(version)).glob("*.safetensors"))
+        for version in (again, registry.find("ash/1"))
+    )
     assert ours.samefile(first)
     changes.promote(registry, "ash/1", "archived")
     assert changes.collect(registry, keep=0) == ["ash/1"]
@@ -156,17 +177,29 @@ def test_a_writer_whose_folder_was_given_up_begins_anew(registry, tmp_path, monk
     ("call", "message"),
     [
         (lambda r, run: changes.register(r, "../ash", run), "letters, digits"),
-        (lambda r, run: changes.register(r, "ash", run, number=2), "ash/2 exists already: the next version is ash/3"),
+        (
+            lambda r, run: changes.register(r, "ash", run, number=2),
+            "ash/2 exists already: the next version is ash/3",
+        ),
         (lambda r, run: changes.register(r, "ash", run, number=9), "ash/9 would leave a gap"),
         (lambda r, run: changes.register(r, "ash", f"{run}/nowhere"), "does not exist"),
         (lambda r, run: changes.register(r, "ash", run, key=f"{run}/key"), "cannot be read"),
         (lambda r, run: changes.promote(r, "ahs", "staging"), "no model 'ahs' .is ash meant"),
-        (lambda r, run: changes.promote(r, "ash/3", "staging"), "ash has no version '3'; versions are 1 .candidate., 2"),
+        (
+            lambda r, run: changes.promote(r, "ash/3", "staging"),
+            "ash has no version '3'; versions are 1 .candidate., 2",
+        ),
         (lambda r, run: changes.promote(r, "ash/x", "staging"), "no version 'x'"),
         (lambda r, run: changes.promote(r, f"ash/{1:015}9", "staging"), "no version '0"),
-        (lambda r, run: changes.promote(r, "ash@production", "staging"), "no version in production"),
+        (
+            lambda r, run: changes.promote(r, "ash@production", "staging"),
+            "no version in production",
+        ),
         (lambda r, run: changes.promote(r, "ash@prod", "staging"), "no stage 'prod'"),
-        (lambda r, run: changes.promote(r, "ash/1", "stagin"), "no stage 'stagin' .is staging meant"),
+        (
+            lambda r, run: changes.promote(r, "ash/1", "stagin"),
+            "no stage 'stagin' .is staging meant",
+        ),
         (lambda r, run: changes.promote(r, "ash/1", "candidate"), "is in candidate already"),
         (lambda r, run: changes.attest(r, "ash/1", "taste", run), "no gate 'taste'"),
         (lambda r, run: changes.attest(r, "ash/1", "export", run), "run0 is no file"),
@@ -175,7 +208,9 @@ def test_a_writer_whose_folder_was_given_up_begins_anew(registry, tmp_path, monk
         (lambda r, run: Registry(f"{run}/none").find("ash"), "no registry"),
     ],
 )
-def test_an_impossible_change_is_refused_in_one_line_and_changes_nothing(registry, tmp_path, call, message):
+def test_an_impossible_change_is_refused_in_one_line_and_changes_nothing(
+    registry, tmp_path, call, message
+):
     def snapshot():
         return sorted(tmp_path.rglob("*"))
 
@@ -251,7 +286,10 @@ def test_a_newer_versions_history_is_read_and_continued_by_none_before(registry,
     last = registry.last
     history.append(registry.folder, last, {"format": 2, "action": "register"})
     for use in (lambda: registry.read(), lambda: changes.collect(Registry(registry.name), keep=0)):
-        with pytest.raises(CheckpointError, match=r"000000000005.json was written by a newer version of hpcai, with format 2"):
+        with pytest.raises(
+            CheckpointError,
+            match=r"000000000005.json was written by a newer version of hpcai, with format 2",
+        ):
             use()
     assert len(list((registry.folder / "log").iterdir())) == last.number + 1
 

@@ -9,7 +9,12 @@ from hpcai.registry.folder import Registry
 from tests.registry.checkpoints import checkpoint
 
 COMMANDS = commands.ROOT_COMMANDS | COLLECTIVE_COMMANDS
-VALUES = [(name, option) for name, row in COMMANDS.items() for option in (*row.options, "--identity") if option != "--json"]
+VALUES = [
+    (name, option)
+    for name, row in COMMANDS.items()
+    for option in (*row.options, "--identity")
+    if option != "--json"
+]
 HARMLESS = [("list", "name"), ("reproduce", "--run-dir")]
 
 
@@ -39,6 +44,7 @@ def test_functions_do_not_pass_over_an_empty_key_or_head(tmp_path):
     changes.register(registry := Registry(tmp_path / "models"), "ash", checkpoint(tmp_path / "run"))
     with pytest.warns(UserWarning, match="key: .* no signature is checked"):
         assert str(verifying.verified(registry, "ash", "")[0]) == "ash/1"
-    assert verifying.verified(registry, "ash")[0] == verifying.verified(registry, "ash", None)[0]  # warnings are errors here
+    # warnings are errors here
+    assert verifying.verified(registry, "ash")[0] == verifying.verified(registry, "ash", None)[0]
     with pytest.raises(UsageError, match="NUMBER:HASH.*got ''"):
         verifying.verify(registry, "")

@@ -116,7 +116,10 @@ def test_a_bundle_of_another_kind_is_refused(command, signed):
     for change, message in (
         ({"mediaType": "other"}, "not made with a key alone, or is of another version"),
         ({"verificationMaterial": {"certificate": {}, "tlogEntries": []}}, "no entry of its log"),
-        ({"dsseEnvelope": good["dsseEnvelope"] | {"payloadType": "text/plain"}}, "got one of 'text/plain'"),
+        (
+            {"dsseEnvelope": good["dsseEnvelope"] | {"payloadType": "text/plain"}},
+            "got one of 'text/plain'",
+        ),
     ):
         path.write_text(json.dumps(good | change))
         assert message in command("verify", "ash", "--public-key", public, code=1)
@@ -124,7 +127,11 @@ def test_a_bundle_of_another_kind_is_refused(command, signed):
 
 def test_reproduce_takes_overrides_and_names_a_parent_and_code_that_changed(command, monkeypatch):
     def set_commit(commit):
-        monkeypatch.setattr(provenance, "surroundings", lambda: current | {"code": {"commit": commit, "changes": ""}})
+        monkeypatch.setattr(
+            provenance,
+            "surroundings",
+            lambda: current | {"code": {"commit": commit, "changes": ""}},
+        )
         provenance.for_options.cache_clear()
 
     current = provenance.surroundings()
@@ -159,7 +166,10 @@ def test_a_card_shows_texts_as_they_are_and_other_options_as_json(command):
 
 
 def test_a_token_is_private_and_never_replaced_or_shown(command, tmp_path):
-    assert command("token", "ada") == "ada.token holds the token, which is secret; name ada.pub in the policy"
+    assert (
+        command("token", "ada")
+        == "ada.token holds the token, which is secret; name ada.pub in the policy"
+    )
     token = Path("ada.token").read_text().strip()
     assert stat.S_IMODE(os.stat("ada.token").st_mode) == 0o600
     assert "ada.token exists already" in command("token", "ada", code=2)
@@ -187,7 +197,9 @@ def test_a_number_that_is_none_and_a_missing_report_are_refused(command, tmp_pat
     for name in ("ash/0", "ash/-1", "ash/x", "ash/"):
         assert "number is an integer from 1" in command("register", name, run, code=2)
     assert command("register", "ash/1", run).startswith("ash/1 is registered")
-    assert "report none.txt cannot be read" in command("attest", "ash", "export", "none.txt", code=2)
+    assert "report none.txt cannot be read" in command(
+        "attest", "ash", "export", "none.txt", code=2
+    )
 
 
 def test_a_user_without_a_name_is_recorded_by_number(command, tmp_path, monkeypatch):

@@ -26,7 +26,10 @@ MAY = {
     "stranger": "",
     "": "",
 }
-"""As the page of the docs states it. idle: a user without a role. stranger: a token that no user has. "": no identity."""
+"""As the page of the docs states it.
+
+idle: a user without a role. stranger: a token that no user has. "": no identity.
+"""
 
 COMMANDS = [
     ("read", "list"),
@@ -46,7 +49,10 @@ COMMANDS = [
 
 def write_policy(folder, **roles):
     """Write policy.json. Each role has a user of its name, and `roles` changes users."""
-    users = {name: {"roles": [name] * (name != "idle"), "keys": [f"{name}.pub"]} for name in (*policy.ROLES, "idle")}
+    users = {
+        name: {"roles": [name] * (name != "idle"), "keys": [f"{name}.pub"]}
+        for name in (*policy.ROLES, "idle")
+    }
     (folder / "policy.json").write_text(json.dumps({"users": users | roles}))
     return str(folder / "policy.json")
 
@@ -58,7 +64,9 @@ def make_site(folder):
     registry = Registry(folder / "models", folder / "admin.token")
     changes.require(registry, "production", [])
     for _ in range(2):
-        changes.promote(registry, str(changes.register(registry, "ash", str(folder / "run"))), "production")
+        changes.promote(
+            registry, str(changes.register(registry, "ash", str(folder / "run"))), "production"
+        )
     changes.set_policy(registry, write_policy(folder))
 
 
@@ -86,7 +94,9 @@ def entries(folder):
 
 def test_no_action_is_left_out():
     assert (
-        set(MAY["admin"].split()) == set(policy.ACTIONS) == {action for action, _ in COMMANDS} | {"predict", "serve", "metrics"}
+        set(MAY["admin"].split())
+        == set(policy.ACTIONS)
+        == {action for action, _ in COMMANDS} | {"predict", "serve", "metrics"}
     )
 
 
@@ -96,13 +106,28 @@ def test_each_role_with_each_command(user, site, capsys):
         shutil.copytree("models", folder := site / command.replace("/", " ").replace(".", " "))
         before = len(entries(folder))
         allowed = action in MAY[user].split()
-        code = main(["--folder", str(folder), *command.split(), *["--identity", f"{user}.token"] * bool(user)])
+        code = main(
+            [
+                "--folder",
+                str(folder),
+                *command.split(),
+                *["--identity", f"{user}.token"] * bool(user),
+            ]
+        )
         out, err = capsys.readouterr()
-        assert (code, bool(out), err.count("\n")) == ((0, True, 0) if allowed else (77, False, 1)), (command, err)
+        assert (code, bool(out), err.count("\n")) == (
+            (0, True, 0) if allowed else (77, False, 1)
+        ), (command, err)
         decision, *later = entries(folder)[before:]
-        assert (decision["action"], decision["asked"], decision["allowed"]) == ("access", action, allowed)
+        assert (decision["action"], decision["asked"], decision["allowed"]) == (
+            "access",
+            action,
+            allowed,
+        )
         assert decision.get("user", "") == (user if user != "stranger" else "")
-        assert allowed or (not later and Registry(folder).state.models == Registry("models").state.models)
+        assert allowed or (
+            not later and Registry(folder).state.models == Registry("models").state.models
+        )
         verifying.verify(Registry(folder))
 
 
@@ -121,9 +146,14 @@ def test_functions_are_denied_like_commands(user, site):
 
 def test_a_key_in_pem_and_the_variable_name_a_user_too(site, monkeypatch):
     private, public = pair(site)
-    changes.set_policy(as_user("admin"), write_policy(site, ada={"roles": ["trainer", "publisher"], "keys": [str(public)]}))
+    changes.set_policy(
+        as_user("admin"),
+        write_policy(site, ada={"roles": ["trainer", "publisher"], "keys": [str(public)]}),
+    )
     monkeypatch.setenv("HPCAI_IDENTITY", str(private))
-    changes.promote(Registry("models"), str(changes.register(Registry("models"), "ash", "run")), "production")
+    changes.promote(
+        Registry("models"), str(changes.register(Registry("models"), "ash", "run")), "production"
+    )
     assert {entry["user"] for entry in entries(site / "models")[-4:]} == {"ada"}
 
 
@@ -131,20 +161,32 @@ def test_a_role_that_is_withdrawn_during_a_change_stops_it(site, monkeypatch):
     copy = changes.copying.copy
 
     def withdrawing(*arguments):
-        changes.set_policy(as_user("admin"), write_policy(site, trainer={"roles": ["viewer"], "keys": ["trainer.pub"]}))
+        changes.set_policy(
+            as_user("admin"),
+            write_policy(site, trainer={"roles": ["viewer"], "keys": ["trainer.pub"]}),
+        )
         return copy(*arguments)
 
     monkeypatch.setattr(changes.copying, "copy", withdrawing)
-    with pytest.raises(AccessDenied, match="trainer may not register: expected the role trainer or admin, got viewer"):
+    with pytest.raises(
+        AccessDenied,
+        match="trainer may not register: expected the role trainer or admin, got viewer",
+    ):
         changes.register(as_user("trainer"), "ash", "run")
-    assert len(list((site / "models" / "versions").iterdir())) == len(Registry("models").state.models["ash"].versions) == 2
+    assert (
+        len(list((site / "models" / "versions").iterdir()))
+        == len(Registry("models").state.models["ash"].versions)
+        == 2
+    )
 
 
 def test_the_printed_policy_can_be_set_again_and_holds_no_secret(site, capsys):
     assert main(["--folder", "models", "--identity", "admin.token", "policy"]) == 0
     (site / "again.json").write_text(printed := capsys.readouterr().out)
     assert policy.read("again.json").users == policy.read("policy.json").users
-    assert (site / "admin.token").read_text().strip() not in printed + json.dumps(entries(site / "models"))
+    assert (site / "admin.token").read_text().strip() not in printed + json.dumps(
+        entries(site / "models")
+    )
     assert (site / "admin.token").stat().st_mode & 0o777 == 0o600
 
 
@@ -152,7 +194,10 @@ def test_only_one_of_its_admins_sets_the_first_policy(site):
     with pytest.raises(AccessDenied):
         changes.set_policy(Registry("new", "viewer.token"), "policy.json")
     with pytest.raises(UsageError, match="nobody could change it again"):
-        changes.set_policy(Registry("new", "admin.token"), write_policy(site, admin={"roles": ["admin"], "keys": []}))
+        changes.set_policy(
+            Registry("new", "admin.token"),
+            write_policy(site, admin={"roles": ["admin"], "keys": []}),
+        )
     assert Registry("new").state.policy is None
 
 
@@ -178,7 +223,11 @@ def test_without_a_policy_the_history_has_no_users_and_no_reads(site):
         ('{"users": {"a": {"roles": [], "keys": ["admin.token"]}}}', "not a public key"),
         ('{"users": {"a": {"roles": [], "keys": ["hpcai_' + "0" * 64 + '"]}}}', "got a token"),
         ('{"users": {"a": {"roles": [], "keys": ["' + "A" * 124 + '"]}}}', "cannot be used"),
-        ('{"users": {"a": {"roles": [], "keys": ["idle.pub"]}, "b": {"roles": [], "keys": ["idle.pub"]}}}', "the same key"),
+        (
+            '{"users": {"a": {"roles": [], "keys": ["idle.pub"]}, "b": {"roles": [], "keys": '
+            '["idle.pub"]}}}',
+            "the same key",
+        ),
     ],
     ids=lambda value: value[:20],
 )
@@ -217,7 +266,9 @@ def test_no_reader_believes_an_entry_that_was_written_past_the_policy(fields, si
 def test_a_signed_entry_cannot_be_repeated(site):
     changes.require(registry := as_user("admin"), "staging", [])
     history.append(
-        site / "models", registry.last, {k: v for k, v in registry.last.fields.items() if k not in ("number", "previous")}
+        site / "models",
+        registry.last,
+        {k: v for k, v in registry.last.fields.items() if k not in ("number", "previous")},
     )
     with pytest.raises(CheckpointError, match="forged or damaged"):
         Registry("models").read()
@@ -231,7 +282,10 @@ def damaged(raws, kind, rng):
         raws[i][rng.randrange(len(raws[i]))] ^= 1 << rng.randrange(8)
     elif kind == "a field is edited":
         fields = json.loads(raws[i])
-        raws[i] = json.dumps(fields | {rng.choice(["time", "by", "user"]): "somebody else"}).encode() + b"\n"
+        raws[i] = (
+            json.dumps(fields | {rng.choice(["time", "by", "user"]): "somebody else"}).encode()
+            + b"\n"
+        )
     elif kind == "an entry is shortened":
         raws[i] = raws[i][: rng.randrange(len(raws[i]))]
     elif kind == "an entry is deleted":
@@ -242,7 +296,11 @@ def damaged(raws, kind, rng):
         raws[i], raws[j] = raws[j], raws[i]
     else:
         raws.insert(j, raws.pop(i))
-    if kind not in ("a bit is flipped", "an entry is shortened") and None not in raws and rng.random() < 0.5:
+    if (
+        kind not in ("a bit is flipped", "an entry is shortened")
+        and None not in raws
+        and rng.random() < 0.5
+    ):
         last = history.START  # the hash chain is mended too
         for at, raw in enumerate(raws):
             raws[at] = json.dumps(json.loads(raw) | history.linked(last, {})).encode() + b"\n"
@@ -258,10 +316,20 @@ def test_1000_edits_cuts_and_reorderings_of_the_log_are_found(site):
     head = verifying.head(Registry("models"))
     rng = random.Random(0)
     raws = [path.read_bytes() for path in sorted(log.iterdir())]
-    kinds = ["a bit is flipped", "a field is edited", "an entry is shortened", "an entry is deleted", "the end is cut"]
+    kinds = [
+        "a bit is flipped",
+        "a field is edited",
+        "an entry is shortened",
+        "an entry is deleted",
+        "the end is cut",
+    ]
     present = whole = dict(enumerate(raws, 1))
     for trial in range(1001):
-        wanted = damaged(raws, [*kinds, "entries are swapped", "an entry is moved"][trial % 7], rng) if trial < 1000 else whole
+        wanted = (
+            damaged(raws, [*kinds, "entries are swapped", "an entry is moved"][trial % 7], rng)
+            if trial < 1000
+            else whole
+        )
         for number in present.keys() - wanted.keys():
             (log / history.file_name(number)).unlink()
         for number, raw in wanted.items():
@@ -269,7 +337,10 @@ def test_1000_edits_cuts_and_reorderings_of_the_log_are_found(site):
                 (log / history.file_name(number)).write_bytes(raw)
         present = wanted
         if trial < 1000:
-            with pytest.raises((CheckpointError, UsageError), match="damaged|truncated|rewritten|newer version|has no history"):
+            with pytest.raises(
+                (CheckpointError, UsageError),
+                match="damaged|truncated|rewritten|newer version|has no history",
+            ):
                 verifying.verify(Registry("models"), head)
     assert verifying.verify(Registry("models"), head) == head
 
@@ -283,7 +354,10 @@ def test_each_command_refuses_a_log_with_a_gap_and_changes_nothing(command, site
     for number in range(before_gap + 1, before_gap + 4):
         (site / "models" / "log" / history.file_name(number)).unlink()
     paths = set((site / "models").rglob("*"))
-    assert main(["--folder", "models", "--identity", "admin.token", *command.split()]) == CheckpointError.exit_code
+    assert (
+        main(["--folder", "models", "--identity", "admin.token", *command.split()])
+        == CheckpointError.exit_code
+    )
     assert f"got no {history.file_name(before_gap + 1)}" in capsys.readouterr().err
     assert set((site / "models").rglob("*")) == paths
 
@@ -307,4 +381,8 @@ def test_a_version_is_by_the_user_who_signed_its_entry(site, monkeypatch, capsys
     assert printed("list").splitlines()[-1].endswith("  trainer")
     assert " by trainer |" in printed("show ash/3")
     before_policy = entries(site / "models")[1]["by"]
-    assert [version["by"] for version in json.loads(printed("list --json"))] == [before_policy, before_policy, "trainer"]
+    assert [version["by"] for version in json.loads(printed("list --json"))] == [
+        before_policy,
+        before_policy,
+        "trainer",
+    ]

@@ -36,7 +36,13 @@ def test_a_version_is_trained_again_to_the_same_parameters(registry, tmp_path, m
 
 
 def test_differences_are_named(registry, tmp_path):
-    np.savetxt("table.csv", np.arange(200.0).reshape(50, 4) % 7, delimiter=",", header="a,b,c,y", comments="")
+    np.savetxt(
+        "table.csv",
+        np.arange(200.0).reshape(50, 4) % 7,
+        delimiter=",",
+        header="a,b,c,y",
+        comments="",
+    )
     registered(registry, data="csv:table.csv", label_column="y", task="regression")
     same = reproduce(registry, "mlp", hpcai.init(), "again")
     assert same.wanted == same.found
@@ -44,7 +50,9 @@ def test_differences_are_named(registry, tmp_path):
     with pytest.raises(CheckpointError, match=r"--seed 1 \(was 0\)"):
         require_same(reproduce(registry, "mlp", hpcai.init(), "seed", ["seed=1"]))
     rows = (tmp_path / "table.csv").read_text()
-    (tmp_path / "table.csv").write_text(rows.replace("3.000000000000000000e+00", "3.500000000000000000e+00", 1))
+    (tmp_path / "table.csv").write_text(
+        rows.replace("3.000000000000000000e+00", "3.500000000000000000e+00", 1)
+    )
     with pytest.raises(CheckpointError, match="the data: other"):
         require_same(reproduce(registry, "mlp", hpcai.init(), "data"))
 
@@ -53,7 +61,11 @@ def test_differences_are_named(registry, tmp_path):
 def test_a_difference_names_another_version_of_hpcai(registry, monkeypatch, trained_by):
     current = provenance.surroundings()
     with monkeypatch.context() as earlier:
-        earlier.setattr(provenance, "surroundings", lambda: current | {"versions": current["versions"] | {"hpcai": trained_by}})
+        earlier.setattr(
+            provenance,
+            "surroundings",
+            lambda: current | {"versions": current["versions"] | {"hpcai": trained_by}},
+        )
         provenance.for_options.cache_clear()
         registered(registry)
     reproduced = reproduce(registry, "mlp", hpcai.init())
@@ -61,11 +73,22 @@ def test_a_difference_names_another_version_of_hpcai(registry, monkeypatch, trai
     with pytest.raises(CheckpointError) as refusal:
         require_same(reproduced._replace(found="other bits"))
     advice = f"expected 0.1.0, got {hpcai.__version__}; reproduce it with hpcai 0.1.0"
-    assert str(refusal.value).endswith(advice if trained_by == "0.1.0" else "code and versions are the same")
+    assert str(refusal.value).endswith(
+        advice if trained_by == "0.1.0" else "code and versions are the same"
+    )
 
 
 def test_a_version_of_the_middle_of_a_run_is_reproduced(registry):
-    fit("mlp", "digits", run_dir="run", hidden="8", steps=5, checkpoint_steps=2, keep_checkpoints=9, lr_schedule="cosine")
+    fit(
+        "mlp",
+        "digits",
+        run_dir="run",
+        hidden="8",
+        steps=5,
+        checkpoint_steps=2,
+        keep_checkpoints=9,
+        lr_schedule="cosine",
+    )
     changes.register(registry, "mlp", "run/checkpoints/step-000000002")
     require_same(reproduce(registry, "mlp", hpcai.init()))
 

@@ -28,7 +28,12 @@ def clients(server, total):
     def ask():
         with server.connection() as connection:
             while len(answers) < total:
-                connection.request("POST", "/v2/models/ash/infer", json.dumps(ROW), {"Content-Type": "application/json"})
+                connection.request(
+                    "POST",
+                    "/v2/models/ash/infer",
+                    json.dumps(ROW),
+                    {"Content-Type": "application/json"},
+                )
                 answer = connection.getresponse()
                 answers.append((answer.status, json.loads(answer.read()).get("model_version")))
 
@@ -44,7 +49,13 @@ def test_promotions_and_rollbacks_fail_no_request(tmp_path):
     changes.attest(registry, "ash/2", "evaluation", public)
     changes.promote(registry, "ash/1", "production")
     options = ("--model", "ash@production", "--public-key", public, "--audit", tmp_path / "audit")
-    with serving(tmp_path, 2, *options, checkpoint=f"--registry={registry.name}", program=("-m", "hpcai.serve")) as server:
+    with serving(
+        tmp_path,
+        2,
+        *options,
+        checkpoint=f"--registry={registry.name}",
+        program=("-m", "hpcai.serve"),
+    ) as server:
         threads, answers = clients(server, REQUESTS)
         for thread in threads:
             thread.start()
@@ -58,11 +69,16 @@ def test_promotions_and_rollbacks_fail_no_request(tmp_path):
                 began = time.monotonic()
                 wait_for(
                     lambda version=version: (
-                        json.loads(server.ask("POST", "/v2/models/ash/infer", **ROW)[2])["model_version"] == version
+                        json.loads(server.ask("POST", "/v2/models/ash/infer", **ROW)[2])[
+                            "model_version"
+                        ]
+                        == version
                     )
                 )
                 taken.append(time.monotonic() - began)
-        print(f"{len(answers):,} requests, {len(taken)} changes, the slowest after {max(taken):.2f} s")
+        print(
+            f"{len(answers):,} requests, {len(taken)} changes, the slowest after {max(taken):.2f} s"
+        )
         assert {status for status, _ in answers} == {200}
         assert {version for _, version in answers} == {"1", "2"}
         (tmp_path / "models/versions" / registry.find("ash/2").folder / "model/more").write_text("")
@@ -71,6 +87,10 @@ def test_promotions_and_rollbacks_fail_no_request(tmp_path):
         assert "more was added" in server.log.read_text()
         assert server.ask("POST", "/v2/models/ash/infer", **ROW)[0] == 200
     served = [json.loads(path.read_text()) for path in sorted((tmp_path / "audit/log").iterdir())]
-    assert [entry["version"] for entry in served] == ["ash/1", *["ash/2", "ash/1"] * (len(taken) // 2), "ash/2"]
+    assert [entry["version"] for entry in served] == [
+        "ash/1",
+        *["ash/2", "ash/1"] * (len(taken) // 2),
+        "ash/2",
+    ]
     assert [bool(entry["refused"]) for entry in served] == [False] * (len(served) - 1) + [True]
     verifying.verify(Registry(tmp_path / "audit"))

@@ -16,7 +16,10 @@ from tests.registry.signing.test_bundle import pair
 
 @pytest.fixture
 def signed(tmp_path, monkeypatch):
-    """A registry with a signed version, the folder of its files, and the public key. Pieces are short, so that there are many."""
+    """A registry with a signed version, the folder of its files, and the public key.
+
+    Pieces are short, so that there are many.
+    """
     monkeypatch.setattr(pieces, "PIECE_BYTES", 1000)
     monkeypatch.setattr("hpcai.registry.copying.PIECE_BYTES", 1000)
     private, public = pair(tmp_path)
@@ -28,7 +31,9 @@ def signed(tmp_path, monkeypatch):
 @pytest.mark.parametrize("ranks", [1, 2, 3])
 def test_ranks_divide_the_check_and_all_read_checked_bytes(signed, ranks):
     registry, folder, public = signed
-    outcomes = run_threads(ranks, lambda comm: verified(registry, "ash", public, comm)[1].whole("params", 0))
+    outcomes = run_threads(
+        ranks, lambda comm: verified(registry, "ash", public, comm)[1].whole("params", 0)
+    )
     assert all((outcome == outcomes[0]).all() for outcome in outcomes)
     shard = next(folder.glob("*.safetensors"))
     raw = bytearray(shard.read_bytes())
@@ -65,7 +70,13 @@ def test_each_changed_byte_is_noticed(signed):
         (lambda shard: (shard.parent / "more").write_text(""), "more was added"),
         (lambda shard: shard.unlink(), "is missing"),
         (lambda shard: shard.rename(shard.with_name("z.safetensors")), "is missing"),
-        (lambda shard: (shard.rename(shard.parents[1] / "x"), shard.symlink_to(shard.parents[1] / "x")), "no regular file"),
+        (
+            lambda shard: (
+                shard.rename(shard.parents[1] / "x"),
+                shard.symlink_to(shard.parents[1] / "x"),
+            ),
+            "no regular file",
+        ),
         (lambda shard: (shard.unlink(), shard.mkdir()), "no regular file"),
         (lambda shard: shard.write_bytes(shard.read_bytes() + b"\0"), "another size"),
         (lambda shard: (shard.parent / "pieces.json").unlink(), "pieces.json"),
@@ -105,7 +116,11 @@ def test_a_key_that_did_not_sign_takes_nothing(signed, tmp_path):
 def test_the_package_signs_versions_too(signed):
     signing = pytest.importorskip("model_signing")
     registry, folder, public = signed
-    signing.verifying.Config().use_elliptic_key_verifier(public_key=public).verify(folder, folder.with_name("model.sig"))
-    signer = signing.signing.Config().use_elliptic_key_signer(private_key=public.replace(".pub", ".pem"))
+    signing.verifying.Config().use_elliptic_key_verifier(public_key=public).verify(
+        folder, folder.with_name("model.sig")
+    )
+    signer = signing.signing.Config().use_elliptic_key_signer(
+        private_key=public.replace(".pub", ".pem")
+    )
     signer.sign(folder, folder.with_name("model.sig"))
     verified(registry, "ash", public)

@@ -1,7 +1,9 @@
-"""Many writers of one registry, some of which are killed, and a judge of whether all went as if they had come one after another.
+"""Many writers of one registry, some of which are killed, and a judge of whether all went as if
+they had come one after another.
 
-Each call is written down with its begin, its end and its result. It has a name of its own, which the history repeats as the user's; so
-the history tells which entry a call made. The judge knows the rules of stages by itself, in the fewest words.
+Each call is written down with its begin, its end and its result. It has a name of its own, which
+the history repeats as the user's; so the history tells which entry a call made. The judge knows the
+rules of stages by itself, in the fewest words.
 """
 
 import contextlib
@@ -39,14 +41,21 @@ def work(folder, who, count, seed, checkpoints, notes):
     registry = Registry(folder)
     with notes.open("a", buffering=1) as file:
         for i in range(count):
-            action = draw.choices(("register", "promote", "rollback", "find", "collect"), (3, 4, 2, 2, 1))[0]
+            action = draw.choices(
+                ("register", "promote", "rollback", "find", "collect"), (3, 4, 2, 2, 1)
+            )[0]
             name = draw.choice(NAMES)
             number = draw.randrange(1, 9)
             stage = draw.choice(STAGES)
             author = os.environ["LOGNAME"] = f"{who}-{i}"
             operation = {"promote": (action, name, number, stage)}.get(action, (action, name))
             print(json.dumps([author, operation, time.monotonic()]), file=file)
-            print(json.dumps([author, _call(registry, operation, draw.choice(checkpoints)), time.monotonic()]), file=file)
+            print(
+                json.dumps(
+                    [author, _call(registry, operation, draw.choice(checkpoints)), time.monotonic()]
+                ),
+                file=file,
+            )
 
 
 def _call(registry, operation, checkpoint):
@@ -56,7 +65,9 @@ def _call(registry, operation, checkpoint):
             return changes.register(registry, name, checkpoint).number
         if action == "promote":
             newest = len(registry.state.model(name).versions)
-            return changes.promote(registry, f"{name}/{max(1, newest - rest[0] + 1)}", rest[1]).number
+            return changes.promote(
+                registry, f"{name}/{max(1, newest - rest[0] + 1)}", rest[1]
+            ).number
         if action == "rollback":
             return changes.rollback(registry, name).number
         if action == "find":
@@ -66,7 +77,9 @@ def _call(registry, operation, checkpoint):
 
 
 def run(folder, writers, count, kills, pause_s, seed, checkpoints, notes):
-    """Have so many processes write at once. After random pauses up to `pause_s` one is killed, and another one takes its place.
+    """Have so many processes write at once.
+
+    After random pauses up to `pause_s` one is killed, and another one takes its place.
 
     Each makes `count` calls, and more if not all kills have come by then.
     """
@@ -80,7 +93,14 @@ def run(folder, writers, count, kills, pause_s, seed, checkpoints, notes):
             living[pid] = number, left
             return
         try:
-            work(folder, f"w{number}", left, f"{seed}-{number}", checkpoints, notes / f"{number}.jsonl")
+            work(
+                folder,
+                f"w{number}",
+                left,
+                f"{seed}-{number}",
+                checkpoints,
+                notes / f"{number}.jsonl",
+            )
             os._exit(0)
         finally:  # any exception
             sys.excepthook(*sys.exc_info())
@@ -110,7 +130,11 @@ def noted(notes):
     for path in notes.glob("*.jsonl"):
         for line in path.read_text().splitlines():
             who, payload, when = json.loads(line)
-            calls[who] = calls[who]._replace(result=payload, end=when) if who in calls else Call(who, tuple(payload), when)
+            calls[who] = (
+                calls[who]._replace(result=payload, end=when)
+                if who in calls
+                else Call(who, tuple(payload), when)
+            )
     return list(calls.values())
 
 
@@ -136,7 +160,9 @@ class Judge:
 
     def back(self):
         """Return to what was in production before."""
-        last = [entry for entry in self.before if self.stage.get(entry, "production") != "production"][-1]
+        last = [
+            entry for entry in self.before if self.stage.get(entry, "production") != "production"
+        ][-1]
         while self.before.pop() != last:
             pass
         if (now := self.now("production")) is not None:
@@ -146,8 +172,12 @@ class Judge:
 
 
 def judge(folder, calls):
-    """Assert that the history is one order of all calls: it agrees with real time, with the rules, and with all results."""
-    entries = [json.loads(path.read_text()) for path in sorted((Path(folder) / "log").glob("*.json"))]
+    """Assert that the history is one order of all calls: it agrees with real time, with the rules,
+    and with all results.
+    """
+    entries = [
+        json.loads(path.read_text()) for path in sorted((Path(folder) / "log").glob("*.json"))
+    ]
     by_name = {call.who: call for call in calls}
     by_author = {}
     models = defaultdict(Judge)
@@ -158,16 +188,28 @@ def judge(folder, calls):
         assert call.who not in by_author, f"{call} was done twice"
         by_author[call.who] = entry["number"]
         latest = max(latest, call.begin)
-        assert call.end >= latest, f"{call} ended before one began that comes earlier in the history"
+        assert call.end >= latest, (
+            f"{call} ended before one began that comes earlier in the history"
+        )
         _apply(models, entry, call)
         for name in NAMES:
             production[name].append(models[name].now("production"))
     for call in calls:
         if call.what[0] == "find" and call.end < float("inf"):
-            first = max((number for who, number in by_author.items() if by_name[who].end < call.begin), default=0)
-            last = min((number for who, number in by_author.items() if by_name[who].begin > call.end), default=len(entries) + 1)
-            assert call.result in production[call.what[1]][first:last], f"{call} found what was never there meanwhile"
-        assert call.result is None or call.what[0] == "find" or call.who in by_author, f"{call} is lost"
+            first = max(
+                (number for who, number in by_author.items() if by_name[who].end < call.begin),
+                default=0,
+            )
+            last = min(
+                (number for who, number in by_author.items() if by_name[who].begin > call.end),
+                default=len(entries) + 1,
+            )
+            assert call.result in production[call.what[1]][first:last], (
+                f"{call} found what was never there meanwhile"
+            )
+        assert call.result is None or call.what[0] == "find" or call.who in by_author, (
+            f"{call} is lost"
+        )
     return models, entries
 
 
@@ -186,7 +228,9 @@ def _apply(models, entry, call):
         assert model.back() == result
     for name, number in entry.get("versions", ()):
         assert models[name].stage.pop(number) == "archived"
-    assert call.end == float("inf") or action == "collect" or call.result == result, f"{call} made {entry}"
+    assert call.end == float("inf") or action == "collect" or call.result == result, (
+        f"{call} made {entry}"
+    )
 
 
 if __name__ == "__main__":

@@ -1,4 +1,5 @@
-"""The signatures and tuples that a release's reference lists, as stored in stored/COMMIT/reference.txt.
+"""The signatures and tuples that a release's reference lists, as stored in
+stored/COMMIT/reference.txt.
 
 `python reference.py docs/reference` prints that file; its Python has hpcai as of that commit.
 """
@@ -11,7 +12,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from pkgutil import resolve_name as resolve
 
-DIRECTIVE = re.compile(r"^\.\. (currentmodule|autoclass|autofunction):: ([\w.]+).*(\n +:members:.*)?", re.MULTILINE)
+DIRECTIVE = re.compile(
+    r"^\.\. (currentmodule|autoclass|autofunction):: ([\w.]+).*(\n +:members:.*)?", re.MULTILINE
+)
 
 
 def listed(folder: Path) -> Iterator[str]:
@@ -31,7 +34,10 @@ def listed(folder: Path) -> Iterator[str]:
 
 
 def arguments(function: object) -> list[str]:
-    """Return the names of the arguments: first those by position, then "*" and the others. Optional ones end in "="."""
+    """Return the names of the arguments: first those by position, then "*" and the others.
+
+    Optional ones end in "=".
+    """
     try:
         parameters = inspect.signature(function).parameters.values()
     except (TypeError, ValueError):  # an attribute, or a class of an exception
@@ -56,7 +62,9 @@ def tuple_length(kind: object) -> int | None:
 
 
 def describe(path: str) -> str:
-    """Return a line with the name, the arguments, and after "->" the length of the tuple that a call returns."""
+    """Return a line with the name, the arguments, and after "->" the length of the tuple that a
+    call returns.
+    """
     member = resolve(path)
     words = [path, *arguments(member)]
     if length := tuple_length(result_type(member)):

@@ -1,7 +1,7 @@
 """The small runs that released commits wrote, in stored/COMMIT/NAME, and how they were made.
 
-`python tests/released/runs.py COMMIT` writes them again; its Python has hpcai as of that commit, and mpirun. Results of the same run
-two steps later lie beside them, in later.json.
+`python tests/released/runs.py COMMIT` writes them again; its Python has hpcai as of that commit,
+and mpirun. Results of the same run two steps later lie beside them, in later.json.
 """
 
 import json
@@ -19,11 +19,14 @@ HERE = Path(__file__).parent / "stored"
 STEPS = 2
 LATER = 4
 CSV = "--data csv:data/t.csv --model mlp --hidden 4 --batch 16"
-GPT = "--data text:data/text.txt --model gpt --width 4 --heads 2 --context 4 --batch 8 --optimizer sgd --lr 0.1"
+GPT = (
+    "--data text:data/text.txt --model gpt --width 4 --heads 2 --context 4 --batch 8 --optimizer "
+    "sgd --lr 0.1"
+)
 DIGITS = "--model softmax --batch 64"
 CODES = (
-    "--data csv:data/codes.csv --label-column y --ignore-columns name --categorical-columns code --model logistic --hash-bits 6 "
-    "--batch 16 --lr 0.1"
+    "--data csv:data/codes.csv --label-column y --ignore-columns name --categorical-columns code "
+    "--model logistic --hash-bits 6 --batch 16 --lr 0.1"
 )
 """5da87d0 kept this table's codes apart and took its last row; c37b5bfc did neither."""
 RUNS = {
@@ -31,11 +34,17 @@ RUNS = {
         "adam-zero3": (2, f"{DIGITS} --zero 3 --bucket-bytes 1000"),
         "f16": (1, f"{DIGITS} --dtype f16"),
         "int8-residuals": (2, f"{DIGITS} --optimizer sgd --compress int8 --compress-smallest 1"),
-        "cnn": (2, "--data npz:data/images.npz --model cnn --channels 1 --optimizer sgd --batch 16"),
+        "cnn": (
+            2,
+            "--data npz:data/images.npz --model cnn --channels 1 --optimizer sgd --batch 16",
+        ),
         "classes": (1, f"{CSV} --label y --ignore c,z"),
         "quantity": (1, f"{CSV} --label z --ignore y"),
         "gpt": (1, f"{GPT} --layers 1"),
-        "gpt-tp2-pp2": (4, f"{GPT} --layers 2 --tied --norm rms --mesh tp=2,pp=2 --micro-batches 4"),
+        "gpt-tp2-pp2": (
+            4,
+            f"{GPT} --layers 2 --tied --norm rms --mesh tp=2,pp=2 --micro-batches 4",
+        ),
     },
     "5da87d0": {
         "best": (2, f"{DIGITS} --validation 0.2 --keep-best validation_loss"),
@@ -46,7 +55,8 @@ RUNS = {
         "class-weights": (1, f"{CSV} --label-column y --ignore-columns z --class-weights balanced"),
         "hashed": (
             1,
-            "--data csv:data/t.csv --label-column y --ignore-columns z --model fm --factors 2 --hash-bits 6 --batch 16",
+            "--data csv:data/t.csv --label-column y --ignore-columns z --model fm --factors 2 "
+            "--hash-bits 6 --batch 16",
         ),
         "gpt": (2, f"{GPT} --layers 1 --mesh tp=2 --gelu tanh --hidden-width 6"),
         "codes": (1, CODES),
@@ -55,20 +65,35 @@ RUNS = {
 }
 """For each commit and run: the number of ranks, and the options as that commit spelled them."""
 
-OPTIONS = {"ebc59ed": "--keep 1 --run run"} | dict.fromkeys(("5da87d0", "c37b5bfc"), "--keep-checkpoints 1 --run-dir run")
+OPTIONS = {"ebc59ed": "--keep 1 --run run"} | dict.fromkeys(
+    ("5da87d0", "c37b5bfc"), "--keep-checkpoints 1 --run-dir run"
+)
 
 
 def data(folder: Path) -> None:
-    """Write the data of all runs. They follow from integers, so that every version of numpy makes the same."""
+    """Write the data of all runs.
+
+    They follow from integers, so that every version of numpy makes the same.
+    """
     (folder / "data").mkdir()
     i = np.arange(60)
     a = i * 37 % 101
     b = i * i * 13 % 97 - 40
     c = i * 7 % 11
-    rows = zip(a.tolist(), b.tolist(), c.tolist(), (a > b + 50).astype(int).tolist(), (2 * a - b).tolist(), strict=True)
+    rows = zip(
+        a.tolist(),
+        b.tolist(),
+        c.tolist(),
+        (a > b + 50).astype(int).tolist(),
+        (2 * a - b).tolist(),
+        strict=True,
+    )
     lines = [f"{a},{b / 8},{c},{y},{z / 4}" for a, b, c, y, z in rows]
     (folder / "data/t.csv").write_text("\n".join(["a,b,c,y,z", *lines]) + "\n")
-    coded = [f"{'Somme' if n == 59 else f'n{n}'},{n * 7 % 11},{('007', '7', '1.10')[n % 3]},{n % 3 % 2}" for n in range(60)]
+    coded = [
+        f"{'Somme' if n == 59 else f'n{n}'},{n * 7 % 11},{('007', '7', '1.10')[n % 3]},{n % 3 % 2}"
+        for n in range(60)
+    ]
     (folder / "data/codes.csv").write_text("\n".join(["name,a,code,y", *coded]) + "\n")
     pixels = (np.arange(60 * 64) ** 2 * 31 % 251).astype(np.uint8).reshape(60, 8, 8)
     np.savez(folder / "data/images.npz", x=pixels, y=i % 3)
@@ -93,7 +118,10 @@ def write(commit: str, name: str, into: Path) -> float:
                 *more,
             ]
             subprocess.run(
-                ["mpirun", "-n", str(ranks), *words] if ranks > 1 else words, cwd=scratch, check=True, capture_output=True
+                ["mpirun", "-n", str(ranks), *words] if ranks > 1 else words,
+                cwd=scratch,
+                check=True,
+                capture_output=True,
             )
             return json.loads(Path(scratch, "run/summary.json").read_text())
 
@@ -104,7 +132,9 @@ def write(commit: str, name: str, into: Path) -> float:
 
 
 def register(run: Path, into: Path) -> None:
-    """Write a registry of two versions, of which the first is signed and in production, and a quantized model's folder."""
+    """Write a registry of two versions, of which the first is signed and in production, and a
+    quantized model's folder.
+    """
     with tempfile.TemporaryDirectory() as scratch:
         shutil.copytree(run, Path(scratch, "run"))
         for command in (
@@ -128,4 +158,7 @@ if __name__ == "__main__":
     (HERE / commit / "later.json").write_text(json.dumps(later, indent=1) + "\n")
     if commit == "5da87d0":
         register(HERE / commit / "best", HERE / commit / "registry")
-    print(f"{sum(os.path.getsize(path) for path in (HERE / commit).rglob('*') if path.is_file()):,} bytes")
+    print(
+        f"{sum(os.path.getsize(path) for path in (HERE / commit).rglob('*') if path.is_file()):,} "
+        "bytes"
+    )

@@ -50,18 +50,36 @@ def test_models_of_released_runs_predict_and_become_other_files(folder, capsys):
         summary = json.loads((run / "summary.json").read_text())
         found = predictions(str(run), data_of(commit, name), rows="test").summary
         assert found["test_loss"] == pytest.approx(summary["test_loss"], rel=1e-3), (commit, name)
-        assert sum(array.size for array in hpcai.load(run).parameters.values()) == summary["parameters"], (commit, name)
+        assert (
+            sum(array.size for array in hpcai.load(run).parameters.values())
+            == summary["parameters"]
+        ), (commit, name)
         if name not in SPARSE:
-            assert loading.load(loading.newest(str(run)), mesh(threads.alone(), Sizes())).about.version == "2"
+            assert (
+                loading.load(loading.newest(str(run)), mesh(threads.alone(), Sizes())).about.version
+                == "2"
+            )
         for form in ("safetensors", "onnx"):
-            assert export([str(run), "--to", form, "--output", str(folder / f"{commit}-{name}.{form}")]) == 0, (
+            assert (
+                export(
+                    [str(run), "--to", form, "--output", str(folder / f"{commit}-{name}.{form}")]
+                )
+                == 0
+            ), capsys.readouterr().err
+        if "gpt" in name:
+            assert generate([str(run), "--prompt", "12", "--most", "3"]) == 0, (
                 capsys.readouterr().err
             )
-        if "gpt" in name:
-            assert generate([str(run), "--prompt", "12", "--most", "3"]) == 0, capsys.readouterr().err
         if name not in SPARSE:
-            small = smaller(str(run), str(folder / f"{commit}-{name}-small"), {"quantize": "int8"}, data=data_of(commit, name))
-            assert small.stages[1].figures["test_loss"] == pytest.approx(summary["test_loss"], rel=0.05), (commit, name)
+            small = smaller(
+                str(run),
+                str(folder / f"{commit}-{name}-small"),
+                {"quantize": "int8"},
+                data=data_of(commit, name),
+            )
+            assert small.stages[1].figures["test_loss"] == pytest.approx(
+                summary["test_loss"], rel=0.05
+            ), (commit, name)
 
 
 @pytest.mark.slow
@@ -74,7 +92,8 @@ def test_released_runs_continue_as_they_did(folder):
         later = json.loads((folder / commit / "later.json").read_text())[name]
         for file, kept in (("summary.json", "options"), ("metrics.jsonl", "")):
             before, now = (
-                json.loads((place / commit / name / file).read_text().split("\n{")[0]) for place in (runs.HERE, folder)
+                json.loads((place / commit / name / file).read_text().split("\n{")[0])
+                for place in (runs.HERE, folder)
             )
             assert before.keys() <= now.keys(), (commit, name)
             assert before.get(kept, {}).keys() <= now.get(kept, {}).keys(), (commit, name)
@@ -84,17 +103,25 @@ def test_released_runs_continue_as_they_did(folder):
 def test_a_released_registry_is_read_checked_and_goes_on(folder):
     registry = Registry(folder / "5da87d0/registry/models")
     key = str(folder / "5da87d0/registry/key.pub")
-    assert [(str(one), one.stage) for one in registry.read().live()] == [("digits/1", "production"), ("digits/2", "candidate")]
+    assert [(str(one), one.stage) for one in registry.read().live()] == [
+        ("digits/1", "production"),
+        ("digits/2", "candidate"),
+    ]
     assert verifying.verify(registry).startswith("3:")
     version, source = verified(registry, "digits@production", key)
     assert version.figures["test_loss"] == pytest.approx(
         predictions(source.path, "digits", rows="test").summary["test_loss"], rel=1e-3
     )
-    assert predictions(registry.path(registry.find("digits/2")), "digits", rows="test").summary["test_loss"] < 2.3
-    old = changes.register(registry, "old", str(folder / "ebc59ed/f16"))
-    assert predictions(registry.path(old), "digits", rows="test").summary["test_loss"] == pytest.approx(
-        old.figures["test_loss"], rel=1e-3
+    assert (
+        predictions(registry.path(registry.find("digits/2")), "digits", rows="test").summary[
+            "test_loss"
+        ]
+        < 2.3
     )
+    old = changes.register(registry, "old", str(folder / "ebc59ed/f16"))
+    assert predictions(registry.path(old), "digits", rows="test").summary[
+        "test_loss"
+    ] == pytest.approx(old.figures["test_loss"], rel=1e-3)
     changes.promote(registry, "digits/2", "archived")
     assert [changes.collect(registry, keep) for keep in (1, 0)] == [[], ["digits/2"]]
     assert verifying.verify(registry).startswith("6:")
@@ -104,19 +131,30 @@ def test_old_tables_without_their_data_say_what_to_do_and_a_resumed_run_does_it(
     run = folder / "ebc59ed/classes"
     (folder.parent / "data/t.csv").rename(folder.parent / "moved.csv")
     with pytest.raises(
-        CheckpointError, match=r"form and scale of samples.* no file data/t.csv; .* or resume the run with --data"
+        CheckpointError,
+        match=r"form and scale of samples.* no file data/t.csv; .* or resume the run with --data",
     ):
         predictions(str(run), "csv:moved.csv")
     options = runs.RUNS["ebc59ed"]["classes"][1].replace("data/t.csv", "moved.csv").split()
-    train(1, parser.parse([*options, "--resume", "auto", "--steps", str(runs.STEPS), "--run-dir", str(run)]))
+    train(
+        1,
+        parser.parse(
+            [*options, "--resume", "auto", "--steps", str(runs.STEPS), "--run-dir", str(run)]
+        ),
+    )
     found = predictions(str(run), "csv:moved.csv", rows="test").summary["test_loss"]
-    assert found == pytest.approx(json.loads((runs.HERE / "ebc59ed/classes/summary.json").read_text())["test_loss"], rel=1e-3)
+    assert found == pytest.approx(
+        json.loads((runs.HERE / "ebc59ed/classes/summary.json").read_text())["test_loss"], rel=1e-3
+    )
     assert "earlier version" not in capsys.readouterr().err
 
 
 def test_old_models_begin_and_teach_new_runs(folder):
     for option in ("--weights", "--teacher"):
-        given = f"--model softmax --steps 2 --run-dir {folder / option} {option} {folder / 'ebc59ed/f16'}"
+        given = (
+            f"--model softmax --steps 2 --run-dir {folder / option} {option} "
+            f"{folder / 'ebc59ed/f16'}"
+        )
         assert train(1, parser.parse(given.split()))["test_loss"] < 2.3
 
 

@@ -24,4 +24,7 @@ def test_defaults_of_released_functions_stay(line):
     taken = inspect.signature(one).parameters
     for argument, value in (each.split("=") for each in wanted):
         default = taken[argument].default
-        assert (type(default), default) == (type(ast.literal_eval(value)), ast.literal_eval(value)), argument
+        assert (type(default), default) == (
+            type(ast.literal_eval(value)),
+            ast.literal_eval(value),
+        ), argument

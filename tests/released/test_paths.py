@@ -1,4 +1,6 @@
-"""Every module path and public name of a released version gives today's object, with a DeprecationWarning."""
+"""Every module path and public name of a released version gives today's object, with a
+DeprecationWarning.
+"""
 
 import importlib
 import importlib.util
@@ -12,17 +14,35 @@ import pytest
 
 from hpcai import released
 
-OPTIONAL = ("torch", "cupy", "fastapi", "uvicorn", "pydantic", "onnx", "onnxruntime", "matplotlib", "cryptography")
-LINES = [line.split() for line in Path(__file__).with_name("modules.txt").read_text().splitlines() if not line.startswith("#")]
+OPTIONAL = (
+    "torch",
+    "cupy",
+    "fastapi",
+    "uvicorn",
+    "pydantic",
+    "onnx",
+    "onnxruntime",
+    "matplotlib",
+    "cryptography",
+)
+LINES = [
+    line.split()
+    for line in Path(__file__).with_name("modules.txt").read_text().splitlines()
+    if not line.startswith("#")
+]
 MODULES = {f"hpcai.{module.rstrip(':')}": names for module, *names in LINES}
 
 
 def python(program, *options):
-    return subprocess.run([sys.executable, *options, "-c", program], capture_output=True, text=True, timeout=300)
+    return subprocess.run(
+        [sys.executable, *options, "-c", program], capture_output=True, text=True, timeout=300
+    )
 
 
 def compare_all():
-    """Print each old name that does not give the object at its new place, then the number of names compared."""
+    """Print each old name that does not give the object at its new place, then the number of names
+    compared.
+    """
     count = 0
     for path, names in MODULES.items():
         for name in ["__name__", *names]:
@@ -62,7 +82,10 @@ def test_the_table_has_only_released_names():
         ("from hpcai.comm import ring", "hpcai.comm.ring is now hpcai.comm.algorithms.ring"),
         ("import hpcai; hpcai.xp.namespace", "hpcai.xp is now hpcai.core.xp"),
         ("from hpcai.xp import *; namespace", "hpcai.xp is now hpcai.core.xp"),
-        ("from hpcai.errors import one_line", "hpcai.errors.one_line is now hpcai.core.text.one_line"),
+        (
+            "from hpcai.errors import one_line",
+            "hpcai.errors.one_line is now hpcai.core.text.one_line",
+        ),
     ],
 )
 def test_the_warning_names_the_new_path_and_the_programs_line(statement, warning):
@@ -97,7 +120,9 @@ def test_names_that_never_existed_are_errors():
 
 def test_a_command_runs_by_its_old_path():
     old, new = (
-        subprocess.run([sys.executable, "-m", path, "--help"], capture_output=True, text=True, timeout=300)
+        subprocess.run(
+            [sys.executable, "-m", path, "--help"], capture_output=True, text=True, timeout=300
+        )
         for path in ("hpcai.export.torch_layers", "hpcai.export")
     )
     assert (old.returncode, new.returncode) == (0, 0), old.stderr + new.stderr

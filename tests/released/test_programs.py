@@ -1,4 +1,6 @@
-"""Programs of released commits run unchanged: ebc59ed and 5da87d0, which counted steps from 1 and from 0."""
+"""Programs of released commits run unchanged: ebc59ed and 5da87d0, which counted steps from 1 and
+from 0.
+"""
 
 import copy
 import importlib
@@ -20,12 +22,17 @@ from hpcai.optim import optimizers, schedules
 from tests.command import needs_mpirun, run
 
 NAMES = Path(__file__).with_name("names.txt")
-"""Modules, and what programs call in them: arguments by position or name, and behind * by name alone."""
+"""Modules, and what programs call in them: arguments by position or name, and behind * by name
+alone.
+"""
 
 LAYOUT = arena.layout({"w": (2, 2), "b": (2,)})
 OPTIMIZERS = {
     "adam": (lambda: optimizers.adam(0.8, 0.9), [0.846886, -1.925178, 3.2889, 0.244804]),
-    "adamw": (lambda: optimizers.adamw(0.8, 0.9, 1e-8, 0.1), [0.809451, -1.85366, 3.173208, 0.229203]),
+    "adamw": (
+        lambda: optimizers.adamw(0.8, 0.9, 1e-8, 0.1),
+        [0.809451, -1.85366, 3.173208, 0.229203],
+    ),
     "lamb": (lambda: optimizers.lamb(LAYOUT, 0.8, 0.9), [0.70714, -2.148915, 3.574415, -0.301367]),
     "momentum": (lambda: optimizers.momentum(0.5, 0.1), [0.925431, -1.966444, 3.064794, 0.279043]),
 }
@@ -102,10 +109,18 @@ def test_arrays_of_a_checkpoint_go_on_where_they_were():
 
 
 def test_hyper_parameters_come_by_position():
-    assert [round(schedules.cosine(0.1, 10, 2, 0.01)(step), 4) for step in (0, 2, 6, 20)] == [0.0333, 0.1, 0.055, 0.01]
+    assert [round(schedules.cosine(0.1, 10, 2, 0.01)(step), 4) for step in (0, 2, 6, 20)] == [
+        0.0333,
+        0.1,
+        0.055,
+        0.01,
+    ]
     assert [round(schedules.step(0.1, 4, 0.5)(step), 4) for step in (0, 4, 8)] == [0.1, 0.05, 0.025]
     x = np.linspace(-1, 1, 600, dtype=np.float32)
-    by_place, by_name = (codec.encode(x, 0)[0][0] for codec in (quantize.int8(True, 2), quantize.int8(stochastic=True, seed=2)))
+    by_place, by_name = (
+        codec.encode(x, 0)[0][0]
+        for codec in (quantize.int8(True, 2), quantize.int8(stochastic=True, seed=2))
+    )
     np.testing.assert_array_equal(by_place, by_name)
 
 
@@ -120,7 +135,10 @@ def as_integers(values, kind):
 def test_labels_and_indices_are_any_integers(kind):
     y = np.linspace(-1, 1, 12, dtype=np.float32).reshape(3, 4)
     labels = as_integers([0, 1, 2], kind)
-    for loss, total in ((losses.softmax_cross_entropy(), 4.4933), (losses.softmax_cross_entropy([1, 1, 2, 1]), 5.8092)):
+    for loss, total in (
+        (losses.softmax_cross_entropy(), 4.4933),
+        (losses.softmax_cross_entropy([1, 1, 2, 1]), 5.8092),
+    ):
         assert loss.evaluate(np.empty_like(y), y, labels, 1.0)[0] == pytest.approx(total, abs=1e-4)
     table = dataset.Dataset("t", y, np.arange(3), y, np.arange(3), shape=(4,), classes=3)
     x, target = dataset.take(table, as_integers([2, 0], kind), np.empty((2, 4), np.float32))
@@ -128,7 +146,9 @@ def test_labels_and_indices_are_any_integers(kind):
     assert target.tolist() == [2, 0]
     if kind is not list:
         tokens = np.array([[0, 3, 1]], kind)
-        assert losses.token_cross_entropy(tokens=4).evaluate(np.empty_like(y), y, tokens, 1.0)[1] == 1
+        assert (
+            losses.token_cross_entropy(tokens=4).evaluate(np.empty_like(y), y, tokens, 1.0)[1] == 1
+        )
         embedding = sequence.embedding("e", 4, 2, 3)
         params = {"token": np.arange(8.0).reshape(4, 2), "position": np.zeros((3, 2))}
         assert embedding.forward(params, {}, tokens)[:, 0].tolist() == [0, 6, 2]
@@ -150,7 +170,9 @@ def test_samples_and_gradients_have_any_precision(samples, parameters):
     caches = models.caches(model)
     grads = np.zeros_like(flat)
     y = models.forward(model, params, caches, np.ones((5, 4), samples))
-    dx = models.backward(model, params, models.per_layer(model, grads), caches, np.ones_like(y), onward=True)
+    dx = models.backward(
+        model, params, models.per_layer(model, grads), caches, np.ones_like(y), onward=True
+    )
     np.testing.assert_allclose(dx[0], [0.322, 0.2001, 0.2043, -0.2352], atol=1e-4)
     for gradient in (grads.astype(samples), np.repeat(grads, 2)[::2]):
         expected = flat.copy()
@@ -198,7 +220,10 @@ def to_itself(comm):
 
 
 def earlier_calls(comm):
-    assert repr(comm) in [f"Communicator(rank={comm.rank}, size={comm.size}, wire={name}Wire)" for name in ("Mpi", "Thread")]
+    assert repr(comm) in [
+        f"Communicator(rank={comm.rank}, size={comm.size}, wire={name}Wire)"
+        for name in ("Mpi", "Thread")
+    ]
     assert comm.wire is comm.transport
     assert comm.exchange(comm.rank**2) == [rank**2 for rank in range(comm.size)]
     assert comm.node.size == comm.split_by_node().size

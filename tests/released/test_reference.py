@@ -1,4 +1,6 @@
-"""All that a release's reference lists still takes its arguments, in their places, and gives tuples of the same length."""
+"""All that a release's reference lists still takes its arguments, in their places, and gives tuples
+of the same length.
+"""
 
 import pytest
 
@@ -9,11 +11,15 @@ pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 COMMITS = ("5da87d0", "c37b5bfc")
 
 RECORDS = {"Dataset", "Layer", "Loss", "Shape", "Sent", "GenerationRequest"}
-"""Named tuples that may get further fields with defaults, at their end: programs build them and read them by name."""
+"""Named tuples that may get further fields with defaults, at their end: programs build them and
+read them by name.
+"""
 
 
 def parsed(line):
-    """Return the name, the arguments by position, those by name alone, and the length of the result."""
+    """Return the name, the arguments by position, those by name alone, and the length of the
+    result.
+    """
     call, _, length = line.partition(" -> ")
     by_position, _, by_name = call.partition(" * ")
     path, *by_position = by_position.split()
@@ -30,9 +36,13 @@ def breaks(released):
     if places != [name.rstrip("=") for name in old_by_position]:
         yield f"{path} takes {by_position} by position"
     yield from (f"{path} lacks {name}" for name in old if name not in new and f"{name}=" not in new)
-    yield from (f"{path} needs {name}" for name in new if not name.endswith("=") and name not in old)
+    yield from (
+        f"{path} needs {name}" for name in new if not name.endswith("=") and name not in old
+    )
     result = reference.result_type(reference.resolve(path))
-    if old_length not in (0, length) and not (getattr(result, "__name__", "") in RECORDS and length > old_length):
+    if old_length not in (0, length) and not (
+        getattr(result, "__name__", "") in RECORDS and length > old_length
+    ):
         yield f"{path} gives {length} values, not {old_length}"
 
 

@@ -1,4 +1,6 @@
-"""Rows and values of tables that a released version kept, or kept apart, still are; and models of either release read as they did."""
+"""Rows and values of tables that a released version kept, or kept apart, still are; and models of
+either release read as they did.
+"""
 
 import numpy as np
 import pytest
@@ -21,9 +23,17 @@ def features(path, encoding):
 
 
 def hashed(tmp_path, codes, **options):
-    """Return the encoding of a column of codes, after checking that each has one feature of its own, also in predictions."""
+    """Return the encoding of a column of codes, after checking that each has one feature of its
+    own, also in predictions.
+    """
     rows = [f"{codes[i % len(codes)]},{i % 2}" for i in range(ROWS * len(codes))]
-    dataset = sources.load(write(tmp_path / "t.csv", "c,y", rows), label="y", categorical=("c",), hash_bits=24, **options)
+    dataset = sources.load(
+        write(tmp_path / "t.csv", "c,y", rows),
+        label="y",
+        categorical=("c",),
+        hash_bits=24,
+        **options,
+    )
     trained = dataset.samples[0].take(np.arange(dataset.train_samples))[0] >> 32
     predicted = features(tmp_path / "t.csv", dataset.encoding)[: len(codes), 0]
     assert sorted(predicted) == np.unique(trained).tolist()
@@ -33,7 +43,15 @@ def hashed(tmp_path, codes, **options):
 @pytest.mark.parametrize("limit", [0, 1000])
 @pytest.mark.parametrize(
     "codes",
-    [("007", "7", "07"), ("1.1", "1.10"), ("+1", "1"), ("1.0", "1"), ("TRUE", "1", "wahr"), ('"1,5"', "1.5"), ("-0", "0")],
+    [
+        ("007", "7", "07"),
+        ("1.1", "1.10"),
+        ("+1", "1"),
+        ("1.0", "1"),
+        ("TRUE", "1", "wahr"),
+        ('"1,5"', "1.5"),
+        ("-0", "0"),
+    ],
 )
 def test_hashed_codes_stay_apart(tmp_path, monkeypatch, codes, limit):
     monkeypatch.setattr(featurize, "MAX_VERBATIM", limit)
@@ -52,9 +70,17 @@ def test_a_hashed_code_without_a_twin_outlasts_a_spreadsheet(tmp_path):
 
 @pytest.mark.parametrize("name", ["Somme", "Total", "Sum"])
 def test_a_last_row_that_is_named_like_a_total_is_a_row(tmp_path, name):
-    rows = [f"{name if i == ROWS - 1 else f'n{i}'},{i * 7 % 11},{i * 5 % 13},{i % 2}" for i in range(ROWS)]
+    rows = [
+        f"{name if i == ROWS - 1 else f'n{i}'},{i * 7 % 11},{i * 5 % 13},{i % 2}"
+        for i in range(ROWS)
+    ]
     data = write(tmp_path / "t.csv", "name,a,b,y", rows)
-    options = {"label_column": "y", "ignore_columns": ("name",), "run_dir": tmp_path / "run", "resume": "auto"}
+    options = {
+        "label_column": "y",
+        "ignore_columns": ("name",),
+        "run_dir": tmp_path / "run",
+        "resume": "auto",
+    }
     dataset = sources.load(data, label="y", ignore=("name",))
     assert len(dataset.x_train) + len(dataset.x_test) == ROWS
     hpcai.fit("softmax", data, steps=1, **options)
@@ -79,7 +105,11 @@ def test_a_total_needs_more_than_its_name(tmp_path, last, is_row):
     rows = [f"n{i},{i},{2 * i},x" for i in range(1, 9)]
     write(tmp_path / "t.csv", "name,a,b,c", [*rows, last])
     column = {"name": "a", "kind": "number", "mean": 0, "deviation": 1, "exponent": 0}
-    encoding = {"columns": [column], "label": {"name": "y", "kind": "classes", "values": [0, 1]}, "missing": []}
+    encoding = {
+        "columns": [column],
+        "label": {"name": "y", "kind": "classes", "values": [0, 1]},
+        "missing": [],
+    }
     (chunk,) = (read() for read in apply.Table(tmp_path / "t.csv", encoding).parts())
     assert chunk.rows == len(rows) + (len(last.splitlines()) if is_row else 0)
 

@@ -1,4 +1,7 @@
-"""All that reports show is what the records say: figures, units, order, places in charts. Expected values are counted by hand."""
+"""All that reports show is what the records say: figures, units, order, places in charts.
+
+Expected values are counted by hand.
+"""
 
 import json
 import math
@@ -26,35 +29,79 @@ def record(folder, steps, events, summary=None):
 
 
 def step(number, loss, seconds, communication=0.0, samples=100):
-    times = {"samples_per_s": samples / seconds, "step_ms": 1e3 * seconds, "comm_ms": 1e3 * communication}
+    times = {
+        "samples_per_s": samples / seconds,
+        "step_ms": 1e3 * seconds,
+        "comm_ms": 1e3 * communication,
+    }
     return {"step": number, "loss": loss} | times
 
 
 def epoch(number, at, done, loss, accuracy):
-    return {"kind": "epoch", "at": at, "step": done, "epoch": number, "test_loss": loss, "test_accuracy": accuracy}
+    return {
+        "kind": "epoch",
+        "at": at,
+        "step": done,
+        "epoch": number,
+        "test_loss": loss,
+        "test_accuracy": accuracy,
+    }
 
 
 def energy(at, done, processors, memory):
-    return {"kind": "ranks", "at": at, "step": done, "energy": {"joules": {"processors": processors, "memory": memory}}}
+    return {
+        "kind": "ranks",
+        "at": at,
+        "step": done,
+        "energy": {"joules": {"processors": processors, "memory": memory}},
+    }
 
 
 @pytest.fixture
 def twice(tmp_path):
-    """A run of two starts, an hour apart: 20 s on four ranks, and 40 s on two. Each start counts its energy from 0."""
+    """A run of two starts, an hour apart: 20 s on four ranks, and 40 s on two.
+
+    Each start counts its energy from 0.
+    """
     begin = {"kind": "begin", "machine": "a machine", "mpi": "an MPI"}
-    steps = [step(1, 2.0, 9.0, 1.0), *(step(i, 2 / i, 1.0, 0.5) for i in range(2, 7)), step(7, 0.3, 2.0, 0.5), step(8, 0.25, 3.0)]
+    steps = [
+        step(1, 2.0, 9.0, 1.0),
+        *(step(i, 2 / i, 1.0, 0.5) for i in range(2, 7)),
+        step(7, 0.3, 2.0, 0.5),
+        step(8, 0.25, 3.0),
+    ]
     return record(
         tmp_path / "twice",
         steps,
         [
-            begin | {"at": 1000.0, "step": 0, "ranks": 4, "options": TRAINING | {"lr": 0.1, "carbon_intensity": 100.0}},
+            begin
+            | {
+                "at": 1000.0,
+                "step": 0,
+                "ranks": 4,
+                "options": TRAINING | {"lr": 0.1, "carbon_intensity": 100.0},
+            },
             epoch(1, 1008.0, 4, 0.9, 0.5),
             {"kind": "checkpoint", "at": 1009.0, "step": 5, "saved": 4},
             energy(1010.0, 4, 100.0, 20.0),
             energy(1020.0, 5, 200.0, 40.0),
-            begin | {"at": 1000.0 + HOUR, "step": 4, "ranks": 2, "options": TRAINING | {"lr": 0.1, "carbon_intensity": 500.0}},
+            begin
+            | {
+                "at": 1000.0 + HOUR,
+                "step": 4,
+                "ranks": 2,
+                "options": TRAINING | {"lr": 0.1, "carbon_intensity": 500.0},
+            },
             epoch(1, 1005.0 + HOUR, 4, 0.8, 0.625),
-            {"kind": "recovery", "at": 1006.0 + HOUR, "step": 6, "lost": [1], "of": 3, "ranks": 2, "seconds": 0.25},
+            {
+                "kind": "recovery",
+                "at": 1006.0 + HOUR,
+                "step": 6,
+                "lost": [1],
+                "of": 3,
+                "ranks": 2,
+                "seconds": 0.25,
+            },
             epoch(2, 1030.0 + HOUR, 8, 0.7, 0.75),
             {"kind": "checkpoint", "at": 1031.0 + HOUR, "step": 8, "saved": 8},
             energy(1032.0 + HOUR, 8, 3000.0, 300.0),
@@ -64,7 +111,9 @@ def twice(tmp_path):
 
 
 def of_text(out):
-    """The rows of a report in a terminal by their names; there are two of the name `loss`, a figure and a curve."""
+    """The rows of a report in a terminal by their names; there are two of the name `loss`, a figure
+    and a curve.
+    """
     return [tuple(re.split(r"\s{2,}", line.strip(), maxsplit=1)) for line in out.splitlines()[1:]]
 
 
@@ -87,11 +136,15 @@ def test_a_run_of_two_starts_in_a_terminal(twice, capsys):
     assert ("state", "ended") in rows
     # 19 s of steps, 4 s of which are communication; the rest of 60 s is between steps
     assert ("time went to", "computing 25%, communication 7%, between steps 68%") in rows
-    assert [row for row in rows if row[0] in ("recoveries", "checkpoints")] == [("recoveries", "1"), ("checkpoints", "2")]
+    assert [row for row in rows if row[0] in ("recoveries", "checkpoints")] == [
+        ("recoveries", "1"),
+        ("checkpoints", "2"),
+    ]
     # 200 + 3000 J and 40 + 300 J, of 8 steps with 100 samples each; 500 g for 3.6 MJ
     assert (
         "energy",
-        "3,540 J (processors 3,200 J, memory 340 J); 442 J a step, 4.42 J a sample; 0.492 g of carbon dioxide",
+        "3,540 J (processors 3,200 J, memory 340 J); 442 J a step, 4.42 J a sample; 0.492 g of "
+        "carbon dioxide",
     ) in rows
     assert rows[[name for name, _ in rows].index("speed")][1].endswith("11.11 to 33.33")
 
@@ -100,11 +153,22 @@ def test_a_page_shows_the_same(twice, tmp_path, capsys):
     assert main([twice, "--output", str(tmp_path / "page.html")]) == 0
     assert capsys.readouterr().out == f"written: {tmp_path / 'page.html'}\n"
     page = (tmp_path / "page.html").read_text()
-    assert {name: value for value, name in re.findall(r"<div><b>(.*?)</b><span>(.*?)</span></div>", page)} == SHOWN
+    assert {
+        name: value
+        for value, name in re.findall(r"<div><b>(.*?)</b><span>(.*?)</span></div>", page)
+    } == SHOWN
     facts = dict(re.findall(r"<tr><th>(.*?)</th><td>(.*?)</td></tr>", page))
-    assert (facts["ranks"], facts["machine of rank 0"], facts["MPI"]) == ("2", "a machine", "an MPI")
+    assert (facts["ranks"], facts["machine of rank 0"], facts["MPI"]) == (
+        "2",
+        "a machine",
+        "an MPI",
+    )
     assert facts["energy"].startswith("3,540 J (processors 3,200 J, memory 340 J); 442 J a step")
-    for phrase in ("computing: 15 s (25%)", "communication, with waiting: 4 s (7%)", "checkpoints: 41 s (68%)"):
+    for phrase in (
+        "computing: 15 s (25%)",
+        "communication, with waiting: 4 s (7%)",
+        "checkpoints: 41 s (68%)",
+    ):
         assert phrase in page
     marks = re.findall(r'cx="([\d.]+)" cy="[\d.]+" r="4"><title>(.*?)</title>', page)
     assert [words for _, words in marks] == [
@@ -128,31 +192,43 @@ def test_energy_that_one_start_did_not_measure_is_not_measured(tmp_path, capsys)
     begin = {"kind": "begin", "step": 0, "ranks": 1, "options": TRAINING}
     unknown = {"kind": "ranks", "at": 2.0, "step": 1, "energy": {"not_measured": "no counters"}}
     run = record(
-        tmp_path / "a", [step(1, 1.0, 1.0)], [begin | {"at": 1.0}, unknown, begin | {"at": 3.0}, energy(4.0, 1, 5.0, 5.0)]
+        tmp_path / "a",
+        [step(1, 1.0, 1.0)],
+        [begin | {"at": 1.0}, unknown, begin | {"at": 3.0}, energy(4.0, 1, 5.0, 5.0)],
     )
     assert main([run, "--text"]) == 0
     assert ("energy", "not measured: no counters") in of_text(capsys.readouterr().out)
 
 
 def several(folder, figure):
-    """Runs whose names are in another order than their figures; one has no epoch yet, one is an earlier run set aside."""
+    """Runs whose names are in another order than their figures; one has no epoch yet, one is an
+    earlier run set aside.
+    """
     for name, value in (("a", 0.2), ("b", 0.9), ("c", None), ("d", 0.5), ("previous-1", 0.99)):
         epochs = [epoch(1, 2.0, 1, value, None) | {figure: value}] if value else []
-        options = TRAINING | {"lr": 1.0 if value is None else value, "hidden": [8, 4], "run_dir": name}
+        options = TRAINING | {
+            "lr": 1.0 if value is None else value,
+            "hidden": [8, 4],
+            "run_dir": name,
+        }
         begin = {"kind": "begin", "at": 1.0, "step": 0, "ranks": 1, "options": options}
         record(folder / name, [step(1, 1.0, 1.0)], [begin, *epochs])
     return str(folder)
 
 
 @pytest.mark.parametrize(("figure", "order"), [("test_accuracy", "bdac"), ("test_loss", "adbc")])
-def test_the_best_run_comes_first_and_one_without_figures_last(tmp_path, capsys, monkeypatch, figure, order):
+def test_the_best_run_comes_first_and_one_without_figures_last(
+    tmp_path, capsys, monkeypatch, figure, order
+):
     folder = several(tmp_path / "sweep", figure)
     assert main([folder, "--text"]) == 0
     head, *rows, by = capsys.readouterr().out.splitlines()
     assert by == f"sorted by {figure.replace('_', ' ')}"
     assert re.split(r"\s{2,}", head)[:2] == ["run", "lr"]
     assert [row.split()[0][-1] for row in rows] == [*order]
-    assert [row.split()[1] for row in rows] == [{"a": "0.2", "b": "0.9", "c": "1.0", "d": "0.5"}[name] for name in order]
+    assert [row.split()[1] for row in rows] == [
+        {"a": "0.2", "b": "0.9", "c": "1.0", "d": "0.5"}[name] for name in order
+    ]
     monkeypatch.chdir(tmp_path)
     assert main([f"{folder}/{name}" for name in "abcd"]) == 0
     page = (tmp_path / "report.html").read_text()
@@ -161,7 +237,13 @@ def test_the_best_run_comes_first_and_one_without_figures_last(tmp_path, capsys,
 
 
 def test_metrics_that_lie_elsewhere_are_read(tmp_path):
-    begin = {"kind": "begin", "at": 1.0, "step": 0, "ranks": 1, "options": {"metrics_file": str(tmp_path / "far.jsonl")}}
+    begin = {
+        "kind": "begin",
+        "at": 1.0,
+        "step": 0,
+        "ranks": 1,
+        "options": {"metrics_file": str(tmp_path / "far.jsonl")},
+    }
     folder = tmp_path / "run"
     record(folder, [step(1, 1.0, 1.0)], [begin])
     (folder / "metrics.jsonl").rename(tmp_path / "far.jsonl")
@@ -169,10 +251,23 @@ def test_metrics_that_lie_elsewhere_are_read(tmp_path):
 
 
 def test_options_are_listed_if_they_are_not_the_default(tmp_path):
-    options = {"lr": 0.5, "hidden": [512, 256], "channels": [8], "seed": 0, "batch": 64, "run_dir": "x", "plot": True}
+    options = {
+        "lr": 0.5,
+        "hidden": [512, 256],
+        "channels": [8],
+        "seed": 0,
+        "batch": 64,
+        "run_dir": "x",
+        "plot": True,
+    }
     run = reading.RunRecord("a", {}, [{"kind": "begin", "options": TRAINING | options}], {})
     assert figures.changed(run) == {"lr": 0.5, "channels": (8,), "batch": 64}
-    other = reading.RunRecord("b", {}, [{"kind": "begin", "options": TRAINING | options | {"seed": 1, "run_dir": "y"}}], {})
+    other = reading.RunRecord(
+        "b",
+        {},
+        [{"kind": "begin", "options": TRAINING | options | {"seed": 1, "run_dir": "y"}}],
+        {},
+    )
     assert figures.differing([run, other]) == ["seed"]
 
 
@@ -184,7 +279,8 @@ def values_in(picture, curve):
         units = {"k": 1e3, "M": 1e6}
         named = [float(entry.rstrip("kM")) * units.get(entry[-1], 1) for _, _, entry in ticks]
         axes[axis] = np.array([float(tick[place == "y"]) for tick in ticks]), np.array(named)
-        assert (np.diff(axes[axis][0]) * (1 if axis == "x" else -1) > 0).all()  # larger ones to the right, and above
+        # larger ones to the right, and above
+        assert (np.diff(axes[axis][0]) * (1 if axis == "x" else -1) > 0).all()
     points = re.search(rf'class="curve c{curve}" d="M(.*?)"', picture)[1].replace("L", " ").split()
     leaves = []
     for (places, values), some in zip(axes.values(), (points[::2], points[1::2]), strict=True):
@@ -194,11 +290,15 @@ def values_in(picture, curve):
     return leaves
 
 
-@pytest.mark.parametrize("y", [(3.0, 2.5, 2.75, 2.0), (2000.0, 35.0, 1.5, 7.0)], ids=["linear", "logarithmic"])
+@pytest.mark.parametrize(
+    "y", [(3.0, 2.5, 2.75, 2.0), (2000.0, 35.0, 1.5, 7.0)], ids=["linear", "logarithmic"]
+)
 def test_curves_lie_where_the_axes_say(y):
     x = np.array([10.0, 20.0, 30.0, 40.0])
     other = np.array(y)[::-1]
-    picture = chart.chart("Loss", [chart.Series("one", x, np.array(y)), chart.Series("two", x, other)])
+    picture = chart.chart(
+        "Loss", [chart.Series("one", x, np.array(y)), chart.Series("two", x, other)]
+    )
     assert re.findall(r'<i class="(c\d)"></i>(\w+)', picture) == [("c0", "one"), ("c1", "two")]
     for curve, expected in enumerate((np.array(y), other)):
         at, points = values_in(picture, curve)
@@ -212,12 +312,21 @@ def test_of_many_steps_parts_have_their_mean_and_range():
     y[:10] = math.nan
     at, mean, low, high = chart.downsample(x, y, 100)
     assert at.tolist() == x[::10].tolist()
-    assert (mean[1:].tolist(), low[1:].tolist(), high[1:].tolist()) == ([2.0] * 99, [1.0] * 99, [11.0] * 99)
+    assert (mean[1:].tolist(), low[1:].tolist(), high[1:].tolist()) == (
+        [2.0] * 99,
+        [1.0] * 99,
+        [11.0] * 99,
+    )
     assert np.isnan([mean[0], low[0], high[0]]).all()
 
 
 def test_a_repeated_epoch_has_its_later_figures_and_0_is_a_value():
-    run = reading.RunRecord("a", {}, [epoch(1, 1, 10, 0.5, 0.25), epoch(2, 2, 20, 0.4, 0.5), epoch(2, 9, 20, 0.3, 0.0)], {})
+    run = reading.RunRecord(
+        "a",
+        {},
+        [epoch(1, 1, 10, 0.5, 0.25), epoch(2, 2, 20, 0.4, 0.5), epoch(2, 9, 20, 0.3, 0.0)],
+        {},
+    )
     assert [entry["test_loss"] for entry in run.epochs] == [0.5, 0.3]
     assert page._of_events("a", run.epochs, "test_accuracy").y.tolist() == [0.25, 0.0]
     assert math.isnan(page._of_events("a", run.epochs, "absent").y[0])
@@ -225,7 +334,13 @@ def test_a_repeated_epoch_has_its_later_figures_and_0_is_a_value():
 
 def test_each_chart_shows_the_figure_of_its_title(tmp_path, monkeypatch):
     def run(name, scale):
-        ranks = {"kind": "ranks", "at": 1.0, "step": 1, "waiting_share": 0.125 * scale, "residual": 7.0 * scale}
+        ranks = {
+            "kind": "ranks",
+            "at": 1.0,
+            "step": 1,
+            "waiting_share": 0.125 * scale,
+            "residual": 7.0 * scale,
+        }
         events = [ranks, epoch(1, 2.0, 2, 3.0 * scale, 0.25 * scale)]
         steps = [step(1, 5.0 * scale, 1 / scale), step(2, 4.0 * scale, 2 / scale)]
         record(tmp_path / name, steps, events)
@@ -235,7 +350,9 @@ def test_each_chart_shows_the_figure_of_its_title(tmp_path, monkeypatch):
         shown = {}
 
         def note(title, curves, *unit, **options):
-            shown[title] = {curve.name: dict(zip(curve.x, curve.y, strict=True)) for curve in curves}
+            shown[title] = {
+                curve.name: dict(zip(curve.x, curve.y, strict=True)) for curve in curves
+            }
             return ""
 
         monkeypatch.setattr(page, "chart", note)

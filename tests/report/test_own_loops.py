@@ -1,4 +1,6 @@
-"""Reports of loops that log any names: alone, beside training, while they go on, and when they are long."""
+"""Reports of loops that log any names: alone, beside training, while they go on, and when they are
+long.
+"""
 
 import json
 import math
@@ -26,7 +28,10 @@ END = {"kind": "end", "at": 110.0, "step": 4}
 def own(folder, logged, events=(BEGIN,), summary=None):
     """Write a run whose steps take half a second and log these values."""
     record(folder, [], events, summary)
-    lines = (strict_json.dumps({"step": number, **values, "step_ms": 500.0}) for number, values in enumerate(logged, 1))
+    lines = (
+        strict_json.dumps({"step": number, **values, "step_ms": 500.0})
+        for number, values in enumerate(logged, 1)
+    )
     (folder / "metrics.jsonl").write_text("".join(f"{line}\n" for line in lines))
     return folder
 
@@ -85,7 +90,12 @@ def test_nothing_is_shown_that_the_loop_did_not_tell(tmp_path, capsys):
 
 def test_the_summary_of_an_earlier_start_is_not_the_result_of_a_run_that_goes_on(tmp_path):
     summary = {"metrics": {"loss": 5.0, "test_loss": 6.0}}
-    folder = own(tmp_path / "a", [{"loss": 5.0}, {"loss": 4.0}], [BEGIN, END, BEGIN | {"at": 200.0, "step": 1}], summary)
+    folder = own(
+        tmp_path / "a",
+        [{"loss": 5.0}, {"loss": 4.0}],
+        [BEGIN, END, BEGIN | {"at": 200.0, "step": 1}],
+        summary,
+    )
     result = figures.result(reading.read(folder))
     assert (result["state"], result["loss"], result["test_loss"]) == ("not ended", 4.0, None)
 
@@ -125,7 +135,10 @@ def test_any_numbers_have_a_report_with_few_ticks_inside_its_charts(tmp_path, ca
 
 def test_names_stay_text(tmp_path, capsys):
     name = f"{HOSTILE}\x1b[2J\n"
-    folders = [own(tmp_path / run, [{name: 1.0}, {name: 2.0}], [BEGIN | {"options": {name: run}}]) for run in "ab"]
+    folders = [
+        own(tmp_path / run, [{name: 1.0}, {name: 2.0}], [BEGIN | {"options": {name: run}}])
+        for run in "ab"
+    ]
     for shown in (folders[:1], folders):
         assert "&lt;script&gt;" in page_of(*shown)
         assert "\x1b" not in text_of(capsys, *shown)
@@ -133,7 +146,11 @@ def test_names_stay_text(tmp_path, capsys):
 
 def test_loops_are_compared_with_training_by_the_names_that_they_share(tmp_path, capsys):
     begin = BEGIN | {"options": TRAINING | {"lr": 0.1}}
-    record(tmp_path / "trained", [step(1, 1.0, 1.0) | {"grad_norm": 2.0}], [begin, epoch(1, 101.0, 1, 0.5, None)])
+    record(
+        tmp_path / "trained",
+        [step(1, 1.0, 1.0) | {"grad_norm": 2.0}],
+        [begin, epoch(1, 101.0, 1, 0.5, None)],
+    )
     own(tmp_path / "better", [{"test_loss": 0.25, "reward": 7.0}, {}])
     own(tmp_path / "diverged", [{"test_loss": math.nan}])
     head, *rows, by = [re.split(r"\s{2,}", line) for line in text_of(capsys, tmp_path).splitlines()]
@@ -152,9 +169,18 @@ def test_loops_are_compared_with_training_by_the_names_that_they_share(tmp_path,
 
 def test_loops_without_a_loss_keep_their_order_and_show_their_own_options(tmp_path, capsys):
     for name, seed in (("b", 0), ("a", 1)):
-        own(tmp_path / name, [{"reward": 1.0}], [BEGIN | {"options": {"seed": seed, "env": "pole"}}])
-    rows = [re.split(r"\s{2,}", line)[:3] for line in text_of(capsys, tmp_path / "b", tmp_path / "a").splitlines()]
-    assert rows == [["run", "seed", "last reward"], [str(tmp_path / "b"), "0", "1"], [str(tmp_path / "a"), "1", "1"]]
+        own(
+            tmp_path / name, [{"reward": 1.0}], [BEGIN | {"options": {"seed": seed, "env": "pole"}}]
+        )
+    rows = [
+        re.split(r"\s{2,}", line)[:3]
+        for line in text_of(capsys, tmp_path / "b", tmp_path / "a").splitlines()
+    ]
+    assert rows == [
+        ["run", "seed", "last reward"],
+        [str(tmp_path / "b"), "0", "1"],
+        [str(tmp_path / "a"), "1", "1"],
+    ]
     assert figures.changed(reading.read(tmp_path / "b")) == {"seed": 0, "env": "pole"}
 
 
@@ -164,7 +190,9 @@ def test_a_speed_that_is_logged_now_and_then_is_the_mean_of_those_steps(tmp_path
 
 
 def test_a_name_for_each_step_is_refused(tmp_path, capsys):
-    assert main([str(own(tmp_path / "a", [{f"loss{i}": 1.0} for i in range(reading.MAX_NAMES)]))]) != 0
+    assert (
+        main([str(own(tmp_path / "a", [{f"loss{i}": 1.0} for i in range(reading.MAX_NAMES)]))]) != 0
+    )
     assert "expected at most 1,000 names" in capsys.readouterr().err
 
 
@@ -199,7 +227,9 @@ def test_a_damaged_line_has_its_number_in_any_chunk(tmp_path, monkeypatch):
 
 
 def test_metrics_that_a_loop_writes_elsewhere_are_read(tmp_path):
-    with hpcai.Run(tmp_path / "run", threads.alone(), metrics_file=tmp_path / "far.jsonl", quiet=True) as run:
+    with hpcai.Run(
+        tmp_path / "run", threads.alone(), metrics_file=tmp_path / "far.jsonl", quiet=True
+    ) as run:
         run.track(count=np.zeros(1))
         for number in run.steps(2):
             run.log(reward=number)

@@ -59,7 +59,14 @@ def test_the_page_needs_nothing_else_and_runs_nothing_of_a_run(runs, tmp_path, c
     assert (page.wrong, page.open) == ([], [])
     assert "&lt;script&gt;" in text
     assert "http" not in text.replace("https://", "")
-    for heading in ("Loss", "Test accuracy", "Samples a second", "not measured", "checkpoints", "16"):
+    for heading in (
+        "Loss",
+        "Test accuracy",
+        "Samples a second",
+        "not measured",
+        "checkpoints",
+        "16",
+    ):
         assert heading in text, heading
 
 
@@ -112,7 +119,13 @@ def test_a_run_that_goes_on_or_failed_has_a_report(runs, tmp_path, capsys):
         file.write('{"step": 13, "lo')
     assert reading.read(folder).state == "not ended"
     assert reading.read(folder).steps["step"].count == 12
-    failure = {"kind": "failure", "at": 2e9, "step": 12, "error": "NonFiniteError", "message": "the loss became nan <b>"}
+    failure = {
+        "kind": "failure",
+        "at": 2e9,
+        "step": 12,
+        "error": "NonFiniteError",
+        "message": "the loss became nan <b>",
+    }
     (folder / "events.jsonl").write_text("".join(events[:-1]) + json.dumps(failure) + "\n")
     assert main([str(folder), "--text"]) == 0
     assert "the loss became nan" in capsys.readouterr().out
@@ -134,16 +147,39 @@ WRONG = {
     "a file": (lambda folder: (folder.rmdir(), folder.write_text("")), "is no folder"),
     "an empty folder": (lambda folder: None, "is no run's folder"),
     "no metrics": (lambda folder: (folder / "events.jsonl").write_text(""), "has no metrics.jsonl"),
-    "no JSON": (lambda folder: (folder / "metrics.jsonl").write_text('{"step": 1}\nnonsense\n{"step": 2}\n'), "line 2"),
+    "no JSON": (
+        lambda folder: (folder / "metrics.jsonl").write_text(
+            '{"step": 1}\nnonsense\n{"step": 2}\n'
+        ),
+        "line 2",
+    ),
     "no objects": (lambda folder: (folder / "metrics.jsonl").write_text("[1]\n"), "line 1"),
     "no text": (lambda folder: (folder / "metrics.jsonl").write_bytes(b"\xff\xfe\n"), "line 1"),
-    "nested too deeply": (lambda folder: (folder / "metrics.jsonl").write_text("[" * 100_000 + "\n"), "line 1"),
-    "a step that is none": (lambda folder: (folder / "metrics.jsonl").write_text('{"step": null}\n'), "are damaged"),
-    "a begin without options": (lambda folder: events(folder, '{"kind": "begin", "at": 1, "step": 0}'), "has no options"),
-    "an epoch without a number": (lambda folder: events(folder, '{"kind": "epoch", "at": 1, "step": 0}'), "are damaged"),
-    "a time that is none": (lambda folder: events(folder, '{"kind": "end", "at": "noon", "step": 0}'), "are damaged"),
+    "nested too deeply": (
+        lambda folder: (folder / "metrics.jsonl").write_text("[" * 100_000 + "\n"),
+        "line 1",
+    ),
+    "a step that is none": (
+        lambda folder: (folder / "metrics.jsonl").write_text('{"step": null}\n'),
+        "are damaged",
+    ),
+    "a begin without options": (
+        lambda folder: events(folder, '{"kind": "begin", "at": 1, "step": 0}'),
+        "has no options",
+    ),
+    "an epoch without a number": (
+        lambda folder: events(folder, '{"kind": "epoch", "at": 1, "step": 0}'),
+        "are damaged",
+    ),
+    "a time that is none": (
+        lambda folder: events(folder, '{"kind": "end", "at": "noon", "step": 0}'),
+        "are damaged",
+    ),
     "a damaged summary": (
-        lambda folder: ((folder / "metrics.jsonl").write_text(""), (folder / "summary.json").write_text("{")),
+        lambda folder: (
+            (folder / "metrics.jsonl").write_text(""),
+            (folder / "summary.json").write_text("{"),
+        ),
         "summary.json is damaged",
     ),
 }
@@ -191,9 +227,14 @@ def test_a_long_run_keeps_its_peaks_on_a_small_page(runs, tmp_path):
     shutil.copytree(runs / "lr=0.1", folder)
     with (folder / "metrics.jsonl").open("w") as file:
         for step in range(1, 30_001):
-            file.write(f'{{"step": {step}, "loss": {50.0 if step == 20_000 else 1 + math.sin(step) / 9}}}\n')
+            file.write(
+                f'{{"step": {step}, "loss": '
+                f"{50.0 if step == 20_000 else 1 + math.sin(step) / 9}}}\n"
+            )
     assert main([str(folder)]) == 0
     assert (folder / "report.html").stat().st_size < 300_000
-    x, mean, low, high = downsample(np.arange(30_000.0), reading.read(folder).steps["loss"].bins.mean)
+    x, mean, low, high = downsample(
+        np.arange(30_000.0), reading.read(folder).steps["loss"].bins.mean
+    )
     assert len(x) == len(mean) <= 400
     assert (high.max(), low.min()) == (50.0, pytest.approx(1 - 1 / 9, abs=1e-3))

@@ -8,7 +8,14 @@ from hpcai.report.timeline import timeline
 
 def test_texts_of_events_stay_text():
     text = "</title><b>this & that</b>"
-    for kind, field in (("failure", "message"), ("failure", "error"), ("epoch", "epoch"), ("recovery", "ranks")):
-        drawn = timeline(RunRecord("run", {}, [{"kind": kind, "at": 1.0, "step": 2, field: text}], {}))
+    for kind, field in (
+        ("failure", "message"),
+        ("failure", "error"),
+        ("epoch", "epoch"),
+        ("recovery", "ranks"),
+    ):
+        drawn = timeline(
+            RunRecord("run", {}, [{"kind": kind, "at": 1.0, "step": 2, field: text}], {})
+        )
         assert "<b>" not in drawn
         assert html.escape(text) in drawn

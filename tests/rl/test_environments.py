@@ -29,7 +29,9 @@ def test_results_are_those_of_gymnasium(name, ranks):
     name = next(known for known in gymnasium.registry if known.startswith(name))
     expected = play(gymnasium.make_vec(name, 5, "sync", max_episode_steps=17))
     assert any("episode" in result[-1] for result in expected)
-    for results in threads.run(ranks, lambda comm: play(rl.Environments(name, 5, comm, max_episode_steps=17))):
+    for results in threads.run(
+        ranks, lambda comm: play(rl.Environments(name, 5, comm, max_episode_steps=17))
+    ):
         assert data_equivalence(results, expected, exact=True)
 
 
@@ -37,15 +39,37 @@ def test_results_are_those_of_gymnasium(name, ranks):
     ("call", "message"),
     [
         (lambda comm: rl.Environments("CartPol-v1", 2, comm), "cannot be made.*CartPole"),
-        (lambda comm: rl.Environments("CartPole-v1", 1, comm), "at least one environment for each of 2 ranks"),
+        (
+            lambda comm: rl.Environments("CartPole-v1", 1, comm),
+            "at least one environment for each of 2 ranks",
+        ),
         (lambda comm: rl.Environments("CartPole-v1", None, comm), "count: expected an integer"),
-        (lambda comm: rl.Environments("CartPole-v1", 2 + comm.rank, comm), "the same count and spaces"),
-        (lambda comm: rl.Environments(["CartPole-v1", "Acrobot-v1"][comm.rank], 2, comm), "the same count and spaces"),
-        (lambda comm: rl.Environments(gymnasium.make("CartPole-v1"), 2, comm), "a function that returns a new gymnasium.Env"),
+        (
+            lambda comm: rl.Environments("CartPole-v1", 2 + comm.rank, comm),
+            "the same count and spaces",
+        ),
+        (
+            lambda comm: rl.Environments(["CartPole-v1", "Acrobot-v1"][comm.rank], 2, comm),
+            "the same count and spaces",
+        ),
+        (
+            lambda comm: rl.Environments(gymnasium.make("CartPole-v1"), 2, comm),
+            "a function that returns a new gymnasium.Env",
+        ),
         (lambda comm: rl.Environments(dict, 2, comm), "got one that returns dict"),
         (lambda comm: rl.Environments("CartPole-v1", 2, comm).step([0, 0]), "reset before step"),
-        (lambda comm: [envs := rl.Environments("CartPole-v1", 2, comm), envs.reset(), envs.step([0])], "a batch of 2 actions"),
-        (lambda comm: rl.Environments("CartPole-v1", 2, comm).reset(seed=[1]), "seeds and a reset_mask of length 2"),
+        (
+            lambda comm: [
+                envs := rl.Environments("CartPole-v1", 2, comm),
+                envs.reset(),
+                envs.step([0]),
+            ],
+            "a batch of 2 actions",
+        ),
+        (
+            lambda comm: rl.Environments("CartPole-v1", 2, comm).reset(seed=[1]),
+            "seeds and a reset_mask of length 2",
+        ),
     ],
 )
 def test_misuse_is_an_error_on_all_ranks(call, message):
@@ -60,7 +84,9 @@ def test_wrong_ranks_masks_and_batches_are_refused():
     with pytest.raises(UsageError, match=r"comm is str; expected an hpcai\.Communicator"):
         rl.Environments("CartPole-v1", 2, "world")
     envs = rl.Environments("CartPole-v1", 2, threads.alone())
-    with pytest.raises(UsageError, match="a reset of all environments before a reset with reset_mask"):
+    with pytest.raises(
+        UsageError, match="a reset of all environments before a reset with reset_mask"
+    ):
         envs.reset(options={"reset_mask": np.array([True, False])})
     envs.reset()
     with pytest.raises(UsageError, match="a batch of 2 actions, got 0"):
@@ -75,7 +101,10 @@ def test_frames_are_those_of_gymnasium():
     name = next(known for known in gymnasium.registry if known.startswith("Taxi"))
     expected = frames(gymnasium.make_vec(name, 3, "sync", render_mode="ansi"))
     assert len(set(expected)) == 3
-    assert threads.run(2, lambda comm: frames(rl.Environments(name, 3, comm, render_mode="ansi"))) == [expected] * 2
+    assert (
+        threads.run(2, lambda comm: frames(rl.Environments(name, 3, comm, render_mode="ansi")))
+        == [expected] * 2
+    )
 
 
 def test_each_environment_is_closed_once_when_it_is_replaced_or_all_are_closed():

@@ -1,4 +1,6 @@
-"""Training and loading with wrong arguments, rewards that are not finite, and checkpoints that cannot be written or read."""
+"""Training and loading with wrong arguments, rewards that are not finite, and checkpoints that
+cannot be written or read.
+"""
 
 import gymnasium
 import numpy as np
@@ -18,13 +20,17 @@ SPACES = (PAIR, PAIR)
 def test_wrong_arguments_of_training_are_named():
     with pytest.raises(UsageError, match=r"expected hpcai\.rl\.Environments"):
         rl.ppo(Anything(SPACES), 8)
-    with pytest.raises(UsageError, match="after_iteration: expected a function of the agent, got 3"):
+    with pytest.raises(
+        UsageError, match="after_iteration: expected a function of the agent, got 3"
+    ):
         train("ppo", SPACES, after_iteration=3)
     for widths in ([0], [8.0], ["8"]):
         with pytest.raises(UsageError, match="policy"):
             train("ppo", SPACES, policy=widths)
     envs = rl.Environments(lambda: Anything(SPACES), 1, threads.alone())
-    with pytest.raises(UsageError, match="population: expected an even number from 2 to 1,048,576, got 3"):
+    with pytest.raises(
+        UsageError, match="population: expected an even number from 2 to 1,048,576, got 3"
+    ):
         rl.evolution_strategies(envs, 1, population=3)
 
 
@@ -43,7 +49,10 @@ def test_an_observation_needs_all_its_parts():
 
 
 def test_an_agent_shows_its_parameters_and_steps():
-    """The layers of 2 -> 3 -> 2 have 9 + 8 parameters. PPO adds 3 of the value network and 2 of log_std."""
+    """The layers of 2 -> 3 -> 2 have 9 + 8 parameters.
+
+    PPO adds 3 of the value network and 2 of log_std.
+    """
     spaces = (PAIR, gymnasium.spaces.Discrete(2))
     agent = train("evolution", spaces, policy=[3])
     assert repr(agent) == "Agent(17 parameters, 8 steps)"
@@ -54,7 +63,9 @@ def test_an_agent_shows_its_parameters_and_steps():
 def test_evolution_stops_on_all_ranks_at_a_reward_that_is_not_finite():
     def program(comm):
         reward = np.nan if comm.rank else 1.0
-        envs = rl.Environments(lambda: gymnasium.wrappers.TransformReward(Anything(SPACES), lambda _: reward), 2, comm)
+        envs = rl.Environments(
+            lambda: gymnasium.wrappers.TransformReward(Anything(SPACES), lambda _: reward), 2, comm
+        )
         with pytest.raises(NonFiniteError, match="NaN or infinity after step 0"):
             rl.evolution_strategies(envs, 8, population=4, quiet=True)
 
@@ -71,7 +82,9 @@ def no_space(*arguments):
     raise OSError(28, "No space left on device")
 
 
-def test_a_folder_that_takes_no_checkpoints_is_refused_before_the_first_iteration(tmp_path, monkeypatch):
+def test_a_folder_that_takes_no_checkpoints_is_refused_before_the_first_iteration(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr(LocalStore, "probe", no_space)
     seen = []
     with pytest.raises(CheckpointError, match=r"checkpoints cannot be written to .*No space"):
@@ -89,7 +102,14 @@ def test_a_full_disk_does_not_stop_training_and_keeps_the_last_checkpoint(tmp_pa
     monkeypatch.setattr(LocalStore, "write", write)
 
     with pytest.raises(CheckpointError, match="No space"):
-        train("ppo", SPACES, 3, run_dir=tmp_path, checkpoint_every=1, after_iteration=lambda agent: seen.append(agent.iterations))
+        train(
+            "ppo",
+            SPACES,
+            3,
+            run_dir=tmp_path,
+            checkpoint_every=1,
+            after_iteration=lambda agent: seen.append(agent.iterations),
+        )
     assert seen == [1, 2, 3]
     assert rl.load(tmp_path, Anything(SPACES)).iterations == 1
 

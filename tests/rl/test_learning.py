@@ -1,4 +1,6 @@
-"""PPO and evolution strategies: gradients, results on any number of ranks, checkpoints and refusals."""
+"""PPO and evolution strategies: gradients, results on any number of ranks, checkpoints and
+refusals.
+"""
 
 import json
 
@@ -15,14 +17,22 @@ from hpcai.report import __main__ as report
 from hpcai.rl import networks, policy_gradient
 
 ALGORITHMS = {
-    "ppo": lambda envs, iterations=3, **more: rl.ppo(envs, 80 * iterations, rollout=16, batch=32, epochs=2, **more),
-    "overlap": lambda envs, **more: rl.ppo(envs, 240, rollout=16, batch=32, epochs=2, overlap=True, grains=3, **more),
-    "evolution": lambda envs, iterations=3, **more: rl.evolution_strategies(envs, 60 * iterations, population=6, **more),
+    "ppo": lambda envs, iterations=3, **more: rl.ppo(
+        envs, 80 * iterations, rollout=16, batch=32, epochs=2, **more
+    ),
+    "overlap": lambda envs, **more: rl.ppo(
+        envs, 240, rollout=16, batch=32, epochs=2, overlap=True, grains=3, **more
+    ),
+    "evolution": lambda envs, iterations=3, **more: rl.evolution_strategies(
+        envs, 60 * iterations, population=6, **more
+    ),
 }
 
 
 def train(algorithm, ranks=1, name="Pendulum-v1", **more):
-    agents = threads.run(ranks, lambda comm: ALGORITHMS[algorithm](envs(name, comm), quiet=True, **more))
+    agents = threads.run(
+        ranks, lambda comm: ALGORITHMS[algorithm](envs(name, comm), quiet=True, **more)
+    )
     assert all(same(agent, agents[0]) for agent in agents)
     return agents[0]
 
@@ -47,7 +57,10 @@ def test_results_have_the_same_bits_on_any_number_of_ranks(algorithm, name):
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_processes_give_the_result_of_one_rank(comm, algorithm):
     if comm.size <= 5:
-        assert same(ALGORITHMS[algorithm](envs(comm=comm), quiet=True), ALGORITHMS[algorithm](envs(), quiet=True))
+        assert same(
+            ALGORITHMS[algorithm](envs(comm=comm), quiet=True),
+            ALGORITHMS[algorithm](envs(), quiet=True),
+        )
 
 
 @pytest.mark.parametrize("name", ["CartPole-v1", "Pendulum-v1"])
@@ -56,8 +69,14 @@ def test_the_gradient_is_that_of_the_loss(name):
     environments = envs(name)
     rng = np.random.default_rng(0)
     n = 50
-    agent = rl.Agent(environments.single_observation_space, environments.single_action_space, (), (), 0)
-    arrays = {key: view for key, view in agent.parameters.items() if not key.startswith(("observations", "returns"))}
+    agent = rl.Agent(
+        environments.single_observation_space, environments.single_action_space, (), (), 0
+    )
+    arrays = {
+        key: view
+        for key, view in agent.parameters.items()
+        if not key.startswith(("observations", "returns"))
+    }
     for view in arrays.values():
         view[...] = rng.normal(0, 0.3, view.shape)
     discrete = "log_std" not in arrays
@@ -83,21 +102,39 @@ def test_the_gradient_is_that_of_the_loss(name):
         return np.mean(-surrogate - 0.1 * entropy + (values - returns) ** 2 / 2)
 
     settings = policy_gradient.PpoSettings(
-        1, n, 1, 1.0, 1.0, 1.0, clip=0.2, entropy=0.1, max_grad_norm=0, action_std=1, grains=3, overlap=False
+        1,
+        n,
+        1,
+        1.0,
+        1.0,
+        1.0,
+        clip=0.2,
+        entropy=0.1,
+        max_grad_norm=0,
+        action_std=1,
+        grains=3,
+        overlap=False,
     )
     samples = tuple(array.astype(np.float32) for array in (x, actions, old, advantages, returns))
     grads = policy_gradient._Gradients(agent, environments, settings).compute(samples, np.arange(n))
     for slot in (slot for slot in agent.layout.slots if slot.name in arrays):
         for i in range(slot.stop - slot.start):
             step = 1e-6 * (np.arange(slot.stop - slot.start) == i).reshape(slot.shape)
-            plus, minus = (loss(arrays | {slot.name: arrays[slot.name] + sign * step}) for sign in (1, -1))
-            assert grads[slot.start + i] == pytest.approx((plus - minus) / 2e-6, abs=1e-5), slot.name
+            plus, minus = (
+                loss(arrays | {slot.name: arrays[slot.name] + sign * step}) for sign in (1, -1)
+            )
+            assert grads[slot.start + i] == pytest.approx((plus - minus) / 2e-6, abs=1e-5), (
+                slot.name
+            )
 
 
 def test_acting_and_training_compute_the_same_outputs():
     network = networks.network("value", (8, 5), (3,), 1, 0)
     x = np.random.default_rng(0).standard_normal((9, 3), np.float32)
-    acting, training = (network.bind(network.initial, grads)[0](x) for grads in (None, np.zeros_like(network.initial)))
+    acting, training = (
+        network.bind(network.initial, grads)[0](x)
+        for grads in (None, np.zeros_like(network.initial))
+    )
     np.testing.assert_allclose(acting, training, atol=1e-6)
 
 
@@ -124,7 +161,12 @@ def mean_return(name, agent):
     ],
 )
 def test_a_task_is_learnt(learn, name, steps, settings, least):
-    assert mean_return(name, learn(rl.Environments(name, 8, threads.alone()), steps, quiet=True, **settings)) > least
+    assert (
+        mean_return(
+            name, learn(rl.Environments(name, 8, threads.alone()), steps, quiet=True, **settings)
+        )
+        > least
+    )
 
 
 @pytest.mark.slow
@@ -146,10 +188,17 @@ def test_a_module_trains_as_the_same_layers_do(algorithm, tmp_path):
     initial = train(algorithm, iterations=0, **widths).parameters
     given = dict(modules())
     agent = train(algorithm, run_dir=tmp_path, **given)
-    assert np.array_equal(given["policy"][3].weight.detach().numpy(), agent.parameters["policy.3.weight"])
+    assert np.array_equal(
+        given["policy"][3].weight.detach().numpy(), agent.parameters["policy.3.weight"]
+    )
     assert not np.allclose(agent.parameters["policy.0.weight"], initial["policy.linear1.weight"].T)
     assert same(rl.load(tmp_path, envs(), **dict(modules())), agent)
-    assert same(threads.run(2, lambda comm: ALGORITHMS[algorithm](envs(comm=comm), quiet=True, **dict(modules())))[0], agent)
+    assert same(
+        threads.run(
+            2, lambda comm: ALGORITHMS[algorithm](envs(comm=comm), quiet=True, **dict(modules()))
+        )[0],
+        agent,
+    )
     if algorithm == "ppo":
         expected = train(algorithm, **widths).parameters["policy.linear1.weight"]
         np.testing.assert_allclose(agent.parameters["policy.0.weight"].T, expected, atol=1e-4)
@@ -157,7 +206,10 @@ def test_a_module_trains_as_the_same_layers_do(algorithm, tmp_path):
 
 def test_evolution_resumes_to_the_same_bits_on_other_ranks(tmp_path):
     train("evolution", 2, iterations=2, run_dir=tmp_path)
-    assert same(train("evolution", 3, iterations=4, run_dir=tmp_path, resume="auto"), train("evolution", iterations=4))
+    assert same(
+        train("evolution", 3, iterations=4, run_dir=tmp_path, resume="auto"),
+        train("evolution", iterations=4),
+    )
 
 
 def test_ppo_resumes_with_all_its_state(tmp_path, monkeypatch):
@@ -185,7 +237,10 @@ def test_a_checkpoint_acts_as_its_agent(algorithm, tmp_path):
     assert same(loaded, agent)
     assert loaded.act(observations) in envs().action_space
     assert loaded.act(observations[0]) in env.action_space
-    assert np.array_equal(hpcai.load(tmp_path).parameters["policy.linear2.weight"], agent.parameters["policy.linear2.weight"])
+    assert np.array_equal(
+        hpcai.load(tmp_path).parameters["policy.linear2.weight"],
+        agent.parameters["policy.linear2.weight"],
+    )
     with pytest.raises(UsageError, match=r"expected an observation of shape \(3,\)"):
         loaded.act(np.zeros(6))
     with pytest.raises(CheckpointError, match="give the networks and spaces of its run"):
@@ -214,18 +269,31 @@ def test_resume_skips_a_damaged_checkpoint_and_refuses_another_run(tmp_path, cap
 
 @pytest.mark.parametrize("algorithm", ["ppo", "evolution"])
 def test_the_metrics_are_the_history(algorithm, tmp_path, capsys):
-    train(algorithm, 2, iterations=2, run_dir=tmp_path, seed=np.uint64(3), lr=lambda iteration: 0.01)
-    more = {"iterations": 4, "run_dir": tmp_path, "resume": "auto", "seed": 3, "lr": np.float32(0.01)}
+    train(
+        algorithm, 2, iterations=2, run_dir=tmp_path, seed=np.uint64(3), lr=lambda iteration: 0.01
+    )
+    more = {
+        "iterations": 4,
+        "run_dir": tmp_path,
+        "resume": "auto",
+        "seed": 3,
+        "lr": np.float32(0.01),
+    }
     history = threads.run(3, lambda comm: ALGORITHMS[algorithm](envs(comm=comm), **more))[0].history
     records = [json.loads(line) for line in (tmp_path / "metrics.jsonl").read_text().splitlines()]
     assert len(history) == 4
     for record, own in zip(records, history, strict=True):
         assert (record["step"], record["env_steps"]) == (own["iteration"], own["steps"])
-        assert all(record.get(name) == own.get(name) for name in ("return", "episodes", "kl", "value_loss"))
+        assert all(
+            record.get(name) == own.get(name) for name in ("return", "episodes", "kl", "value_loss")
+        )
     assert json.loads((tmp_path / "summary.json").read_text())["options"]["seed"] == 3
     episodes = [own["episodes"] for own in history]
     mean = np.average([own["return"] for own in history], weights=episodes)
-    assert capsys.readouterr().out == f"step {history[-1]['steps']}: mean return {mean:.4g} of {sum(episodes)} episodes\n"
+    assert (
+        capsys.readouterr().out
+        == f"step {history[-1]['steps']}: mean return {mean:.4g} of {sum(episodes)} episodes\n"
+    )
     assert report.main([str(tmp_path)]) == 0
     assert "env_steps" in (tmp_path / "report.html").read_text()
 
@@ -245,13 +313,19 @@ def test_one_rank_writes_and_reads_the_checkpoint_of_several_nodes(tmp_path, mon
     assert len(list(tmp_path.glob("checkpoints/step-*/shard*"))) == 1
     read = []
     content = format.content
-    monkeypatch.setattr(format, "content", lambda reader: read.append(reader.step) or content(reader))
+    monkeypatch.setattr(
+        format, "content", lambda reader: read.append(reader.step) or content(reader)
+    )
     assert same(train("evolution", 4, run_dir=tmp_path, resume="auto"), train("evolution"))
     assert read == [2]
 
 
 def test_a_network_with_other_activations_is_not_taken_for_the_default(tmp_path):
-    train("evolution", policy=[nn.linear("linear1", 3, 4), nn.gelu(), nn.linear("linear2", 4, 1)], run_dir=tmp_path)
+    train(
+        "evolution",
+        policy=[nn.linear("linear1", 3, 4), nn.gelu(), nn.linear("linear2", 4, 1)],
+        run_dir=tmp_path,
+    )
     with pytest.raises(CheckpointError, match="got the policy: linear, gelu, linear"):
         rl.load(tmp_path, envs())
 
@@ -272,7 +346,9 @@ def test_environments_in_training_cannot_be_stepped():
 def test_one_rank_can_stop_all():
     def program(comm):
         return ALGORITHMS["ppo"](
-            envs(comm=comm), quiet=True, after_iteration=lambda agent: comm.rank == 1 and agent.iterations == 2
+            envs(comm=comm),
+            quiet=True,
+            after_iteration=lambda agent: comm.rank == 1 and agent.iterations == 2,
         )
 
     assert [agent.steps for agent in threads.run(2, program)] == [160, 160]
@@ -281,7 +357,9 @@ def test_one_rank_can_stop_all():
 def test_layers_take_observations_in_their_shape():
     def image(**more):
         space = gymnasium.spaces.Box(-9, 9, (2, 2, 1))
-        return gymnasium.wrappers.TransformObservation(gymnasium.make("CartPole-v1"), lambda x: x.reshape(2, 2, 1), space)
+        return gymnasium.wrappers.TransformObservation(
+            gymnasium.make("CartPole-v1"), lambda x: x.reshape(2, 2, 1), space
+        )
 
     policy = [nn.conv2d("conv", 1, 3), nn.relu(), nn.flatten(), nn.linear("out", outputs=2)]
     assert train("ppo", name=image, policy=policy).act(np.zeros((7, 2, 2, 1))).shape == (7,)
@@ -309,7 +387,11 @@ def test_dropped_episodes_do_not_move_evolution():
         ({"lr": lambda iteration: -1}, UsageError, "lr: expected in iteration 0 a number from 0"),
         ({"lr": 1e30}, NonFiniteError, "in iteration 1; lower lr"),
         ({"policy": "mlp"}, UsageError, "policy: expected hidden widths"),
-        ({"policy": [nn.linear("a", 3, 2)]}, UsageError, r"to \(2, 1\) for 2 observations, got outputs of shape \(2, 2\)"),
+        (
+            {"policy": [nn.linear("a", 3, 2)]},
+            UsageError,
+            r"to \(2, 1\) for 2 observations, got outputs of shape \(2, 2\)",
+        ),
         ({"value": [nn.linear("a", 4, 1)]}, UsageError, "value: expected a network from"),
         ({"resume": "auto"}, UsageError, "run_dir: expected the folder"),
         ({"resume": True}, UsageError, "resume: expected 'never' or 'auto'"),
@@ -323,6 +405,10 @@ def test_dropped_episodes_do_not_move_evolution():
 def test_misuse_is_an_error_on_all_ranks(more, error, message):
     def program(comm):
         with pytest.raises(error, match=message):
-            rl.ppo(envs(comm=comm), 100, **{"rollout": 8} | (more(comm.rank) if callable(more) else more))
+            rl.ppo(
+                envs(comm=comm),
+                100,
+                **{"rollout": 8} | (more(comm.rank) if callable(more) else more),
+            )
 
     threads.run(2, program)

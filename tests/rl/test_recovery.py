@@ -32,7 +32,9 @@ if envs.comm.rank == 0:
 
 
 def run(ranks, algorithm, folder, elastic="never", signal=0, victims=None, **more):
-    return command.run(ranks, algorithm, folder, elastic, signal, victims or {}, program=("-c", PROGRAM), **more)
+    return command.run(
+        ranks, algorithm, folder, elastic, signal, victims or {}, program=("-c", PROGRAM), **more
+    )
 
 
 def test_a_signal_to_one_rank_leaves_a_checkpoint_to_resume(tmp_path):
@@ -51,7 +53,9 @@ def test_the_survivors_go_on(algorithm, tmp_path):
     code, out, err = run(4, algorithm, tmp_path / "a", "shrink", 9, {2: 0, 4: 2}, launcher=ULFM)
     assert code == 0, err
     assert "rank 0 of 4 failed; 3 go on after step 1" in err
-    assert [json.loads(line)["step"] for line in (tmp_path / "a/metrics.jsonl").read_text().splitlines()] == [1, 2, 3, 4, 5, 6]
+    assert [
+        json.loads(line)["step"] for line in (tmp_path / "a/metrics.jsonl").read_text().splitlines()
+    ] == [1, 2, 3, 4, 5, 6]
     assert out.splitlines()[-1].startswith("2 [1, 2, 3, 4, 5, 6] ")
     assert (tmp_path / "a/checkpoints/step-000000006").exists()
     if algorithm != "ppo":  # which begins new episodes
@@ -62,8 +66,12 @@ def test_the_survivors_go_on(algorithm, tmp_path):
 @pytest.mark.parametrize("last", ["_commit", "_write_summary"])
 def test_ranks_may_fail_in_a_recovery_and_after_the_last_step(last, tmp_path):
     victims = {1: (1, "spread_over"), 2: 3, 6: (0, last)}
-    code, out, err = run(4, "evolution_strategies", tmp_path / "a", "shrink", 9, victims, launcher=ULFM)
+    code, out, err = run(
+        4, "evolution_strategies", tmp_path / "a", "shrink", 9, victims, launcher=ULFM
+    )
     assert code == 0, err
     assert "ranks 1, 3 of 4 failed; 2 go on after step 1" in err
-    assert out.splitlines()[-1] == run(1, "evolution_strategies", tmp_path / "b")[1].splitlines()[-1]
+    assert (
+        out.splitlines()[-1] == run(1, "evolution_strategies", tmp_path / "b")[1].splitlines()[-1]
+    )
     assert (tmp_path / "a/checkpoints/step-000000006/manifest.json").exists()

@@ -12,7 +12,10 @@ from hpcai.rl.rollout import CONTINUED, DROPPED, TERMINATED, TRUNCATED
 
 
 class Counting(gymnasium.Env):
-    """Observes its step, which is also the reward. Episodes have 3 steps, and are terminated, truncated and dropped in turn."""
+    """Observes its step, which is also the reward.
+
+    Episodes have 3 steps, and are terminated, truncated and dropped in turn.
+    """
 
     observation_space = gymnasium.spaces.Box(0, 3, (1,))
     action_space = gymnasium.spaces.Discrete(2)
@@ -38,19 +41,35 @@ class Counting(gymnasium.Env):
 
 def collect(env, length, count):
     envs = rl.Environments(env, 1, threads.alone())
-    collector = rollout.Collector(rl.Agent(envs.single_observation_space, envs.single_action_space, (), (), 0), envs, length, [0])
-    return [(collector.begin(np.random.default_rng(0)), collector.finish())[1] for _ in range(count)]
+    collector = rollout.Collector(
+        rl.Agent(envs.single_observation_space, envs.single_action_space, (), (), 0),
+        envs,
+        length,
+        [0],
+    )
+    return [
+        (collector.begin(np.random.default_rng(0)), collector.finish())[1] for _ in range(count)
+    ]
 
 
 @pytest.mark.parametrize("length", [1, 2, 7, 14])
 def test_reset_steps_and_dropped_episodes_are_no_samples(length):
     rollouts = collect(Counting, length, 14 // length)
-    ends, valid = (np.concatenate([getattr(each, name)[0] for each in rollouts]).tolist() for name in ("ends", "valid"))
+    ends, valid = (
+        np.concatenate([getattr(each, name)[0] for each in rollouts]).tolist()
+        for name in ("ends", "valid")
+    )
     assert ends == [0, 0, TERMINATED, 0, 0, 0, TRUNCATED, 0, 0, 0, DROPPED, 0, 0, 0]
-    dropped = [step // length != 10 // length for step in (8, 9, 10)]  # earlier rollouts have been used
+    # earlier rollouts have been used
+    dropped = [step // length != 10 // length for step in (8, 9, 10)]
     assert valid == [1, 1, 1, 0, 1, 1, 1, 0, *dropped, 0, 1, 1]
     assert [value for each in rollouts for value in each.returns] == [6, 6]
-    assert np.concatenate([each.observations[0, :-1, 0] for each in rollouts]).tolist() == [0, 1, 2, 3] * 3 + [0, 1]
+    assert np.concatenate([each.observations[0, :-1, 0] for each in rollouts]).tolist() == [
+        0,
+        1,
+        2,
+        3,
+    ] * 3 + [0, 1]
 
 
 def test_a_reward_that_is_not_finite_is_named():
@@ -74,4 +93,6 @@ def test_advantages_are_sums_within_an_episode():
             )
             if ends[env, step] != CONTINUED:
                 break
-    np.testing.assert_allclose(rollout.advantages(rewards, values, ends, gamma, decay), expected, atol=1e-12)
+    np.testing.assert_allclose(
+        rollout.advantages(rewards, values, ends, gamma, decay), expected, atol=1e-12
+    )

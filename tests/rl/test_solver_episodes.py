@@ -1,4 +1,6 @@
-"""What an environment makes of a solver group's reports: dropped resets, dropped steps, and the limits of both."""
+"""What an environment makes of a solver group's reports: dropped resets, dropped steps, and the
+limits of both.
+"""
 
 import numpy as np
 import pytest
@@ -67,7 +69,9 @@ def test_ten_episodes_in_a_row_that_fail_in_their_first_step_are_an_error():
         assert observation.tolist() == [0, 0]
         assert rest == [0, False, True, {"dropped": "it diverged"}]
         env.reset()
-    with pytest.raises(NonFiniteError, match="10 episodes in a row have failed in their first step; it diverged"):
+    with pytest.raises(
+        NonFiniteError, match="10 episodes in a row have failed in their first step; it diverged"
+    ):
         env.step(PUSH)
 
 

@@ -1,4 +1,6 @@
-"""All that an agent's actions depend on is equal on all ranks and is restored from a checkpoint, or the difference is refused."""
+"""All that an agent's actions depend on is equal on all ranks and is restored from a checkpoint, or
+the difference is refused.
+"""
 
 import copy
 
@@ -13,8 +15,12 @@ from hpcai.errors import CheckpointError, UsageError
 from hpcai.rl import checkpoints
 
 ALGORITHMS = {
-    "ppo": lambda envs, iterations, **more: rl.ppo(envs, 8 * iterations, rollout=4, epochs=1, quiet=True, **more),
-    "evolution": lambda envs, iterations, **more: rl.evolution_strategies(envs, 8 * iterations, population=4, quiet=True, **more),
+    "ppo": lambda envs, iterations, **more: rl.ppo(
+        envs, 8 * iterations, rollout=4, epochs=1, quiet=True, **more
+    ),
+    "evolution": lambda envs, iterations, **more: rl.evolution_strategies(
+        envs, 8 * iterations, population=4, quiet=True, **more
+    ),
 }
 pytestmark = pytest.mark.parametrize("algorithm", ALGORITHMS)
 
@@ -69,7 +75,10 @@ OTHERS = {
     "first observation": ((Discrete(2, start=1), HEAT), (Discrete(2), HEAT)),
     "kind of observations": ((Discrete(2), HEAT), (PAIR, HEAT)),
     "names of observations": ((Dict(a=PAIR, b=PAIR), HEAT), (Dict(a=PAIR, c=PAIR), HEAT)),
-    "parts of a tuple": ((Tuple([Discrete(2), Discrete(3)]), HEAT), (Tuple([Discrete(3), Discrete(2)]), HEAT)),
+    "parts of a tuple": (
+        (Tuple([Discrete(2), Discrete(3)]), HEAT),
+        (Tuple([Discrete(3), Discrete(2)]), HEAT),
+    ),
 }
 
 
@@ -77,13 +86,19 @@ def test_other_spaces_are_refused(algorithm, tmp_path):
     for name, (spaces, others) in OTHERS.items():
         run = tmp_path / name
         trained = train(algorithm, spaces, run_dir=run)
-        np.testing.assert_equal(action(rl.load(run, Anything(spaces)), spaces), action(trained, spaces))
-        with pytest.raises(CheckpointError, match="expected the checkpoint's .* give the spaces of the run"):
+        np.testing.assert_equal(
+            action(rl.load(run, Anything(spaces)), spaces), action(trained, spaces)
+        )
+        with pytest.raises(
+            CheckpointError, match="expected the checkpoint's .* give the spaces of the run"
+        ):
             rl.load(run, Anything(others))
         with pytest.raises(CheckpointError, match="give the spaces of the run"):
             train(algorithm, others, 2, run_dir=run, resume="auto")
         with pytest.raises(UsageError, match="same (count and )?spaces"):
-            threads.run(2, lambda comm, name=name: train(algorithm, OTHERS[name][comm.rank], comm=comm))
+            threads.run(
+                2, lambda comm, name=name: train(algorithm, OTHERS[name][comm.rank], comm=comm)
+            )
 
 
 def test_parts_meet_by_name_and_bounds_of_observations_do_not_matter(algorithm, tmp_path):
@@ -93,16 +108,25 @@ def test_parts_meet_by_name_and_bounds_of_observations_do_not_matter(algorithm, 
     trained = train(algorithm, spaces, run_dir=tmp_path)
     loaded = rl.load(tmp_path, Anything((Dict([("b", HEAT), ("a", PAIR)]), turned[1])))
     np.testing.assert_equal(action(loaded, spaces), action(trained, spaces))
-    for agent in threads.run(2, lambda comm: train(algorithm, (spaces, turned)[comm.rank], comm=comm)):
+    for agent in threads.run(
+        2, lambda comm: train(algorithm, (spaces, turned)[comm.rank], comm=comm)
+    ):
         np.testing.assert_equal(action(agent, spaces), action(trained, spaces))
     train(algorithm, spaces, run_dir=tmp_path / "same")
     resumed = train(algorithm, turned, 2, run_dir=tmp_path, resume="auto")
-    assert resumed.flat.tobytes() == train(algorithm, spaces, 2, run_dir=tmp_path / "same", resume="auto").flat.tobytes()
+    assert (
+        resumed.flat.tobytes()
+        == train(algorithm, spaces, 2, run_dir=tmp_path / "same", resume="auto").flat.tobytes()
+    )
 
 
 def test_ranks_with_other_layers_are_refused(algorithm):
     def program(comm):
-        policy = [nn.linear("first", 2, 4), (nn.relu, nn.gelu)[comm.rank]("middle"), nn.linear("last", 4, 2)]
+        policy = [
+            nn.linear("first", 2, 4),
+            (nn.relu, nn.gelu)[comm.rank]("middle"),
+            nn.linear("last", 4, 2),
+        ]
         train(algorithm, (PAIR, HEAT), comm=comm, policy=policy)
 
     with pytest.raises(UsageError, match="layers: expected the same on all ranks"):
@@ -148,12 +172,19 @@ def test_buffers_and_frozen_parameters_are_state(algorithm, tmp_path):
             return self.last((self.frozen(x) + self.shift)[:, self.order - 2**40] * self.mask) / 10
 
     def networks(seed):
-        return {"policy": Network(seed, 2)} | ({"value": Network(seed + 9, 1)} if algorithm == "ppo" else {})
+        return {"policy": Network(seed, 2)} | (
+            {"value": Network(seed + 9, 1)} if algorithm == "ppo" else {}
+        )
 
     spaces = (PAIR, HEAT)
     expected = train(algorithm, spaces, run_dir=tmp_path / "one", **networks(0))
     of_ranks = [networks(0), networks(1)]
-    agents = threads.run(2, lambda comm: train(algorithm, spaces, comm=comm, run_dir=tmp_path / "two", **of_ranks[comm.rank]))
+    agents = threads.run(
+        2,
+        lambda comm: train(
+            algorithm, spaces, comm=comm, run_dir=tmp_path / "two", **of_ranks[comm.rank]
+        ),
+    )
     for agent in (*agents, rl.load(tmp_path / "two", Anything(spaces), **networks(2))):
         np.testing.assert_equal(action(agent, spaces), action(expected, spaces))
     expected = train(algorithm, spaces, 2, run_dir=tmp_path / "one", resume="auto", **networks(0))
@@ -185,8 +216,18 @@ def test_fixed_arrays_have_each_tensor_once_in_f32_and_other_state_is_named(algo
             pass
 
     modules = [Network(1), Network(2)]
-    agents = threads.run(2, lambda comm: train(algorithm, (PAIR, HEAT), comm=comm, policy=modules[comm.rank]))
-    expected = {"policy.short": [1.5, 1.5], "policy.long": [np.float32(0.1)], "policy.count": [1, 1]}
+    agents = threads.run(
+        2, lambda comm: train(algorithm, (PAIR, HEAT), comm=comm, policy=modules[comm.rank])
+    )
+    expected = {
+        "policy.short": [1.5, 1.5],
+        "policy.long": [np.float32(0.1)],
+        "policy.count": [1, 1],
+    }
     assert {name: array.tolist() for name, array in agents[1].fixed_arrays().items()} == expected
-    assert (modules[1].tied.tolist(), modules[1].long.item(), modules[1].count.item()) == ([[1.5, 1.5]], 0.1, 257)
+    assert (modules[1].tied.tolist(), modules[1].long.item(), modules[1].count.item()) == (
+        [[1.5, 1.5]],
+        0.1,
+        257,
+    )
     assert capsys.readouterr().err.count("ranks do not share") == 1

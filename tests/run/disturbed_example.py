@@ -1,7 +1,8 @@
 """Runs an example of an own loop with a disturbance: EXAMPLE COMPRESS DISTURBANCE STEP.
 
-"preempt": rank 1 gets USR1 in that step. "kill": rank 0 is killed between the shard and the manifest of that step's checkpoint.
-Rank 0 then leaves the parameters in params.npy, and what the reducer owed at the run's start and end in owed-WHEN.npy.
+"preempt": rank 1 gets USR1 in that step. "kill": rank 0 is killed between the shard and the
+manifest of that step's checkpoint. Rank 0 then leaves the parameters in params.npy, and what the
+reducer owed at the run's start and end in owed-WHEN.npy.
 """
 
 import os
@@ -24,12 +25,21 @@ commit = LocalStore.commit
 
 
 def parameters():
-    return names["params"] if "params" in names else [parameter.detach() for parameter in names["model"].parameters()]
+    return (
+        names["params"]
+        if "params" in names
+        else [parameter.detach() for parameter in names["model"].parameters()]
+    )
 
 
 def leave(file, nest):
     if hpcai.init().rank == 0:
-        np.save(file, np.concatenate([np.asarray(leaf).reshape(-1) for _, leaf in sorted(nests.leaves(nest))]))
+        np.save(
+            file,
+            np.concatenate(
+                [np.asarray(leaf).reshape(-1) for _, leaf in sorted(nests.leaves(nest))]
+            ),
+        )
 
 
 def disturbed_steps(run, total):

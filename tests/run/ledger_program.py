@@ -1,7 +1,9 @@
-"""A loop whose state shows every lost or repeated step, for histories of pre-emptions, kills and failures.
+"""A loop whose state shows every lost or repeated step, for histories of pre-emptions, kills and
+failures.
 
-As a program: FOLDER TOTAL [RANK:WHERE:STEP ...]. That rank kills itself in the step, before or after its collective, while the
-step's checkpoint is written or committed, in a recovery, or after the steps.
+As a program: FOLDER TOTAL [RANK:WHERE:STEP ...]. That rank kills itself in the step, before or
+after its collective, while the step's checkpoint is written or committed, in a recovery, or after
+the steps.
 """
 
 import os
@@ -23,11 +25,18 @@ MODULUS = 2**31 - 1
 
 
 def new_state(total):
-    return {"made": np.zeros(total, np.int64), "chain": np.ones(1, np.int64), "rng": np.random.default_rng(0), "draws": []}
+    return {
+        "made": np.zeros(total, np.int64),
+        "chain": np.ones(1, np.int64),
+        "rng": np.random.default_rng(0),
+        "draws": [],
+    }
 
 
 def make_step(state, step, comm, between=lambda: None):
-    """Change the state before and after a collective, in a way that depends on the order of the steps and not on the ranks."""
+    """Change the state before and after a collective, in a way that depends on the order of the
+    steps and not on the ranks.
+    """
     state["made"][step] += 1
     own = np.arange(ROWS)[comm.chunk(ROWS)]
     summed = comm.allreduce(np.array([(own * step).sum()]))
@@ -62,13 +71,19 @@ def main(folder, total, *strikes):
     write = ShardImage.write
     commit = LocalStore.commit
     recover = TrackedState.recover
-    ShardImage.write = lambda image, store, name: strike("write", naming.step_of(name)) or write(image, store, name)
-    LocalStore.commit = lambda store, name, *more: strike("commit", naming.step_of(name)) or commit(store, name, *more)
+    ShardImage.write = lambda image, store, name: (
+        strike("write", naming.step_of(name)) or write(image, store, name)
+    )
+    LocalStore.commit = lambda store, name, *more: (
+        strike("commit", naming.step_of(name)) or commit(store, name, *more)
+    )
     TrackedState.recover = lambda *arguments: strike("recovery", 0) or recover(*arguments)
 
     with hpcai.Run(folder, checkpoint_steps=4) as run:
         reducer = hpcai.GradientReducer(compress="int8", min_elements=0)
-        state, calls, _ = run.track(state=new_state(int(total)), calls=hpcai.per_rank(np.zeros(1), "max"), reducer=reducer)
+        state, calls, _ = run.track(
+            state=new_state(int(total)), calls=hpcai.per_rank(np.zeros(1), "max"), reducer=reducer
+        )
 
         def step_function(step, comm):
             strike("before", step)

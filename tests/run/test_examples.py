@@ -1,4 +1,6 @@
-"""The examples of the page "Your own loop" end as their single-process loops do, whatever happens to them."""
+"""The examples of the page "Your own loop" end as their single-process loops do, whatever happens
+to them.
+"""
 
 import re
 from pathlib import Path
@@ -19,7 +21,9 @@ def example(library):
 
 
 def single_process(library):
-    """Return the example's text without the lines that hpcai adds, and with all steps and whole batches."""
+    """Return the example's text without the lines that hpcai adds, and with all steps and whole
+    batches.
+    """
     lines = []
     is_in_block = False
     for line in example(library).read_text().splitlines():
@@ -32,8 +36,14 @@ def single_process(library):
 def undisturbed(library):
     names = {}
     exec(single_process(library), names)
-    parameters = names["params"] if "params" in names else [parameter.detach() for parameter in names["model"].parameters()]
-    return np.concatenate([np.asarray(leaf).reshape(-1) for _, leaf in sorted(nests.leaves(parameters))])
+    parameters = (
+        names["params"]
+        if "params" in names
+        else [parameter.detach() for parameter in names["model"].parameters()]
+    )
+    return np.concatenate(
+        [np.asarray(leaf).reshape(-1) for _, leaf in sorted(nests.leaves(parameters))]
+    )
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
@@ -49,7 +59,9 @@ def test_an_example_adds_six_lines_and_is_on_the_page(library):
 @pytest.mark.slow
 @pytest.mark.parametrize("compress", ["none", "int8"])
 @pytest.mark.parametrize("library", LIBRARIES)
-def test_an_example_is_preempted_killed_and_resumed_on_other_ranks(tmp_path, monkeypatch, library, compress):
+def test_an_example_is_preempted_killed_and_resumed_on_other_ranks(
+    tmp_path, monkeypatch, library, compress
+):
     pytest.importorskip(library)
     monkeypatch.chdir(tmp_path)
     program = (Path(__file__).with_name("disturbed_example.py"), example(library), compress)

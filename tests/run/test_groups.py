@@ -1,4 +1,6 @@
-"""Runs on parts of a job's ranks, and on a host program's communicator, end without an abort after a signal."""
+"""Runs on parts of a job's ranks, and on a host program's communicator, end without an abort after
+a signal.
+"""
 
 import pytest
 

@@ -1,4 +1,7 @@
-"""Random histories of a program's own loop: no step is lost or repeated. HPCAI_TORTURE sets their number."""
+"""Random histories of a program's own loop: no step is lost or repeated.
+
+HPCAI_TORTURE sets their number.
+"""
 
 import contextlib
 import json
@@ -32,14 +35,19 @@ class Crash(Exception):
 
 
 def logged_steps(folder):
-    return [json.loads(line)["step"] for line in (folder / "metrics.jsonl").read_text().splitlines()]
+    return [
+        json.loads(line)["step"] for line in (folder / "metrics.jsonl").read_text().splitlines()
+    ]
 
 
 def start_on_threads(folder, ranks, every, ending, at):
     """Run until the `ending` in step `at`. Return each rank's state if the steps are complete."""
 
     def program(comm):
-        with contextlib.suppress(Preempted, Crash), hpcai.Run(folder, comm, checkpoint_steps=every, quiet=True) as run:
+        with (
+            contextlib.suppress(Preempted, Crash),
+            hpcai.Run(folder, comm, checkpoint_steps=every, quiet=True) as run,
+        ):
             rows = np.arange(ROWS)[comm.chunk(ROWS)]
             state, by_row, samples = run.track(
                 state=new_state(TOTAL),
@@ -88,11 +96,16 @@ def test_histories_on_threads(tmp_path, monkeypatch):
         folder = tmp_path / str(seed)
         for at in [*sorted(rng.sample(range(TOTAL - 1), rng.randint(1, 3))), TOTAL]:
             ending = rng.choice(ENDINGS) if at < TOTAL else "none"
-            with monkeypatch.context() as patch, contextlib.suppress(*[CheckpointError] * (ending == "failed commit")):
+            with (
+                monkeypatch.context() as patch,
+                contextlib.suppress(*[CheckpointError] * (ending == "failed commit")),
+            ):
                 patch.setenv("HPCAI_RANKS_PER_NODE", str(rng.choice([1, 2, 4])))
                 if ending == "failed commit":
                     patch.setattr(LocalStore, "commit", refuse_commit)
-                states = start_on_threads(folder, rng.randint(1, 4), rng.choice([None, 1, 5]), ending, at)
+                states = start_on_threads(
+                    folder, rng.randint(1, 4), rng.choice([None, 1, 5]), ending, at
+                )
             if ending == "damage":
                 damage_newest(folder, rng)
         assert states == [undisturbed(TOTAL)] * len(states), seed
@@ -100,7 +113,9 @@ def test_histories_on_threads(tmp_path, monkeypatch):
 
 
 def last_saved(folder):
-    """Return the step of the newest checkpoint, which tells how far a run is without waiting for its metrics."""
+    """Return the step of the newest checkpoint, which tells how far a run is without waiting for
+    its metrics.
+    """
     names = LocalStore(folder / "checkpoints").names()
     return int(names[-1].removeprefix("step-")) if names else 0
 
@@ -113,7 +128,9 @@ def test_histories_of_signals_and_kills_at_any_instant(tmp_path, seed):
     total = 120
     for _ in range(2):
         before = last_saved(tmp_path)
-        process = command.start(rng.randint(1, 3), tmp_path, total, program=(PROGRAM,), PAUSE_S="0.002")
+        process = command.start(
+            rng.randint(1, 3), tmp_path, total, program=(PROGRAM,), PAUSE_S="0.002"
+        )
         try:
             command.wait_for(lambda: last_saved(tmp_path) > before or process.poll() is not None)  # noqa: B023
             time.sleep(rng.uniform(0, 0.03))
@@ -123,7 +140,9 @@ def test_histories_of_signals_and_kills_at_any_instant(tmp_path, seed):
             _, err = process.communicate(timeout=100)
         finally:
             command.end(process)
-        assert number == signal.SIGKILL or process.returncode == 85 or last_saved(tmp_path) == total, err
+        assert (
+            number == signal.SIGKILL or process.returncode == 85 or last_saved(tmp_path) == total
+        ), err
     code, out, err = command.run(rng.randint(1, 3), tmp_path, total, program=(PROGRAM,))
     assert code == 0, err
     assert out.startswith("right")
@@ -131,7 +150,15 @@ def test_histories_of_signals_and_kills_at_any_instant(tmp_path, seed):
 
 
 def survives(folder, ranks, strikes, **variables):
-    code, out, err = command.run(ranks, folder, TOTAL, *strikes, program=(PROGRAM,), launcher=("--with-ft", "ulfm"), **variables)
+    code, out, err = command.run(
+        ranks,
+        folder,
+        TOTAL,
+        *strikes,
+        program=(PROGRAM,),
+        launcher=("--with-ft", "ulfm"),
+        **variables,
+    )
     made = (folder / "strikes").read_text().split()
     assert code == 0, err
     assert f"right on {ranks - len(made)}" in out, err
@@ -169,5 +196,8 @@ def test_histories_of_failed_ranks(tmp_path, seed):
     first, second = rng.sample(range(4), 2)
     places = [f"{where}:{rng.randrange(TOTAL)}" for where in ("before", "after")]
     later = [f"{where}:{4 * rng.randint(1, TOTAL // 4)}" for where in ("write", "commit")]
-    strikes = [f"{first}:{rng.choice(places)}", f"{second}:{rng.choice([*places, *later, 'recovery:0'])}"]
+    strikes = [
+        f"{first}:{rng.choice(places)}",
+        f"{second}:{rng.choice([*places, *later, 'recovery:0'])}",
+    ]
     survives(tmp_path, 4, strikes, HPCAI_RANKS_PER_NODE=str(rng.choice([1, 2, 4])))

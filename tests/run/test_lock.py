@@ -46,7 +46,10 @@ def holder(tmp_path):
 
     def start(folder, *more):
         process = subprocess.Popen(
-            [sys.executable, "-c", HOLDER, str(folder), *more], stdout=subprocess.PIPE, text=True, start_new_session=True
+            [sys.executable, "-c", HOLDER, str(folder), *more],
+            stdout=subprocess.PIPE,
+            text=True,
+            start_new_session=True,
         )
         started.append(process)
         assert process.stdout.readline() == "held\n"
@@ -65,7 +68,9 @@ def test_the_error_names_the_holder(tmp_path, holder):
     with pytest.raises(FolderTaken) as caught:
         Locks([tmp_path]).take(0.0)
     host = os.uname().nodename
-    assert f"{tmp_path} is in use by another run (process {process.pid} on {host}, since 20" in str(caught.value)
+    assert f"{tmp_path} is in use by another run (process {process.pid} on {host}, since 20" in str(
+        caught.value
+    )
     assert "\n" not in str(caught.value)
     assert caught.value.exit_code == 75
 
@@ -128,8 +133,13 @@ def test_a_second_run_in_one_process_is_refused_and_releases_nothing(tmp_path, h
     first.take(0.0)
     with pytest.raises(FolderTaken, match="in this process"):
         Locks([tmp_path]).take(0.0)
-    check = "import sys, pathlib; from hpcai.run.lock import Locks; Locks([pathlib.Path(sys.argv[1])]).take(0.0)"
-    done = subprocess.run([sys.executable, "-c", check, str(tmp_path)], capture_output=True, text=True, timeout=150)
+    check = (
+        "import sys, pathlib; from hpcai.run.lock import Locks; "
+        "Locks([pathlib.Path(sys.argv[1])]).take(0.0)"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", check, str(tmp_path)], capture_output=True, text=True, timeout=150
+    )
     assert f"process {os.getpid()}" in done.stderr
     first.close()
     first.close()
@@ -158,7 +168,9 @@ def test_a_lock_file_that_was_deleted_is_locked_anew(tmp_path, holder):
     locks.close()
 
 
-def test_a_lock_file_that_is_deleted_just_before_it_is_locked_counts_for_nothing(tmp_path, monkeypatch):
+def test_a_lock_file_that_is_deleted_just_before_it_is_locked_counts_for_nothing(
+    tmp_path, monkeypatch
+):
     """And another run's that lies there by then stays: who deleted it would let a third run in."""
     real = lock.fcntl.lockf
     times = []
@@ -184,7 +196,9 @@ def test_a_lock_file_that_is_deleted_just_before_it_is_locked_counts_for_nothing
 
 
 @pytest.mark.parametrize(
-    "make", [os.mkfifo, os.mkdir, lambda path: os.symlink("/etc/passwd", path)], ids=["FIFO", "folder", "link"]
+    "make",
+    [os.mkfifo, os.mkdir, lambda path: os.symlink("/etc/passwd", path)],
+    ids=["FIFO", "folder", "link"],
 )
 def test_a_lock_path_that_is_no_regular_file_is_refused(tmp_path, make):
     make(tmp_path / lock.NAME)
@@ -197,12 +211,21 @@ def test_a_lock_file_of_another_user_is_refused_with_advice(tmp_path, monkeypatc
         raise PermissionError(13, "Permission denied", str(path))
 
     monkeypatch.setattr(lock, "_open", refuse)
-    with pytest.raises(UsageError, match="belongs to another user, or may not be written to; make .* yours"):
+    with pytest.raises(
+        UsageError, match="belongs to another user, or may not be written to; make .* yours"
+    ):
         lock.Locks([tmp_path]).take()
 
 
 def test_a_lock_file_with_any_content_is_read_safely(tmp_path):
-    for text in (b"", b"[]", b"{", b"\xff\xfe", b'{"host": "\\u001b[2J\\n", "pid": {}}', b"[" * 4096):
+    for text in (
+        b"",
+        b"[]",
+        b"{",
+        b"\xff\xfe",
+        b'{"host": "\\u001b[2J\\n", "pid": {}}',
+        b"[" * 4096,
+    ):
         description = lock.describe_holder(text)
         assert description.isprintable()
 
@@ -250,13 +273,17 @@ def test_an_impossible_take_over_warns_and_continues(tmp_path, capsys, monkeypat
     monkeypatch.setattr(lock.fcntl, "lockf", broken)
     Locks([tmp_path], "mine").take_over()
     lines = capsys.readouterr().err.splitlines()
-    for line, words in zip(lines, ("is a file, but a folder", "directory", "Input/output error"), strict=True):
+    for line, words in zip(
+        lines, ("is a file, but a folder", "directory", "Input/output error"), strict=True
+    ):
         assert line.startswith("hpcai: warning: this run continues without its lock")
         assert words in line
 
 
 def options(tmp_path, *flags):
-    return parser.parse(["--run-dir", str(tmp_path / "run"), "--hidden", "8", "--steps", "3", *flags])
+    return parser.parse(
+        ["--run-dir", str(tmp_path / "run"), "--hidden", "8", "--steps", "3", *flags]
+    )
 
 
 @pytest.mark.parametrize(
@@ -269,7 +296,9 @@ def options(tmp_path, *flags):
         ("run/checkpoints", ["--checkpoint-dir", "run/checkpoints", "--run-dir", "other"]),
     ],
 )
-def test_a_run_is_refused_on_all_ranks_and_touches_nothing(tmp_path, holder, held, flags, monkeypatch):
+def test_a_run_is_refused_on_all_ranks_and_touches_nothing(
+    tmp_path, holder, held, flags, monkeypatch
+):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(lock, "PATIENCE_S", 0.0)
     threads.run(1, lambda comm: fit(options(tmp_path), comm))
@@ -285,7 +314,9 @@ def test_a_run_is_refused_on_all_ranks_and_touches_nothing(tmp_path, holder, hel
 
 
 def contents(folder):
-    files = [path for path in sorted(folder.rglob("*")) if path.is_file() and path.name != lock.NAME]
+    files = [
+        path for path in sorted(folder.rglob("*")) if path.is_file() and path.name != lock.NAME
+    ]
     return {str(path): path.read_bytes() for path in files}
 
 
@@ -323,13 +354,25 @@ def test_of_two_runs_in_one_folder_one_trains(tmp_path):
 
 @ulfm
 def test_when_rank_0_dies_the_next_one_takes_the_lock(tmp_path):
-    flags = ["--epochs", "4000", "--hidden", "32", "--elastic", "shrink", "--run-dir", tmp_path / "run"]
+    flags = [
+        "--epochs",
+        "4000",
+        "--hidden",
+        "32",
+        "--elastic",
+        "shrink",
+        "--run-dir",
+        tmp_path / "run",
+    ]
     process = start(3, *flags, launcher=["--with-ft", "ulfm"], errors=tmp_path / "stderr")
 
     def holders():
         """Of both folders; those of a file that is being written are not known."""
         with contextlib.suppress(ValueError):
-            return [json.loads((tmp_path / folder / lock.NAME).read_text()) for folder in ("run", "run/checkpoints")]
+            return [
+                json.loads((tmp_path / folder / lock.NAME).read_text())
+                for folder in ("run", "run/checkpoints")
+            ]
         return []
 
     try:
@@ -351,7 +394,9 @@ def test_when_rank_0_dies_the_next_one_takes_the_lock(tmp_path):
 def test_a_folder_of_checkpoints_is_locked_whatever_its_spelling(tmp_path):
     for spelt in (f"{tmp_path}/kept", f"file://{tmp_path}/kept"):
         assert (
-            from_options.origins(parser.parse(["--run-dir", str(tmp_path), "--checkpoint-dir", spelt])).folder.local_folders()[1]
+            from_options.origins(
+                parser.parse(["--run-dir", str(tmp_path), "--checkpoint-dir", spelt])
+            ).folder.local_folders()[1]
             == tmp_path / "kept"
         )
     assert from_options.origins(

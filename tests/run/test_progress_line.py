@@ -1,4 +1,6 @@
-"""The line that says how far a run is: on a terminal one that is drawn again, elsewhere plain lines now and then."""
+"""The line that says how far a run is: on a terminal one that is drawn again, elsewhere plain lines
+now and then.
+"""
 
 import fcntl
 import os
@@ -19,15 +21,24 @@ PARTS = ["epoch  1/20", "step    25/100", "loss 0.5000", "1:23 left", "12,345 sa
 
 @pytest.fixture
 def screen(monkeypatch):
-    """A terminal of 100 columns, which stderr is, without a launcher: (its other end, its end here)."""
-    for name in ("PMI_RANK", "OMPI_COMM_WORLD_RANK", "SLURM_PROCID", "SLURM_JOB_ID", "PBS_ENVIRONMENT"):
+    """A terminal of 100 columns, which stderr is, without a launcher: (its other end, its end
+    here).
+    """
+    for name in (
+        "PMI_RANK",
+        "OMPI_COMM_WORLD_RANK",
+        "SLURM_PROCID",
+        "SLURM_JOB_ID",
+        "PBS_ENVIRONMENT",
+    ):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.setattr(progress_line, "REDRAW_S", 0.0)
     far, near = os.openpty()
     resize(near, 100)
     with os.fdopen(near, "w") as stderr:
-        monkeypatch.setattr(progress_line, "sys", SimpleNamespace(stderr=stderr))  # pytest sets sys.stderr itself
+        # pytest sets sys.stderr itself
+        monkeypatch.setattr(progress_line, "sys", SimpleNamespace(stderr=stderr))
         yield far, near
     os.close(far)
 
@@ -55,8 +66,14 @@ def test_on_a_terminal_one_line_is_drawn_again_and_never_deleted_first(screen):
     line.show(26, {"loss": 0.25}, rate)
     drawn = seen(screen[0]).split("\r")[1:]
     assert len(drawn) == 2
-    assert all(frame.endswith("\x1b[K") and frame.count("\x1b") == 1 and "\n" not in frame for frame in drawn)
-    assert re.fullmatch(r"\[####+\.+\]  epoch 1/2  step  26/100  loss 0\.2500  0 s left  12,345 samples/s", drawn[1][:-3])
+    assert all(
+        frame.endswith("\x1b[K") and frame.count("\x1b") == 1 and "\n" not in frame
+        for frame in drawn
+    )
+    assert re.fullmatch(
+        r"\[####+\.+\]  epoch 1/2  step  26/100  loss 0\.2500  0 s left  12,345 samples/s",
+        drawn[1][:-3],
+    )
     assert "--:-- left" in drawn[0]
 
 
@@ -91,7 +108,8 @@ def test_a_permanent_line_replaces_the_progress_line_and_closing_erases_it(scree
 
 
 @pytest.mark.parametrize(
-    "name, value", [("TERM", "dumb"), ("TERM", None), ("SLURM_JOB_ID", "7"), ("PBS_ENVIRONMENT", "PBS_BATCH")]
+    "name, value",
+    [("TERM", "dumb"), ("TERM", None), ("SLURM_JOB_ID", "7"), ("PBS_ENVIRONMENT", "PBS_BATCH")],
 )
 def test_a_dumb_terminal_and_a_batch_job_get_plain_lines(screen, monkeypatch, name, value):
     monkeypatch.delenv(name, raising=False) if value is None else monkeypatch.setenv(name, value)
@@ -99,7 +117,9 @@ def test_a_dumb_terminal_and_a_batch_job_get_plain_lines(screen, monkeypatch, na
     line = ProgressLine(100, 50, 0, "samples")
     line.show(1, {"loss": 0.5}, rate)
     line.close()
-    assert seen(screen[0]) == "epoch 1/2  step   1/100  loss 0.5000  --:-- left  12,345 samples/s\r\n"
+    assert (
+        seen(screen[0]) == "epoch 1/2  step   1/100  loss 0.5000  --:-- left  12,345 samples/s\r\n"
+    )
 
 
 def test_a_pipe_gets_a_plain_line_now_and_then(monkeypatch, capsys):
@@ -123,7 +143,8 @@ def test_under_a_launcher_its_terminal_counts(screen, monkeypatch):
         watched = terminal()
         assert isinstance(watched, str)
         assert columns(watched) == 100
-        monkeypatch.setattr(progress_line, "_launcher_pid", os.getpid)  # whose stderr is no terminal
+        # whose stderr is no terminal
+        monkeypatch.setattr(progress_line, "_launcher_pid", os.getpid)
         assert os.isatty(2) or terminal() is None
     finally:
         sleeper.kill()

@@ -63,14 +63,21 @@ def test_a_run_continues_on_other_ranks(tmp_path, capsys):
     assert count(tmp_path, 3, 8) == once(8)
     assert count(tmp_path, 1, 8) == once(8)
     assert [line["step"] for line in lines(tmp_path / "metrics.jsonl")] == [*range(1, 9)]
-    assert capsys.readouterr().err.splitlines() == ["continuing after step 3 of 8", "continuing after step 8 of 8"]
-    assert json.loads((tmp_path / "summary.json").read_text())["ranks"] == 3, "the start that made no step keeps the summary"
+    assert capsys.readouterr().err.splitlines() == [
+        "continuing after step 3 of 8",
+        "continuing after step 8 of 8",
+    ]
+    assert json.loads((tmp_path / "summary.json").read_text())["ranks"] == 3, (
+        "the start that made no step keeps the summary"
+    )
 
 
 def test_checkpoints_come_by_steps_and_at_the_end(tmp_path):
     count(tmp_path, 2, 11, checkpoint_steps=4, keep_checkpoints=9)
     assert saved(tmp_path) == [4, 8, 11]
-    assert [line["saved"] for line in lines(tmp_path / "events.jsonl") if line["kind"] == "checkpoint"][-1] == 11
+    assert [
+        line["saved"] for line in lines(tmp_path / "events.jsonl") if line["kind"] == "checkpoint"
+    ][-1] == 11
 
 
 def test_checkpoints_come_by_minutes(tmp_path, monkeypatch):
@@ -113,7 +120,9 @@ def test_one_ranks_signal_ends_all_with_a_checkpoint(tmp_path, vote, code):
 
 @pytest.mark.parametrize("when", ["before the steps", "in a step"])
 def test_a_real_signal_counts_and_handlers_are_restored(tmp_path, when):
-    before = [signal.getsignal(number) for number in (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT)]
+    before = [
+        signal.getsignal(number) for number in (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT)
+    ]
 
     def program():
         with hpcai.Run(tmp_path, threads.alone()) as run:
@@ -125,7 +134,9 @@ def test_a_real_signal_counts_and_handlers_are_restored(tmp_path, when):
 
     with pytest.raises(Preempted, match="after step 1 "):
         program()
-    assert [signal.getsignal(number) for number in (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT)] == before
+    assert [
+        signal.getsignal(number) for number in (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT)
+    ] == before
     with hpcai.Run(tmp_path, threads.alone()) as run:
         assert list(run.steps(3)) == [1, 2], "the next run of the process does not see the signal"
 
@@ -154,7 +165,9 @@ def test_steps_may_be_taken_in_parts(tmp_path):
         return made
 
     threads.run(2, lambda comm: program(comm, 2))
-    assert threads.run(1, lambda comm: program(comm, 3)) == [[[step // 3, step] for step in range(9)]]
+    assert threads.run(1, lambda comm: program(comm, 3)) == [
+        [[step // 3, step] for step in range(9)]
+    ]
 
 
 def test_epochs_that_each_count_from_0_are_refused(tmp_path):
@@ -213,7 +226,9 @@ def test_a_restored_value_that_the_program_does_not_take_is_an_error(tmp_path):
                 run.track(total=total)
 
     threads.run(2, lambda comm: program(comm, 3))
-    assert "write total = run.track(total=total)" in str(errors_of(2, lambda comm: program(comm, 6)))
+    assert "write total = run.track(total=total)" in str(
+        errors_of(2, lambda comm: program(comm, 6))
+    )
     with hpcai.Run(tmp_path, threads.alone()) as run:
         run.track(total=0.5)
         run.repeat(lambda step, comm: run.track(total=run["total"] + 1), 6)
@@ -297,7 +312,14 @@ def test_sinks_get_the_events_on_rank_0(tmp_path):
             self.events.append("close")
 
     count(tmp_path, 2, 2, lambda run, step: run.log(loss=step), sinks=[Kept()])
-    assert Kept.events == ["open", ("step", 1, 0), ("step", 2, 1), ("checkpoint", 2, None), ("end", 2, None), "close"]
+    assert Kept.events == [
+        "open",
+        ("step", 1, 0),
+        ("step", 2, 1),
+        ("checkpoint", 2, None),
+        ("end", 2, None),
+        "close",
+    ]
 
 
 def test_an_error_of_the_program_is_an_event_and_frees_the_folder(tmp_path):
@@ -324,7 +346,13 @@ def test_never_moves_an_earlier_run_aside_and_leaves_other_files(tmp_path, capsy
 def test_an_older_checkpoint_is_resumed_by_its_path(tmp_path):
     count(tmp_path, 1, 6, checkpoint_steps=3)
     made = []
-    count(tmp_path, 1, 5, lambda run, step: made.append(step), resume=tmp_path / "checkpoints" / naming.name_of(3))
+    count(
+        tmp_path,
+        1,
+        5,
+        lambda run, step: made.append(step),
+        resume=tmp_path / "checkpoints" / naming.name_of(3),
+    )
     assert made == [3, 4]
     assert saved(tmp_path) == [3, 5]
 
@@ -364,13 +392,25 @@ def steps_within_steps(run):
 
 
 WRONG_USES = {
-    "steps on one rank": (steps_on_one_rank, "'steps(9)' on rank 0 and 'the end of its with block' on rank 1"),
-    "other totals": (lambda run: run.steps(9 + run.comm.rank), "'steps(9)' on rank 0 and 'steps(10)' on rank 1"),
-    "other names": (lambda run: run.track(**{f"x{run.comm.rank}": np.zeros(1)}), "'track(x0)' on rank 0 and 'track(x1)'"),
+    "steps on one rank": (
+        steps_on_one_rank,
+        "'steps(9)' on rank 0 and 'the end of its with block' on rank 1",
+    ),
+    "other totals": (
+        lambda run: run.steps(9 + run.comm.rank),
+        "'steps(9)' on rank 0 and 'steps(10)' on rank 1",
+    ),
+    "other names": (
+        lambda run: run.track(**{f"x{run.comm.rank}": np.zeros(1)}),
+        "'track(x0)' on rank 0 and 'track(x1)'",
+    ),
     "a late name": (track_in_a_step, "all names before the first step, got late"),
     "no name": (lambda run: run.track(), "state by name"),
     "a total that is no integer": (lambda run: run.steps(1e4), "total: expected an integer"),
-    "a bad total on one rank": (lambda run: run.steps(9 if run.comm.rank else -1), "'steps(-1)' on rank 0"),
+    "a bad total on one rank": (
+        lambda run: run.steps(9 if run.comm.rank else -1),
+        "'steps(-1)' on rank 0",
+    ),
     "no function": (lambda run: run.repeat(9), "expected a function"),
     "elastic without ULFM": (lambda run: run.repeat(print, 9, elastic=True), "elastic: "),
     "steps within steps": (steps_within_steps, "within a step"),
@@ -487,7 +527,9 @@ def test_a_batch_before_its_step_is_refused(tmp_path):
             run.track(loader=loader)
             return len(list(zip(*[run.steps(4), loader.endless()][::order], strict=False)))
 
-    assert "zip(run.steps(...), loader.endless())" in str(errors_of(2, lambda comm: program(comm, -1)))
+    assert "zip(run.steps(...), loader.endless())" in str(
+        errors_of(2, lambda comm: program(comm, -1))
+    )
     assert threads.run(2, program, 1) == [4, 4]
 
 
@@ -511,7 +553,10 @@ def test_a_late_signal_ends_the_next_run(tmp_path, when):
                 os.kill(os.getpid(), signal.SIGTERM)
         if when == "after the steps":
             os.kill(os.getpid(), signal.SIGTERM)
-    with pytest.raises(Preempted, match="after step 1 "), hpcai.Run(tmp_path / "second", threads.alone()) as run:
+    with (
+        pytest.raises(Preempted, match="after step 1 "),
+        hpcai.Run(tmp_path / "second", threads.alone()) as run,
+    ):
         list(run.steps(9))
 
 

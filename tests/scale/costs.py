@@ -1,4 +1,7 @@
-"""What `hpcai.train.fit` costs one rank of a `StubJob`: counted, never timed. No checkpoint is written."""
+"""What `hpcai.train.fit` costs one rank of a `StubJob`: counted, never timed.
+
+No checkpoint is written.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,13 @@ TRAININGS: dict[str, dict[str, Any]] = {
     "int8": {"compress": "int8"},
 }
 
-COMMON_OPTIONS = {"hidden": (1024, 1024), "optimizer": "adam", "epochs": 1, "bucket_bytes": 25 << 20, "overlap": "never"}
+COMMON_OPTIONS = {
+    "hidden": (1024, 1024),
+    "optimizer": "adam",
+    "epochs": 1,
+    "bucket_bytes": 25 << 20,
+    "overlap": "never",
+}
 """A million parameters in one bucket, so that only the number of ranks differs between jobs."""
 
 
@@ -58,7 +67,8 @@ class PhaseCost(NamedTuple):
 class RankCost(NamedTuple):
     """The cost of a run for one rank.
 
-    phases: "start" (with the first step, which builds the schedules), "step", "epoch" (the work after its last step), "end".
+    phases: "start" (with the first step, which builds the schedules), "step", "epoch" (the work
+    after its last step), "end".
     kept_bytes: what hpcai's Python and numpy hold between steps, by the package below hpcai.
     descriptors: open between steps, beyond those before the run. Other fields: see `Traffic`.
     """
@@ -156,8 +166,11 @@ class _Meter:
         return on_event
 
 
-def measure(ranks: int, per_node: int, options: Mapping[str, Any], others: Sequence[int] = ()) -> dict[int, RankCost]:
-    """Train for one epoch with one sample for each rank in a step, as rank 0 and then as each of `others`.
+def measure(
+    ranks: int, per_node: int, options: Mapping[str, Any], others: Sequence[int] = ()
+) -> dict[int, RankCost]:
+    """Train for one epoch with one sample for each rank in a step, as rank 0 and then as each of
+    `others`.
 
     Call it once before its results count: a process's first run imports modules and loads kernels.
     """
@@ -168,7 +181,10 @@ def measure(ranks: int, per_node: int, options: Mapping[str, Any], others: Seque
     recording: Recording = {}
     with tempfile.TemporaryDirectory() as folder, _without_surroundings():
         all_options = {**COMMON_OPTIONS, "batch": ranks, "run_dir": folder, **options}
-        return {rank: _cost_of(StubJob(ranks, per_node, rank, recording), data, all_options) for rank in (0, *others)}
+        return {
+            rank: _cost_of(StubJob(ranks, per_node, rank, recording), data, all_options)
+            for rank in (0, *others)
+        }
 
 
 def _cost_of(job: StubJob, data: Any, options: dict[str, Any]) -> RankCost:
@@ -191,7 +207,9 @@ def _cost_of(job: StubJob, data: Any, options: dict[str, Any]) -> RankCost:
 
 @contextlib.contextmanager
 def _without_surroundings() -> Iterator[None]:
-    """Leave out checkpoints, output, what depends on time, and the limits of a machine on which all ranks seem to run."""
+    """Leave out checkpoints, output, what depends on time, and the limits of a machine on which all
+    ranks seem to run.
+    """
     with (
         mock.patch.object(Saver, "save"),
         mock.patch.object(Saver, "require_possible"),
@@ -211,7 +229,9 @@ def _package_of(filename: str) -> str:
         return "data"
     if filename.startswith(os.path.dirname(resume.__file__)):
         return "checkpoint"
-    return filename.removeprefix(PACKAGE).partition(os.sep)[0] if filename.startswith(PACKAGE) else ""
+    return (
+        filename.removeprefix(PACKAGE).partition(os.sep)[0] if filename.startswith(PACKAGE) else ""
+    )
 
 
 def _open_descriptors() -> int:

@@ -1,11 +1,13 @@
 """One real rank in a job of any size whose other ranks do not exist.
 
-The communicator, the cost model, the schedules and the native executor are real. The executor calls stubs of MPI_Isend, MPI_Irecv
-and MPI_Test, which count and complete at once. Afterwards the array gets the values that it would have if every rank had given what
-this rank gave. What only rank 0 knows is recorded in a job as rank 0, and played back in jobs as other ranks.
+The communicator, the cost model, the schedules and the native executor are real. The executor calls
+stubs of MPI_Isend, MPI_Irecv and MPI_Test, which count and complete at once. Afterwards the array
+gets the values that it would have if every rank had given what this rank gave. What only rank 0
+knows is recorded in a job as rank 0, and played back in jobs as other ranks.
 
-Left out: the node's shared memory (its steps are dropped from the schedules, and it opens no descriptors), MPI's own memory and
-collectives, the watchdog, the trial of the links, and the messages that find a layout or a split.
+Left out: the node's shared memory (its steps are dropped from the schedules, and it opens no
+descriptors), MPI's own memory and collectives, the watchdog, the trial of the links, and the
+messages that find a layout or a split.
 Only powers of two and data parallelism work.
 """
 
@@ -42,21 +44,27 @@ MAX_ARRAY_BYTES = 1 << 26
 DIGEST_BYTES = schedule.DIGEST.nbytes
 
 Recording = dict[tuple[int, int], list[bytes]]
-"""Broadcasts in order, by the size and the stride of their group. Rank 0's node and rail stand for all nodes and rails."""
+"""Broadcasts in order, by the size and the stride of their group.
+
+Rank 0's node and rail stand for all nodes and rails.
+"""
 
 _INT = ctypes.c_int
 _POINTER = ctypes.c_void_p
 _Start = ctypes.CFUNCTYPE(_INT, _POINTER, _INT, _INT, _INT, _INT, _INT, _POINTER)
 _Test = ctypes.CFUNCTYPE(_INT, _POINTER, ctypes.POINTER(_INT), _POINTER)
 
-_MPI = SimpleNamespace(ERRORS_RETURN=None, BYTE=SimpleNamespace(handle=0), Is_finalized=lambda: True)
+_MPI = SimpleNamespace(
+    ERRORS_RETURN=None, BYTE=SimpleNamespace(handle=0), Is_finalized=lambda: True
+)
 
 
 @dataclass
 class Traffic:
     """What the rank has done so far.
 
-    messages, sent_bytes: sent to other ranks, not through shared memory. peers: the ranks to which they went.
+    messages, sent_bytes: sent to other ranks, not through shared memory. peers: the ranks to which
+    they went.
     schedule_steps: in all kept schedules. scratch_bytes: the most that a schedule needs.
     object_gathers: how often each module has all-gathered Python objects.
     """
@@ -91,7 +99,8 @@ class StubJob:
         self._recording = recording
         self._played = Counter[tuple[int, int]]()
         self._last_receive = (-1, 0, 0)
-        self._inputs = np.frombuffer(mmap.mmap(-1, MAX_ARRAY_BYTES), np.uint8)  # unseen by tracemalloc
+        # unseen by tracemalloc
+        self._inputs = np.frombuffer(mmap.mmap(-1, MAX_ARRAY_BYTES), np.uint8)
         self._functions = _Start(self._isend), _Start(self._irecv), _Test(self._test)
 
     @property
@@ -108,11 +117,19 @@ class StubJob:
             (library, "load", lambda: _MPI),
             (abi, "functions", lambda MPI: addresses),
             (abi, "handle_bytes", lambda MPI: ctypes.sizeof(_INT)),
-            (node, "attach", lambda transport: _StubNode(transport.size) if transport.size > 1 else None),
+            (
+                node,
+                "attach",
+                lambda transport: _StubNode(transport.size) if transport.size > 1 else None,
+            ),
             (splitting, "find_layout", self._find_layout),
             (tree, "reduce_bytes", self._reduce_bytes),
             (tree, "broadcast_bytes", self._broadcast_bytes),
-            (objects, "allgather", lambda transport, collective, raw: self.allgather_objects(transport, raw)),
+            (
+                objects,
+                "allgather",
+                lambda transport, collective, raw: self.allgather_objects(transport, raw),
+            ),
         ]
         wrapped: list[tuple[Any, str, Any]] = [
             (NativeExecutor, "add", self._add_routine),
@@ -129,15 +146,20 @@ class StubJob:
 
     # The functions that the native executor calls.
 
-    def _isend(self, data: int, nbytes: int, datatype: int, peer: int, tag: int, comm: int, request: int) -> int:
+    def _isend(
+        self, data: int, nbytes: int, datatype: int, peer: int, tag: int, comm: int, request: int
+    ) -> int:
         self.traffic.count(self.groups[comm][peer], nbytes)
         source, inbox, room = self._last_receive
-        if source == peer and min(room, nbytes) >= DIGEST_BYTES:  # in an opening, the peer makes the same call
+        if source == peer and min(room, nbytes) >= DIGEST_BYTES:
+            # in an opening, the peer makes the same call
             ctypes.memmove(inbox, data, DIGEST_BYTES)
         self._last_receive = (-1, 0, 0)
         return 0
 
-    def _irecv(self, data: int, nbytes: int, datatype: int, peer: int, tag: int, comm: int, request: int) -> int:
+    def _irecv(
+        self, data: int, nbytes: int, datatype: int, peer: int, tag: int, comm: int, request: int
+    ) -> int:
         self._last_receive = (peer, data, nbytes)
         return 0
 
@@ -146,7 +168,9 @@ class StubJob:
         flag[0] = 1
         return 0
 
-    def _add_routine(self, add: Callable[..., None], executor: NativeExecutor, digest: int, routine: Any) -> None:
+    def _add_routine(
+        self, add: Callable[..., None], executor: NativeExecutor, digest: int, routine: Any
+    ) -> None:
         steps = routine.schedule.steps
         self.traffic.schedule_steps += len(steps)
         self.traffic.scratch_bytes = max(self.traffic.scratch_bytes, routine.schedule.scratch_bytes)
@@ -155,7 +179,9 @@ class StubJob:
 
     # The values of collectives.
 
-    def _make_communicator(self, make: Callable[..., None], comm: Communicator, *arguments: Any) -> None:
+    def _make_communicator(
+        self, make: Callable[..., None], comm: Communicator, *arguments: Any
+    ) -> None:
         make(comm, *arguments)
         fast_path = comm._fast_path
 
@@ -165,11 +191,29 @@ class StubJob:
         comm._fast_path = with_values
 
     def _execute(
-        self, execute: Callable[..., int], comm: Communicator, key: Any, kind: str, x: Array, op: str, root: int, *rest: Any
+        self,
+        execute: Callable[..., int],
+        comm: Communicator,
+        key: Any,
+        kind: str,
+        x: Array,
+        op: str,
+        root: int,
+        *rest: Any,
     ) -> int:
-        return self._run(comm, lambda: execute(comm, key, kind, x, op, root, *rest), kind, x, op, root)
+        return self._run(
+            comm, lambda: execute(comm, key, kind, x, op, root, *rest), kind, x, op, root
+        )
 
-    def _run(self, comm: Communicator, collective: Callable[[], int], kind: str, x: Array, op: str, root: int) -> int:
+    def _run(
+        self,
+        comm: Communicator,
+        collective: Callable[[], int],
+        kind: str,
+        x: Array,
+        op: str,
+        root: int,
+    ) -> int:
         """Run the real collective if it has messages, and then give x its values."""
         flat = x.reshape(-1)
         if len(comm.layout.nodes) > 1:
@@ -179,7 +223,8 @@ class StubJob:
             flat[:] = given
             if status != node.DONE:
                 return status
-        is_gradient = len(comm.layout.nodes) == 1 and x.dtype.kind == "f"  # too long to record in every step
+        # too long to record in every step
+        is_gradient = len(comm.layout.nodes) == 1 and x.dtype.kind == "f"
         if kind == "broadcast" and root == 0 and not is_gradient:
             raw = flat.view(np.uint8)
             raw[:] = np.frombuffer(self._of_root(comm.transport, raw.tobytes()), np.uint8)
@@ -200,7 +245,9 @@ class StubJob:
     def _find_layout(self, transport: Any) -> NodeLayout:
         on_node = max(1, self.per_node // transport.ranks.step)
         starts = range(0, transport.size, on_node)
-        return NodeLayout.of_nodes([range(start, min(start + on_node, transport.size)) for start in starts])
+        return NodeLayout.of_nodes(
+            [range(start, min(start + on_node, transport.size)) for start in starts]
+        )
 
     def _split_levels(self, split_levels: Callable[..., Any], comm: Communicator) -> Any:
         rail = range(self.rank % self.per_node, self.ranks, self.per_node)
@@ -212,7 +259,9 @@ class StubJob:
 
     # Python values.
 
-    def _reduce_bytes(self, transport: Any, raw: bytes, merge: Callable[[bytes, bytes], bytes], root: int = 0) -> bytes:
+    def _reduce_bytes(
+        self, transport: Any, raw: bytes, merge: Callable[[bytes, bytes], bytes], root: int = 0
+    ) -> bytes:
         parent, children = tree.relatives(transport.rank, transport.size, root)
         for _ in children:  # a child's subtree has as many ranks as were merged so far
             raw = merge(raw, raw)
@@ -228,7 +277,10 @@ class StubJob:
         return raw
 
     def allgather_objects(self, transport: Any, raw: bytes) -> list[Any]:
-        """Return the first rank's value and copies of this rank's. If all ranks take part, count the call for its module."""
+        """Return the first rank's value and copies of this rank's.
+
+        If all ranks take part, count the call for its module.
+        """
         if transport.size == self.ranks:
             self._count_object_gather()
         of_root = self._of_root(transport, raw)
@@ -236,25 +288,35 @@ class StubJob:
 
     def _count_object_gather(self) -> None:
         frame: Any = sys._getframe()
-        while frame.f_globals["__name__"] in (__name__, "hpcai.comm.guard") or frame.f_code.co_name == "allgather_object":
+        while (
+            frame.f_globals["__name__"] in (__name__, "hpcai.comm.guard")
+            or frame.f_code.co_name == "allgather_object"
+        ):
             frame = frame.f_back
         self.traffic.object_gathers[frame.f_globals["__name__"]] += 1
 
 
 def wrapping(owner: Any, name: str, wrapper: Callable[..., Any]) -> Any:
-    """Return a context in which a function or method calls `wrapper(the original, its arguments...)`."""
+    """Return a context in which a function or method calls `wrapper(the original, its
+    arguments...)`.
+    """
     original = getattr(owner, name)
-    return mock.patch.object(owner, name, lambda *arguments, **keywords: wrapper(original, *arguments, **keywords))
+    return mock.patch.object(
+        owner, name, lambda *arguments, **keywords: wrapper(original, *arguments, **keywords)
+    )
 
 
 def _as_if_all_gave(x: Array, kind: str, op: str, rank: int, size: int) -> None:
-    """Replace this rank's flat array by the result of a collective to which all ranks have given the same."""
+    """Replace this rank's flat array by the result of a collective to which all ranks have given
+    the same.
+    """
     if op == "sum":
         x *= x.dtype.type(size)
     elif kind == "alltoall" or (kind == "allgather" and x.dtype.kind != "f" and x.size % size == 0):
         rows = x.reshape(size, -1)
         own = rows[rank].copy()
-        is_payload = kind == "allgather" and x.dtype == np.uint8  # others' may be longer; every codec decodes zeros
+        # others' may be longer; every codec decodes zeros
+        is_payload = kind == "allgather" and x.dtype == np.uint8
         rows[:] = 0 if is_payload else own
         rows[rank] = own
 
@@ -265,7 +327,12 @@ class _StubTransport(MpiTransport):
     def __init__(self, job: StubJob, members: range, family: Family | None):
         handle = len(job.groups)
         job.groups.append(members)
-        comm = SimpleNamespace(rank=members.index(job.rank), size=len(members), handle=handle, Set_errhandler=lambda _: None)
+        comm = SimpleNamespace(
+            rank=members.index(job.rank),
+            size=len(members),
+            handle=handle,
+            Set_errhandler=lambda _: None,
+        )
         super().__init__(comm, family, members)
         self._job = job
 

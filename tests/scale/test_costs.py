@@ -1,4 +1,6 @@
-"""One real rank among 16,384: what a start, a step, an epoch and the end cost it, against the same among 16."""
+"""One real rank among 16,384: what a start, a step, an epoch and the end cost it, against the same
+among 16.
+"""
 
 import functools
 import math
@@ -11,7 +13,10 @@ from hpcai.train import loop
 from tests.scale import costs
 from tests.scale.stub_job import wrapping
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not native.is_native(), reason="needs the native executor")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not native.is_native(), reason="needs the native executor"),
+]
 
 MANY = 16_384
 
@@ -20,7 +25,9 @@ OUTSIDE_THE_TRAINER = ("comm", "data")
 
 @functools.cache
 def among_16(training):
-    """Return the cost for rank 0 and for the first rank of the last node, on 2 nodes: the cheapest layout that has messages."""
+    """Return the cost for rank 0 and for the first rank of the last node, on 2 nodes: the cheapest
+    layout that has messages.
+    """
     costs.measure(16, 8, costs.TRAININGS[training])
     return list(costs.measure(16, 8, costs.TRAININGS[training], others=[8]).values())
 
@@ -29,7 +36,9 @@ def of_trainer(by_package):
     return sum(count for package, count in by_package.items() if package not in OUTSIDE_THE_TRAINER)
 
 
-@pytest.mark.parametrize("training, per_node", [("plain", 128), ("plain", 4), ("ZeRO", 128), ("int8", 128)])
+@pytest.mark.parametrize(
+    "training, per_node", [("plain", 128), ("plain", 4), ("ZeRO", 128), ("int8", 128)]
+)
 def test_a_rank_among_16384_pays_little_more_than_among_16(training, per_node):
     few = among_16(training)
     many = costs.measure(MANY, per_node, costs.TRAININGS[training], others=[MANY - per_node])
@@ -53,7 +62,10 @@ def test_a_rank_among_16384_pays_little_more_than_among_16(training, per_node):
 
 def test_int8_takes_the_same_python_work_on_any_number_of_nodes():
     among_16("int8")
-    on_16, on_256 = (costs.measure(4 * nodes, 4, costs.TRAININGS["int8"])[0].phases["step"] for nodes in (16, 256))
+    on_16, on_256 = (
+        costs.measure(4 * nodes, 4, costs.TRAININGS["int8"])[0].phases["step"]
+        for nodes in (16, 256)
+    )
     assert on_256.lines["reduce"] <= on_16.lines["reduce"]
 
 

@@ -35,12 +35,16 @@ class Server(NamedTuple):
     @contextlib.contextmanager
     def connection(self, timeout=60):
         """A connection of http.client."""
-        with contextlib.closing(http.client.HTTPConnection(urlsplit(self.url).netloc, timeout=timeout)) as connection:
+        with contextlib.closing(
+            http.client.HTTPConnection(urlsplit(self.url).netloc, timeout=timeout)
+        ) as connection:
             yield connection
 
     def complete(self, prompt="hello", **more):
         """Status and JSON of a completion."""
-        status, _, body = self.ask("POST", "/v1/completions", **{"model": "standin", "prompt": prompt, "seed": 1} | more)
+        status, _, body = self.ask(
+            "POST", "/v1/completions", **{"model": "standin", "prompt": prompt, "seed": 1} | more
+        )
         return status, json.loads(body)
 
     def metric(self, name):
@@ -64,7 +68,17 @@ def serving(folder, ranks, *options, checkpoint=None, launcher=(), program=STAND
     if checkpoint is None:
         checkpoint = folder / "text"
         checkpoint.write_text("1")
-    process = start(ranks, checkpoint, "--port", 0, *options, program=program, launcher=launcher, errors=log, **more)
+    process = start(
+        ranks,
+        checkpoint,
+        "--port",
+        0,
+        *options,
+        program=program,
+        launcher=launcher,
+        errors=log,
+        **more,
+    )
     try:
         wait_for(lambda: process.poll() is not None or LISTENS.search(log.read_text()))
         listening = LISTENS.search(log.read_text())
@@ -81,9 +95,13 @@ def ended(server, limit_s=60):
 
 
 def ask_to_end(server):
-    """As a person or Kubernetes does. Open MPI's launcher takes TERM as an order to kill; Intel's mpirun is a script, which the
+    """As a person or Kubernetes does.
+
+    Open MPI's launcher takes TERM as an order to kill; Intel's mpirun is a script, which the
     launcher would outlive.
     """
-    below = [pid for pid in descendants(server.process.pid) if b"mpiexec.hydra" in command_line(pid)]
+    below = [
+        pid for pid in descendants(server.process.pid) if b"mpiexec.hydra" in command_line(pid)
+    ]
     os.kill([*below, server.process.pid][0], signal.SIGTERM if without_ulfm() else signal.SIGUSR1)
     return time.monotonic()

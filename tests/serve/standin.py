@@ -1,7 +1,9 @@
-"""A server whose engine computes next to nothing: `python -m tests.serve.standin CHECKPOINT ...`, with the options of hpcai.serve.
+"""A server whose engine computes next to nothing: `python -m tests.serve.standin CHECKPOINT ...`,
+with the options of hpcai.serve.
 
-CHECKPOINT is a file whose text is the version; `rows` in its name makes it a model of rows. The text that follows a prompt is a
-function of prompt and seed, so that clients notice the answer to another one.
+CHECKPOINT is a file whose text is the version; `rows` in its name makes it a model of rows. The
+text that follows a prompt is a function of prompt and seed, so that clients notice the answer to
+another one.
 """
 
 import sys
@@ -54,7 +56,9 @@ def expected(prompt, seed, most):
 
 
 class Engine:
-    """Takes SLOTS requests at once, and a moment for each step, in which all ranks of the mesh have to meet."""
+    """Takes SLOTS requests at once, and a moment for each step, in which all ranks of the mesh have
+    to meet.
+    """
 
     def __init__(self, mesh):
         self.mesh = mesh
@@ -89,7 +93,9 @@ class Engine:
         outputs = []
         for id, (request, generated) in list(self.requests.items())[:SLOTS]:
             ended = "length" if generated + 1 == request.most else ""
-            outputs.append(TokenOutput(id, letter(request.prompt, request.seed, generated), ended, -1.5))
+            outputs.append(
+                TokenOutput(id, letter(request.prompt, request.seed, generated), ended, -1.5)
+            )
             self.requests[id] = (request, generated + 1)
             if ended:
                 self.cancel(id)
@@ -108,13 +114,25 @@ def load(path, mesh):
         raise CheckpointError(f"{path} is damaged")
     if "rows" in path:
         read, inputs = columns.input_reader({"shape": [3]})
-        about = RowModel("rows", text, read, inputs, [tensor_metadata("double", "FP32", -1, 3)], ["a", "b"], strange)
+        about = RowModel(
+            "rows",
+            text,
+            read,
+            inputs,
+            [tensor_metadata("double", "FP32", -1, 3)],
+            ["a", "b"],
+            strange,
+        )
         return ServedModel(RowEngine(lambda x: {"double": 2 * x.astype(np.float32)}), about, inputs)
 
     def ask(prompt, most, body, seed):
         return Request(prompt, most, seed)
 
-    return ServedModel(Engine(mesh), LanguageModel("standin", text, BYTES, CONTEXT, ask), CONTEXT + ("longer" in text))
+    return ServedModel(
+        Engine(mesh),
+        LanguageModel("standin", text, BYTES, CONTEXT, ask),
+        CONTEXT + ("longer" in text),
+    )
 
 
 def main():

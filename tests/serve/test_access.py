@@ -52,7 +52,9 @@ def no_space(path, content):
 
 def decisions(folder):
     counts = Counter()
-    for decision in (decision for entry in entries(folder) for decision in entry.get("decisions", ())):
+    for decision in (
+        decision for entry in entries(folder) for decision in entry.get("decisions", ())
+    ):
         counts[decision["user"], decision["asked"], decision["allowed"]] += decision["count"]
     return counts
 
@@ -60,17 +62,34 @@ def decisions(folder):
 @needs_mpirun
 @pytest.mark.slow
 def test_each_role_with_each_request_to_a_server_that_encrypts(site):
-    options = ("--model", "ash@production", "--audit", "models", "--identity", "operator.token", "--encrypt")
+    options = (
+        "--model",
+        "ash@production",
+        "--audit",
+        "models",
+        "--identity",
+        "operator.token",
+        "--encrypt",
+    )
     variables = {"XDG_CONFIG_HOME": str(site), "HPCAI_RANKS_PER_NODE": "1"}
     expected = Counter()
-    with serving(site, 2, *options, checkpoint="--registry=models", program=("-m", "hpcai.serve"), **variables) as server:
+    with serving(
+        site,
+        2,
+        *options,
+        checkpoint="--registry=models",
+        program=("-m", "hpcai.serve"),
+        **variables,
+    ) as server:
         wait_for(server.is_ready)  # needs no token
         for user, actions in MAY.items():
             headers = {"Authorization": f"Bearer {token(site, user)}"} if user else {}
             known = user not in ("", "stranger")
             for action, method, path in REQUESTS:
                 allowed = action in actions.split()
-                got = server.ask(method, path, json.dumps(ROW) if method == "POST" else None, headers)[0]
+                got = server.ask(
+                    method, path, json.dumps(ROW) if method == "POST" else None, headers
+                )[0]
                 assert got == (200 if allowed else 403 if known else 401), (user, path)
                 expected[user * known, action, allowed] += 1
         ask_to_end(server)
@@ -81,20 +100,30 @@ def test_each_role_with_each_request_to_a_server_that_encrypts(site):
 
 @pytest.mark.parametrize("user", MAY)
 def test_each_role_as_a_server(user, site):
-    settings = Settings(registry="models", model="ash", audit="audit", identity=user and f"{user}.token")
+    settings = Settings(
+        registry="models", model="ash", audit="audit", identity=user and f"{user}.token"
+    )
     if allowed := "serve" in MAY[user].split():
         access.of_settings(settings).close()
     else:
         with pytest.raises(AccessDenied):
             access.of_settings(settings)
-    assert [(entry["asked"], entry["allowed"]) for entry in entries(site / "models")[-1:]] == [("serve", allowed)]
+    assert [(entry["asked"], entry["allowed"]) for entry in entries(site / "models")[-1:]] == [
+        ("serve", allowed)
+    ]
 
 
 @pytest.mark.parametrize("source", ["registry", "file"])
-def test_a_server_follows_its_policy_and_denies_all_while_it_cannot_record(source, site, monkeypatch):
+def test_a_server_follows_its_policy_and_denies_all_while_it_cannot_record(
+    source, site, monkeypatch
+):
     monkeypatch.setattr(access, "POLICY_S", 0.01)
     monkeypatch.setattr(access, "AUDIT_S", 0.02)
-    where = {"registry": "models", "identity": "operator.token"} if source == "registry" else {"policy": "policy.json"}
+    where = (
+        {"registry": "models", "identity": "operator.token"}
+        if source == "registry"
+        else {"policy": "policy.json"}
+    )
     clients = access.of_settings(Settings(audit="audit", **where))
     viewer = token(site, "viewer")
     answers = Counter()
@@ -108,7 +137,9 @@ def test_a_server_follows_its_policy_and_denies_all_while_it_cannot_record(sourc
             full_disk.setattr(history, "write", no_space)
             answers_with(503)
         answers_with(200)
-        changes.set_policy(as_user("admin"), write_policy(site, viewer={"roles": [], "keys": ["viewer.pub"]}))
+        changes.set_policy(
+            as_user("admin"), write_policy(site, viewer={"roles": [], "keys": ["viewer.pub"]})
+        )
         answers_with(403)
     finally:
         clients.close()
@@ -120,20 +151,29 @@ def test_a_server_follows_its_policy_and_denies_all_while_it_cannot_record(sourc
 
 @pytest.fixture
 def opened(monkeypatch):
-    """Return a function that prepares a server without a port, and returns its mailbox and its check of requests."""
+    """Return a function that prepares a server without a port, and returns its mailbox and its
+    check of requests.
+    """
     from hpcai.serve import server
 
     monkeypatch.setattr(access, "POLICY_S", 0.01)
     monkeypatch.setattr(registry_folder, "LISTING_S", 0.0)
-    monkeypatch.setattr(server.listener, "Listener", lambda gate, *others: SimpleNamespace(check=gate.authorize))
+    monkeypatch.setattr(
+        server.listener, "Listener", lambda gate, *others: SimpleNamespace(check=gate.authorize)
+    )
     with contextlib.ExitStack() as at_end:
         yield lambda **settings: server._open_http(Settings(stall_s=1e6, **settings), 1, at_end)
 
 
 @pytest.mark.parametrize("policy_file", ["", "policy.json"])
-@pytest.mark.parametrize("operator", [{"roles": ["viewer"], "keys": ["operator.pub"]}, {"roles": ["operator"], "keys": []}])
+@pytest.mark.parametrize(
+    "operator",
+    [{"roles": ["viewer"], "keys": ["operator.pub"]}, {"roles": ["operator"], "keys": []}],
+)
 def test_a_server_answers_only_while_it_has_its_role(policy_file, operator, site, opened):
-    mailbox, clients = opened(registry="models", identity="operator.token", audit="audit", policy=policy_file)
+    mailbox, clients = opened(
+        registry="models", identity="operator.token", audit="audit", policy=policy_file
+    )
     viewer = token(site, "viewer")
     assert (status(clients, viewer), mailbox.why_not_ready()) == (200, "")
     changes.set_policy(as_user("admin"), write_policy(site, operator=operator))
@@ -174,7 +214,10 @@ def test_a_public_key_is_no_token_and_a_lost_policy_admits_nobody(site, monkeypa
     monkeypatch.setattr(access, "POLICY_S", 0.01)
     clients = access.of_settings(Settings(policy="policy.json", audit="audit"))
     public = Registry("models").state.policy.users["admin"]["keys"][0]
-    assert {status(clients, text) for text in (public, "", "admin", "é" * 9999, token(site, "admin") + "0")} == {401}
+    assert {
+        status(clients, text)
+        for text in (public, "", "admin", "é" * 9999, token(site, "admin") + "0")
+    } == {401}
     (site / "policy.json").unlink()
     wait_for(lambda: status(clients, token(site, "admin")) == 503)
     clients.close()
@@ -206,8 +249,13 @@ def test_a_server_that_encrypts_refuses_plain_http_to_other_hosts(monkeypatch):
         server._open_http(Settings(host="0.0.0.0"), 1, None)
 
 
-@pytest.mark.parametrize("host, has_keys, warns", [("0.0.0.0", False, True), ("0.0.0.0", True, False), ("::1", False, False)])
-def test_a_server_that_is_open_to_other_hosts_says_so(monkeypatch, capsys, tmp_path, host, has_keys, warns):
+@pytest.mark.parametrize(
+    "host, has_keys, warns",
+    [("0.0.0.0", False, True), ("0.0.0.0", True, False), ("::1", False, False)],
+)
+def test_a_server_that_is_open_to_other_hosts_says_so(
+    monkeypatch, capsys, tmp_path, host, has_keys, warns
+):
     from hpcai.serve import server
 
     monkeypatch.setattr(server.listener, "Listener", lambda *arguments: None)  # no port is opened

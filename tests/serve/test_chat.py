@@ -30,7 +30,9 @@ def server(tmp_path_factory):
     folder = tmp_path_factory.mktemp("chat")
     (folder / "keys").write_text("secret\n")
     options = ("--mesh", "tp=2", "--key-file", folder / "keys")
-    with serving(folder, 2, *options, checkpoint=trained.chat_model(folder), program=("-m", "hpcai.serve")) as started:
+    with serving(
+        folder, 2, *options, checkpoint=trained.chat_model(folder), program=("-m", "hpcai.serve")
+    ) as started:
         assert started.is_ready()
         yield started
 
@@ -43,16 +45,33 @@ def ask(server, path=PATH, **fields):
 
 def continued(server, prompt="u:hi\na:", **fields):
     """The first choice of the completion that equals a chat."""
-    return ask(server, "/v1/completions", prompt=prompt, stop_token_ids=[10], **{"max_tokens": 12} | fields)[1]["choices"][0]
+    return ask(
+        server, "/v1/completions", prompt=prompt, stop_token_ids=[10], **{"max_tokens": 12} | fields
+    )[1]["choices"][0]
 
 
 def test_an_answer_continues_the_rendered_conversation(server):
     parts = [{"type": "text", "text": "a"}, {"type": "text", "text": "b"}]
-    sent_back = {"role": "assistant", "content": "c", "refusal": None, "annotations": [], "tool_calls": None}
-    messages = [{"role": "developer", "content": "be"}, {"role": "user", "content": parts}, sent_back, *HI]
+    sent_back = {
+        "role": "assistant",
+        "content": "c",
+        "refusal": None,
+        "annotations": [],
+        "tool_calls": None,
+    }
+    messages = [
+        {"role": "developer", "content": "be"},
+        {"role": "user", "content": parts},
+        sent_back,
+        *HI,
+    ]
     prompt = "s:be\nu:a\nb\na:c\nu:hi\n!a:"
     status, answer = ask(server, messages=messages, n=8, chat_template_kwargs={"mood": "!"})
-    assert (status, answer["object"], answer["usage"]["prompt_tokens"]) == (200, "chat.completion", len(prompt))
+    assert (status, answer["object"], answer["usage"]["prompt_tokens"]) == (
+        200,
+        "chat.completion",
+        len(prompt),
+    )
     for index, choice in enumerate(answer["choices"]):
         expected = continued(server, prompt, max_tokens=None, seed=3 + index)
         assert (choice["index"], choice["finish_reason"]) == (index, expected["finish_reason"])
@@ -61,18 +80,39 @@ def test_an_answer_continues_the_rendered_conversation(server):
 
 
 def test_fields_that_change_nothing_are_taken(server):
-    neutral = {"tools": [], "tool_choice": "auto", "store": False, "metadata": {"a": "b"}, "user": "u", "frequency_penalty": 0}
-    neutral |= {"response_format": {"type": "text"}, "parallel_tool_calls": True, "reasoning_effort": None, "max_tokens": 2}
-    assert ask(server, max_completion_tokens=12, **neutral)[1]["choices"][0]["message"]["content"] == continued(server)["text"]
+    neutral = {
+        "tools": [],
+        "tool_choice": "auto",
+        "store": False,
+        "metadata": {"a": "b"},
+        "user": "u",
+        "frequency_penalty": 0,
+    }
+    neutral |= {
+        "response_format": {"type": "text"},
+        "parallel_tool_calls": True,
+        "reasoning_effort": None,
+        "max_tokens": 2,
+    }
+    assert (
+        ask(server, max_completion_tokens=12, **neutral)[1]["choices"][0]["message"]["content"]
+        == continued(server)["text"]
+    )
 
 
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
         ({"messages": []}, "messages: List should have at least 1"),
-        ({"messages": [*HI, {"role": "tool", "content": "a"}]}, "messages[1].role: Input should be 'system'"),
+        (
+            {"messages": [*HI, {"role": "tool", "content": "a"}]},
+            "messages[1].role: Input should be 'system'",
+        ),
         ({"messages": [{"role": "user"}]}, "messages[0].content: Field required"),
-        ({"messages": [{"role": "user", "content": [{"type": "image_url"}]}]}, "got one of type image_url"),
+        (
+            {"messages": [{"role": "user", "content": [{"type": "image_url"}]}]},
+            "got one of type image_url",
+        ),
         ({"messages": [HI[0] | {"tool_calls": [{}]}]}, "messages[0].tool_calls: is not supported"),
         ({"messages": HI * 30}, "messages of 152 tokens exceed this model's context of 96"),
         ({"max_completion_tokens": 91}, "at most 90 new tokens fit"),
@@ -83,7 +123,10 @@ def test_fields_that_change_nothing_are_taken(server):
         ({"logprobs": True, "top_logprobs": 21}, "top_logprobs: Input should be less"),
         ({"chat_template_kwargs": {"self": 1}}, "self cannot be set"),
         ({"response_format": {"type": "json_schema"}}, "go together"),
-        ({"response_format": {"type": "json_object"}, "stream": True}, "need a model with a tokenizer.json"),
+        (
+            {"response_format": {"type": "json_object"}, "stream": True},
+            "need a model with a tokenizer.json",
+        ),
     ],
 )
 def test_a_wrong_field_is_refused_by_name(server, fields, message):
@@ -100,14 +143,29 @@ def test_under_a_policy_a_chat_needs_the_same_role_as_a_completion(tmp_path):
     for user in filter(None, MAY):
         keys.make_token(str(tmp_path / user))
     options = ("--policy", write_policy(tmp_path), "--audit", tmp_path / "audit")
-    with serving(tmp_path, 1, *options, checkpoint=trained.chat_model(tmp_path), program=("-m", "hpcai.serve")) as server:
+    with serving(
+        tmp_path,
+        1,
+        *options,
+        checkpoint=trained.chat_model(tmp_path),
+        program=("-m", "hpcai.serve"),
+    ) as server:
         for user, status in {"viewer": 200, "idle": 403, "stranger": 401, "": 401}.items():
             headers = {"Authorization": f"Bearer {token(tmp_path, user)}"} if user else {}
             for path, fields in ((PATH, {"messages": HI}), ("/v1/completions", {"prompt": "hi"})):
-                assert server.ask("POST", path, headers=headers, model="run", max_tokens=2, **fields)[0] == status
+                assert (
+                    server.ask("POST", path, headers=headers, model="run", max_tokens=2, **fields)[
+                        0
+                    ]
+                    == status
+                )
         ask_to_end(server)
         assert ended(server)[0] == 0
-    expected = {("viewer", "predict", True): 2, ("idle", "predict", False): 2, ("", "predict", False): 4}
+    expected = {
+        ("viewer", "predict", True): 2,
+        ("idle", "predict", False): 2,
+        ("", "predict", False): 4,
+    }
     assert decisions(tmp_path / "audit") == expected
 
 
@@ -116,34 +174,77 @@ def test_a_version_of_a_registry_keeps_its_template(tmp_path):
     changes.register(registry, "ash", trained.chat_model(tmp_path))
     shutil.rmtree(tmp_path / "run")
     _, load = loading.registry_source(Settings(registry=registry.name))
-    assert trained.on_mesh("tp=2", lambda mesh: load("ash/1", mesh).about.template.render(HI)) == ["u:hi\n"] * 2
+    assert (
+        trained.on_mesh("tp=2", lambda mesh: load("ash/1", mesh).about.template.render(HI))
+        == ["u:hi\n"] * 2
+    )
 
 
 def test_openais_client_gets_the_same_answers_whole_and_streamed(server):
-    with pytest.importorskip("openai").OpenAI(base_url=f"{server.url}/v1", api_key="secret", max_retries=0) as client:
+    with pytest.importorskip("openai").OpenAI(
+        base_url=f"{server.url}/v1", api_key="secret", max_retries=0
+    ) as client:
         assert client.models.list().data[0].chat is True
-        fields = {"model": "run", "messages": HI, "seed": 3, "n": 2, "max_tokens": 12, "logprobs": True, "top_logprobs": 3}
+        fields = {
+            "model": "run",
+            "messages": HI,
+            "seed": 3,
+            "n": 2,
+            "max_tokens": 12,
+            "logprobs": True,
+            "top_logprobs": 3,
+        }
         whole = client.chat.completions.create(**fields)
-        with client.chat.completions.stream(**fields, stream_options={"include_usage": True}) as stream:
+        with client.chat.completions.stream(
+            **fields, stream_options={"include_usage": True}
+        ) as stream:
             streamed = stream.until_done().current_completion_snapshot
         assert streamed.usage == whole.usage
         for first, second in zip(whole.choices, streamed.choices, strict=True):
-            assert (second.message.role, second.message.content) == ("assistant", first.message.content)
-            assert [entry.logprob for entry in second.logprobs.content] == [entry.logprob for entry in first.logprobs.content]
+            assert (second.message.role, second.message.content) == (
+                "assistant",
+                first.message.content,
+            )
+            assert [entry.logprob for entry in second.logprobs.content] == [
+                entry.logprob for entry in first.logprobs.content
+            ]
         entries = whole.choices[0].logprobs.content
         expected = continued(server, logprobs=0)
         assert [entry.logprob for entry in entries] == expected["logprobs"]["token_logprobs"]
-        assert all(len(entry.top_logprobs) == 3 and entry.top_logprobs[0].logprob >= entry.logprob for entry in entries)
+        assert all(
+            len(entry.top_logprobs) == 3 and entry.top_logprobs[0].logprob >= entry.logprob
+            for entry in entries
+        )
         stop = expected["text"][4:6]
         (stopped,) = client.chat.completions.create(**fields | {"n": 1}, stop=stop).choices
-        assert (stopped.message.content, stopped.finish_reason) == (expected["text"].partition(stop)[0], "stop")
+        assert (stopped.message.content, stopped.finish_reason) == (
+            expected["text"].partition(stop)[0],
+            "stop",
+        )
 
 
 def test_the_request_of_vllms_benchmark_gets_as_many_tokens_as_it_asks_for(server):
-    fields = {"messages": [{"role": "user", "content": [{"type": "text", "text": "hi"}]}], "max_completion_tokens": 90}
-    fields |= {"stream": True, "stream_options": {"include_usage": True}, "ignore_eos": True, "n": 8, "seed": 3}
-    *_, last, done = server.ask("POST", PATH, headers=KEY, model="run", **fields)[2].decode().strip().split("\n\n")
-    assert (json.loads(last.removeprefix("data: "))["usage"]["completion_tokens"], done) == (8 * 90, "data: [DONE]")
+    fields = {
+        "messages": [{"role": "user", "content": [{"type": "text", "text": "hi"}]}],
+        "max_completion_tokens": 90,
+    }
+    fields |= {
+        "stream": True,
+        "stream_options": {"include_usage": True},
+        "ignore_eos": True,
+        "n": 8,
+        "seed": 3,
+    }
+    *_, last, done = (
+        server.ask("POST", PATH, headers=KEY, model="run", **fields)[2]
+        .decode()
+        .strip()
+        .split("\n\n")
+    )
+    assert (json.loads(last.removeprefix("data: "))["usage"]["completion_tokens"], done) == (
+        8 * 90,
+        "data: [DONE]",
+    )
 
 
 def test_langchain_chats_and_gets_structured_output(tmp_path, monkeypatch):
@@ -156,13 +257,24 @@ def test_langchain_chats_and_gets_structured_output(tmp_path, monkeypatch):
 
     run = trained.chat_model(tmp_path)
     (tmp_path / "run" / "tokenizer.json").write_bytes(bytes_tokenizer())
-    schema = {"title": "Tree", "type": "object", "properties": {"tree": {"enum": ["ash", "elm"]}}, "required": ["tree"]}
+    schema = {
+        "title": "Tree",
+        "type": "object",
+        "properties": {"tree": {"enum": ["ash", "elm"]}},
+        "required": ["tree"],
+    }
     with serving(tmp_path, 1, checkpoint=run, program=("-m", "hpcai.serve")) as server:
         assert server.is_ready()
-        model = langchain.ChatOpenAI(model="run", base_url=f"{server.url}/v1", api_key="none", seed=3, max_tokens=30)
+        model = langchain.ChatOpenAI(
+            model="run", base_url=f"{server.url}/v1", api_key="none", seed=3, max_tokens=30
+        )
         try:
             expected = continued(server, max_tokens=30)["text"]
-            assert model.invoke("hi").content == "".join(chunk.content for chunk in model.stream("hi")) == expected
+            assert (
+                model.invoke("hi").content
+                == "".join(chunk.content for chunk in model.stream("hi"))
+                == expected
+            )
             structured = model.with_structured_output(schema | {"additionalProperties": False})
             assert structured.invoke("hi") in ({"tree": "ash"}, {"tree": "elm"})
         finally:
@@ -172,4 +284,6 @@ def test_langchain_chats_and_gets_structured_output(tmp_path, monkeypatch):
 def test_the_page_writes_no_html():
     page = resources.files("hpcai.serve").joinpath("page.html").read_text()
     assert PATH in page
-    assert not any(name in page for name in ("innerHTML", "outerHTML", "insertAdjacentHTML", "document.write"))
+    assert not any(
+        name in page for name in ("innerHTML", "outerHTML", "insertAdjacentHTML", "document.write")
+    )

@@ -1,4 +1,5 @@
-"""What ordinary clients send and expect: OpenAI's fields and error codes, names from the hub, and answers beside a large request.
+"""What ordinary clients send and expect: OpenAI's fields and error codes, names from the hub, and
+answers beside a large request.
 
 The server's threads run in this process, on a port of the loopback interface.
 """
@@ -29,7 +30,17 @@ from tests.serve.served import Server
 
 chat, completions, listener, loading, loop, parsing, tensors, texts, web = (
     pytest.importorskip(f"hpcai.serve.{name}", exc_type=ImportError)
-    for name in ("chat", "completions", "listener", "loading", "loop", "parsing", "tensors", "texts", "web")
+    for name in (
+        "chat",
+        "completions",
+        "listener",
+        "loading",
+        "loop",
+        "parsing",
+        "tensors",
+        "texts",
+        "web",
+    )
 )
 pytest.importorskip("jinja2")
 pytest.importorskip("tokenizers")
@@ -59,10 +70,14 @@ def server(tmp_path_factory, mailbox):
         patch.setattr("hpcai.inference.memory_check.cache_pages", lambda *_: 6)  # one context
         model = loading.load(loading.newest(run), mesh)
     mailbox.model = model.about
-    http = listener.Listener(web.app(mailbox, [b"secret"], 32 << 20, 32 << 20), "127.0.0.1", 0, {}, mailbox.abandon)
+    http = listener.Listener(
+        web.app(mailbox, [b"secret"], 32 << 20, 32 << 20), "127.0.0.1", 0, {}, mailbox.abandon
+    )
     ending = threading.Event()
     with ThreadPoolExecutor(1) as computing, contextlib.closing(http):
-        done = computing.submit(loop.run, mesh, model, None, mailbox, lambda: 2 * ending.is_set(), 0.0)
+        done = computing.submit(
+            loop.run, mesh, model, None, mailbox, lambda: 2 * ending.is_set(), 0.0
+        )
         mailbox.beat()
         http.start()
         yield Server(None, http.url, None)
@@ -72,12 +87,16 @@ def server(tmp_path_factory, mailbox):
 
 @pytest.fixture
 def client(server):
-    with pytest.importorskip("openai").OpenAI(base_url=f"{server.url}/v1", api_key="secret", max_retries=0) as opened:
+    with pytest.importorskip("openai").OpenAI(
+        base_url=f"{server.url}/v1", api_key="secret", max_retries=0
+    ) as opened:
         yield opened
 
 
 def ask(server, path, **fields):
-    defaults = {"model": NAME, "seed": 3, "max_tokens": 4} | ({"messages": HI} if path == CHAT else {"prompt": "hi"})
+    defaults = {"model": NAME, "seed": 3, "max_tokens": 4} | (
+        {"messages": HI} if path == CHAT else {"prompt": "hi"}
+    )
     status, _, body = server.ask("POST", path, headers=KEY, **defaults | fields)
     return status, json.loads(body)
 
@@ -103,12 +122,21 @@ def test_every_field_of_openais_client_is_known_and_may_be_null(server):
 def test_the_ends_of_each_range_are_taken(server, path):
     greedy = ask(server, path, temperature=0)[1]["choices"]
     assert ask(server, path, temperature=2, top_p=0)[1]["choices"] == greedy
-    for fields in ({"seed": -(2**63)}, {"seed": 2**63 - 1, "n": 2}, {"top_p": 1, "stop": []}, {"stop": [*"\0\1\2\3"]}):
+    for fields in (
+        {"seed": -(2**63)},
+        {"seed": 2**63 - 1, "n": 2},
+        {"top_p": 1, "stop": []},
+        {"stop": [*"\0\1\2\3"]},
+    ):
         assert ask(server, path, **fields)[0] == 200
 
 
 def test_hints_about_caches_and_tiers_change_nothing(server):
-    hints = {"service_tier": "flex", "prompt_cache_retention": "24h", "prompt_cache_options": {"mode": "implicit"}}
+    hints = {
+        "service_tier": "flex",
+        "prompt_cache_retention": "24h",
+        "prompt_cache_options": {"mode": "implicit"},
+    }
     assert ask(server, CHAT, **hints)[1]["choices"] == ask(server, CHAT)[1]["choices"]
 
 
@@ -143,7 +171,8 @@ def test_a_wrong_key_a_full_server_and_a_huge_chat_have_codes(server, mailbox, m
     assert ask(server, COMPLETE)[1]["error"]["code"] == "rate_limit_exceeded"
 
 
-@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")  # the client's, about its own field
+# the client's, about its own field
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
 def test_every_form_of_an_answer_can_be_sent_back(client):
     pytest.importorskip("llguidance")
 
@@ -151,7 +180,11 @@ def test_every_form_of_an_answer_can_be_sent_back(client):
         ok: bool
 
     fields = {"model": NAME, "temperature": 0, "max_tokens": 20}
-    parsed = client.chat.completions.parse(**fields, messages=HI, response_format=Verdict).choices[0].message
+    parsed = (
+        client.chat.completions.parse(**fields, messages=HI, response_format=Verdict)
+        .choices[0]
+        .message
+    )
     with client.chat.completions.stream(**fields, messages=HI, response_format=Verdict) as stream:
         streamed = stream.get_final_completion().choices[0].message
     assert parsed.parsed == streamed.parsed is not None
@@ -167,17 +200,26 @@ def test_every_form_of_an_answer_can_be_sent_back(client):
 
 def test_a_format_without_a_schema_is_any_object(server):
     pytest.importorskip("llguidance")
-    unnamed = ask(server, CHAT, response_format={"type": "json_schema", "json_schema": {"name": "a"}})
-    assert unnamed[1]["choices"] == ask(server, CHAT, response_format={"type": "json_object"})[1]["choices"]
+    unnamed = ask(
+        server, CHAT, response_format={"type": "json_schema", "json_schema": {"name": "a"}}
+    )
+    assert (
+        unnamed[1]["choices"]
+        == ask(server, CHAT, response_format={"type": "json_object"})[1]["choices"]
+    )
 
 
 def test_a_completion_lists_the_likeliest_tokens_as_a_chat_does(server):
-    fields = {"max_tokens": 30, "n": 2, "ignore_eos": True, "skip_special_tokens": True}  # a large answer
+    # a large answer
+    fields = {"max_tokens": 30, "n": 2, "ignore_eos": True, "skip_special_tokens": True}
     completed = ask(server, COMPLETE, prompt="u:hi\na:", logprobs=20, **fields)[1]["choices"]
     answered = ask(server, CHAT, logprobs=True, top_logprobs=20, **fields)[1]["choices"]
     for completion, answer in zip(completed, answered, strict=True):
         entries = answer["logprobs"]["content"]
-        expected = [{top["token"]: top["logprob"] for top in reversed(entry["top_logprobs"])} for entry in entries]
+        expected = [
+            {top["token"]: top["logprob"] for top in reversed(entry["top_logprobs"])}
+            for entry in entries
+        ]
         assert completion["logprobs"]["top_logprobs"] == expected
         assert len(expected) == 30
 
@@ -208,7 +250,13 @@ def test_a_model_of_the_hub_answers_to_its_names_on_all_routes(server, name):
             assert get(path)["name"] == name
             assert get(f"{path}/ready") == {"ready": True}
             assert server.ask("GET", f"{path}/infer", headers=KEY)[0] == 405
-            body = server.ask("POST", f"{path}/infer", headers=KEY, inputs=inputs, parameters={"seed": 3, "max_tokens": 4})[2]
+            body = server.ask(
+                "POST",
+                f"{path}/infer",
+                headers=KEY,
+                inputs=inputs,
+                parameters={"seed": 3, "max_tokens": 4},
+            )[2]
             assert json.loads(body)["outputs"][0]["data"] == [expected]
     assert b'"/v2/models/{name}/infer"' in server.ask("GET", "/metrics", headers=KEY)[2]
 
@@ -225,7 +273,9 @@ def test_a_name_may_have_an_owner():
 
 
 @pytest.mark.parametrize("path", [CHAT, COMPLETE])
-def test_a_long_prompt_is_refused_by_its_beginning_while_others_are_answered(server, mailbox, path, monkeypatch):
+def test_a_long_prompt_is_refused_by_its_beginning_while_others_are_answered(
+    server, mailbox, path, monkeypatch
+):
     model = mailbox.model
     lengths = []
     entered = threading.Event()
@@ -238,13 +288,19 @@ def test_a_long_prompt_is_refused_by_its_beginning_while_others_are_answered(ser
             released.wait(WAIT_S)
         return model.tokens.encode(text)
 
-    monkeypatch.setattr(mailbox, "model", model._replace(tokens=model.tokens._replace(encode=encode)))
+    monkeypatch.setattr(
+        mailbox, "model", model._replace(tokens=model.tokens._replace(encode=encode))
+    )
     long = "word " * 200_000
     fields = {"messages": [{"role": "user", "content": long}]} if path == CHAT else {"prompt": long}
     with ThreadPoolExecutor(1) as pool:
         refusal = pool.submit(ask, server, path, **fields)
         assert entered.wait(WAIT_S)
-        assert [ask(server, CHAT)[0], ask(server, COMPLETE)[0], server.is_ready()] == [200, 200, True]
+        assert [ask(server, CHAT)[0], ask(server, COMPLETE)[0], server.is_ready()] == [
+            200,
+            200,
+            True,
+        ]
         assert not refusal.done()
         released.set()
     assert refusal.result()[1]["error"]["code"] == "context_length_exceeded"
@@ -278,7 +334,10 @@ def test_a_body_of_many_values_is_read_as_a_small_one(data, monkeypatch):
     def read():
         try:
             return repr(
-                tensors.parse_request(f'{{"inputs": [{{"name": "x", "shape": [3], "datatype": {data}}}]}}'.encode(), None)
+                tensors.parse_request(
+                    f'{{"inputs": [{{"name": "x", "shape": [3], "datatype": {data}}}]}}'.encode(),
+                    None,
+                )
             )
         except HttpError as error:
             return error.status, str(error).rpartition("Invalid JSON")[1] or str(error)
@@ -290,7 +349,11 @@ def test_a_body_of_many_values_is_read_as_a_small_one(data, monkeypatch):
 
 
 def test_the_parser_of_many_values_returns_to_python_for_each_number(server, monkeypatch):
-    fields = {"messages": [{"role": "user", "content": [{"type": "text", "text": "hi"}]}], "stream_options": {}, "top_p": 0.5}
+    fields = {
+        "messages": [{"role": "user", "content": [{"type": "text", "text": "hi"}]}],
+        "stream_options": {},
+        "top_p": 0.5,
+    }
     expected = ask(server, CHAT, **fields)[1]["choices"]
     numbers = []
     monkeypatch.setattr(parsing, "MANY_VALUES", 0)
@@ -312,5 +375,7 @@ def test_the_page_reads_a_stream_that_cannot_be_iterated():
         const body = new ReadableStream({ start(to) { bytes.forEach(byte => to.enqueue(Uint8Array.of(byte))); to.close(); } });
         (async () => { for await (const event of events(body)) console.log(event); })();
     """
-    done = subprocess.run(["node", "-e", events + program], capture_output=True, timeout=WAIT_S, check=True)
+    done = subprocess.run(
+        ["node", "-e", events + program], capture_output=True, timeout=WAIT_S, check=True
+    )
     assert done.stdout.decode().split() == ["猫", "2"]

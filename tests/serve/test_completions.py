@@ -1,4 +1,6 @@
-"""Each field of a completion request reaches the engine, also if it is 0, null or left out, for each prompt and each text."""
+"""Each field of a completion request reaches the engine, also if it is 0, null or left out, for
+each prompt and each text.
+"""
 
 import json
 
@@ -7,7 +9,8 @@ import pytest
 from hpcai.data.text import BYTES
 
 completions, loading, texts = (
-    pytest.importorskip(f"hpcai.serve.{name}", exc_type=ImportError) for name in ("completions", "loading", "texts")
+    pytest.importorskip(f"hpcai.serve.{name}", exc_type=ImportError)
+    for name in ("completions", "loading", "texts")
 )
 
 LANGUAGE = texts.LanguageModel("elm", "1", BYTES, 30, loading._engine_request)
@@ -25,7 +28,13 @@ def engine_request(**fields):
 
 def test_fields_are_left_out_as_openai_documents():
     request = engine_request()
-    assert (request.prompt, request.most, request.temperature, request.top_k, request.top_p) == (tuple(b"abc"), 16, 1.0, 0, 1.0)
+    assert (request.prompt, request.most, request.temperature, request.top_k, request.top_p) == (
+        tuple(b"abc"),
+        16,
+        1.0,
+        0,
+        1.0,
+    )
     assert (request.seed, request.stop, request.ignore_eos) == (7, (), False)
 
 
@@ -55,7 +64,9 @@ def test_a_field_has_its_value(fields, name, value):
 
 def test_each_prompt_has_its_own_texts_token_limit_and_seeds():
     tokenized = tokenize(prompt=["a", "bcdef"], n=3, max_tokens=None, seed=0, stop=["x", "y"])
-    assert [(bytes(request.prompt), request.most, request.seed) for request in tokenized.requests] == [
+    assert [
+        (bytes(request.prompt), request.most, request.seed) for request in tokenized.requests
+    ] == [
         *((b"a", 30, seed) for seed in range(3)),
         *((b"bcdef", 26, seed) for seed in range(3)),
     ]
@@ -71,5 +82,7 @@ def test_pieces_of_a_text_are_all_in_the_answer():
         completions.CompletionChunk(1, "ab", ["a", "b"], [-1.0, -2.0], [0, 1]),
         completions.CompletionChunk(1, "c", ["c"], [-3.0], [2], ended="length"),
     ]
-    expected = completions.CompletionChunk(1, "abc", ["a", "b", "c"], [-1.0, -2.0, -3.0], [0, 1, 2], "length")
+    expected = completions.CompletionChunk(
+        1, "abc", ["a", "b", "c"], [-1.0, -2.0, -3.0], [0, 1, 2], "length"
+    )
     assert completions.join_chunks(pieces) == expected

@@ -1,4 +1,6 @@
-"""Each option of hpcai.generate has its effect: tokens are those that plain numpy allows, by the scores of the whole text."""
+"""Each option of hpcai.generate has its effect: tokens are those that plain numpy allows, by the
+scores of the whole text.
+"""
 
 import numpy as np
 import pytest
@@ -16,7 +18,15 @@ def ready(tmp_path_factory):
     folder = tmp_path_factory.mktemp("ready")
     letters = np.random.default_rng(0).choice([*b"abcdefgh"], 4000, p=np.arange(8, 0, -1) / 36)
     (folder / "text.txt").write_bytes(bytes(letters.astype(np.uint8)))
-    options = {"layers": 1, "width": 16, "heads": 2, "context": CONTEXT, "batch": 16, "steps": 60, "lr": 0.01}
+    options = {
+        "layers": 1,
+        "width": 16,
+        "heads": 2,
+        "context": CONTEXT,
+        "batch": 16,
+        "steps": 60,
+        "lr": 0.01,
+    }
     return trained.trained(folder, "gpt", f"text:{folder / 'text.txt'}", **options)
 
 
@@ -25,7 +35,9 @@ def written(ready, prompt="ab", **options):
 
 
 def likelihoods(ready, text, temperature=1.0):
-    """For each character of a text but the first, the probabilities of all bytes in its place, by the text before it."""
+    """For each character of a text but the first, the probabilities of all bytes in its place, by
+    the text before it.
+    """
     ids = np.zeros((1, CONTEXT), np.int64)
     ids[0, : len(text) - 1] = [*text[:-1].encode()]
     scores = ready[1].scores(ids)[: len(text) - 1].astype(float) / temperature
@@ -41,13 +53,18 @@ def test_greedy_decoding_writes_the_requested_number_of_tokens(ready):
     assert len(written(ready)) == CONTEXT - 2 + 1
 
 
-@pytest.mark.parametrize(("options", "allowed"), [({"top_k": 2}, 2), ({"top_k": 5}, 5), ({"top_k": 1}, 1)], ids=str)
+@pytest.mark.parametrize(
+    ("options", "allowed"), [({"top_k": 2}, 2), ({"top_k": 5}, 5), ({"top_k": 1}, 1)], ids=str
+)
 def test_top_k_limits_the_candidates(ready, options, allowed):
     ranks = []
     for seed in range(20):
         text = "ab" + written(ready, most=15, temperature=2.0, seed=seed, **options)
         p = likelihoods(ready, text)[1:]
-        ranks += [int((row > row[token] * (1 + 1e-4)).sum()) for row, token in zip(p, text[2:].encode(), strict=True)]
+        ranks += [
+            int((row > row[token] * (1 + 1e-4)).sum())
+            for row, token in zip(p, text[2:].encode(), strict=True)
+        ]
     assert {*ranks} == {*range(allowed)}
 
 
@@ -58,13 +75,18 @@ def test_top_p_limits_the_candidates(ready, top_p):
     for seed in range(20):
         text = "ab" + written(ready, most=15, temperature=1.0, top_p=top_p, seed=seed)
         p = likelihoods(ready, text)[1:]
-        before += [row[row > row[token] * (1 + 1e-4)].sum() for row, token in zip(p, text[2:].encode(), strict=True)]
+        before += [
+            row[row > row[token] * (1 + 1e-4)].sum()
+            for row, token in zip(p, text[2:].encode(), strict=True)
+        ]
     assert 0.1 < max(before) < top_p + 1e-3
 
 
 @pytest.mark.parametrize("temperature", [0.3, 1.0, 3.0])
 def test_tokens_are_drawn_by_their_probabilities_at_the_temperature(ready, temperature):
-    drawn = [written(ready, most=1, temperature=temperature, top_k=8, seed=seed) for seed in range(200)]
+    drawn = [
+        written(ready, most=1, temperature=temperature, top_k=8, seed=seed) for seed in range(200)
+    ]
     p = likelihoods(ready, "abx", temperature)[1]
     best = np.argsort(-p)[:8]
     expected = p[best] / p[best].sum()
@@ -82,8 +104,12 @@ def test_the_seed_decides_and_a_text_ends_before_the_first_stop(ready, capsys, m
     assert written(ready, seed=1, stop=[later, first], **options) == texts[0][:end]
     monkeypatch.setattr(generate, "run_command", lambda program, work: work())
     more = ["--top-k", "4", "--top-p", "0.9", "--stop", later, "--stop", first]
-    generate.main([ready[0], "--prompt", "ab", "--most", "20", "--temperature", "1.5", "--seed", "7", *more])
-    expected = written(ready, most=20, temperature=1.5, seed=7, top_k=4, top_p=0.9, stop=[first, later])
+    generate.main(
+        [ready[0], "--prompt", "ab", "--most", "20", "--temperature", "1.5", "--seed", "7", *more]
+    )
+    expected = written(
+        ready, most=20, temperature=1.5, seed=7, top_k=4, top_p=0.9, stop=[first, later]
+    )
     assert capsys.readouterr().out == f"{expected}\n"
 
 

@@ -1,4 +1,6 @@
-"""The Open Inference Protocol, by the package of its best-known server and by the protocol's own description."""
+"""The Open Inference Protocol, by the package of its best-known server and by the protocol's own
+description.
+"""
 
 import json
 from pathlib import Path
@@ -21,7 +23,11 @@ def server(request, tmp_path_factory):
     checkpoint = tmp_path_factory.mktemp("inference") / request.param
     checkpoint.write_text("7")
     with serving(
-        checkpoint.parent, 2 if request.param == "rows" else 1, "--most-answer-mib", 1, checkpoint=checkpoint
+        checkpoint.parent,
+        2 if request.param == "rows" else 1,
+        "--most-answer-mib",
+        1,
+        checkpoint=checkpoint,
     ) as running:
         yield running
 
@@ -35,7 +41,10 @@ def request_body(name, **more):
     """A request that the model answers."""
     rows = {"name": "input", "datatype": "FP32", "shape": [2, 3], "data": [1, 2, 3, 4, 5, 6.5]}
     text = {"name": "text_input", "datatype": "BYTES", "shape": [1], "data": ["hello"]}
-    return {"inputs": [rows if name == "rows" else text], "parameters": {} if name == "rows" else {"seed": 1}} | more
+    return {
+        "inputs": [rows if name == "rows" else text],
+        "parameters": {} if name == "rows" else {"seed": 1},
+    } | more
 
 
 def test_tritons_package_talks_to_it(server, name):
@@ -48,7 +57,8 @@ def test_tritons_package_talks_to_it(server, name):
     assert client.get_model_metadata(name)["versions"] == ["7"]
     for binary in (False, True):
         if name == "rows":
-            x = np.arange(27000, dtype=np.float32).reshape(9000, 3)  # more than are computed in a step, or written at a time
+            # more than are computed in a step, or written at a time
+            x = np.arange(27000, dtype=np.float32).reshape(9000, 3)
             tensor = triton.InferInput("input", [*x.shape], "FP32")
             expected_output = 2 * x
             gives = "double"
@@ -65,11 +75,14 @@ def test_tritons_package_talks_to_it(server, name):
             "request_compression_algorithm": "gzip" if binary else "deflate",
             "response_compression_algorithm": "gzip",
         }
-        answer = client.infer(name, [tensor], outputs=outputs, request_id="a", parameters=parameters, **more)
-        output = answer.as_numpy(gives)
-        assert [element.decode() if isinstance(element, bytes) else element for element in output.tolist()] == (
-            expected_output if name != "rows" else expected_output.tolist()
+        answer = client.infer(
+            name, [tensor], outputs=outputs, request_id="a", parameters=parameters, **more
         )
+        output = answer.as_numpy(gives)
+        assert [
+            element.decode() if isinstance(element, bytes) else element
+            for element in output.tolist()
+        ] == (expected_output if name != "rows" else expected_output.tolist())
         assert answer.get_response()["id"] == "a"
     with pytest.raises(triton.InferenceServerException, match="no model"):
         client.infer("other", [tensor])
@@ -88,11 +101,21 @@ def test_an_output_has_the_form_of_the_others_unless_it_names_its_own(server, na
 
 def test_an_answer_has_a_largest_size(server, name):
     if name == "rows":
-        head = {"name": "input", "datatype": "FP32", "shape": [100_000, 3], "parameters": {"binary_data_size": 1_200_000}}
+        head = {
+            "name": "input",
+            "datatype": "FP32",
+            "shape": [100_000, 3],
+            "parameters": {"binary_data_size": 1_200_000},
+        }
         raw = json.dumps({"inputs": [head]}).encode()
         length = {"Inference-Header-Content-Length": str(len(raw))}
-        status, _, response = server.ask("POST", "/v2/models/rows/infer", raw + bytes(1_200_000), length)
-        assert (status, "ask for fewer rows at once" in json.loads(response)["error"]) == (413, True)
+        status, _, response = server.ask(
+            "POST", "/v2/models/rows/infer", raw + bytes(1_200_000), length
+        )
+        assert (status, "ask for fewer rows at once" in json.loads(response)["error"]) == (
+            413,
+            True,
+        )
 
 
 @pytest.mark.skipif(not DESCRIPTION.exists(), reason="without the protocol's description")
@@ -101,7 +124,12 @@ def test_answers_are_as_the_protocol_describes_them(server, name):
     answers = {
         "metadata_server_response": ("GET", "/v2", {}, 200),
         "metadata_model_response": ("GET", f"/v2/models/{name}", {}, 200),
-        "inference_response": ("POST", f"/v2/models/{name}/infer", request_body(name, id="42"), 200),
+        "inference_response": (
+            "POST",
+            f"/v2/models/{name}/infer",
+            request_body(name, id="42"),
+            200,
+        ),
         "inference_error_response": ("POST", f"/v2/models/{name}/infer", {"inputs": []}, 400),
         "metadata_model_error_response": ("GET", "/v2/models/other", {}, 404),
     }
@@ -110,12 +138,16 @@ def test_answers_are_as_the_protocol_describes_them(server, name):
         assert actual_status == status, body
         schema = {"$ref": f"#/components/schemas/{kind}", "components": described["components"]}
         jsonschema.validate(json.loads(body), schema)
-        assert json.loads(body).keys() <= described["components"]["schemas"][kind]["properties"].keys()
+        assert (
+            json.loads(body).keys() <= described["components"]["schemas"][kind]["properties"].keys()
+        )
 
 
 def test_unseen_categories_give_a_warning_and_classes_have_names(server, name):
     if name == "rows":
-        assert json.loads(json.loads(server.ask("GET", "/v2/models/rows")[2])["properties"]["classes"]) == ["a", "b"]
+        assert json.loads(
+            json.loads(server.ask("GET", "/v2/models/rows")[2])["properties"]["classes"]
+        ) == ["a", "b"]
         response = json.loads(server.ask("POST", "/v2/models/rows/infer", **request_body(name))[2])
         assert (
             response["parameters"]["warning"]
@@ -148,7 +180,9 @@ def with_input(**changes):
     ],
 )
 def test_a_request_that_is_wrong_is_refused_by_name(server, name, change, words):
-    status, _, body = server.ask("POST", f"/v2/models/{name}/infer", json.dumps(change(request_body(name))))
+    status, _, body = server.ask(
+        "POST", f"/v2/models/{name}/infer", json.dumps(change(request_body(name)))
+    )
     assert status == 400
     assert words in json.loads(body)["error"]
     wait_for(lambda: server.metric("hpcai_open_requests") == 0)
@@ -157,4 +191,7 @@ def test_a_request_that_is_wrong_is_refused_by_name(server, name, change, words)
 @pytest.mark.parametrize("length", ["-1", "x", "1000000", "9" * 5000])
 def test_the_length_of_the_json_part_is_checked(server, name, length):
     headers = {"Inference-Header-Content-Length": length}
-    assert server.ask("POST", f"/v2/models/{name}/infer", json.dumps(request_body(name)), headers)[0] == 400
+    assert (
+        server.ask("POST", f"/v2/models/{name}/infer", json.dumps(request_body(name)), headers)[0]
+        == 400
+    )

@@ -1,4 +1,6 @@
-"""Connections without a server behind them: clients that ask for nothing, keys of TLS, and what the log says."""
+"""Connections without a server behind them: clients that ask for nothing, keys of TLS, and what the
+log says.
+"""
 
 import contextlib
 import datetime
@@ -22,7 +24,9 @@ async def echo(scope, receive, send):
     while (message := await receive()).get("more_body"):
         pass
     if message["type"] == "http.request":
-        await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"2")]})
+        await send(
+            {"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"2")]}
+        )
         await send({"type": "http.response.body", "body": b"ok"})
 
 
@@ -36,9 +40,13 @@ def opened(monkeypatch):
     with contextlib.ExitStack() as peers:
 
         def connect():
-            """A client's file has a high number, as if it were another process's: the server counts its own."""
+            """A client's file has a high number, as if it were another process's: the server counts
+            its own.
+            """
             with socket.create_connection(http.socket.getsockname(), timeout=20) as low:
-                peer = socket.socket(fileno=fcntl.fcntl(low.fileno(), fcntl.F_DUPFD_CLOEXEC, last + 2 * MOST))
+                peer = socket.socket(
+                    fileno=fcntl.fcntl(low.fileno(), fcntl.F_DUPFD_CLOEXEC, last + 2 * MOST)
+                )
             peer.settimeout(20)
             return peers.enter_context(peer)
 
@@ -67,7 +75,8 @@ def test_a_header_has_to_come_within_its_time_also_after_an_answer(opened, monke
         peer = opened()
         if before:
             assert answer(peer) == b"HTTP/1.1 200 OK"
-        with pytest.raises(ConnectionError):  # it is closed while the client still writes, a byte at a time
+        # it is closed while the client still writes, a byte at a time
+        with pytest.raises(ConnectionError):
             for byte in b"GET / HTTP/1.1\r\nX: " + b"a" * 10_000:
                 peer.sendall(bytes([byte]))
                 time.sleep(0.02)
@@ -81,7 +90,11 @@ def test_the_log_omits_repeats_and_disconnected_clients():
     logger.addHandler(kept)
     for _ in range(100):
         logger.warning("socket.send() raised exception.")
-        logger.error("socket.accept() out of system resource\nsocket: %s", 3, exc_info=OSError(24, "Too many open files"))
+        logger.error(
+            "socket.accept() out of system resource\nsocket: %s",
+            3,
+            exc_info=OSError(24, "Too many open files"),
+        )
     assert [record.getMessage() for record in kept.buffer] == [
         "socket.accept() out of system resource: [Errno 24] Too many open files"
     ]
@@ -96,14 +109,20 @@ def test_a_key_with_a_password_is_not_asked_for_at_the_terminal(tmp_path):
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "a")])
     now = datetime.datetime.now(datetime.UTC)
-    certificate = x509.CertificateBuilder(name, name, key.public_key(), 1, now, now + datetime.timedelta(1)).sign(
-        key, hashes.SHA256()
-    )
+    certificate = x509.CertificateBuilder(
+        name, name, key.public_key(), 1, now, now + datetime.timedelta(1)
+    ).sign(key, hashes.SHA256())
     pem = serialization.Encoding.PEM
     kind = serialization.PrivateFormat.PKCS8
     (tmp_path / "cert").write_bytes(certificate.public_bytes(pem))
-    (tmp_path / "key").write_bytes(key.private_bytes(pem, kind, serialization.BestAvailableEncryption(b"secret")))
-    tls = {"ssl_certfile": str(tmp_path / "cert"), "ssl_keyfile": str(tmp_path / "key"), "ssl_keyfile_password": None}
+    (tmp_path / "key").write_bytes(
+        key.private_bytes(pem, kind, serialization.BestAvailableEncryption(b"secret"))
+    )
+    tls = {
+        "ssl_certfile": str(tmp_path / "cert"),
+        "ssl_keyfile": str(tmp_path / "key"),
+        "ssl_keyfile_password": None,
+    }
     with pytest.raises(UsageError, match="--ssl-keyfile-password"):
         listener.Listener(echo, "127.0.0.1", 0, tls, print)
     http = listener.Listener(echo, "127.0.0.1", 0, tls | {"ssl_keyfile_password": "secret"}, print)

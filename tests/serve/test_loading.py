@@ -21,7 +21,9 @@ def served(path):
     version = loading.load(loading.newest(path), meshes.mesh(threads.alone(), meshes.Sizes()))
 
     def answer(**inputs):
-        version.engine.submit(1, version.about.read({name: np.array(x) for name, x in inputs.items()}))
+        version.engine.submit(
+            1, version.about.read({name: np.array(x) for name, x in inputs.items()})
+        )
         (output,) = version.engine.step()
         return output.outputs
 
@@ -36,12 +38,20 @@ def test_rows_get_the_labels_that_the_model_gives(tmp_path):
     assert outputs["label"].tolist() == [str(label) for label in run.predict(x)]
     assert np.allclose(outputs["probabilities"].sum(1), 1)
     assert (about.name, about.version, about.inputs[0]["shape"]) == ("run", "2", [-1, 8, 8])
-    for wrong in ({"x": x}, {"input": x[0]}, {"input": x[:0]}, {"input": x * np.nan}, {"input": x.astype(object)}):
+    for wrong in (
+        {"x": x},
+        {"input": x[0]},
+        {"input": x[:0]},
+        {"input": x * np.nan},
+        {"input": x.astype(object)},
+    ):
         with pytest.raises(DataError):
             answer(**wrong)
 
 
-TABLE = "size,colour,kind\n" + "".join(f"{i % 3 + i % 7 / 10},{'rgb'[i % 3]},{['ash', 'elm', 'oak'][i % 3]}\n" for i in range(90))
+TABLE = "size,colour,kind\n" + "".join(
+    f"{i % 3 + i % 7 / 10},{'rgb'[i % 3]},{['ash', 'elm', 'oak'][i % 3]}\n" for i in range(90)
+)
 
 
 def test_a_request_for_a_table_names_its_columns(tmp_path):
@@ -58,7 +68,10 @@ def test_a_request_for_a_table_names_its_columns(tmp_path):
         batch=16,
     )
     about, answer = served(path)
-    assert [(tensor["name"], tensor["datatype"]) for tensor in about.inputs] == [("size", "FP64"), ("colour", "BYTES")]
+    assert [(tensor["name"], tensor["datatype"]) for tensor in about.inputs] == [
+        ("size", "FP64"),
+        ("colour", "BYTES"),
+    ]
     colours = np.array(["r", "g", "b", "unknown"], object)
     outputs = answer(size=[0.3, 1.3, 2.3, 2.3], colour=colours)
     assert outputs["label"].tolist()[:3] == ["ash", "elm", "oak"]
@@ -80,7 +93,16 @@ def test_a_request_for_a_table_names_its_columns(tmp_path):
 def test_the_command_writes_what_the_model_writes_on_a_mesh(tmp_path):
     path, _ = trained.trained(tmp_path, "gpt", trained.text(tmp_path), **trained.GPT)
     expected = "".join(hpcai.complete(path, "ab", most=6, temperature=0.0))
-    with serving(tmp_path, 2, "--mesh", "tp=2", "--name", "gpt", checkpoint=path, program=("-m", "hpcai.serve")) as server:
+    with serving(
+        tmp_path,
+        2,
+        "--mesh",
+        "tp=2",
+        "--name",
+        "gpt",
+        checkpoint=path,
+        program=("-m", "hpcai.serve"),
+    ) as server:
         status, answer = server.complete("ab", model="gpt", max_tokens=6, temperature=0)
         assert (status, answer["choices"][0]["text"]) == (200, expected)
         assert server.complete("ab", model="gpt", max_tokens=8)[0] == 400  # the context is 8

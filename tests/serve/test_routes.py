@@ -1,4 +1,6 @@
-"""The web application and the computing loop in this process, with real models and without a socket."""
+"""The web application and the computing loop in this process, with real models and without a
+socket.
+"""
 
 import asyncio
 import contextlib
@@ -45,8 +47,18 @@ class Client:
 
     def ask(self, path, *parts, method="POST", json_bytes=None):
         """Return status, headers and body. parts: of the request's body, which announces no length."""
-        headers = [] if json_bytes is None else [(tensors.JSON_LENGTH_HEADER.lower().encode(), str(json_bytes).encode())]
-        scope = {"type": "http", "method": method, "path": path, "headers": headers, "query_string": b""}
+        headers = (
+            []
+            if json_bytes is None
+            else [(tensors.JSON_LENGTH_HEADER.lower().encode(), str(json_bytes).encode())]
+        )
+        scope = {
+            "type": "http",
+            "method": method,
+            "path": path,
+            "headers": headers,
+            "query_string": b"",
+        }
         waiting = [*parts] or [b""]
         sent = []
 
@@ -61,7 +73,11 @@ class Client:
             sent.append(message)
 
         asyncio.run(asyncio.wait_for(self.app(scope, receive, send), 120))
-        return sent[0]["status"], dict(sent[0]["headers"]), b"".join(message["body"] for message in sent[1:])
+        return (
+            sent[0]["status"],
+            dict(sent[0]["headers"]),
+            b"".join(message["body"] for message in sent[1:]),
+        )
 
     def get(self, path):
         return json.loads(self.ask(path, method="GET")[2])
@@ -83,7 +99,9 @@ def serving(path, max_response_bytes=MAX_BYTES):
     first = load(loading.newest(path))
     mailbox = Mailbox(4, 600, 600)
     mailbox.model = first.about
-    computing = threading.Thread(target=loop.run, args=(mesh, first, load, mailbox, lambda: 0, 0.0), daemon=True)
+    computing = threading.Thread(
+        target=loop.run, args=(mesh, first, load, mailbox, lambda: 0, 0.0), daemon=True
+    )
     computing.start()
     try:
         yield Client(mailbox, max_response_bytes)
@@ -117,7 +135,12 @@ def tensor(x, **changes):
 
 def with_binary(client, raw, datatype, shape, name="input", **fields):
     """Send one input as bytes. Return the status, the answer's JSON part and the bytes behind it."""
-    described = {"name": name, "datatype": datatype, "shape": shape, "parameters": {"binary_data_size": len(raw)}}
+    described = {
+        "name": name,
+        "datatype": datatype,
+        "shape": shape,
+        "parameters": {"binary_data_size": len(raw)},
+    }
     head = json.dumps({"inputs": [described], **fields}).encode()
     status, headers, body = client.ask(INFER, head + raw, json_bytes=len(head))
     cut = int(headers.get(tensors.JSON_LENGTH_HEADER.lower().encode(), len(body)))
@@ -129,18 +152,30 @@ def prefixed(strings):
 
 
 def test_the_server_names_itself_and_its_extension(rows):
-    assert rows.get("/v2") == {"name": "hpcai", "version": hpcai.__version__, "extensions": ["binary_tensor_data"]}
+    assert rows.get("/v2") == {
+        "name": "hpcai",
+        "version": hpcai.__version__,
+        "extensions": ["binary_tensor_data"],
+    }
 
 
 def test_a_regression_is_answered_in_the_unit_of_its_targets(tmp_path):
     data = table(tmp_path, rows=60)
     a = np.loadtxt(tmp_path / "table.csv", delimiter=",", skiprows=1, usecols=1)
     for label, ignored, width in (("price", ("b",), []), ("price,b", (), [2])):
-        options = {"label_column": label, "ignore_columns": ("id", "kind", "size", *ignored), "hidden": (4,)}
+        options = {
+            "label_column": label,
+            "ignore_columns": ("id", "kind", "size", *ignored),
+            "hidden": (4,),
+        }
         path, _ = trained.trained(tmp_path / label, "mlp", data, **options)
         with serving(path) as client:
-            assert client.get("/v2/models/run")["outputs"] == [{"name": "quantity", "datatype": "FP64", "shape": [-1, *width]}]
-            (output,) = client.post(INFER, inputs=[tensor(a, name="a", datatype="FP64")])[1]["outputs"]
+            assert client.get("/v2/models/run")["outputs"] == [
+                {"name": "quantity", "datatype": "FP64", "shape": [-1, *width]}
+            ]
+            (output,) = client.post(INFER, inputs=[tensor(a, name="a", datatype="FP64")])[1][
+                "outputs"
+            ]
         assert (output["datatype"], output["shape"]) == ("FP64", [60, *width])
         actual = np.reshape(output["data"], (60, -1))
         assert np.allclose(actual.T, [*predictions(path, data).columns.values()])
@@ -148,7 +183,11 @@ def test_a_regression_is_answered_in_the_unit_of_its_targets(tmp_path):
 
 
 def test_a_long_answer_has_every_row_in_order(rows, classifier):
-    x = np.random.default_rng(1).standard_normal((tensors.JSON_CHUNK // 3 + 1, 2)).astype(np.float32)
+    x = (
+        np.random.default_rng(1)
+        .standard_normal((tensors.JSON_CHUNK // 3 + 1, 2))
+        .astype(np.float32)
+    )
     labels, probabilities = rows.post(INFER, inputs=[tensor(x)])[1]["outputs"]
     e = np.exp(classifier[1].scores(x))
     assert labels["data"] == classifier[1].predict(x).tolist()
@@ -159,7 +198,14 @@ def test_labels_as_bytes_have_their_lengths_before_them(rows, classifier):
     outputs = [{"name": "label", "parameters": {"binary_data": True}}]
     status, answer, raw = with_binary(rows, X.tobytes(), "FP32", [40, 2], outputs=outputs)
     assert (status, raw) == (200, prefixed(classifier[1].predict(X)))
-    assert answer["outputs"] == [{"name": "label", "datatype": "BYTES", "shape": [40], "parameters": {"binary_data_size": 280}}]
+    assert answer["outputs"] == [
+        {
+            "name": "label",
+            "datatype": "BYTES",
+            "shape": [40],
+            "parameters": {"binary_data_size": 280},
+        }
+    ]
 
 
 def test_prompts_as_bytes_are_continued_as_in_json(texts):
@@ -168,13 +214,20 @@ def test_prompts_as_bytes_are_continued_as_in_json(texts):
     as_json = {"name": "text_input", "datatype": "BYTES", "shape": [2], "data": prompts}
     expected = texts.post(INFER, inputs=[as_json], parameters=parameters)
     assert expected[0] == 200
-    assert with_binary(texts, prefixed(prompts), "BYTES", [2], "text_input", parameters=parameters)[:2] == expected
+    assert (
+        with_binary(texts, prefixed(prompts), "BYTES", [2], "text_input", parameters=parameters)[:2]
+        == expected
+    )
 
 
 def test_bytes_that_do_not_fill_their_shape_are_refused(rows):
     for raw, datatype, message in (
         (bytes(12), "FP32", "input: expected 8 bytes for FP32 of shape [1, 2], got 12 bytes"),
-        (prefixed(["a", "bc"])[:-1], "BYTES", "input: expected BYTES of shape [1, 2], got 10 bytes"),
+        (
+            prefixed(["a", "bc"])[:-1],
+            "BYTES",
+            "input: expected BYTES of shape [1, 2], got 10 bytes",
+        ),
         (prefixed(["a"]) + b"\0", "BYTES", "input: expected BYTES of shape [1, 2], got 6 bytes"),
     ):
         assert with_binary(rows, raw, datatype, [1, 2])[:2] == (400, {"error": message})
@@ -182,13 +235,27 @@ def test_bytes_that_do_not_fill_their_shape_are_refused(rows):
 
 def test_inputs_that_the_model_cannot_read_are_refused_by_name(rows, texts):
     assert rows.refusal(INFER, inputs=[tensor(X)] * 2) == "input: there are two inputs of this name"
-    assert rows.refusal(INFER, inputs=[tensor(X, data=None)]) == "input: has neither data nor binary_data_size"
-    assert "8, but 0 bytes are left" in rows.refusal(INFER, inputs=[tensor(X, parameters={"binary_data_size": 8})])
+    assert (
+        rows.refusal(INFER, inputs=[tensor(X, data=None)])
+        == "input: has neither data nor binary_data_size"
+    )
+    assert "8, but 0 bytes are left" in rows.refusal(
+        INFER, inputs=[tensor(X, parameters={"binary_data_size": 8})]
+    )
     assert "datatype is 'FP8'" in rows.refusal(INFER, inputs=[tensor(X, datatype="FP8")])
-    assert "expected numbers, rows x 2; got numbers, 2 x 40" in rows.refusal(INFER, inputs=[tensor(X.T)])
-    assert "no output 'y', but label, probabilities" in rows.refusal(INFER, inputs=[tensor(X)], outputs=[{"name": "y"}])
-    assert "no language model; ask /v2/models/run/infer" in rows.refusal("/v1/completions", model="run", prompt="a")
-    assert texts.refusal(INFER, inputs=[tensor(X, name="text_input")]) == "expected one input, text_input, of BYTES"
+    assert "expected numbers, rows x 2; got numbers, 2 x 40" in rows.refusal(
+        INFER, inputs=[tensor(X.T)]
+    )
+    assert "no output 'y', but label, probabilities" in rows.refusal(
+        INFER, inputs=[tensor(X)], outputs=[{"name": "y"}]
+    )
+    assert "no language model; ask /v2/models/run/infer" in rows.refusal(
+        "/v1/completions", model="run", prompt="a"
+    )
+    assert (
+        texts.refusal(INFER, inputs=[tensor(X, name="text_input")])
+        == "expected one input, text_input, of BYTES"
+    )
 
 
 def test_rows_that_the_engine_refuses_are_the_clients_error(rows, monkeypatch):
@@ -203,7 +270,9 @@ def test_rows_that_the_engine_refuses_are_the_clients_error(rows, monkeypatch):
 
 def test_rows_for_another_model_or_version_are_not_found(rows):
     statuses = {"run": 200, "run/versions/2": 200, "run/versions/3": 404, "other": 404}
-    assert {model: rows.post(f"/v2/models/{model}/infer", inputs=[tensor(X)])[0] for model in statuses} == statuses
+    assert {
+        model: rows.post(f"/v2/models/{model}/infer", inputs=[tensor(X)])[0] for model in statuses
+    } == statuses
     assert rows.ask(INFER, method="GET")[0] == 405
 
 
@@ -215,7 +284,9 @@ def test_rows_wait_for_another_try_while_the_mailbox_is_full(rows):
         mailbox.submit(["a"])
 
     asyncio.run(fill())
-    status, headers, _ = Client(mailbox, MAX_BYTES).ask(INFER, json.dumps({"inputs": [tensor(X)]}).encode())
+    status, headers, _ = Client(mailbox, MAX_BYTES).ask(
+        INFER, json.dumps({"inputs": [tensor(X)]}).encode()
+    )
     assert (status, headers[b"retry-after"]) == (429, b"1")
 
 
@@ -239,7 +310,10 @@ def test_the_json_part_may_be_the_whole_body_and_no_more(rows):
 
 def test_a_body_without_a_length_may_reach_the_limit_and_not_pass_it(rows):
     body = json.dumps({"inputs": [tensor(X)]}).encode()
-    assert [rows.ask(INFER, body, b" " * (MAX_BYTES - len(body) + more))[0] for more in (0, 1)] == [200, 413]
+    assert [rows.ask(INFER, body, b" " * (MAX_BYTES - len(body) + more))[0] for more in (0, 1)] == [
+        200,
+        413,
+    ]
 
 
 def test_only_requested_outputs_count_for_the_limit_of_an_answer(classifier):
@@ -253,7 +327,9 @@ def test_only_requested_outputs_count_for_the_limit_of_an_answer(classifier):
 
 
 def test_a_newer_checkpoint_answers_unless_it_has_another_model(tmp_path, classifier, capsys):
-    newer, run = trained.trained(tmp_path / "newer", "mlp", trained.points(), hidden=(4,), steps=5, seed=1)
+    newer, run = trained.trained(
+        tmp_path / "newer", "mlp", trained.points(), hidden=(4,), steps=5, seed=1
+    )
     other, _ = trained.trained(tmp_path / "other", "softmax", "digits")
     with serving(classifier[0]) as client:
         client.mailbox.offer(loading.newest(other))
@@ -276,16 +352,26 @@ def test_one_request_asks_for_no_more_texts_than_may_be_open(texts):
 def test_chats_that_cannot_be_answered_as_asked_are_refused(texts):
     hi = {"role": "user", "content": "hi"}
     refusal = partial(texts.refusal, "/v1/chat/completions", model="run", messages=[hi])
-    assert "got one of type image_url" in refusal(messages=[hi | {"content": [{"type": "image_url"}]}])
-    assert "messages[1].tool_calls: is not supported" in refusal(messages=[hi, hi | {"tool_calls": [{}]}])
+    assert "got one of type image_url" in refusal(
+        messages=[hi | {"content": [{"type": "image_url"}]}]
+    )
+    assert "messages[1].tool_calls: is not supported" in refusal(
+        messages=[hi, hi | {"tool_calls": [{}]}]
+    )
     assert "top_logprobs: needs logprobs" in refusal(top_logprobs=1)
     assert "messages cannot be set" in refusal(chat_template_kwargs={"messages": []})
     assert "go together" in refusal(response_format={"type": "json_object", "json_schema": {}})
-    assert "ends with its last bracket" in refusal(response_format={"type": "json_object"}, ignore_eos=True)
+    assert "ends with its last bracket" in refusal(
+        response_format={"type": "json_object"}, ignore_eos=True
+    )
     for more in (0, 1):
         schema = {"title": "a" * (chat.MAX_SCHEMA_CHARACTERS - len('{"title": ""}') + more)}
-        message = refusal(response_format={"type": "json_schema", "json_schema": {"schema": schema}})
-        assert ("expected a schema of at most" if more else "need a model with a tokenizer.json") in message
+        message = refusal(
+            response_format={"type": "json_schema", "json_schema": {"schema": schema}}
+        )
+        assert (
+            "expected a schema of at most" if more else "need a model with a tokenizer.json"
+        ) in message
 
 
 def test_a_failure_reaches_open_requests_and_later_ones():
@@ -313,7 +399,9 @@ def test_the_ranks_end_when_the_http_thread_has_ended():
 
 
 def test_what_a_model_cannot_be_served_with_is_refused(tmp_path, classifier):
-    with pytest.raises(UsageError, match="--speculate: expected a language model, got the model mlp"):
+    with pytest.raises(
+        UsageError, match="--speculate: expected a language model, got the model mlp"
+    ):
         loading.load(classifier[0], alone(), speculate=2)
     path, _ = trained.trained(tmp_path, "logistic", sparse(tmp_path))
     with pytest.raises(UsageError, match="sparse rows, which is not served"):
@@ -321,7 +409,11 @@ def test_what_a_model_cannot_be_served_with_is_refused(tmp_path, classifier):
 
 
 def test_options_of_a_registry_need_the_registry():
-    for words in (["--registry", "models"], ["run", "--model", "ash"], ["run", "--public-key", "key.pub"]):
+    for words in (
+        ["--registry", "models"],
+        ["run", "--model", "ash"],
+        ["run", "--public-key", "key.pub"],
+    ):
         with pytest.raises(UsageError, match="are given together"):
             settings.read(words)
 
@@ -335,9 +427,16 @@ def test_a_missing_package_is_named(monkeypatch, capsys):
 def test_a_template_that_rejects_a_conversation_gives_its_reason(tmp_path):
     pytest.importorskip("jinja2")
     path = trained.chat_model(tmp_path)
-    template = "{% if messages[0].role == 'system' %}{{ raise_exception('no system role') }}{% endif %}" + trained.TEMPLATE
-    (tmp_path / "run/tokenizer_config.json").write_text(json.dumps({"chat_template": template, "eos_token": "\n"}))
+    template = (
+        "{% if messages[0].role == 'system' %}{{ raise_exception('no system role') }}{% endif %}"
+        + trained.TEMPLATE
+    )
+    (tmp_path / "run/tokenizer_config.json").write_text(
+        json.dumps({"chat_template": template, "eos_token": "\n"})
+    )
     with serving(path) as client:
-        message = client.refusal("/v1/chat/completions", model="run", messages=[{"role": "system", "content": "a"}])
+        message = client.refusal(
+            "/v1/chat/completions", model="run", messages=[{"role": "system", "content": "a"}]
+        )
     assert "no system role" in message
     assert str(tmp_path) not in message

@@ -1,4 +1,6 @@
-"""The server as clients meet it: real ranks, real connections, an engine that computes next to nothing."""
+"""The server as clients meet it: real ranks, real connections, an engine that computes next to
+nothing.
+"""
 
 import gzip
 import http.client
@@ -33,7 +35,9 @@ CLIENTS = int(os.environ.get("HPCAI_TORTURE", 50))
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
-    with serving(tmp_path_factory.mktemp("server"), 2, "--mesh", "tp=2", "--stall-s", 3, "--most-mib", 1) as running:
+    with serving(
+        tmp_path_factory.mktemp("server"), 2, "--mesh", "tp=2", "--stall-s", 3, "--most-mib", 1
+    ) as running:
         yield running
         ask_to_end(running)
         assert ended(running)[0] == 0
@@ -42,7 +46,9 @@ def server(tmp_path_factory):
 def test_a_text_comes_whole_and_in_pieces(server):
     status, answer = server.complete("hello", max_tokens=20, stop=None)
     assert status == 200
-    assert answer["choices"] == [{"index": 0, "text": expected("hello", 1, 20), "logprobs": None, "finish_reason": "length"}]
+    assert answer["choices"] == [
+        {"index": 0, "text": expected("hello", 1, 20), "logprobs": None, "finish_reason": "length"}
+    ]
     assert answer["usage"] == {"prompt_tokens": 5, "completion_tokens": 20, "total_tokens": 25}
 
 
@@ -96,7 +102,12 @@ def test_unsupported_fields_with_neutral_values_are_accepted(server):
         "stop_token_ids": [],
         "logit_bias": None,
     }
-    neutral |= {"use_beam_search": False, "skip_special_tokens": True, "response_format": {"type": "text"}, "guided_json": None}
+    neutral |= {
+        "use_beam_search": False,
+        "skip_special_tokens": True,
+        "response_format": {"type": "text"},
+        "guided_json": None,
+    }
     status, answer = server.complete("hello", max_tokens=20, **neutral)
     assert (status, answer["choices"][0]["text"]) == (200, expected("hello", 1, 20))
 
@@ -114,7 +125,9 @@ def test_a_compressed_body_is_read(server):
         ("gzip", gzip.compress(bytes(1 << 21)), 413),
         ("br", raw, 415),
     ):
-        actual_status, headers, response = server.ask("POST", "/v1/completions", body, {"Content-Encoding": encoding})
+        actual_status, headers, response = server.ask(
+            "POST", "/v1/completions", body, {"Content-Encoding": encoding}
+        )
         assert actual_status == status, response
         assert (headers["Accept-Encoding"] == "gzip, deflate") == (status == 415)
 
@@ -161,7 +174,10 @@ def test_a_path_has_its_status(server, method, path, status):
 
 
 def test_a_path_names_its_methods(server):
-    for path, allowed in (("/v2/health/live", "GET, HEAD, OPTIONS"), ("/v1/completions", "POST, OPTIONS")):
+    for path, allowed in (
+        ("/v2/health/live", "GET, HEAD, OPTIONS"),
+        ("/v1/completions", "POST, OPTIONS"),
+    ):
         for method, status in (("DELETE", 405), ("OPTIONS", 204)):
             actual_status, headers, _ = server.ask(method, path)
             assert (actual_status, headers["Allow"]) == (status, allowed)
@@ -175,7 +191,9 @@ def test_health_is_answered_while_a_long_request_is_read(server):
     """Also one with as many mistakes as it has elements."""
     responses = []
     body = json.dumps({"model": "standin", "prompt": [0.5] * 200_000}).encode()  # below --most-mib
-    long = threading.Thread(target=lambda: responses.append(server.ask("POST", "/v1/completions", body)[0]))
+    long = threading.Thread(
+        target=lambda: responses.append(server.ask("POST", "/v1/completions", body)[0])
+    )
     long.start()
     with server.connection(timeout=20) as connection:
         connection.request("GET", "/v2/health/live")
@@ -185,7 +203,9 @@ def test_health_is_answered_while_a_long_request_is_read(server):
 
 
 def test_a_chat_without_a_template_is_refused_with_a_hint_to_completions(server):
-    status, _, body = server.ask("POST", "/v1/chat/completions", model="standin", messages=[{"role": "user", "content": "a"}])
+    status, _, body = server.ask(
+        "POST", "/v1/chat/completions", model="standin", messages=[{"role": "user", "content": "a"}]
+    )
     assert status == 400
     assert "/v1/completions, by which" in json.loads(body)["error"]["message"]
 
@@ -207,15 +227,24 @@ def test_invalid_http_closes_only_its_own_connection(server):
 def test_openais_package_talks_to_it(server):
     openai = pytest.importorskip("openai")
     client = openai.OpenAI(base_url=f"{server.url}/v1", api_key="none", max_retries=0)
-    assert [model.id for model in client.models.list()] == [client.models.retrieve("standin").id] == ["standin"]
+    assert (
+        [model.id for model in client.models.list()]
+        == [client.models.retrieve("standin").id]
+        == ["standin"]
+    )
     fields = {"model": "standin", "prompt": ["one", "two"], "seed": 5, "max_tokens": 12, "n": 2}
-    texts = [expected(prompt, 5 + i, 12) for i, prompt in zip([0, 1, 0, 1], ["one", "one", "two", "two"], strict=True)]
+    texts = [
+        expected(prompt, 5 + i, 12)
+        for i, prompt in zip([0, 1, 0, 1], ["one", "one", "two", "two"], strict=True)
+    ]
     answer = client.completions.create(**fields, logprobs=0)
     assert [choice.text for choice in answer.choices] == texts
     assert answer.choices[0].logprobs.tokens == [*texts[0]]
     assert answer.choices[0].logprobs.text_offset == [*range(12)]
     assert answer.usage.total_tokens == 6 + 48
-    pieces = [*client.completions.create(**fields, stream=True, stream_options={"include_usage": True})]
+    pieces = [
+        *client.completions.create(**fields, stream=True, stream_options={"include_usage": True})
+    ]
     assert pieces.pop().usage == answer.usage
     for i, text in enumerate(texts):
         own = [piece.choices[0] for piece in pieces if piece.choices[0].index == i]
@@ -240,7 +269,13 @@ def hang_up_at_random(server, seed, wrong):
     rng = random.Random(seed)
     most = rng.randrange(1, 400)
     stream = rng.random() < 0.5
-    body = {"model": "standin", "prompt": f"client {seed}", "seed": seed, "max_tokens": most, "stream": stream}
+    body = {
+        "model": "standin",
+        "prompt": f"client {seed}",
+        "seed": seed,
+        "max_tokens": most,
+        "stream": stream,
+    }
     with server.connection() as connection:
         connection.request("POST", "/v1/completions", json.dumps(body))
         if rng.random() < 0.75:
@@ -250,7 +285,11 @@ def hang_up_at_random(server, seed, wrong):
         raw = answer.read().decode()
     if answer.status == 429:
         return
-    events = [json.loads(line[6:]) for line in raw.splitlines() if line.startswith("data: {")] if stream else [json.loads(raw)]
+    events = (
+        [json.loads(line[6:]) for line in raw.splitlines() if line.startswith("data: {")]
+        if stream
+        else [json.loads(raw)]
+    )
     text = "".join(event["choices"][0]["text"] for event in events)
     if text != expected(f"client {seed}", seed, most):
         wrong.append((seed, answer.status, raw[:500]))
@@ -259,13 +298,18 @@ def hang_up_at_random(server, seed, wrong):
 def test_clients_that_hang_up_leave_nothing_behind_and_harm_nobody(server):
     wrong = []
     for first in range(0, CLIENTS, 25):
-        clients = [threading.Thread(target=hang_up_at_random, args=(server, first + i, wrong)) for i in range(25)]
+        clients = [
+            threading.Thread(target=hang_up_at_random, args=(server, first + i, wrong))
+            for i in range(25)
+        ]
         for thread in clients:
             thread.start()
         for thread in clients:
             thread.join()
     assert not wrong
-    wait_for(lambda: server.metric("hpcai_open_requests") == server.metric("hpcai_cache_pages_used") == 0)
+    wait_for(
+        lambda: server.metric("hpcai_open_requests") == server.metric("hpcai_cache_pages_used") == 0
+    )
 
 
 def test_a_frozen_rank_makes_it_unready_and_not_dead(server):
@@ -276,7 +320,9 @@ def test_a_frozen_rank_makes_it_unready_and_not_dead(server):
         try:
             wait_for(lambda: not server.is_ready())
             assert server.ask("GET", "/v2/health/live")[0] == 200
-            status, headers, _ = server.ask("POST", "/v1/completions", model="standin", prompt="hello")
+            status, headers, _ = server.ask(
+                "POST", "/v1/completions", model="standin", prompt="hello"
+            )
             assert (status, headers["Retry-After"]) == (503, "1")
         finally:
             os.kill(frozen, signal.SIGCONT)
@@ -288,7 +334,10 @@ def test_overload_is_refused_at_once_and_slow_requests_time_out(tmp_path):
     with serving(tmp_path, 1, "--most-requests", 2, "--answer-s", 4) as server:
         assert server.complete("a", n=3)[0] == 400  # which never fit
         responses = []
-        clients = [threading.Thread(target=lambda: responses.append(server.complete(max_tokens=4000))) for _ in range(2)]
+        clients = [
+            threading.Thread(target=lambda: responses.append(server.complete(max_tokens=4000)))
+            for _ in range(2)
+        ]
         for thread in clients:
             thread.start()
         wait_for(lambda: server.metric("hpcai_open_requests") == 2)
@@ -304,7 +353,9 @@ def test_overload_is_refused_at_once_and_slow_requests_time_out(tmp_path):
 def test_after_a_signal_open_requests_finish_and_new_ones_are_refused(tmp_path):
     with serving(tmp_path, 2, "--grace-s", 300) as server:
         responses = []
-        under_way = threading.Thread(target=lambda: responses.append(server.complete(max_tokens=2000)))
+        under_way = threading.Thread(
+            target=lambda: responses.append(server.complete(max_tokens=2000))
+        )
         under_way.start()
         wait_for(lambda: server.metric("hpcai_open_requests") == 1)
         ask_to_end(server)
@@ -316,7 +367,9 @@ def test_after_a_signal_open_requests_finish_and_new_ones_are_refused(tmp_path):
 
 
 def broken_off(server, strike):
-    """What a client hears whose answer is under way when something strikes: a status, or that the connection ended."""
+    """What a client hears whose answer is under way when something strikes: a status, or that the
+    connection ended.
+    """
     responses = []
 
     def ask():
@@ -336,7 +389,10 @@ def broken_off(server, strike):
 def test_a_killed_rank_ends_the_job_and_open_requests(tmp_path):
     """The launcher may end rank 0 before it can say why."""
     with serving(tmp_path, 2, "--mesh", "tp=2") as server:
-        assert broken_off(server, lambda: os.kill(server.ranks()[1], signal.SIGKILL))[0] in (503, "closed")
+        assert broken_off(server, lambda: os.kill(server.ranks()[1], signal.SIGKILL))[0] in (
+            503,
+            "closed",
+        )
         assert ended(server)[0] != 0
 
 
@@ -361,7 +417,12 @@ def test_a_newer_checkpoint_is_taken_in_without_a_failure(tmp_path):
         clients = [threading.Thread(target=client) for _ in range(4)]
         for thread in clients:
             thread.start()
-        for name, text, version in (("2", "2", "2"), ("3", "broken", "2"), ("4", "longer", "2"), ("5", "5", "5")):
+        for name, text, version in (
+            ("2", "2", "2"),
+            ("3", "broken", "2"),
+            ("4", "longer", "2"),
+            ("5", "5", "5"),
+        ):
             (tmp_path / name).write_text(text)
             (tmp_path / name).rename(folder / name)  # whole at any instant
             wait_for(lambda name=name: f"{folder / name} " in server.log.read_text())
@@ -386,9 +447,13 @@ def test_a_rejected_checkpoint_is_retried_with_exponential_backoff(monkeypatch):
         if clock.s > 1000:
             raise InterruptedError
 
-    monkeypatch.setattr(http_server, "time", SimpleNamespace(sleep=sleep, monotonic=lambda: clock.s))
+    monkeypatch.setattr(
+        http_server, "time", SimpleNamespace(sleep=sleep, monotonic=lambda: clock.s)
+    )
     with pytest.raises(InterruptedError):
-        http_server._watch_checkpoints(mailbox, lambda: "1" if clock.s < 50 else "2" if clock.s < 500 else "3", "1", 1.0)
+        http_server._watch_checkpoints(
+            mailbox, lambda: "1" if clock.s < 50 else "2" if clock.s < 500 else "3", "1", 1.0
+        )
     assert offered == [("2", 50), ("2", 60), ("2", 80), ("2", 120), ("3", 500)]
 
 
@@ -398,21 +463,31 @@ def test_keys_are_asked_for_but_not_for_health(tmp_path):
         assert server.is_ready()
         for key, status in (("one", 200), ("two", 200), ("on", 401), ("", 401), ("one\ttwo", 401)):
             for scheme in ("Bearer", "bearer"):
-                assert server.ask("GET", "/v1/models", headers={"Authorization": f"{scheme} {key}"})[0] == status, key
+                assert (
+                    server.ask("GET", "/v1/models", headers={"Authorization": f"{scheme} {key}"})[0]
+                    == status
+                ), key
         assert server.ask("GET", "/v1/models", headers={"Authorization": "Basic one"})[0] == 401
         assert server.ask("POST", "/v1/completions", b" " * (1 << 26))[0] == 401
 
 
 @pytest.mark.parametrize(
     "options, code, words",
-    [(["/nowhere"], 1, "/nowhere"), ([], 2, "checkpoint"), (["FILE", "--port", "TAKEN"], 2, "another program listens there")],
+    [
+        (["/nowhere"], 1, "/nowhere"),
+        ([], 2, "checkpoint"),
+        (["FILE", "--port", "TAKEN"], 2, "another program listens there"),
+    ],
 )
 def test_a_server_that_cannot_start_says_why_in_one_line(tmp_path, options, code, words):
     (tmp_path / "text").write_text("1")
     with socket.create_server(("127.0.0.1", 0)) as taken:
         places = {"FILE": tmp_path / "text", "TAKEN": taken.getsockname()[1]}
-        exit_code, out, err = run(2, *(places.get(option, option) for option in options), program=STANDIN)
-    lines = [line for line in err.splitlines() if line.startswith("hpcai")]  # launchers may have a word too
+        exit_code, out, err = run(
+            2, *(places.get(option, option) for option in options), program=STANDIN
+        )
+    # launchers may have a word too
+    lines = [line for line in err.splitlines() if line.startswith("hpcai")]
     assert (exit_code, out, len(lines)) == (code, "", 1), err
     assert words in lines[0]
 
@@ -435,4 +510,6 @@ def test_a_server_that_cannot_start_says_why_in_one_line(tmp_path, options, code
 )
 def test_options_are_checked_before_the_checkpoint_is_read(options, words):
     with pytest.raises(UsageError, match=re.escape(words)):
-        http_server.serve(threads.alone(), settings.read(["/nowhere", "--port", "0", *options]), None, None)
+        http_server.serve(
+            threads.alone(), settings.read(["/nowhere", "--port", "0", *options]), None, None
+        )

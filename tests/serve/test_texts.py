@@ -28,7 +28,12 @@ def test_a_text_ends_before_its_first_stop_sequence_however_it_is_cut(pieces, st
         passed += "" if stopping.stopped else stopping.add(piece)
         assert text.startswith(passed)
     passed += "" if stopping.stopped else stopping.end()
-    ends = [(end, end - len(stop)) for end in range(len(text) + 1) for stop in stops if text[:end].endswith(stop)]
+    ends = [
+        (end, end - len(stop))
+        for end in range(len(text) + 1)
+        for stop in stops
+        if text[:end].endswith(stop)
+    ]
     assert stopping.stopped == bool(ends)
     assert passed == (text[: min(ends)[1]] if ends else text)
 
@@ -36,18 +41,32 @@ def test_a_text_ends_before_its_first_stop_sequence_however_it_is_cut(pieces, st
 @pytest.mark.parametrize("output_name", ["label", "probabilities"])
 @pytest.mark.parametrize("binary", [True, False])
 def test_scores_that_are_not_finite_give_an_error_instead_of_a_label(output_name, binary):
-    outputs = {"label": np.array(["oak"], object), "probabilities": np.full((1, 2), np.nan, np.float32)}
+    outputs = {
+        "label": np.array(["oak"], object),
+        "probabilities": np.full((1, 2), np.nan, np.float32),
+    }
     with pytest.raises(tensors.HttpError, match="not finite"):
-        tensors.response("m", "1", tensors.InferenceRequest(None, {}, {}, {output_name: binary}, False), outputs)
+        tensors.response(
+            "m", "1", tensors.InferenceRequest(None, {}, {}, {output_name: binary}, False), outputs
+        )
     engine = row_engine.RowEngine(lambda x: outputs)
     engine.submit(0, row_engine.RowRequest(np.zeros((1, 3)), [output_name]))
     (computed,) = engine.step()
     with pytest.raises(tensors.HttpError, match="not finite"):
-        tensors.response("m", "1", tensors.InferenceRequest(None, {}, {}, {output_name: binary}, False), computed.outputs)
+        tensors.response(
+            "m",
+            "1",
+            tensors.InferenceRequest(None, {}, {}, {output_name: binary}, False),
+            computed.outputs,
+        )
 
 
 @pytest.mark.parametrize(
-    "path, read", [("/v1/models", lambda response: response["error"]["message"]), ("/v2", lambda response: response["error"])]
+    "path, read",
+    [
+        ("/v1/models", lambda response: response["error"]["message"]),
+        ("/v2", lambda response: response["error"]),
+    ],
 )
 def test_an_internal_error_is_reported_in_the_protocols_format(path, read, monkeypatch):
     web = importlib.import_module("hpcai.serve.web")
@@ -65,7 +84,14 @@ def test_an_internal_error_is_reported_in_the_protocols_format(path, read, monke
     for name in ("models", "server"):
         monkeypatch.setattr(web.Routes, name, failing)
     app = web.app(web.Mailbox(1, 1.0, 1.0), [], 100, 100)
-    scope = {"type": "http", "method": "GET", "path": path, "headers": [], "query_string": b"", "http_version": "1.1"}
+    scope = {
+        "type": "http",
+        "method": "GET",
+        "path": path,
+        "headers": [],
+        "query_string": b"",
+        "http_version": "1.1",
+    }
     with pytest.raises(RuntimeError):  # for the log
         asyncio.run(app(scope, receive, send))
     assert sent[0]["status"] == 500
@@ -97,13 +123,38 @@ MANY = 200_000
         ("completions", {"prompt": [[0.5] * MANY]}, "prompt"),
         ("completions", {"prompt": "a", "stop": [1] * MANY}, "stop"),
         ("completions", {"prompt": "a"} | dict.fromkeys(map(str, range(MANY)), 1), "0"),
-        ("completions", {"prompt": "a", "stream_options": dict.fromkeys(map(str, range(MANY)), 1)}, "stream_options"),
+        (
+            "completions",
+            {"prompt": "a", "stream_options": dict.fromkeys(map(str, range(MANY)), 1)},
+            "stream_options",
+        ),
         ("tensors", {"inputs": [{}] * MANY}, "inputs.0"),
         ("tensors", {"inputs": [], "outputs": [{}] * MANY}, "outputs.0"),
         ("tensors", {"inputs": [], "outputs": [{"name": "a"}] * MANY}, "outputs"),
-        ("tensors", {"inputs": [], "parameters": dict.fromkeys(map(str, range(MANY)))}, "parameters"),
-        ("tensors", {"inputs": [{"name": "a", "datatype": "FP32", "shape": [0.5] * MANY}]}, "shape"),
-        ("tensors", {"inputs": [{"name": "a", "datatype": "FP32", "shape": [MANY], "data": ["a" * MANY] + [1] * MANY}]}, "FP32"),
+        (
+            "tensors",
+            {"inputs": [], "parameters": dict.fromkeys(map(str, range(MANY)))},
+            "parameters",
+        ),
+        (
+            "tensors",
+            {"inputs": [{"name": "a", "datatype": "FP32", "shape": [0.5] * MANY}]},
+            "shape",
+        ),
+        (
+            "tensors",
+            {
+                "inputs": [
+                    {
+                        "name": "a",
+                        "datatype": "FP32",
+                        "shape": [MANY],
+                        "data": ["a" * MANY] + [1] * MANY,
+                    }
+                ]
+            },
+            "FP32",
+        ),
     ],
     ids=lambda _: "",
 )
@@ -115,15 +166,21 @@ def test_a_million_mistakes_cost_no_more_than_one(read, body, words):
     with pytest.raises(tensors.HttpError, match=words) as refused:
         importlib.import_module(f"hpcai.serve.{read}").parse_request(*arguments)
     assert len(str(refused.value)) < 500
-    assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 100_000  # KiB; with all of them it was 1,000,000
+    # KiB; with all of them it was 1,000,000
+    assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 100_000
 
 
 def test_lists_are_counted_but_not_brackets_in_texts():
     completions = importlib.import_module("hpcai.serve.completions")
     most = errors.MAX_CONTAINERS
     text = '\\"[{\\' * most
-    assert completions.parse_request(json.dumps({"model": "m", "prompt": [text, "]"]}).encode()).prompt == [text, "]"]
-    for read in (lambda raw: completions.parse_request(raw), lambda raw: tensors.parse_request(raw, None)):
+    assert completions.parse_request(
+        json.dumps({"model": "m", "prompt": [text, "]"]}).encode()
+    ).prompt == [text, "]"]
+    for read in (
+        lambda raw: completions.parse_request(raw),
+        lambda raw: tensors.parse_request(raw, None),
+    ):
         with pytest.raises(tensors.HttpError, match="lists and objects"):
             read(json.dumps({"model": "m", "prompt": [[]] * most, "user": text}).encode())
 
@@ -135,7 +192,10 @@ def test_data_may_be_nested_as_its_shape_and_no_deeper(datatype):
         return tensors.parse_request(json.dumps({"inputs": [entry]}).encode(), None).inputs["x"]
 
     entry = {"BYTES": "a", "BOOL": True}.get(datatype, 1)
-    assert read([[entry, entry], [entry, entry]], [2, 2]).tolist() == [[entry, entry], [entry, entry]]
+    assert read([[entry, entry], [entry, entry]], [2, 2]).tolist() == [
+        [entry, entry],
+        [entry, entry],
+    ]
     deep = entry
     for _ in range(150):
         deep = [deep]

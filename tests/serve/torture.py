@@ -1,6 +1,8 @@
-"""`python -m tests.serve.torture`: ranks of servers killed and frozen at random instants, and a server with more clients than it can bear.
+"""`python -m tests.serve.torture`: ranks of servers killed and frozen at random instants, and a
+server with more clients than it can bear.
 
-It prints what it saw, and fails if clients waited too long for an error, `ready` did not tell, or memory grew.
+It prints what it saw, and fails if clients waited too long for an error, `ready` did not tell, or
+memory grew.
 """
 
 import argparse
@@ -22,7 +24,8 @@ ERROR_S = 1.0
 END_S = 10.0
 STALL_S = 1.0
 GROWTH = 1.05
-"""Memory of the second half of an overload against the first; what is kept at all is kept by then."""
+"""Memory of the second half of an overload against the first; what is kept at all is kept by then.
+"""
 
 
 def seconds(condition):
@@ -55,7 +58,10 @@ def kills(folder, count, rng):
             errors.append(time.monotonic() - began)
             assert ended(server, END_S)[0] != 0
             ends.append(time.monotonic() - began)
-    print(f"{count} kills: clients had an error after {max(errors):.2f} s at most, the job ended after {max(ends):.2f} s")
+    print(
+        f"{count} kills: clients had an error after {max(errors):.2f} s at most, the job ended "
+        f"after {max(ends):.2f} s"
+    )
     return max(errors) < ERROR_S
 
 
@@ -74,18 +80,24 @@ def freezes(folder, count, rng):
             os.kill(frozen, signal.SIGCONT)
             again.append(seconds(lambda: wait_for(server.is_ready)))
     print(
-        f"{count} freezes: not ready after {max(notice_s):.2f} s at most (limit {STALL_S:g} s), ready again after {max(again):.2f} s"
+        f"{count} freezes: not ready after {max(notice_s):.2f} s at most (limit {STALL_S:g} s), "
+        f"ready again after {max(again):.2f} s"
     )
     return max(notice_s) < STALL_S + 0.5
 
 
 def resident(server):
     """MiB of all ranks."""
-    return sum(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * 4096 for pid in server.ranks()) / 2**20
+    return (
+        sum(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * 4096 for pid in server.ranks())
+        / 2**20
+    )
 
 
 def overload(folder, minutes, most=32, times=3):
-    """Clients, three for each request that may be open, who ask again and again: latencies of the admitted, and memory."""
+    """Clients, three for each request that may be open, who ask again and again: latencies of the
+    admitted, and memory.
+    """
     admitted = []
     refused = []
     memory = []
@@ -113,8 +125,9 @@ def overload(folder, minutes, most=32, times=3):
     middle = latencies[len(latencies) // 2]
     late = latencies[int(0.99 * len(latencies))]
     print(
-        f"{minutes:g} minutes of {times}x the clients: {len(admitted):,} answers, median {middle:.2f} s, p99 {late:.2f} s; {len(refused):,} "
-        f"refused; memory {first:.0f} MiB, then {last:.0f} MiB"
+        f"{minutes:g} minutes of {times}x the clients: {len(admitted):,} answers, median "
+        f"{middle:.2f} s, p99 {late:.2f} s; {len(refused):,} refused; memory {first:.0f} MiB, "
+        f"then {last:.0f} MiB"
     )
     return last < GROWTH * first
 

@@ -28,8 +28,12 @@ def points():
 
 def on_mesh(axes, program):
     """The results of `program(mesh)` on the ranks of a mesh such as tp=2,pp=2; ranks are threads."""
-    sizes = meshes.Sizes(**{key: int(count) for key, count in (axis.split("=") for axis in axes.split(",") if axis)})
-    return run_threads(sizes.dp * sizes.tp * sizes.pp, lambda comm: program(meshes.mesh(comm, sizes)))
+    sizes = meshes.Sizes(
+        **{key: int(count) for key, count in (axis.split("=") for axis in axes.split(",") if axis)}
+    )
+    return run_threads(
+        sizes.dp * sizes.tp * sizes.pp, lambda comm: program(meshes.mesh(comm, sizes))
+    )
 
 
 def trained(folder, model, data, **options):
@@ -47,5 +51,7 @@ TEMPLATE = (
 def chat_model(folder):
     """The path of a run of a gpt over bytes with a chat template, whose turns end with a newline."""
     path, _ = trained(folder, "gpt", text(folder, 1000), **GPT | {"context": 96})
-    (folder / "run" / "tokenizer_config.json").write_text(json.dumps({"chat_template": TEMPLATE, "eos_token": "\n"}))
+    (folder / "run" / "tokenizer_config.json").write_text(
+        json.dumps({"chat_template": TEMPLATE, "eos_token": "\n"})
+    )
     return path

@@ -12,17 +12,23 @@ from hpcai.shrink.smaller import smaller
 from tests.registry.checkpoints import IDENTITY, INPUTS
 
 SIZES = (6, 160, 12, 3)
-"""The first matrix has small weights, so that all weights ranked together are not those of each matrix."""
+"""The first matrix has small weights, so that all weights ranked together are not those of each
+matrix.
+"""
 
 
 @pytest.fixture(scope="module")
 def ready(tmp_path_factory):
-    """A run's folder, its arrays, and data of 90 rows for training, some of which are far out: more than one part of 64."""
+    """A run's folder, its arrays, and data of 90 rows for training, some of which are far out: more
+    than one part of 64.
+    """
     folder = tmp_path_factory.mktemp("ready")
     rng = np.random.default_rng(0)
     arrays = {}
     for i, (rows, columns) in enumerate(itertools.pairwise(SIZES), 1):
-        arrays[f"linear{i}.weight"] = (rng.standard_normal((rows, columns)) * i / 10).astype(np.float32)
+        arrays[f"linear{i}.weight"] = (rng.standard_normal((rows, columns)) * i / 10).astype(
+            np.float32
+        )
         arrays[f"linear{i}.bias"] = (rng.standard_normal(columns) / 10).astype(np.float32)
     identity = IDENTITY | {"hidden": [160, 12], "validation": None}
     encoding = {"label": {"kind": "classes", "values": [0, 1, 2]}}
@@ -50,18 +56,25 @@ MATRICES = [f"linear{i}.weight" for i in (1, 2, 3)]
         ({}, [MATRICES]),
         ({"prune_ranking": "layer"}, [[name] for name in MATRICES]),
         ({"prune_arrays": ("*2.weight",)}, [["linear2.weight"]]),
-        ({"prune_arrays": ("linear1.weight", "linear3.weight")}, [["linear1.weight", "linear3.weight"]]),
+        (
+            {"prune_arrays": ("linear1.weight", "linear3.weight")},
+            [["linear1.weight", "linear3.weight"]],
+        ),
     ],
     ids=str,
 )
-def test_the_smallest_weights_are_0_among_those_that_the_options_name(tmp_path, ready, options, groups):
+def test_the_smallest_weights_are_0_among_those_that_the_options_name(
+    tmp_path, ready, options, groups
+):
     after = left(ready, tmp_path, {"prune": 0.25}, **options)
     before = ready[1]
     for group in groups:
         sizes = np.sort(np.concatenate([abs(before[name]).ravel() for name in group]))
         bound = sizes[len(sizes) // 4 - 1]
         for name in group:
-            assert np.array_equal(after[name], np.where(abs(before[name]) <= bound, 0, before[name]))
+            assert np.array_equal(
+                after[name], np.where(abs(before[name]) <= bound, 0, before[name])
+            )
     for name in before.keys() - {array for group in groups for array in group}:
         assert np.array_equal(after[name], before[name])
 
@@ -72,10 +85,16 @@ def kept(scores, fraction):
 
 
 def magnitudes(arrays, i):
-    """The sum of squares of all weights of each unit after matrix i: those that make it, and those that read it."""
+    """The sum of squares of all weights of each unit after matrix i: those that make it, and those
+    that read it.
+    """
     incoming = arrays[f"linear{i}.weight"]
     read = arrays[f"linear{i + 1}.weight"]
-    return (incoming.astype(float) ** 2).sum(0) + arrays[f"linear{i}.bias"] ** 2.0 + (read.astype(float) ** 2).sum(1)
+    return (
+        (incoming.astype(float) ** 2).sum(0)
+        + arrays[f"linear{i}.bias"] ** 2.0
+        + (read.astype(float) ** 2).sum(1)
+    )
 
 
 def without(arrays, first, second):
@@ -100,12 +119,16 @@ def without(arrays, first, second):
     ],
     ids=str,
 )
-def test_the_least_units_go_from_the_layers_that_the_options_name(tmp_path, ready, fraction, options, sizes):
+def test_the_least_units_go_from_the_layers_that_the_options_name(
+    tmp_path, ready, fraction, options, sizes
+):
     after = left(ready, tmp_path, {"structured": fraction}, **options)
     before = ready[1]
     units = [np.sort(np.argsort(-magnitudes(before, i))[:size]) for i, size in enumerate(sizes, 1)]
     expected = without(before, *units)
-    assert {name: array.shape for name, array in after.items()} == {name: array.shape for name, array in expected.items()}
+    assert {name: array.shape for name, array in after.items()} == {
+        name: array.shape for name, array in expected.items()
+    }
     assert all(np.array_equal(after[name], expected[name]) for name in expected)
 
 
@@ -137,7 +160,10 @@ def taylor(arrays, x, y):
 def activation(arrays, x, y):
     """The variance of a unit's output, times the squares of the weights that read it."""
     taken = passed(arrays, x)
-    return [taken[i].var(0) * (arrays[f"linear{i + 1}.weight"].astype(float) ** 2).sum(1) for i in (1, 2)]
+    return [
+        taken[i].var(0) * (arrays[f"linear{i + 1}.weight"].astype(float) ** 2).sum(1)
+        for i in (1, 2)
+    ]
 
 
 @pytest.mark.parametrize("measure", [taylor, activation])
@@ -147,14 +173,17 @@ def test_importance_is_measured_on_all_parts_of_the_samples(tmp_path, ready, mea
     scores = [sum(part[i] for part in parts) for i in (0, 1)]
     after = left(ready, tmp_path, {"structured": 0.25}, data=True, importance=measure.__name__)
     first, second = (kept(score, 0.25) for score in scores)
-    assert np.array_equal(after["linear1.weight"], before["linear1.weight"][:, first])  # matrices after them are refitted
+    # matrices after them are refitted
+    assert np.array_equal(after["linear1.weight"], before["linear1.weight"][:, first])
     assert np.array_equal(after["linear2.bias"].shape, second.shape)
     other = [kept(magnitudes(before, i), 0.25) for i in (1, 2)]
     assert not np.array_equal(first, other[0])
 
 
 @pytest.mark.parametrize(
-    ("form", "options", "group"), [("int8", {}, 160), ("int4", {}, 64), ("int4", {"group": 32}, 32)], ids=str
+    ("form", "options", "group"),
+    [("int8", {}, 160), ("int4", {}, 64), ("int4", {"group": 32}, 32)],
+    ids=str,
 )
 def test_weights_are_rounded_to_levels_of_their_group(tmp_path, ready, form, options, group):
     after = left(ready, tmp_path, {"quantize": form}, data=form == "int8", **options)
@@ -173,11 +202,15 @@ def test_weights_are_rounded_to_levels_of_their_group(tmp_path, ready, form, opt
 
 
 def test_the_range_of_activations_follows_the_calibration_option(tmp_path, ready):
-    """Of 540 numbers one is 30, the others lie within 1: the whole range, or what the mean of squares prefers."""
+    """Of 540 numbers one is 30, the others lie within 1: the whole range, or what the mean of
+    squares prefers.
+    """
     x = ready[3][0][:90]
     scales = {}
     for way in ("min-max", "percentile", "mse"):
-        done = smaller(ready[0], tmp_path / way, {"quantize": "int8"}, data=ready[2], calibration=way)
+        done = smaller(
+            ready[0], tmp_path / way, {"quantize": "int8"}, data=ready[2], calibration=way
+        )
         scales[way], zero = weights.read(done.path).arrays["linear1.weight.inputs"]
         assert zero == pytest.approx(-x.min() / scales[way], abs=1)
         assert f"inputs by {way}" in done.stages[1].said[0]
@@ -188,11 +221,25 @@ def test_the_range_of_activations_follows_the_calibration_option(tmp_path, ready
 def test_teaching_is_training_with_the_same_options(tmp_path, ready):
     run, _, data, _ = ready
     options = {"temperature": 3.0, "teacher_weight": 0.25}
-    after = left(ready, tmp_path, [("prune", 0.5), ("teacher", run)], data=True, finetune=3, **options)
+    after = left(
+        ready, tmp_path, [("prune", 0.5), ("teacher", run)], data=True, finetune=3, **options
+    )
     first = smaller(run, tmp_path / "pruned", {"prune": 0.5})
-    training = {"hidden": (160, 12), "batch": 8, "epochs": 3, "lr_schedule": "cosine", "prune": "keep"}
+    training = {
+        "hidden": (160, 12),
+        "batch": 8,
+        "epochs": 3,
+        "lr_schedule": "cosine",
+        "prune": "keep",
+    }
     again = hpcai.fit(
-        "mlp", data, weights=first.path, teacher=run, run_dir=str(tmp_path / "again"), **training, **options
+        "mlp",
+        data,
+        weights=first.path,
+        teacher=run,
+        run_dir=str(tmp_path / "again"),
+        **training,
+        **options,
     ).parameters
     assert all(np.array_equal(after[name], again[name]) for name in again)
     assert not np.array_equal(after["linear3.bias"], ready[1]["linear3.bias"])
@@ -200,7 +247,16 @@ def test_teaching_is_training_with_the_same_options(tmp_path, ready):
 
 def test_the_command_prints_the_figures_of_the_test_rows_before_and_after(tmp_path, ready, capsys):
     run, arrays, data, (x, y) = ready
-    chosen = ["--structured", "0.5", "--structured-layers", "linear2", "--prune", "0.5", "--prune-ranking", "layer"]
+    chosen = [
+        "--structured",
+        "0.5",
+        "--structured-layers",
+        "linear2",
+        "--prune",
+        "0.5",
+        "--prune-ranking",
+        "layer",
+    ]
     assert main([run, "--output", str(tmp_path / "small"), "--data", data, *chosen]) == 0
     out = capsys.readouterr().out
     for name, path in (("checkpoint", run), ("prune 0.5", str(tmp_path / "small"))):
@@ -211,6 +267,11 @@ def test_the_command_prints_the_figures_of_the_test_rows_before_and_after(tmp_pa
         lines = out[out.index(f"  {name} ") :].splitlines()
         assert f"{sum(array.size for array in parameters.values()):,} parameters" in lines[0]
         assert lines[1].strip() == f"accuracy {right:.4f}, loss {loss:.4f}"
-    places = [out.index(f"  {name} ") for name in ("checkpoint", "structured 0.5", "prune 0.5", "written")]
+    places = [
+        out.index(f"  {name} ") for name in ("checkpoint", "structured 0.5", "prune 0.5", "written")
+    ]
     assert places == sorted(places)
-    assert arrays["linear2.weight"].shape[1] == 2 * hpcai.load(str(tmp_path / "small")).parameters["linear2.weight"].shape[1]
+    assert (
+        arrays["linear2.weight"].shape[1]
+        == 2 * hpcai.load(str(tmp_path / "small")).parameters["linear2.weight"].shape[1]
+    )

@@ -1,4 +1,6 @@
-"""Quantized checkpoints: smaller files that predict nearly as before, in integers, on any number of ranks."""
+"""Quantized checkpoints: smaller files that predict nearly as before, in integers, on any number of
+ranks.
+"""
 
 import numpy as np
 import pytest
@@ -19,7 +21,11 @@ MODELS = {"mlp": {"hidden": (64, 32)}, "cnn": {"channels": (8, 16)}, "softmax": 
 @pytest.fixture(scope="module", params=MODELS)
 def digits(request, tmp_path_factory):
     return trained(
-        tmp_path_factory.mktemp(request.param), request.param, "digits", epochs=3, **{"steps": None} | MODELS[request.param]
+        tmp_path_factory.mktemp(request.param),
+        request.param,
+        "digits",
+        epochs=3,
+        **{"steps": None} | MODELS[request.param],
     )[0]
 
 
@@ -32,7 +38,9 @@ def letters(tmp_path_factory):
 
 @pytest.mark.parametrize("calibration", ["min-max", "percentile", "mse"])
 def test_a_model_of_8_bits_predicts_nearly_as_before(tmp_path, digits, calibration):
-    done = smaller(digits, tmp_path / "small", {"quantize": "int8"}, data="digits", calibration=calibration)
+    done = smaller(
+        digits, tmp_path / "small", {"quantize": "int8"}, data="digits", calibration=calibration
+    )
     before, after = (stage.figures["test_accuracy"] for stage in done.stages)
     assert before > 0.5
     assert abs(before - after) < 0.02
@@ -41,10 +49,19 @@ def test_a_model_of_8_bits_predicts_nearly_as_before(tmp_path, digits, calibrati
 
 @pytest.mark.slow
 def test_ranks_that_share_the_samples_find_the_same_levels(tmp_path, digits):
-    alone = weights.read(smaller(digits, tmp_path / "one", {"quantize": "int8"}, data="digits").path).arrays
-    done = run_threads(3, lambda comm: smaller(digits, tmp_path / "three", {"quantize": "int8"}, data="digits", comm=comm))
+    alone = weights.read(
+        smaller(digits, tmp_path / "one", {"quantize": "int8"}, data="digits").path
+    ).arrays
+    done = run_threads(
+        3,
+        lambda comm: smaller(
+            digits, tmp_path / "three", {"quantize": "int8"}, data="digits", comm=comm
+        ),
+    )
     together = weights.read(done[0].path).arrays
-    assert {name: x.tobytes() for name, x in alone.items()} == {name: x.tobytes() for name, x in together.items()}
+    assert {name: x.tobytes() for name, x in alone.items()} == {
+        name: x.tobytes() for name, x in together.items()
+    }
 
 
 @pytest.mark.parametrize(("form", "least"), [("int8", 0.5), ("int4", 0.3)])
@@ -58,7 +75,9 @@ def test_a_gpt_predicts_and_continues_texts(tmp_path, letters, form, least):
 
 @pytest.mark.parametrize("form", ["int8", "int4"])
 def test_the_engine_continues_a_text_with_the_scores_of_the_layers(tmp_path, letters, form):
-    """Engine and layers multiply by the same functions; a context of 8 tokens is computed in one pass, and one by one."""
+    """Engine and layers multiply by the same functions; a context of 8 tokens is computed in one
+    pass, and one by one.
+    """
     path, data = letters
     restored = restore(smaller(path, tmp_path / "small", {"quantize": form}, data=data).path)
     x = np.random.default_rng(0).integers(97, 123, (1, 8))
@@ -68,20 +87,27 @@ def test_the_engine_continues_a_text_with_the_scores_of_the_layers(tmp_path, let
     for length in range(1, 9):
         engine.submit(length, GenerationRequest(tuple(x[0, :length].tolist()), 1))
         (output,) = engine.step()
-        assert output.logprob == pytest.approx(expected[length - 1].max(), abs=2e-3)  # a tie may round to the level beside
+        # a tie may round to the level beside
+        assert output.logprob == pytest.approx(expected[length - 1].max(), abs=2e-3)
 
 
 @pytest.mark.parametrize("name", ["int8", "int4:32"])
 @pytest.mark.parametrize("model", ["mlp", "cnn", "gpt"])
 def test_the_small_model_is_the_one_that_was_trained(tmp_path, letters, model, name):
     """Its scales need no samples, and its loss is that which the run reported for rounded numbers."""
-    data, how = (letters[1], GPT | {"tied": True}) if model == "gpt" else ("digits", {"steps": 20} | MODELS[model])
+    data, how = (
+        (letters[1], GPT | {"tied": True})
+        if model == "gpt"
+        else ("digits", {"steps": 20} | MODELS[model])
+    )
     path, run = trained(tmp_path, model, data, quantize=name, **how)
     form = name[:4]
     small = smaller(path, tmp_path / "small", {"quantize": form}).path
     actual = hpcai.predictions(small, data, rows="test").summary["test_loss"]
     assert actual == pytest.approx(run.summary["test_loss"], rel=1e-4)
-    assert actual != pytest.approx(hpcai.predictions(path, data, rows="test").summary["test_loss"], rel=1e-6)
+    assert actual != pytest.approx(
+        hpcai.predictions(path, data, rows="test").summary["test_loss"], rel=1e-6
+    )
     if form == "int4":
         assert weights.read(small).identity["group"] == 32
     other = {"group": 64} if form == "int4" else {"calibration": "mse"}
@@ -90,10 +116,13 @@ def test_the_small_model_is_the_one_that_was_trained(tmp_path, letters, model, n
 
 
 @pytest.mark.parametrize(
-    ("form", "tied"), [("int8", False), ("int4:32", False), ("int4:64", False), ("int8", True), ("int4:32", True)]
+    ("form", "tied"),
+    [("int8", False), ("int4:32", False), ("int4:64", False), ("int8", True), ("int4:32", True)],
 )
 def test_ranks_that_divide_a_quantised_model_compute_the_same(tmp_path, letters, form, tied):
-    """Ranks of tp=2 have 48 of the 96 inputs of a product, and those of tp=4 have 24: some have parts of several scales."""
+    """Ranks of tp=2 have 48 of the 96 inputs of a product, and those of tp=4 have 24: some have
+    parts of several scales.
+    """
     path, data = letters
     if tied:  # then the first stage and the last one have the embedding
         path = trained(tmp_path, "gpt", data, **GPT, hidden_width=96, tied=True, quantize=form)[0]
@@ -124,18 +153,27 @@ def test_load_gives_the_weights_that_the_levels_stand_for(tmp_path, digits):
     after = hpcai.load(done.path).parameters
     assert before.keys() == after.keys()
     for name, x in before.items():
-        assert np.abs(x - after[name]).max() <= np.abs(x).max() / 6  # 7 levels, of which the last may be cut off
+        # 7 levels, of which the last may be cut off
+        assert np.abs(x - after[name]).max() <= np.abs(x).max() / 6
 
 
 def test_a_quantised_model_is_neither_trained_nor_shrunk(tmp_path, digits):
     done = smaller(digits, tmp_path / "small", {"quantize": "int4"})
     with pytest.raises(
-        CheckpointError, match=rf"a model of int4, which cannot be made smaller; give {digits}/checkpoints/step-\d+$"
+        CheckpointError,
+        match=rf"a model of int4, which cannot be made smaller; give {digits}/checkpoints/step-\d+$",
     ):
         smaller(done.path, tmp_path / "again", {"prune": 0.5})
     for option in ("weights", "resume"):
-        with pytest.raises(CheckpointError, match="has a model of int4, which cannot be trained further"):
-            hpcai.fit("softmax", "digits", steps=1, **{option: done.path, "run_dir": str(tmp_path / option)})
+        with pytest.raises(
+            CheckpointError, match="has a model of int4, which cannot be trained further"
+        ):
+            hpcai.fit(
+                "softmax",
+                "digits",
+                steps=1,
+                **{option: done.path, "run_dir": str(tmp_path / option)},
+            )
 
 
 @pytest.mark.parametrize("method", [{"quantize": "int8"}, {"structured": 0.5}])

@@ -1,4 +1,6 @@
-"""Checkpoints become smaller ones: methods in order, files that are whole or absent, errors of one line."""
+"""Checkpoints become smaller ones: methods in order, files that are whole or absent, errors of one
+line.
+"""
 
 import numpy as np
 import pytest
@@ -12,7 +14,9 @@ from tests.serve.trained import points, trained
 
 @pytest.fixture(scope="module")
 def ready(tmp_path_factory):
-    path, stored = trained(tmp_path_factory.mktemp("ready"), "mlp", points(), hidden=(16, 8), epochs=20)
+    path, stored = trained(
+        tmp_path_factory.mktemp("ready"), "mlp", points(), hidden=(16, 8), epochs=20
+    )
     return path, stored
 
 
@@ -21,12 +25,24 @@ def test_the_result_is_a_checkpoint_as_any_other(tmp_path, ready):
     done = smaller(path, tmp_path / "small", {"prune": 0.5})
     assert [stage.name for stage in done.stages] == ["", "prune 0.5"]
     arrays = hpcai.load(done.path).parameters
-    assert {name: array.shape for name, array in arrays.items()} == {k: x.shape for k, x in stored.parameters.items()}
+    assert {name: array.shape for name, array in arrays.items()} == {
+        k: x.shape for k, x in stored.parameters.items()
+    }
     matrices = [name for name in arrays if name.endswith("weight")]
-    assert sum((arrays[name] == 0).sum() for name in matrices) == sum(arrays[name].size for name in matrices) // 2
+    assert (
+        sum((arrays[name] == 0).sum() for name in matrices)
+        == sum(arrays[name].size for name in matrices) // 2
+    )
     x = np.random.default_rng(0).standard_normal((5, 2))
     assert set(hpcai.predictions(done.path, x).columns["prediction"]) <= {"ash", "elm", "oak"}
-    further = hpcai.fit("mlp", points(), hidden=(16, 8), steps=1, weights=done.path, run_dir=str(tmp_path / "further"))
+    further = hpcai.fit(
+        "mlp",
+        points(),
+        hidden=(16, 8),
+        steps=1,
+        weights=done.path,
+        run_dir=str(tmp_path / "further"),
+    )
     assert further.summary["steps"] == 1
 
 
@@ -35,25 +51,34 @@ def test_methods_are_applied_in_order_on_any_number_of_ranks(tmp_path, ready):
     alone = smaller(ready[0], tmp_path / "one", steps)
     together = run_threads(3, lambda comm: smaller(ready[0], tmp_path / "three", steps, comm=comm))
     assert together == [together[0]] * 3
-    assert [stage.figures for stage in together[0].stages] == [stage.figures for stage in alone.stages]
+    assert [stage.figures for stage in together[0].stages] == [
+        stage.figures for stage in alone.stages
+    ]
     first, second = (hpcai.load(done.path).parameters for done in (alone, together[0]))
     assert all((first[name] == second[name]).all() for name in first)
 
 
 @pytest.mark.parametrize("left", [1, 2, 3])
 def test_so_many_of_four_weights_of_an_output_are_left(tmp_path, ready, left):
-    done = run_threads(2, lambda comm: smaller(ready[0], tmp_path / "small", {"prune": f"{left}:4"}, comm=comm))[0]
+    done = run_threads(
+        2, lambda comm: smaller(ready[0], tmp_path / "small", {"prune": f"{left}:4"}, comm=comm)
+    )[0]
     arrays = hpcai.load(done.path).parameters
     for name in ("linear2.weight", "linear3.weight"):
         before, after = (of[name].T.reshape(-1, 4) for of in (ready[1].parameters, arrays))
         assert ((after != 0).sum(1) == left).all()
-        np.testing.assert_array_equal(np.sort(abs(after))[:, -left:], np.sort(abs(before))[:, -left:])
+        np.testing.assert_array_equal(
+            np.sort(abs(after))[:, -left:], np.sort(abs(before))[:, -left:]
+        )
     assert done.stages[1].name == f"prune {left}:4"
 
 
 def test_zeros_take_a_bit_each_in_the_file(tmp_path):
     wide, _ = trained(tmp_path, "mlp", points(), hidden=(200, 200))
-    sizes = [entry.stored for entry in smaller(wide, tmp_path / "small", [("prune", "2:4"), ("prune", 0.9)]).stages]
+    sizes = [
+        entry.stored
+        for entry in smaller(wide, tmp_path / "small", [("prune", "2:4"), ("prune", 0.9)]).stages
+    ]
     assert [round(size / sizes[0], 2) for size in sizes] == [1, 0.54, 0.14]
     file = sum(entry.stat().st_size for entry in (tmp_path / "small").rglob("*.safetensors"))
     assert sizes[2] <= file < sizes[2] + 4200

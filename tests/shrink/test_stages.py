@@ -1,4 +1,6 @@
-"""The command reports each stage in the model's own metric, and refuses methods that the model or the data do not allow."""
+"""The command reports each stage in the model's own metric, and refuses methods that the model or
+the data do not allow.
+"""
 
 import math
 
@@ -45,7 +47,11 @@ def test_a_model_without_hidden_units_has_none_to_remove(tmp_path):
 
 
 def test_a_group_has_one_of_three_sizes():
-    assert [methods.read("group", methods.group, size) for size in ("32", 64, "128")] == [32, 64, 128]
+    assert [methods.read("group", methods.group, size) for size in ("32", 64, "128")] == [
+        32,
+        64,
+        128,
+    ]
     for size in (16, 48, 256):
         with pytest.raises(UsageError, match="--group: expected 32, 64 or 128"):
             methods.read("group", methods.group, size)

@@ -11,12 +11,15 @@ from hpcai.core.version import PACKAGE_DIR
 def create(folder):
     """Return the Python of a new environment with the module `mine`.
 
-    hpcai is an editable install there. numpy and mpi4py stay in the tests' environment, which a .pth file names.
+    hpcai is an editable install there. numpy and mpi4py stay in the tests' environment, which a
+    .pth file names.
     """
     venv.create(folder, symlinks=True)
     packages = site_packages(folder)
     (packages / "mine.py").write_text("VALUE = 1\n")
-    (packages / "outside.pth").write_text(f"{Path(PACKAGE_DIR).parent}\n{sysconfig.get_path('purelib')}\n")
+    (packages / "outside.pth").write_text(
+        f"{Path(PACKAGE_DIR).parent}\n{sysconfig.get_path('purelib')}\n"
+    )
     return folder / "bin/python"
 
 

@@ -1,4 +1,7 @@
-"""Staging on a real Slurm. Each of its nodes has its own /dev/shm, which stands for the node's disk."""
+"""Staging on a real Slurm.
+
+Each of its nodes has its own /dev/shm, which stands for the node's disk.
+"""
 
 import os
 import shlex
@@ -50,7 +53,9 @@ def test_ranks_import_from_their_nodes_and_the_copy_serves_again(slurm, tmp_path
     recorder = f'#!/bin/sh\n{shutil.which("sbcast")} "$@"\necho $? >> {tmp_path}/broadcasts'
     pretend(monkeypatch, tmp_path / "bin", sbcast=recorder)
     python = small_environment.create(tmp_path / "venv")
-    is_open_mpi = "Open MPI" in subprocess.run([MPIRUN, "--version"], capture_output=True, text=True).stdout
+    is_open_mpi = (
+        "Open MPI" in subprocess.run([MPIRUN, "--version"], capture_output=True, text=True).stdout
+    )
     script = JOB.format(
         python=python,
         plugin="pmix" if is_open_mpi else "pmi2",
@@ -62,8 +67,13 @@ def test_ranks_import_from_their_nodes_and_the_copy_serves_again(slurm, tmp_path
     (tmp_path / "job").write_text(script)
     (tmp_path / "site.sh").write_text("export HPCAI_STAGE=/dev/shm\n")
     options = ("--parsable", "-N2", "--ntasks-per-node=1", f"--output={tmp_path}/log")
-    variables = environment(HPCAI_CACHE=str(tmp_path / "cache"), LD_LIBRARY_PATH=f"{sys.prefix}/lib")  # the site's MPI
-    job = slurm.say("sbatch", *options, tmp_path / "job", env=variables, cwd=os.path.dirname(PACKAGE_DIR))
+    # the site's MPI
+    variables = environment(
+        HPCAI_CACHE=str(tmp_path / "cache"), LD_LIBRARY_PATH=f"{sys.prefix}/lib"
+    )
+    job = slurm.say(
+        "sbatch", *options, tmp_path / "job", env=variables, cwd=os.path.dirname(PACKAGE_DIR)
+    )
     assert slurm.ends(job, limit=400) == "COMPLETED", slurm.about(job)
 
     log = (tmp_path / "log").read_text()

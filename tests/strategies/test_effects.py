@@ -1,4 +1,6 @@
-"""Options of gossip change how near replicas come to each other, by the weights of plain arithmetic."""
+"""Options of gossip change how near replicas come to each other, by the weights of plain
+arithmetic.
+"""
 
 import numpy as np
 import pytest
@@ -26,19 +28,33 @@ def replicas(folder, ranks, **options):
 
         model.loss_and_gradients = noting
         model.loss = lambda parameters, x, target: 0.0
-        settings = {"batch": SAMPLES, "steps": 1, "optimizer": "sgd", "lr": 0.5, "run_dir": str(folder)}
+        settings = {
+            "batch": SAMPLES,
+            "steps": 1,
+            "optimizer": "sgd",
+            "lr": 0.5,
+            "run_dir": str(folder),
+        }
         hpcai.fit(model, (X, np.zeros(SAMPLES), X[:2], np.zeros(2)), comm, **(settings | options))
 
     hpcai.run_threads(ranks, run)
     begin = np.concatenate([BEGIN["matrix"].ravel(), BEGIN["vector"]])
     unmixed = [begin - 0.5 * (begin - seen[rank]) for rank in range(ranks)]
-    arrays = (arena.views(flat, arena.layout({"matrix": (4,), "vector": (2,)})) for flat in own(folder, "params"))
+    arrays = (
+        arena.views(flat, arena.layout({"matrix": (4,), "vector": (2,)}))
+        for flat in own(folder, "params")
+    )
     return np.array([np.concatenate([*named.values()]) for named in arrays]), np.array(unmixed)
 
 
 @pytest.mark.parametrize("rate", [0.25, 0.75])
 def test_the_gossip_rate_sets_how_far_a_replica_moves(tmp_path, rate):
-    options = {"strategy": "gossip:ring", "compress": "int8", "compress_smallest": 0, "gossip_rate": rate}
+    options = {
+        "strategy": "gossip:ring",
+        "compress": "int8",
+        "compress_smallest": 0,
+        "gossip_rate": rate,
+    }
     mixed, unmixed = replicas(tmp_path, 2, **options)
     mean = unmixed.mean(0)
     assert np.allclose(mixed, unmixed + rate * (mean - unmixed), atol=0.05)
@@ -47,7 +63,8 @@ def test_the_gossip_rate_sets_how_far_a_replica_moves(tmp_path, rate):
 @pytest.mark.parametrize(
     ("options", "weights"),
     [
-        ({"strategy": "gossip:ring"}, [1 / 3, 1 / 3, 0, 1 / 3]),  # of a replica, the next one, the one opposite, the one before
+        # of a replica, the next one, the one opposite, the one before
+        ({"strategy": "gossip:ring"}, [1 / 3, 1 / 3, 0, 1 / 3]),
         ({"strategy": "gossip:exp"}, [1 / 2, 1 / 2, 0, 0]),
         ({"strategy": "gossip:complete"}, [1 / 4] * 4),
         ({"strategy": "gossip:ring", "global_every": 1}, [1 / 4] * 4),
@@ -83,4 +100,6 @@ def test_compression_of_several_buckets_resumes_its_counters(tmp_path, compress)
     train(2, options(tmp_path, *flags, "--steps", "6", run="at once"))
     for steps in "2", "6":
         train(2, options(tmp_path, *flags, "--steps", steps, run="in parts"))
-    assert np.array_equal(final(tmp_path, "at once")["params"], final(tmp_path, "in parts")["params"])
+    assert np.array_equal(
+        final(tmp_path, "at once")["params"], final(tmp_path, "in parts")["params"]
+    )

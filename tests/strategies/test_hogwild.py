@@ -1,4 +1,6 @@
-"""Hogwild!: alone a rank makes plain steps, together all change the same parameters, and they still learn."""
+"""Hogwild!: alone a rank makes plain steps, together all change the same parameters, and they still
+learn.
+"""
 
 import time
 import tracemalloc
@@ -24,13 +26,17 @@ FEATURES = 300
 
 @pytest.fixture
 def clicks(tmp_path):
-    """Samples of 12 of 300 features, whose labels depend on the features' weights, and on a pair of them."""
+    """Samples of 12 of 300 features, whose labels depend on the features' weights, and on a pair of
+    them.
+    """
     rng = np.random.default_rng(0)
     weights = rng.normal(size=FEATURES)
     lines = []
     for _ in range(3000):
         features = np.sort(rng.choice(FEATURES, 12, replace=False))
-        lines.append(f"{int(weights[features].sum() > 0)} {' '.join(f'{feature}:1' for feature in features)}")
+        lines.append(
+            f"{int(weights[features].sum() > 0)} {' '.join(f'{feature}:1' for feature in features)}"
+        )
     path = tmp_path / "clicks.svm"
     path.write_text("\n".join(lines))
     return ["--data", f"svmlight:{path}", "--optimizer", "sgd"]
@@ -41,12 +47,27 @@ def test_one_rank_makes_a_plain_step_for_each_sample(tmp_path, clicks, monkeypat
     train(1, options(tmp_path, *flags, run="fast"))
     monkeypatch.setattr("hpcai.ops.sparse_steps_into", sparse.sparse_steps_into, raising=False)
     train(1, options(tmp_path, *flags, run="plain"))
-    np.testing.assert_allclose(final(tmp_path, "fast")["params"], final(tmp_path, "plain")["params"], rtol=1e-10, atol=1e-12)
+    np.testing.assert_allclose(
+        final(tmp_path, "fast")["params"],
+        final(tmp_path, "plain")["params"],
+        rtol=1e-10,
+        atol=1e-12,
+    )
 
 
 @pytest.mark.parametrize("model", ["logistic", "fm --factors 4"])
 def test_ranks_that_change_the_same_parameters_learn_and_resume(tmp_path, clicks, model):
-    flags = [*clicks, "--strategy", "hogwild", "--lr", "0.05", "--model", *model.split(), "--resume", "auto"]
+    flags = [
+        *clicks,
+        "--strategy",
+        "hogwild",
+        "--lr",
+        "0.05",
+        "--model",
+        *model.split(),
+        "--resume",
+        "auto",
+    ]
     for epochs in (3, 6):
         summary = train(3, options(tmp_path, *flags, "--epochs", str(epochs)))
     assert summary["test_accuracy"] > 0.9
@@ -55,7 +76,9 @@ def test_ranks_that_change_the_same_parameters_learn_and_resume(tmp_path, clicks
 
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_all_ranks_take_their_samples_from_the_global_batches(tmp_path, clicks, monkeypatch, ranks):
-    """Also if an epoch ends within a batch, every step is a sync point, and a run resumes within an epoch."""
+    """Also if an epoch ends within a batch, every step is a sync point, and a run resumes within an
+    epoch.
+    """
     learn = hogwild.learn
     order = sharding.order
     batches = {}
@@ -66,15 +89,32 @@ def test_all_ranks_take_their_samples_from_the_global_batches(tmp_path, clicks, 
         at = len(batches.setdefault(rank, []))
         expected = [sharding.global_batch(len(samples), 500, 0, at + i) for i in range(len(ends))]
         batches[rank] += [
-            np.array_equal(batch, samples.index[other]) for batch, other in zip(np.split(rows, ends[:-1]), expected, strict=True)
+            np.array_equal(batch, samples.index[other])
+            for batch, other in zip(np.split(rows, ends[:-1]), expected, strict=True)
         ]
         return learn(state, samples, rows, ends, *more)
 
     monkeypatch.setattr("hpcai.train.training.SYNC_INTERVAL_S", 0.0)
     monkeypatch.setattr(hogwild, "learn", seen)
-    monkeypatch.setattr(sharding, "order", lambda *arguments: drawn.append(arguments[2]) or order(*arguments))
+    monkeypatch.setattr(
+        sharding, "order", lambda *arguments: drawn.append(arguments[2]) or order(*arguments)
+    )
     for steps in ("7", "15"):  # 2,400 samples are 5 steps an epoch
-        train(ranks, options(tmp_path, *clicks, "--strategy", "hogwild", "--batch", "500", "--steps", steps, "--resume", "auto"))
+        train(
+            ranks,
+            options(
+                tmp_path,
+                *clicks,
+                "--strategy",
+                "hogwild",
+                "--batch",
+                "500",
+                "--steps",
+                steps,
+                "--resume",
+                "auto",
+            ),
+        )
     assert batches == dict.fromkeys(range(ranks), [True] * 15)
     assert drawn == [0, 1, 1, 2], "an epoch's order was drawn anew although it was known"
 
@@ -94,16 +134,36 @@ def test_each_sample_is_learned_once_an_epoch(tmp_path):
 def test_a_value_that_is_far_too_large_spoils_only_its_own_feature(tmp_path):
     lines = [f"{i % 2} {i % 2}:1 {'3:1e30' if i == 77 else '4:1'}" for i in range(1000)]
     (tmp_path / "odd.svm").write_text("\n".join(lines))
-    flags = ["--data", f"svmlight:{tmp_path / 'odd.svm'}", "--optimizer", "sgd", "--strategy", "hogwild", "--lr", "0.1"]
+    flags = [
+        "--data",
+        f"svmlight:{tmp_path / 'odd.svm'}",
+        "--optimizer",
+        "sgd",
+        "--strategy",
+        "hogwild",
+        "--lr",
+        "0.1",
+    ]
     assert train(2, options(tmp_path, *flags, "--epochs", "3"))["test_accuracy"] == 1
 
 
 def test_one_long_row_takes_little_memory(tmp_path):
-    """Evaluated at once, 800 samples as long as this one would take more than 2 GB, as would a buffer for a batch of them."""
+    """Evaluated at once, 800 samples as long as this one would take more than 2 GB, as would a
+    buffer for a batch of them.
+    """
     lines = [f"{i % 2} {i % 2}:1" for i in range(4000)]
     lines[0] = "0 " + " ".join(f"{feature}:1" for feature in range(200_000))
     (tmp_path / "long.svm").write_text("\n".join(lines))
-    flags = ["--data", f"svmlight:{tmp_path / 'long.svm'}", "--optimizer", "sgd", "--strategy", "hogwild", "--lr", "0.1"]
+    flags = [
+        "--data",
+        f"svmlight:{tmp_path / 'long.svm'}",
+        "--optimizer",
+        "sgd",
+        "--strategy",
+        "hogwild",
+        "--lr",
+        "0.1",
+    ]
     tracemalloc.start()
     try:
         summary = train(1, options(tmp_path, *flags, "--epochs", "1", "--batch", "4000"))
@@ -126,7 +186,12 @@ def test_no_rank_trains_while_another_saves(tmp_path, clicks, monkeypatch):
         return runs(replica)
 
     monkeypatch.setattr(arrays, "runs", slowly)
-    train(2, options(tmp_path, *clicks, "--strategy", "hogwild", "--steps", "30", "--checkpoint-steps", "5"))
+    train(
+        2,
+        options(
+            tmp_path, *clicks, "--strategy", "hogwild", "--steps", "30", "--checkpoint-steps", "5"
+        ),
+    )
     assert unchanged == [True] * 7  # the check at the start, and six checkpoints
 
 
@@ -148,13 +213,37 @@ def test_no_rank_learns_while_another_reads_the_checkpoint(tmp_path, clicks):
 
 def test_sparse_models_learn_by_other_strategies_too(tmp_path, clicks):
     for strategy in ("sync", "ps", "local:4"):
-        flags = [*clicks, "--lr", "3", "--epochs", "4", "--validation", "0.1", "--strategy", strategy]
+        flags = [
+            *clicks,
+            "--lr",
+            "3",
+            "--epochs",
+            "4",
+            "--validation",
+            "0.1",
+            "--strategy",
+            strategy,
+        ]
         assert train(3, options(tmp_path, *flags, run=strategy))["test_accuracy"] > 0.85
 
 
 def test_a_loss_that_is_not_finite_ends_all_ranks(tmp_path, clicks):
     with pytest.raises(NonFiniteError):
-        train(2, options(tmp_path, *clicks, "--strategy", "hogwild", "--lr", "1e38", "--model", "fm", "--epochs", "3"))
+        train(
+            2,
+            options(
+                tmp_path,
+                *clicks,
+                "--strategy",
+                "hogwild",
+                "--lr",
+                "1e38",
+                "--model",
+                "fm",
+                "--epochs",
+                "3",
+            ),
+        )
 
 
 def test_ranks_without_common_memory_are_refused(tmp_path, clicks, monkeypatch):
@@ -174,18 +263,38 @@ def test_ranks_whose_common_memory_has_run_out_are_refused(tmp_path, clicks, mon
         return empty(node, shape, dtype) if allocations[node.transport.rank] <= left else None
 
     monkeypatch.setattr(Node, "empty", limited)
-    with pytest.raises(UsageError, match="shared memory for each rank, which has run out: start fewer ranks"):
+    with pytest.raises(
+        UsageError, match="shared memory for each rank, which has run out: start fewer ranks"
+    ):
         train(2, options(tmp_path, *clicks, "--strategy", "hogwild"))
 
 
 REFUSED = [
-    ("--strategy hogwild", "needs --model logistic or fm, got --model mlp; ranks overwrite each other's updates"),
+    (
+        "--strategy hogwild",
+        "needs --model logistic or fm, got --model mlp; ranks overwrite each other's updates",
+    ),
     ("--strategy hogwild --data svmlight:a", "needs --optimizer sgd, got --optimizer adam"),
-    ("--strategy hogwild --data svmlight:a --optimizer sgd --momentum 0.9", "does not work with --momentum 0.9"),
-    ("--strategy hogwild --data svmlight:a --optimizer sgd --clip-norm 1", "does not work with --clip-norm 1"),
-    ("--strategy hogwild --data svmlight:a --optimizer sgd --trace-file a.json", "does not work with --trace-file a.json"),
-    ("--strategy hogwild --data svmlight:a --optimizer sgd --zero 1", "--strategy hogwild needs --zero 0, got --zero 1"),
-    ("--strategy hogwild --data svmlight:a --optimizer sgd --dtype bf16", "needs --dtype f32 or f64"),
+    (
+        "--strategy hogwild --data svmlight:a --optimizer sgd --momentum 0.9",
+        "does not work with --momentum 0.9",
+    ),
+    (
+        "--strategy hogwild --data svmlight:a --optimizer sgd --clip-norm 1",
+        "does not work with --clip-norm 1",
+    ),
+    (
+        "--strategy hogwild --data svmlight:a --optimizer sgd --trace-file a.json",
+        "does not work with --trace-file a.json",
+    ),
+    (
+        "--strategy hogwild --data svmlight:a --optimizer sgd --zero 1",
+        "--strategy hogwild needs --zero 0, got --zero 1",
+    ),
+    (
+        "--strategy hogwild --data svmlight:a --optimizer sgd --dtype bf16",
+        "needs --dtype f32 or f64",
+    ),
     ("--model fm", "needs --data svmlight:PATH or csv:PATH, got --data digits"),
     ("--data svmlight:a --model cnn", "needs --model logistic or fm, got --model cnn"),
 ]

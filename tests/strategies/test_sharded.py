@@ -32,11 +32,16 @@ pytestmark = pytest.mark.usefixtures("clean_environment")
 def test_the_norm_of_weights_is_that_of_the_whole_model_on_any_mesh(tmp_path, ranks, flags):
     text = tmp_path / "text.txt"
     text.write_bytes(b"abcd efgh\n" * 300)
-    summary = train(ranks, options(tmp_path, "--data", f"text:{text}", *TINY, "--tied", *flags.split()))
+    summary = train(
+        ranks, options(tmp_path, "--data", f"text:{text}", *TINY, "--tied", *flags.split())
+    )
     params = final(tmp_path)["params"].astype(np.float64)
     assert summary["weight_norm"] == pytest.approx(np.linalg.norm(params), rel=1e-9)
     assert hpcai.load(tmp_path / "run").history == []  # within the first epoch
-    assert json.loads((tmp_path / "run" / "summary.json").read_text())["weight_norm"] == summary["weight_norm"]
+    assert (
+        json.loads((tmp_path / "run" / "summary.json").read_text())["weight_norm"]
+        == summary["weight_norm"]
+    )
 
 
 def test_every_epoch_has_the_norm_of_weights_and_every_step_that_of_the_gradient(tmp_path):
@@ -45,5 +50,7 @@ def test_every_epoch_has_the_norm_of_weights_and_every_step_that_of_the_gradient
     assert len(norms) == 2
     assert norms[-1] == pytest.approx(np.linalg.norm(final(tmp_path)["params"].astype(np.float64)))
     assert norms[0] != norms[1]
-    steps = [json.loads(line) for line in (tmp_path / "run" / "metrics.jsonl").read_text().splitlines()]
+    steps = [
+        json.loads(line) for line in (tmp_path / "run" / "metrics.jsonl").read_text().splitlines()
+    ]
     assert all(step["grad_norm"] > 0 and "weight_norm" not in step for step in steps)

@@ -1,6 +1,9 @@
-"""Stand-ins for PBS's qsub, qstat, qdel and qsig, and for the mpiexec of PALS. No real one was at hand.
+"""Stand-ins for PBS's qsub, qstat, qdel and qsig, and for the mpiexec of PALS.
 
-They follow OpenPBS's manual pages and the options of HPE's mpiexec, and really run scripts and ranks:
+No real one was at hand.
+
+They follow OpenPBS's manual pages and the options of HPE's mpiexec, and really run scripts and
+ranks:
 
 - qsub reads #PBS lines up to the first command; its command line wins. Only -V passes variables on.
 - A job starts in the home folder, in a session of its own, with OMP_NUM_THREADS set to ncpus.
@@ -71,7 +74,10 @@ class Server:
         """Kill all jobs, and wait for their ends."""
         (self.folder / "closed").touch()
         end = time.monotonic() + 30
-        while any(self.attributes(job)["job_state"] != "F" for job in self.jobs()) and time.monotonic() < end:
+        while (
+            any(self.attributes(job)["job_state"] != "F" for job in self.jobs())
+            and time.monotonic() < end
+        ):
             time.sleep(0.05)
 
 
@@ -92,7 +98,9 @@ def qsub(server, words):
     options = {}
     for line in text.splitlines():
         if line.startswith("#PBS"):
-            assert not read_options(shlex.split(line[4:]), options), f"qsub: directive error: {line}"
+            assert not read_options(shlex.split(line[4:]), options), (
+                f"qsub: directive error: {line}"
+            )
         elif line.strip() and not line.startswith("#"):
             break
     options |= given
@@ -113,7 +121,9 @@ def qsub(server, words):
             sys.exit("qsub: illegal -J value")
         indices = range(first, last + 1)
     for index in indices:
-        queue_job(server, f"{number}" if index is None else f"{number}[{index}]", index, text, options)
+        queue_job(
+            server, f"{number}" if index is None else f"{number}[{index}]", index, text, options
+        )
     print(f"{number}{'[]' if '-J' in options else ''}.{SERVER}")
 
 
@@ -124,8 +134,12 @@ def queue_job(server, job, index, text, options):
     count, *resources = options["select"].split(":")
     chunk = dict(resource.split("=") for resource in resources)
     hosts = ["localhost"] if count == "1" else [f"node{node}" for node in range(int(count))]
-    (folder / "nodes").write_text("".join(f"{host}\n" * int(chunk.get("mpiprocs", 1)) for host in hosts))
-    variables = dict(os.environ) if "-V" in options else {"PATH": f"{server.folder}/bin:/usr/bin:/bin"}
+    (folder / "nodes").write_text(
+        "".join(f"{host}\n" * int(chunk.get("mpiprocs", 1)) for host in hosts)
+    )
+    variables = (
+        dict(os.environ) if "-V" in options else {"PATH": f"{server.folder}/bin:/usr/bin:/bin"}
+    )
     variables |= {
         "PBS_JOBID": f"{job}.{SERVER}",
         "PBS_O_WORKDIR": os.getcwd(),
@@ -137,13 +151,23 @@ def queue_job(server, job, index, text, options):
     if index is not None:
         variables["PBS_ARRAY_INDEX"] = str(index)
     listed = {
-        f"Resource_List.{name}": options[name] for name in ("select", "place", "walltime", "filesystems") if name in options
+        f"Resource_List.{name}": options[name]
+        for name in ("select", "place", "walltime", "filesystems")
+        if name in options
     }
-    named = {name: options[flag] for name, flag in (("Job_Name", "-N"), ("Account_Name", "-A")) if flag in options}
-    server.update(job, job_state="Q", run_count=0, options=options, variables=variables, **listed, **named)
+    named = {
+        name: options[flag]
+        for name, flag in (("Job_Name", "-N"), ("Account_Name", "-A"))
+        if flag in options
+    }
+    server.update(
+        job, job_state="Q", run_count=0, options=options, variables=variables, **listed, **named
+    )
     with (folder / "mom.log").open("w") as log:
         command = [sys.executable, "-IS", __file__, server.folder, "mom", job]
-        subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
+        subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+        )
 
 
 def signal_session(session, number):
@@ -156,7 +180,8 @@ def signal_session(session, number):
 def mom(server, words):
     """Run a job, and again after each preemption."""
     (job,) = words
-    for number in (signal.SIGUSR1, signal.SIGTERM):  # a job does not inherit the state of qsub's caller
+    # a job does not inherit the state of qsub's caller
+    for number in (signal.SIGUSR1, signal.SIGTERM):
         signal.signal(number, signal.SIG_DFL)
     while (status := run_once(server, job)) is None:
         server.update(job, job_state="Q")
@@ -169,11 +194,15 @@ def run_once(server, job):
     server.update(job, job_state="R", run_count=attributes["run_count"] + 1)
     hours, minutes, seconds = map(int, attributes["Resource_List.walltime"].split(":"))
     deadline = time.monotonic() + 3600 * hours + 60 * minutes + seconds
-    shell = subprocess.Popen(["bash", folder / "script"], env=attributes["variables"], cwd="/", start_new_session=True)
+    shell = subprocess.Popen(
+        ["bash", folder / "script"], env=attributes["variables"], cwd="/", start_new_session=True
+    )
     ending = None
     while shell.poll() is None:
         time.sleep(0.05)
-        orders = [name for name in ("USR1", "delete", "preempt", "kill") if (folder / name).exists()]
+        orders = [
+            name for name in ("USR1", "delete", "preempt", "kill") if (folder / name).exists()
+        ]
         for name in orders:
             (folder / name).unlink()
         is_late = time.monotonic() > deadline
@@ -215,7 +244,8 @@ def mpiexec(server, words):
     parser.add_argument("--ppn", type=int)
     parser.add_argument("--depth", "-d", type=int, default=1)
     parser.add_argument("--cpu-bind", choices=["none", "depth", "core"], default="none")
-    parser.add_argument("--no-transfer", action="store_true", required=True)  # a copy of Python has no environment
+    # a copy of Python has no environment
+    parser.add_argument("--no-transfer", action="store_true", required=True)
     parser.add_argument("command", nargs=argparse.REMAINDER)
     args = parser.parse_args(words)
     hosts = set(Path(os.environ["PBS_NODEFILE"]).read_text().split())
@@ -223,7 +253,15 @@ def mpiexec(server, words):
     binding = [] if args.cpu_bind == "none" else ["-bind-to", f"core:{args.depth}"]
     variables = {name: value for name, value in os.environ.items() if name != "PBS_NODEFILE"}
     hydra = subprocess.Popen(
-        [Path(sys.executable).with_name("mpirun"), "-launcher", "fork", "-n", str(args.n), *binding, *args.command],
+        [
+            Path(sys.executable).with_name("mpirun"),
+            "-launcher",
+            "fork",
+            "-n",
+            str(args.n),
+            *binding,
+            *args.command,
+        ],
         env=variables,
         start_new_session=True,  # the ranks are children of PALS's daemon, not of the job
         preexec_fn=lambda: ctypes.CDLL(None).prctl(1, signal.SIGTERM),  # PR_SET_PDEATHSIG
@@ -241,7 +279,9 @@ def mpiexec(server, words):
 
 def children(pid):
     with contextlib.suppress(OSError):
-        return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+        return [
+            int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+        ]
     return []
 
 

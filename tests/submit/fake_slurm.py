@@ -1,7 +1,9 @@
-"""A model of Slurm 22.05 to 25.11: the answers of scontrol and sacct, a job's variables, and the GPUs that a step sees.
+"""A model of Slurm 22.05 to 25.11: the answers of scontrol and sacct, a job's variables, and the
+GPUs that a step sees.
 
-22.05 and 24.11 were compared with running clusters, except for sacct. The other versions follow Slurm's release notes and its
-list of job states, and are otherwise assumed to behave like their neighbors.
+22.05 and 24.11 were compared with running clusters, except for sacct. The other versions follow
+Slurm's release notes and its list of job states, and are otherwise assumed to behave like their
+neighbors.
 """
 
 import itertools
@@ -11,20 +13,30 @@ from subprocess import CompletedProcess
 VERSIONS = ("22.05", "23.02", "23.11", "24.05", "24.11", "25.05", "25.11")
 
 Tasks = dict[str, str]
-"""'STATE' or 'STATE CODE:SIGNAL' by the indices of a record of array job 7; the key '' is a job that is no array."""
+"""'STATE' or 'STATE CODE:SIGNAL' by the indices of a record of array job 7; the key '' is a job
+that is no array.
+"""
 
 
 def passing_states(version: str) -> list[str]:
     """The states that a job can leave again."""
-    states = "PENDING RUNNING SUSPENDED COMPLETING STAGE_OUT CONFIGURING RESIZING REQUEUED REQUEUE_FED REQUEUE_HOLD"
+    states = (
+        "PENDING RUNNING SUSPENDED COMPLETING STAGE_OUT CONFIGURING RESIZING REQUEUED REQUEUE_FED "
+        "REQUEUE_HOLD"
+    )
     states += " SPECIAL_EXIT STOPPED REVOKED RESV_DEL_HOLD SIGNALING PREEMPTED NODE_FAIL"
     return states.split() + ["EXPEDITING"] * (version >= "25.11")
 
 
 class Controller:
-    """Replaces subprocess.run. Each scontrol gets the next entry of `history`, where None is an outage; the last one repeats."""
+    """Replaces subprocess.run.
 
-    def __init__(self, history: Sequence[Tasks | None], accounting: Tasks | None = None, cluster: str = "") -> None:
+    Each scontrol gets the next entry of `history`, where None is an outage; the last one repeats.
+    """
+
+    def __init__(
+        self, history: Sequence[Tasks | None], accounting: Tasks | None = None, cluster: str = ""
+    ) -> None:
         self.history = history
         self.accounting = accounting
         self.cluster = cluster
@@ -51,7 +63,10 @@ class Controller:
         for indices, result in tasks.items():
             state, _, code = result.partition(" ")
             array = f"ArrayJobId=7 ArrayTaskId={indices} ArrayTaskThrottle=2 " if indices else ""
-            out += f"JobId={8 + int(indices) if indices.isdigit() else 7} {array}JobName=x ArrayJobId=7 ArrayTaskId=0-99\n"
+            out += (
+                f"JobId={8 + int(indices) if indices.isdigit() else 7} {array}JobName=x "
+                "ArrayJobId=7 ArrayTaskId=0-99\n"
+            )
             out += f"   JobState={state} Reason=None Dependency=(null)\n"
             out += f"   Requeue=1 Restarts=0 BatchFlag=1 Reboot=0 ExitCode={code or '0:0'}\n\n"
         return out, "" if out else "slurm_load_jobs error: Invalid job id specified"
@@ -74,14 +89,19 @@ def compressed(counts: Sequence[int]) -> str:
 
 
 class Allocation:
-    """A job with --gpus-per-task=[TYPE:]COUNT. Node n has the GPUs from number n on, so that no two nodes have the same list."""
+    """A job with --gpus-per-task=[TYPE:]COUNT.
+
+    Node n has the GPUs from number n on, so that no two nodes have the same list.
+    """
 
     def __init__(self, version: str, tasks: Sequence[int], request: str) -> None:
         self.version = version
         self.tasks = tasks
         self.request = request
         self.per_task = int(request.rpartition(":")[2])
-        self.gpus = [list(range(node, node + count * self.per_task)) for node, count in enumerate(tasks)]
+        self.gpus = [
+            list(range(node, node + count * self.per_task)) for node, count in enumerate(tasks)
+        ]
 
     def variables(self) -> dict[str, str]:
         """The environment of the batch script."""
@@ -99,23 +119,33 @@ class Allocation:
         gpu = f"gres/gpu:{self.request}".rpartition(":")[0]
         sign = ":" if self.version == "23.11" else "="
         binding = f"gres/gpu:per_task:{self.per_task}"
-        return common | {"SLURM_TRES_PER_TASK": f"cpu{sign}2,{gpu}{sign}{self.per_task}", "SLURM_TRES_BIND": binding}
+        return common | {
+            "SLURM_TRES_PER_TASK": f"cpu{sign}2,{gpu}{sign}{self.per_task}",
+            "SLURM_TRES_BIND": binding,
+        }
 
-    def visible(self, command: Sequence[str], variables: dict[str, str], library: str) -> list[list[int]] | None:
+    def visible(
+        self, command: Sequence[str], variables: dict[str, str], library: str
+    ) -> list[list[int]] | None:
         """CUDA_VISIBLE_DEVICES of the first rank of each node; None if it is not set."""
         of_one_task = [gpus[: self.per_task] for gpus in self.gpus]
         if command[0] == "srun":
             if "--gpu-bind=none" in command:
                 return None if self.version == "22.05" else self.gpus
-            bound = {"SLURM_GPUS_PER_TASK", "SLURM_TRES_PER_TASK", "SLURM_TRES_BIND"} & set(variables)
+            bound = {"SLURM_GPUS_PER_TASK", "SLURM_TRES_PER_TASK", "SLURM_TRES_BIND"} & set(
+                variables
+            )
             return of_one_task if bound else self.gpus
         if library == "MPICH" and "CUDA_VISIBLE_DEVICES" in variables:
             return [self.gpus[0]] * len(self.gpus)
-        if self.version >= "23.11":  # the daemons are an external launcher's step, which has all that the job has
+        if self.version >= "23.11":
+            # the daemons are an external launcher's step, which has all that the job has
             return self.gpus
         first = int(library == "Open MPI")  # the first node that gets a daemon
         step = self.gpus[first:]
-        if "SLURM_GPUS_PER_TASK" in variables or not {"SLURM_GPUS_PER_NODE", "SLURM_GPUS"} & set(variables):
+        if "SLURM_GPUS_PER_TASK" in variables or not {"SLURM_GPUS_PER_NODE", "SLURM_GPUS"} & set(
+            variables
+        ):
             return self.gpus[:first] + of_one_task[first:]
         if "SLURM_GPUS_PER_NODE" in variables:
             assert {len(gpus) for gpus in step} == {int(variables["SLURM_GPUS_PER_NODE"])}

@@ -1,5 +1,6 @@
-"""Submissions as nobody means them, made from a seed, and a judge of the scripts that come of them: bash runs a script under
-programs that pretend to be Slurm, launchers and Python, in a folder where nothing but they may leave something.
+"""Submissions as nobody means them, made from a seed, and a judge of the scripts that come of them:
+bash runs a script under programs that pretend to be Slurm, launchers and Python, in a folder where
+nothing but they may leave something.
 """
 
 import os
@@ -10,7 +11,20 @@ import sys
 from pathlib import Path
 
 CANARY = "canary"
-BREAKS = ("\n", "\r", "\t", "\x1b[2J", "\x7f", "\x85", "\u2028", "\u2029", "\x00", "\udcff", "\x0b", "\x1f")
+BREAKS = (
+    "\n",
+    "\r",
+    "\t",
+    "\x1b[2J",
+    "\x7f",
+    "\x85",
+    "\u2028",
+    "\u2029",
+    "\x00",
+    "\udcff",
+    "\x0b",
+    "\x1f",
+)
 """What no script may hold."""
 
 PIECES = (
@@ -21,14 +35,34 @@ PIECES = (
     "\u00a0", " ", "  ", "x" * 300, "y" * 5000, "(", ")", "esac", "done", "EOF", "/", "..", ".",
 )  # fmt: skip
 
-TRAINING = ("--run-dir", "--label-column", "--ignore-columns", "--data-dir", "--metrics-file", "--trace-file", "--checkpoint-dir")
-SUBMITTING = ("--name", "--partition", "--account", "--sbatch=--comment", "--sbatch=--dependency", "--sbatch=-C")
+TRAINING = (
+    "--run-dir",
+    "--label-column",
+    "--ignore-columns",
+    "--data-dir",
+    "--metrics-file",
+    "--trace-file",
+    "--checkpoint-dir",
+)
+SUBMITTING = (
+    "--name",
+    "--partition",
+    "--account",
+    "--sbatch=--comment",
+    "--sbatch=--dependency",
+    "--sbatch=-C",
+)
 VARIABLES = (
     "HPCAI_RUN_DIR", "HPCAI_LABEL_COLUMN", "HPCAI_DATA_DIR", "HPCAI_CHECKPOINT_DIR", "SLURM_JOB_ID", "SLURM_RESTART_COUNT", "SLURM_NNODES",
     "SLURM_NTASKS_PER_NODE", "SLURM_CPUS_PER_TASK", "SLURM_ARRAY_JOB_ID", "HPCAI_LAUNCHER", "HPCAI_LAUNCHER_OPTIONS", "HPCAI_SITE",
     "code", "elastic", "signals", "child", "timer",
 )  # fmt: skip
-DIRECTIVES = {"--name": "--job-name", "--partition": "--partition", "--account": "--account", "--time": "--time"}
+DIRECTIVES = {
+    "--name": "--job-name",
+    "--partition": "--partition",
+    "--account": "--account",
+    "--time": "--time",
+}
 
 RECORD = """#!/bin/bash
 printf '%s\\0' "$#" "${{0##*/}}" "$@" >> {bin}/called
@@ -50,21 +84,46 @@ def text(rng):
 
 
 def mutated_submission(rng):
-    """Options of hpcai.submit, variables of the environment, and a name for the folder to be in; rng: a random.Random.
+    """Options of hpcai.submit, variables of the environment, and a name for the folder to be in;
+    rng: a random.Random.
 
-    Texts that an operating system cannot hand over are left out: NUL in all, / and dots in names of folders.
+    Texts that an operating system cannot hand over are left out: NUL in all, / and dots in names of
+    folders.
     """
     argv = [f"{name}={_handed(rng)}" for name in SUBMITTING if rng.random() < 0.2]
-    argv += [f"--sbatch={rng.choice(('--mem', '-C', '--qos'))} {_handed(rng)}"] if rng.random() < 0.1 else []
-    argv += [f"--time={rng.choice(('1:00:00', '90', '1-0', _handed(rng)))}"] if rng.random() < 0.1 else []
-    argv += ["--launcher", rng.choice(("auto", "srun-pmi2", "mpirun"))] if rng.random() < 0.3 else []
+    argv += (
+        [f"--sbatch={rng.choice(('--mem', '-C', '--qos'))} {_handed(rng)}"]
+        if rng.random() < 0.1
+        else []
+    )
+    argv += (
+        [f"--time={rng.choice(('1:00:00', '90', '1-0', _handed(rng)))}"]
+        if rng.random() < 0.1
+        else []
+    )
+    argv += (
+        ["--launcher", rng.choice(("auto", "srun-pmi2", "mpirun"))] if rng.random() < 0.3 else []
+    )
     argv += [f"--sweep=label={_handed(rng)};{_handed(rng)}"] if rng.random() < 0.2 else []
     training = [f"{name}={_handed(rng)}" for name in TRAINING if rng.random() < 0.15]
-    training += ["--compress=int8", f"--compress-layers={_handed(rng).replace('=', '')}=none"] if rng.random() < 0.1 else []
+    training += (
+        ["--compress=int8", f"--compress-layers={_handed(rng).replace('=', '')}=none"]
+        if rng.random() < 0.1
+        else []
+    )
     training += ["--", _handed(rng)] if rng.random() < 0.02 else []
     env = {name: _handed(rng) for name in VARIABLES if rng.random() < 0.15}
-    cwd = _handed(rng).replace("/", "_").encode("utf-8", "surrogateescape")[:100].decode("utf-8", "ignore")
-    return [*argv, "--dry-run", "--", *training], env, "plain" if cwd in (".", "..", "") or rng.random() < 0.5 else cwd
+    cwd = (
+        _handed(rng)
+        .replace("/", "_")
+        .encode("utf-8", "surrogateescape")[:100]
+        .decode("utf-8", "ignore")
+    )
+    return (
+        [*argv, "--dry-run", "--", *training],
+        env,
+        "plain" if cwd in (".", "..", "") or rng.random() < 0.5 else cwd,
+    )
 
 
 def _handed(rng):
@@ -72,9 +131,11 @@ def _handed(rng):
 
 
 def check(script_text, folder, argv=(), env=None):
-    """Raise AssertionError unless the script is bash, runs nothing that texts in it name, and hands on what was given.
+    """Raise AssertionError unless the script is bash, runs nothing that texts in it name, and hands
+    on what was given.
 
-    It is run in a folder of its own below `folder`. argv, env: as given to hpcai.submit, as far as they are known.
+    It is run in a folder of its own below `folder`. argv, env: as given to hpcai.submit, as far as
+    they are known.
     """
     folder = Path(folder)
     bin = folder / "judge-bin"
@@ -82,10 +143,16 @@ def check(script_text, folder, argv=(), env=None):
     _pretend(bin, script_text)
     here.mkdir(exist_ok=True)
     (bin / "script").write_text(script_text, encoding="utf-8")
-    assert subprocess.run(["bash", "-n", bin / "script"], capture_output=True, timeout=10).returncode == 0, "bash -n"
+    assert (
+        subprocess.run(["bash", "-n", bin / "script"], capture_output=True, timeout=10).returncode
+        == 0
+    ), "bash -n"
     headers = directives(script_text)
     _judge_directives(headers, list(argv))
-    tasks = range(sum(word.startswith("--array=") for word in headers) and int(asked_value(headers, "--array").split("-")[1]) + 1)
+    tasks = range(
+        sum(word.startswith("--array=") for word in headers)
+        and int(asked_value(headers, "--array").split("-")[1]) + 1
+    )
     for task in (*([*tasks][:2]), None) if tasks else (None,):
         _run(bin, here, env or {}, task)
         assert not list(folder.rglob(CANARY)), "a text was run"
@@ -94,10 +161,14 @@ def check(script_text, folder, argv=(), env=None):
 
 
 def _pretend(bin, script_text):
-    """The programs that a script may call; its length decides which MPI they are, and how training ends."""
+    """The programs that a script may call; its length decides which MPI they are, and how training
+    ends.
+    """
     bin.mkdir(exist_ok=True)
     library, code = ("Open MPI v5", 0) if len(script_text) % 2 else ("MPICH 5", 85)
-    program = RECORD.format(bin=bin, library=library, code=code, root=Path(__file__).parents[2], python=sys.executable)
+    program = RECORD.format(
+        bin=bin, library=library, code=code, root=Path(__file__).parents[2], python=sys.executable
+    )
     for name in ("python", "srun", "mpirun", "squeue", "scontrol", "sleep"):
         (bin / name).write_text(program)
         (bin / name).chmod(stat.S_IRWXU)
@@ -111,14 +182,26 @@ def _run(bin, here, env, task):
     variables = {name: value for name, value in env.items() if "\0" not in value}
     slurms = {"SLURM_JOB_ID": "41", "PATH": f"{bin}:/usr/bin:/bin", "HOME": "/nowhere"} | variables
     slurms |= {} if task is None else {"SLURM_ARRAY_TASK_ID": str(task)}
-    done = subprocess.run(["bash", bin / "run"], cwd=here, env=slurms, capture_output=True, timeout=30)
-    for words in (b"unbound", b"syntax error", b"command not found", b"ambiguous redirect", b"numeric argument"):
+    done = subprocess.run(
+        ["bash", bin / "run"], cwd=here, env=slurms, capture_output=True, timeout=30
+    )
+    for words in (
+        b"unbound",
+        b"syntax error",
+        b"command not found",
+        b"ambiguous redirect",
+        b"numeric argument",
+    ):
         assert words not in done.stderr, done.stderr
 
 
 def _judge_calls(bin, argv, task):
     """Training was started with exactly what stood behind --, in order, and what the script adds."""
-    trained = [call for call in _calls(bin / "called") if call[0] in ("srun", "mpirun") and "hpcai.train" in call]
+    trained = [
+        call
+        for call in _calls(bin / "called")
+        if call[0] in ("srun", "mpirun") and "hpcai.train" in call
+    ]
     assert len(trained) <= 1
     if not trained or "--" not in argv:
         return
@@ -128,7 +211,9 @@ def _judge_calls(bin, argv, task):
     assert words[-2:] == ["--resume", "auto"]
     more = words[len(training) : -2]
     assert bool(more) == (task is not None), more
-    assert all(word.startswith(("--label-column=", "--run-dir=", "--checkpoint-dir=")) for word in more), more
+    assert all(
+        word.startswith(("--label-column=", "--run-dir=", "--checkpoint-dir=")) for word in more
+    ), more
 
 
 def _calls(path):
@@ -143,12 +228,23 @@ def _judge_directives(headers, argv):
     for name, option in DIRECTIVES.items():
         requested = [word.split("=", 1)[1] for word in submitting if word.startswith(f"{name}=")]
         assert not requested or asked_value(headers, option) == requested[-1], (option, headers)
-    further = [word.removeprefix("--sbatch=") for word in submitting if word.startswith("--sbatch=")]
+    further = [
+        word.removeprefix("--sbatch=") for word in submitting if word.startswith("--sbatch=")
+    ]
     for option in further:
         name, space, value = option.partition(" ")
         words = [name, value.strip()] if space and "=" not in name else [option]
         assert all(word in headers for word in words if word), (words, headers)
-    known = {"--job-name", "--nodes", "--ntasks-per-node", "--time", "--partition", "--account", "--output", "--requeue"}
+    known = {
+        "--job-name",
+        "--nodes",
+        "--ntasks-per-node",
+        "--time",
+        "--partition",
+        "--account",
+        "--output",
+        "--requeue",
+    }
     known |= {"--open-mode", "--signal", "--array"}
     others = [word for word in headers if word.split("=")[0] not in known]
     assert len(others) <= 2 * len(further) or not argv, others
@@ -160,7 +256,9 @@ def asked_value(headers, option):
 
 
 def directives(script):
-    """The words behind #SBATCH as Slurm (22.05; src/sbatch/opt.c, _get_argument) reads them, up to the first command."""
+    """The words behind #SBATCH as Slurm (22.05; src/sbatch/opt.c, _get_argument) reads them, up to
+    the first command.
+    """
     collected = []
     for line in script.split("\n"):
         if line.startswith("#SBATCH"):

@@ -1,8 +1,10 @@
-"""A real Slurm on this machine for tests: munge, a controller, and nodes that are processes in namespaces of their own.
+"""A real Slurm on this machine for tests: munge, a controller, and nodes that are processes in
+namespaces of their own.
 
-Each node has its own hostname, process ids and /dev/shm, and dies with all its processes when its first process is killed. All
-daemons run in the foreground as children of this process and die with it. Needs root and Debian's slurmctld, slurmd, slurm-client,
-munge, libpmix2 and slurm-wlm-basic-plugins.
+Each node has its own hostname, process ids and /dev/shm, and dies with all its processes when its
+first process is killed. All daemons run in the foreground as children of this process and die with
+it. Needs root and Debian's slurmctld, slurmd, slurm-client, munge, libpmix2 and
+slurm-wlm-basic-plugins.
 """
 
 import contextlib
@@ -66,7 +68,9 @@ def refused():
         return "starting a private Slurm needs root"
     if absent := [name for name in PROGRAMS if not shutil.which(name)]:
         return f"not installed: {', '.join(absent)}"
-    done = subprocess.run(["unshare", "--mount", "--uts", "--ipc", "--pid", "--fork", "--mount-proc", "true"])
+    done = subprocess.run(
+        ["unshare", "--mount", "--uts", "--ipc", "--pid", "--fork", "--mount-proc", "true"]
+    )
     return "" if done.returncode == 0 else "namespaces are not allowed here"
 
 
@@ -89,38 +93,61 @@ class Cluster:
             raise
 
     def _configure(self, dead_s):
-        for name in ("munge", "state", "pmix", *(f"spool-{n}" for n in self.nodes), *(f"pmix-{n}" for n in self.nodes)):
+        for name in (
+            "munge",
+            "state",
+            "pmix",
+            *(f"spool-{n}" for n in self.nodes),
+            *(f"pmix-{n}" for n in self.nodes),
+        ):
             (self.folder / name).mkdir(mode=0o700)
         self.folder.chmod(0o755)
         (self.folder / "munge").chmod(0o755)
         (self.folder / "munge" / "key").write_bytes(os.urandom(1024))
         (self.folder / "munge" / "key").chmod(0o600)
-        hosts = Path("/etc/hosts").read_text() + "".join(f"127.0.0.1 {name}\n" for name in self.nodes)
+        hosts = Path("/etc/hosts").read_text() + "".join(
+            f"127.0.0.1 {name}\n" for name in self.nodes
+        )
         (self.folder / "hosts").write_text(hosts)
         (self.folder / "mpi.conf").write_text(f"PMIxCliTmpDirBase={self.folder}/pmix\n")
         controller, *ports = free_ports(1 + len(self.nodes))
         text = CONFIGURATION.format(
-            controller=controller, folder=self.folder, dead_s=dead_s, tasks="affinity" if self.binds else "none"
+            controller=controller,
+            folder=self.folder,
+            dead_s=dead_s,
+            tasks="affinity" if self.binds else "none",
         )
         for name, port in zip(self.nodes, ports, strict=True):
-            text += f"NodeName={name} NodeHostname={name} NodeAddr=127.0.0.1 Port={port} CPUs={self.cpus} State=UNKNOWN\n"
+            text += (
+                f"NodeName={name} NodeHostname={name} NodeAddr=127.0.0.1 Port={port} "
+                f"CPUs={self.cpus} State=UNKNOWN\n"
+            )
         common = f"Nodes={','.join(self.nodes)} MaxTime=60 State=UP"
-        text += f"PartitionName=main {common} Default=YES OverSubscribe=NO PriorityTier=1 GraceTime=20\n"
+        text += (
+            f"PartitionName=main {common} Default=YES OverSubscribe=NO PriorityTier=1 "
+            "GraceTime=20\n"
+        )
         text += f"PartitionName=high {common} Default=NO PriorityTier=10 PreemptMode=OFF\n"
         (self.folder / "slurm.conf").write_text(text)
 
     def _start(self):
-        for path in glob.glob("/usr/lib/*/pmix2/lib"):  # Debian's plugin opens a name that its package lacks
+        # Debian's plugin opens a name that its package lacks
+        for path in glob.glob("/usr/lib/*/pmix2/lib"):
             if not os.path.exists(f"{path}/libpmix.so"):
                 os.symlink("libpmix.so.2", f"{path}/libpmix.so")
         munge = self.folder / "munge"
         files = [f"--{n}-file={munge / n}" for n in ("key", "pid", "log", "seed")]
-        self.others.append(self._child("munged", "--foreground", "--force", f"--socket={munge / 'sock'}", *files))
+        self.others.append(
+            self._child("munged", "--foreground", "--force", f"--socket={munge / 'sock'}", *files)
+        )
         wait_for(lambda: (munge / "sock").exists(), "munge's socket")
         self.others.append(self._child("slurmctld", "-D"))
         for name in self.nodes:
             self.start_node(name)
-        wait_for(lambda: self.say("sinfo", "-h", "-o", "%t%D").startswith(f"idle{len(self.nodes)}"), "idle nodes")
+        wait_for(
+            lambda: self.say("sinfo", "-h", "-o", "%t%D").startswith(f"idle{len(self.nodes)}"),
+            "idle nodes",
+        )
 
     def _child(self, *command):
         log = (self.folder / f"{command[0]}.out").open("ab")
@@ -134,10 +161,18 @@ class Cluster:
         """A slurmd as the second process of new namespaces; whoever kills the first ends all."""
         f = self.folder
         inside = (
-            f"hostname {name} && mount --bind {f}/pmix-{name} {f}/pmix && mount --bind {f}/hosts /etc/hosts"
-            f" && mount -t tmpfs tmpfs /dev/shm && slurmd -D -N {name}"
+            f"hostname {name} && mount --bind {f}/pmix-{name} {f}/pmix && mount --bind {f}/hosts "
+            f"/etc/hosts && mount -t tmpfs tmpfs /dev/shm && slurmd -D -N {name}"
         )
-        spaces = ("--mount", "--uts", "--ipc", "--pid", "--mount-proc", "--fork", "--kill-child=KILL")
+        spaces = (
+            "--mount",
+            "--uts",
+            "--ipc",
+            "--pid",
+            "--mount-proc",
+            "--fork",
+            "--kill-child=KILL",
+        )
         self.nodes[name] = self._child("unshare", *spaces, "sh", "-c", inside)
 
     def kill_node(self, name):
@@ -148,7 +183,14 @@ class Cluster:
     def run(self, *command, limit=60, env=os.environ, cwd=None):
         """Run one of Slurm's commands, or another in this Slurm's environment."""
         words = [str(word) for word in command]
-        return subprocess.run(words, env=env | self.environment, cwd=cwd, capture_output=True, text=True, timeout=limit)
+        return subprocess.run(
+            words,
+            env=env | self.environment,
+            cwd=cwd,
+            capture_output=True,
+            text=True,
+            timeout=limit,
+        )
 
     def say(self, *command, **more):
         """What a command prints, stripped."""
@@ -164,31 +206,50 @@ class Cluster:
     def ends(self, job, limit=120):
         """Wait until a job has ended; returns its state."""
         going = {"", "PENDING", "RUNNING", "COMPLETING"}
-        return wait_for(lambda: (state := self.state(job)) not in going and state, lambda: self.about(job), limit)
+        return wait_for(
+            lambda: (state := self.state(job)) not in going and state,
+            lambda: self.about(job),
+            limit,
+        )
 
     def about(self, job):
-        """All that is known of a job, for a failed test: how Slurm describes it, its output, the controller's last words."""
+        """All that is known of a job, for a failed test: how Slurm describes it, its output, the
+        controller's last words.
+        """
         record = self.say("scontrol", "show", "job", str(job))
         output = re.search(r"StdOut=(.+)", record)
         logs = [self.folder / "slurmctld.log", *([Path(output[1])] if output else [])]
-        return "\n".join([record, *(f"{log}:\n{log.read_text()[-4000:]}" for log in logs if log.is_file())])
+        return "\n".join(
+            [record, *(f"{log}:\n{log.read_text()[-4000:]}" for log in logs if log.is_file())]
+        )
 
     def starts_again(self, job, limit=120):
-        """Wait until a job is requeued and has started anew, without the two minutes that Slurm may hold it.
+        """Wait until a job is requeued and has started anew, without the two minutes that Slurm may
+        hold it.
 
-        But not before its nodes have cleared up and two seconds more: in the second of its end a job is not started again ("Job
-        credential revoked"), and under pmi2 a step that follows at once on one of the same name fails ("failed to send temp kvs").
+        But not before its nodes have cleared up and two seconds more: in the second of its end a
+        job is not started again ("Job credential revoked"), and under pmi2 a step that follows at
+        once on one of the same name fails ("failed to send temp kvs").
         """
         clear = []
 
         def started():
             record = self.say("scontrol", "-o", "show", "job", str(job))
-            state, restarts = (re.search(rf"\b{name}=(\w+)", record) for name in ("JobState", "Restarts"))
-            if state is None or restarts is None or restarts[1] == "0" or state[1] in ("COMPLETING", "REQUEUED"):
+            state, restarts = (
+                re.search(rf"\b{name}=(\w+)", record) for name in ("JobState", "Restarts")
+            )
+            if (
+                state is None
+                or restarts is None
+                or restarts[1] == "0"
+                or state[1] in ("COMPLETING", "REQUEUED")
+            ):
                 return False
             number = re.search("JobId=(.+?) ", record)[1]
             alive = [name for name, child in self.nodes.items() if child.poll() is None]
-            if state[1] != "PENDING" or any(list(self.folder.glob(f"spool-{name}/*[_.]{number}.*")) for name in alive):
+            if state[1] != "PENDING" or any(
+                list(self.folder.glob(f"spool-{name}/*[_.]{number}.*")) for name in alive
+            ):
                 return state[1] != "PENDING"
             clear.append(time.monotonic())
             if clear[-1] - clear[0] > 2:
@@ -211,7 +272,10 @@ class Cluster:
 
 
 def wait_for(condition, name, limit=120, pause=0.1):
-    """Until what() is true; returns it. `name` is a text, or a function that tells what is the case instead."""
+    """Until what() is true; returns it.
+
+    `name` is a text, or a function that tells what is the case instead.
+    """
     end = time.monotonic() + limit
     while not (outcome := condition()):
         assert time.monotonic() < end, f"timed out waiting for {name() if callable(name) else name}"

@@ -1,4 +1,6 @@
-"""The batch script that python -m hpcai.submit writes, run with programs that pretend to be Slurm, launchers and Python."""
+"""The batch script that python -m hpcai.submit writes, run with programs that pretend to be Slurm,
+launchers and Python.
+"""
 
 import os
 import signal
@@ -49,7 +51,9 @@ def script_run(
     monkeypatch, folder, does, *, state="RUNNING", ping="exit 0", library="MPICH 5", strike=None, flags="", finished=0, probe=":",
     fails=0, requeues="", text=None, plugins="pmi2 pmix", stage="exit 1", **variables,
 ):  # fmt: skip
-    """Run the batch script with programs that pretend; returns its exit code, what it said, and what was requeued."""
+    """Run the batch script with programs that pretend; returns its exit code, what it said, and
+    what was requeued.
+    """
     bin = folder / "bin"
     launch = LAUNCH.format(ping=ping, folder=bin, does=does, plugins=plugins)
     pretend(
@@ -58,18 +62,37 @@ def script_run(
         srun=launch,
         mpirun=launch,
         python=PYTHON.format(
-            folder=bin, finished=finished, library=library, probe=probe, stage=stage, root=ROOT, python=PYTHON_PATH
+            folder=bin,
+            finished=finished,
+            library=library,
+            probe=probe,
+            stage=stage,
+            root=ROOT,
+            python=PYTHON_PATH,
         ),
         squeue=ANSWER.format(folder=bin, name="squeue", fails=fails, does=f"echo {state}"),
-        scontrol=ANSWER.format(folder=bin, name="scontrol", fails=min(fails, 3), does=f'echo "$@" >> {bin}/requeued{requeues}'),
+        scontrol=ANSWER.format(
+            folder=bin,
+            name="scontrol",
+            fails=min(fails, 3),
+            does=f'echo "$@" >> {bin}/requeued{requeues}',
+        ),
         sleep='#!/bin/sh\n[ "${1%.*}" -ge 1 ] && [ "$1" -lt 60 ] || exec /bin/sleep "$1"\n',
     )
     (folder / "script").write_text(text or script.train(script.Job(max_restarts=3)))
     slurms = {"SLURM_JOB_ID": "41", "SLURM_NNODES": "2", "SLURM_NTASKS_PER_NODE": "2"} | variables
     command = ["bash", "script", *flags.split()]
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("SLURM_")} | slurms
+    environment = {
+        name: value for name, value in os.environ.items() if not name.startswith("SLURM_")
+    } | slurms
     process = subprocess.Popen(
-        command, cwd=folder, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True
+        command,
+        cwd=folder,
+        env=environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        start_new_session=True,
     )
     if strike is not None:
         wait_for(lambda: (folder / "bin" / "ready").exists(), "the launcher")
@@ -94,22 +117,70 @@ CANNOT_SAY = OPEN_MPI | {"finished": 1}
 ELASTIC = OPEN_MPI | {"SLURM_NNODES": "1", "HPCAI_ELASTIC": "shrink"}
 ENDS = {
     "a checkpoint": ("exit 85", {}, 0, "requeue 41\n", "requeued, it goes on"),
-    "a task of an array": ("exit 85", {"SLURM_ARRAY_JOB_ID": "41", "SLURM_ARRAY_TASK_ID": "2"}, 0, "requeue 41_2\n", "requeued"),
+    "a task of an array": (
+        "exit 85",
+        {"SLURM_ARRAY_JOB_ID": "41", "SLURM_ARRAY_TASK_ID": "2"},
+        0,
+        "requeue 41_2\n",
+        "requeued",
+    ),
     "cancelled": ("exit 85", {"state": "COMPLETING"}, 85, "", "Slurm is ending the job"),
     "too often": ("exit 85", {"SLURM_RESTART_COUNT": "3"}, 85, "", "restarted 3 times"),
     "not too often": ("exit 85", {"SLURM_RESTART_COUNT": "2"}, 0, "requeue 41\n", "restarts: 2"),
     "an error": ("exit 3", {}, 3, "", "exit code 3"),
     "finished": ("exit 0", {}, 0, "", "exit code 0"),
     "finished under mpirun": ("exit 0", OPEN_MPI | {"ping": "exit 1"}, 0, "", "exit code 0"),
-    "a lost node under mpirun": ("exit 0", OPEN_MPI | {"finished": 3}, 0, "requeue 41\n", "ranks or a node were lost; requeued"),
-    "a lost node, files do not say": ("exit 0", CANNOT_SAY | {"ping": "exit 1"}, 0, "requeue 41\n", "a node was lost; requeued"),
-    "a lost node, too often": ("exit 0", OPEN_MPI | {"finished": 3, "SLURM_RESTART_COUNT": "3"}, 85, "", "restarted 3 times"),
+    "a lost node under mpirun": (
+        "exit 0",
+        OPEN_MPI | {"finished": 3},
+        0,
+        "requeue 41\n",
+        "ranks or a node were lost; requeued",
+    ),
+    "a lost node, files do not say": (
+        "exit 0",
+        CANNOT_SAY | {"ping": "exit 1"},
+        0,
+        "requeue 41\n",
+        "a node was lost; requeued",
+    ),
+    "a lost node, too often": (
+        "exit 0",
+        OPEN_MPI | {"finished": 3, "SLURM_RESTART_COUNT": "3"},
+        85,
+        "",
+        "restarted 3 times",
+    ),
     "no lost node, files do not say": ("exit 0", CANNOT_SAY, 0, "", "exit code 0"),
-    "a probe that fails once": ("exit 0", CANNOT_SAY | {"ping": "[[ $(wc -l < {pings}) == 2 ]]"}, 0, "", "exit code 0"),
-    "mpirun on one node": ("exit 0", OPEN_MPI | {"finished": 3, "SLURM_NNODES": "1"}, 0, "", "exit code 0"),
-    "all ranks lost under ulfm": ("exit 0", ELASTIC | {"finished": 3}, 0, "requeue 41\n", "ranks or a node were lost; requeued"),
+    "a probe that fails once": (
+        "exit 0",
+        CANNOT_SAY | {"ping": "[[ $(wc -l < {pings}) == 2 ]]"},
+        0,
+        "",
+        "exit code 0",
+    ),
+    "mpirun on one node": (
+        "exit 0",
+        OPEN_MPI | {"finished": 3, "SLURM_NNODES": "1"},
+        0,
+        "",
+        "exit code 0",
+    ),
+    "all ranks lost under ulfm": (
+        "exit 0",
+        ELASTIC | {"finished": 3},
+        0,
+        "requeue 41\n",
+        "ranks or a node were lost; requeued",
+    ),
     "finished under ulfm": ("exit 0", ELASTIC, 0, "", "exit code 0"),
-    "mpirun killed under ulfm": ("exit 137", ELASTIC | {"finished": 3}, 0, "requeue 41\n", "ranks or a node were lost; requeued"),
+    "mpirun killed under ulfm": (
+        "exit 137",
+        ELASTIC | {"finished": 3},
+        0,
+        "requeue 41\n",
+        "ranks or a node were lost; requeued",
+    ),
     "mpirun crashed under ulfm": (
         "exit 134",
         ELASTIC | {"finished": 3},
@@ -118,13 +189,37 @@ ENDS = {
         "ranks or a node were lost; requeued",
     ),
     "mpirun killed under ulfm at the end": ("exit 137", ELASTIC, 0, "", "exit code 0"),
-    "mpirun killed under ulfm, files do not say": ("exit 137", CANNOT_SAY | ELASTIC, 137, "", "exit code 137"),
+    "mpirun killed under ulfm, files do not say": (
+        "exit 137",
+        CANNOT_SAY | ELASTIC,
+        137,
+        "",
+        "exit code 137",
+    ),
     "mpirun killed": ("exit 137", OPEN_MPI | {"finished": 3}, 137, "", "exit code 137"),
-    "without Slurm": ("exit 85", {"SLURM_JOB_ID": "", "fails": 99}, 85, "", "not requeued outside Slurm"),
+    "without Slurm": (
+        "exit 85",
+        {"SLURM_JOB_ID": "", "fails": 99},
+        85,
+        "",
+        "not requeued outside Slurm",
+    ),
     "squeue fails": ("exit 85", {"fails": 3}, 0, "requeue 41\n", "requeued, it goes on"),
     "squeue never answers": ("exit 85", {"fails": 99}, 0, "requeue 41\n", "requeued, it goes on"),
-    "squeue fails, then says that the job ends": ("exit 85", {"fails": 3, "state": "COMPLETING"}, 85, "", "is ending the job"),
-    "ended while scontrol waits": ("exit 85", {"requeues": "; kill -TERM 0"}, 0, "requeue 41\n", "requeued, it goes on"),
+    "squeue fails, then says that the job ends": (
+        "exit 85",
+        {"fails": 3, "state": "COMPLETING"},
+        85,
+        "",
+        "is ending the job",
+    ),
+    "ended while scontrol waits": (
+        "exit 85",
+        {"requeues": "; kill -TERM 0"},
+        0,
+        "requeue 41\n",
+        "requeued, it goes on",
+    ),
     "killed": ("kill -KILL $$", {}, 137, "", "exit code 137"),
 }
 
@@ -143,12 +238,17 @@ def test_how_training_ends_decides_whether_the_job_is_requeued(monkeypatch, tmp_
 @pytest.mark.parametrize(
     "does, words",
     [
-        ("trap 'echo got USR1; exit 85' USR1; touch {ready}; while :; do sleep 0.1; done", "a checkpoint is written; requeued"),
+        (
+            "trap 'echo got USR1; exit 85' USR1; touch {ready}; while :; do sleep 0.1; done",
+            "a checkpoint is written; requeued",
+        ),
         ("touch {ready}; exec sleep 1000", "before training had begun; requeued"),
     ],
 )
 def test_signals_reach_training_as_usr1(monkeypatch, tmp_path, strike, does, words):
-    code, out, requeued = script_run(monkeypatch, tmp_path, does.format(ready=tmp_path / "bin" / "ready"), strike=strike)
+    code, out, requeued = script_run(
+        monkeypatch, tmp_path, does.format(ready=tmp_path / "bin" / "ready"), strike=strike
+    )
     assert (code, requeued) == (0, "requeue 41\n"), out
     assert words in out
     assert ("got USR1" in out) == ("got USR1" in does)
@@ -162,7 +262,9 @@ def test_a_signal_before_the_launch_requeues_the_job(monkeypatch, tmp_path, when
     (tmp_path / "slurm").mkdir()
     (tmp_path / "slurm" / "site.sh").write_text(slow if when == "site" else "")
     probe = probe if when == "site" else f"{slow}; {probe}"
-    code, out, requeued = script_run(monkeypatch, tmp_path, "exit 0", strike=signal.SIGUSR1, probe=probe)
+    code, out, requeued = script_run(
+        monkeypatch, tmp_path, "exit 0", strike=signal.SIGUSR1, probe=probe
+    )
     assert (code, requeued) == (0, "requeue 41\n"), out
     assert "before training had begun; requeued" in out
     assert not (tmp_path / "bin" / "launched").exists()
@@ -171,7 +273,11 @@ def test_a_signal_before_the_launch_requeues_the_job(monkeypatch, tmp_path, when
 @pytest.mark.parametrize(
     "variables, words",
     [
-        ({}, "srun --mpi=pmi2 --kill-on-bad-exit=1 --cpu-bind=cores python -m hpcai.train --lr 1 --resume auto"),
+        (
+            {},
+            "srun --mpi=pmi2 --kill-on-bad-exit=1 --cpu-bind=cores python -m hpcai.train --lr 1 "
+            "--resume auto",
+        ),
         ({"library": "Open MPI v5"}, "srun --mpi=pmix --cpu-bind=cores python -m"),
         (CRAY, "srun --kill-on-bad-exit=1 --cpu-bind=cores python -m"),
         (CRAY | {"SLURM_MPI_TYPE": "pmix"}, "srun --mpi=cray_shasta --kill"),
@@ -181,8 +287,14 @@ def test_a_signal_before_the_launch_requeues_the_job(monkeypatch, tmp_path, when
             {"library": "Open MPI v5", "HPCAI_ELASTIC": "shrink"},
             "mpirun --bind-to none --map-by ppr:2:node --with-ft ulfm python -m",
         ),
-        (OPEN_MPI | {"HPCAI_ELASTIC": "grow"}, "--with-ft ulfm --prtemca state_base_recoverable 1 python -m"),
-        ({"HPCAI_LAUNCHER": "mpirun", "HPCAI_LAUNCHER_OPTIONS": "-ppn 2"}, "mpirun -ppn 2 python -m"),
+        (
+            OPEN_MPI | {"HPCAI_ELASTIC": "grow"},
+            "--with-ft ulfm --prtemca state_base_recoverable 1 python -m",
+        ),
+        (
+            {"HPCAI_LAUNCHER": "mpirun", "HPCAI_LAUNCHER_OPTIONS": "-ppn 2"},
+            "mpirun -ppn 2 python -m",
+        ),
     ],
 )
 def test_the_launcher_is_that_of_the_mpi_library(monkeypatch, tmp_path, variables, words):
@@ -220,7 +332,10 @@ def test_a_launcher_that_there_is_not_ends_the_job(monkeypatch, tmp_path):
     assert "there is no launcher rsh" in out
 
 
-@pytest.mark.parametrize("stage, python", [("echo /local/python", "/local/python"), ("echo disk full >&2; exit 1", "python")])
+@pytest.mark.parametrize(
+    "stage, python",
+    [("echo /local/python", "/local/python"), ("echo disk full >&2; exit 1", "python")],
+)
 def test_ranks_use_the_staged_python_if_there_is_one(monkeypatch, tmp_path, stage, python):
     (tmp_path / "site.sh").write_text("set -eu; HPCAI_STAGE=/local")
     stage = f'echo "$3" > staged; {stage}'
@@ -242,7 +357,11 @@ def test_a_python_without_hpcai_fails_the_job(monkeypatch, tmp_path):
     assert script_run(monkeypatch, tmp_path, "exit 0", HPCAI_SITE="site.sh")[::2] == (1, "")
 
 
-GPU_JOB = {"SLURM_TASKS_PER_NODE": "2(x2)", "SLURM_JOB_CPUS_PER_NODE": "2(x2)", "SLURM_GPUS_PER_NODE": "2"}
+GPU_JOB = {
+    "SLURM_TASKS_PER_NODE": "2(x2)",
+    "SLURM_JOB_CPUS_PER_NODE": "2(x2)",
+    "SLURM_GPUS_PER_NODE": "2",
+}
 
 
 def test_a_script_that_is_submitted_by_hand_uses_its_gpus(monkeypatch, tmp_path):
@@ -252,13 +371,19 @@ def test_a_script_that_is_submitted_by_hand_uses_its_gpus(monkeypatch, tmp_path)
 
 def test_a_job_whose_site_file_leaves_its_gpus_idle_is_refused(monkeypatch, tmp_path):
     (tmp_path / "site.sh").write_text("export HPCAI_DEVICE=cpu")
-    code, out, requeued = script_run(monkeypatch, tmp_path, "exit 0", HPCAI_SITE="site.sh", **GPU_JOB)
+    code, out, requeued = script_run(
+        monkeypatch, tmp_path, "exit 0", HPCAI_SITE="site.sh", **GPU_JOB
+    )
     assert (code, requeued, out.count("\n")) == (2, "", 1)
     assert "SLURM_GPUS_PER_NODE=2 reserves GPUs, got cpu" in out
 
 
-@pytest.mark.parametrize("flags, module", [("-e 64M --json c-w.json", "hpcai.bench"), ("-e 4 -w 0", "bench.allreduce")])
-def test_the_benchmark_is_the_installed_one_unless_it_lacks_an_option(monkeypatch, tmp_path, flags, module):
+@pytest.mark.parametrize(
+    "flags, module", [("-e 64M --json c-w.json", "hpcai.bench"), ("-e 4 -w 0", "bench.allreduce")]
+)
+def test_the_benchmark_is_the_installed_one_unless_it_lacks_an_option(
+    monkeypatch, tmp_path, flags, module
+):
     text = script.templates()["bench.sbatch"]
     assert script_run(monkeypatch, tmp_path, "exit 3", flags=flags, text=text)[0] == 3
     assert (tmp_path / "bin" / "launched").read_text().endswith(f"python -m {module} {flags}\n")

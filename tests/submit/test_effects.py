@@ -1,4 +1,6 @@
-"""Options of hpcai.submit come to the job: bash reads the script's settings, and the last task of a sweep has its own values."""
+"""Options of hpcai.submit come to the job: bash reads the script's settings, and the last task of a
+sweep has its own values.
+"""
 
 import json
 import subprocess
@@ -16,14 +18,26 @@ def settings(script, **variables):
     """What the script's variables are in a task, one value a line."""
     shown = 'printf "%s\\n" "$max_restarts" "$site" "$launcher" "${options[@]}"'
     done = subprocess.run(
-        ["bash"], input=f"{script.split('site=${HPCAI_SITE')[0]}{shown}", text=True, capture_output=True, env=variables
+        ["bash"],
+        input=f"{script.split('site=${HPCAI_SITE')[0]}{shown}",
+        text=True,
+        capture_output=True,
+        env=variables,
     )
     return done.stdout.splitlines()
 
 
 def test_restarts_site_and_launcher_are_those_that_were_given(capsys, tmp_path):
     (tmp_path / "my site.sh").write_text("")
-    flags = ["--max-restarts", 7, "--site", tmp_path / "my site.sh", "--launcher", "srun-pmi2", "--dry-run"]
+    flags = [
+        "--max-restarts",
+        7,
+        "--site",
+        tmp_path / "my site.sh",
+        "--launcher",
+        "srun-pmi2",
+        "--dry-run",
+    ]
     training = ["--run-dir", str(tmp_path / "run"), "--epochs", "3"]
     code, out, _ = run(capsys, *flags, "--", *training)
     assert code == 0
@@ -38,16 +52,39 @@ def test_each_task_of_a_sweep_has_its_values_and_folder(capsys, tmp_path):
     expected = [(lr, seed) for lr in ("0.1", "0.01") for seed in (3, 4, 5)]
     for task, (lr, seed) in enumerate(expected):
         variables = settings(out, SLURM_ARRAY_TASK_ID=str(task))[3:]
-        assert variables[-3:] == [f"--lr={lr}", f"--seed={seed}", f"--run-dir={tmp_path}/lr={lr},seed={seed}"]
+        assert variables[-3:] == [
+            f"--lr={lr}",
+            f"--seed={seed}",
+            f"--run-dir={tmp_path}/lr={lr},seed={seed}",
+        ]
 
 
 @pytest.mark.parametrize(
     ("left", "resumes", "message"),
     [
-        (2000, False, "2,000 steps of 1500.0 ms a step (measured in runs/a) take 0:50:00 and start-up: it fits"),
-        (2000, True, "1,900 steps of 1500.0 ms a step (measured in runs/a) take 0:47:30 and start-up: it fits"),
-        (101, True, "1 step of 1500.0 ms a step (measured in runs/a) takes 0:00:02 and start-up: it fits"),
-        (9000, False, "take 3:45:00 and start-up: it takes about 4 allocations of 1:00:00, requeued by itself"),
+        (
+            2000,
+            False,
+            "2,000 steps of 1500.0 ms a step (measured in runs/a) take 0:50:00 and start-up: it "
+            "fits",
+        ),
+        (
+            2000,
+            True,
+            "1,900 steps of 1500.0 ms a step (measured in runs/a) take 0:47:30 and start-up: it "
+            "fits",
+        ),
+        (
+            101,
+            True,
+            "1 step of 1500.0 ms a step (measured in runs/a) takes 0:00:02 and start-up: it fits",
+        ),
+        (
+            9000,
+            False,
+            "take 3:45:00 and start-up: it takes about 4 allocations of 1:00:00, requeued by "
+            "itself",
+        ),
     ],
 )
 def test_the_time_of_a_run_is_its_steps_times_theirs(left, resumes, message):

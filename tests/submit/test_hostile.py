@@ -1,4 +1,6 @@
-"""Whatever texts a submission is made of, it is refused in one line, or its script says and does what was given and nothing else."""
+"""Whatever texts a submission is made of, it is refused in one line, or its script says and does
+what was given and nothing else.
+"""
 
 import os
 import random
@@ -8,13 +10,21 @@ import pytest
 from hpcai.errors import UsageError
 from hpcai.submit import __main__ as submit
 from hpcai.submit import bash, script
-from tests.submit.hostile_submission import BREAKS, asked_value, check, directives, mutated_submission
+from tests.submit.hostile_submission import (
+    BREAKS,
+    asked_value,
+    check,
+    directives,
+    mutated_submission,
+)
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
 
 def outcome(capsys, monkeypatch, folder, argv, env, cwd):
-    """Exit code and script of a submission in a folder of that name; what is refused is refused in one line."""
+    """Exit code and script of a submission in a folder of that name; what is refused is refused in
+    one line.
+    """
     here = os.fsencode(folder) + b"/" + os.fsencode(cwd)
     os.mkdir(here)
     monkeypatch.chdir(os.fsdecode(here))
@@ -43,7 +53,11 @@ def test_random_submissions(capsys, monkeypatch, tmp_path, block):
     assert 0 < refused < 20
 
 
-FIELDS = [name for name, default in script.Job._field_defaults.items() if default is None or not isinstance(default, int)]
+FIELDS = [
+    name
+    for name, default in script.Job._field_defaults.items()
+    if default is None or not isinstance(default, int)
+]
 NUMBERS = {"cpus_per_rank", "gpus_per_rank"}
 
 
@@ -51,7 +65,9 @@ NUMBERS = {"cpus_per_rank", "gpus_per_rank"}
 @pytest.mark.parametrize("character", BREAKS, ids=ascii)
 def test_no_field_of_a_script_takes_a_line_break(field, character):
     hostile = f"a{character}#SBATCH --wrap=b"
-    value = {"arguments": [hostile], "tasks": [["--lr=1"], [hostile]], "more": [hostile]}.get(field, hostile)
+    value = {"arguments": [hostile], "tasks": [["--lr=1"], [hostile]], "more": [hostile]}.get(
+        field, hostile
+    )
     for write in (script.train, script.bench):
         with pytest.raises(UsageError, match="take it out") as refused:
             write(script.Job()._replace(**{field: value}))
@@ -95,9 +111,14 @@ WORDS = [
 
 @pytest.mark.parametrize("word", WORDS)
 def test_a_word_reaches_slurm_as_it_was_given(word):
-    job = script.Job(name=word, partition=word, account=word, more=[f"--comment={word}", f"--mem {word}"])
+    job = script.Job(
+        name=word, partition=word, account=word, more=[f"--comment={word}", f"--mem {word}"]
+    )
     headers = directives(script.train(job))
-    assert [asked_value(headers, f"--{name}") for name in ("job-name", "partition", "account", "comment")] == [word] * 4
+    assert [
+        asked_value(headers, f"--{name}")
+        for name in ("job-name", "partition", "account", "comment")
+    ] == [word] * 4
     assert headers[-2:] == ["--mem", word]
 
 
@@ -109,7 +130,15 @@ def test_a_log_lies_in_the_folder_that_was_named():
 
 
 @pytest.mark.parametrize(
-    "name", ["SLURM_RESTART_COUNT", "SLURM_NNODES", "HPCAI_ELASTIC", "SLURM_NTASKS_PER_NODE", "HPCAI_SITE", "code"]
+    "name",
+    [
+        "SLURM_RESTART_COUNT",
+        "SLURM_NNODES",
+        "HPCAI_ELASTIC",
+        "SLURM_NTASKS_PER_NODE",
+        "HPCAI_SITE",
+        "code",
+    ],
 )
 def test_the_script_runs_no_command_from_a_variable(tmp_path, name):
     for value in ("a[$(touch canary)]", "$(touch canary)", "touch", "08", "1\ntouch canary"):

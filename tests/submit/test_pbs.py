@@ -55,7 +55,9 @@ def submit(pbs, tmp_path, capsys):
     (tmp_path / "work").chmod(0o700)
     (pbs.folder / "pals/bin/mpiexec").write_text(ONE_PROCESS)
     (tmp_path / "site.sh").write_text(f"PATH={pbs.folder}/pals/bin:$PATH; export FROM_SITE+=x")
-    return lambda *words: run(capsys, "--scheduler=pbs", "--site=site.sh", "--launcher=pals", "--log-dir=logs", *words)
+    return lambda *words: run(
+        capsys, "--scheduler=pbs", "--site=site.sh", "--launcher=pals", "--log-dir=logs", *words
+    )
 
 
 def wait_in(log, words, times=1):
@@ -66,7 +68,10 @@ def wait_in(log, words, times=1):
 
 
 def exit_status(pbs, job):
-    wait_for(lambda: job in pbs.jobs() and pbs.attributes(job)["job_state"] == "F", f"the end of job {job}")
+    wait_for(
+        lambda: job in pbs.jobs() and pbs.attributes(job)["job_state"] == "F",
+        f"the end of job {job}",
+    )
     return pbs.attributes(job)["Exit_status"]
 
 
@@ -75,10 +80,24 @@ def directives(script):
 
 
 def test_the_directives_for_pbs(capsys, tmp_path):
-    flags = ["--nodes=2", "--ranks-per-node=4", "--cpus-per-rank=8", "--gpus-per-rank=1", "--time=1-2", "--queue=prod"]
-    flags += ["--account=my project", "--select=system=polaris", "--qsub=-l filesystems=home:eagle", "--qsub=-Wdepend=afterok:7"]
+    flags = [
+        "--nodes=2",
+        "--ranks-per-node=4",
+        "--cpus-per-rank=8",
+        "--gpus-per-rank=1",
+        "--time=1-2",
+        "--queue=prod",
+    ]
+    flags += [
+        "--account=my project",
+        "--select=system=polaris",
+        "--qsub=-l filesystems=home:eagle",
+        "--qsub=-Wdepend=afterok:7",
+    ]
     flags += ["--sweep=seed=1,2,3", "--max-parallel=2"]
-    code, out, _ = run(capsys, "--scheduler=pbs", *flags, "--dry-run", "--", "--run-dir", tmp_path / "lr=1")
+    code, out, _ = run(
+        capsys, "--scheduler=pbs", *flags, "--dry-run", "--", "--run-dir", tmp_path / "lr=1"
+    )
     assert code == 0
     assert directives(out) == [
         "-N lr_1",
@@ -130,7 +149,8 @@ def test_what_pbs_cannot_do_is_refused_by_name(capsys, flags, words):
 
 
 @pytest.mark.parametrize(
-    "commands, name", [(["qsub"], "pbs"), (["sbatch"], "slurm"), (["qsub", "sbatch"], "slurm"), ([], "slurm")]
+    "commands, name",
+    [(["qsub"], "pbs"), (["sbatch"], "slurm"), (["qsub", "sbatch"], "slurm"), ([], "slurm")],
 )
 def test_the_scheduler_is_found_by_its_command(monkeypatch, tmp_path, commands, name):
     pretend(monkeypatch, tmp_path / "bin", **dict.fromkeys(commands, "#!/bin/sh\n"))
@@ -141,7 +161,10 @@ def test_the_scheduler_is_found_by_its_command(monkeypatch, tmp_path, commands, 
 def test_a_job_that_pbs_refuses_leaves_nothing(pbs, submit, tmp_path):
     (pbs.folder / "mandatory").touch()
     code, _, err = submit("--", "./work")
-    assert (code, err) == (2, "hpcai.submit: error: PBS refuses the job: Resource: filesystems is required to be set.\n")
+    assert (code, err) == (
+        2,
+        "hpcai.submit: error: PBS refuses the job: Resource: filesystems is required to be set.\n",
+    )
     assert not (tmp_path / "logs").exists()
     (tmp_path / "logs").mkdir()
     (tmp_path / "logs/program.pbs").write_text("of an earlier job")
@@ -150,12 +173,30 @@ def test_a_job_that_pbs_refuses_leaves_nothing(pbs, submit, tmp_path):
 
 
 @pytest.mark.slow
-def test_tasks_of_a_sweep_go_on_in_new_jobs_and_are_followed_to_their_ends(pbs, submit, tmp_path, monkeypatch):
+def test_tasks_of_a_sweep_go_on_in_new_jobs_and_are_followed_to_their_ends(
+    pbs, submit, tmp_path, monkeypatch
+):
     """Task 0 ends at once, and task 1 in its second job. The server keeps no history."""
     monkeypatch.setenv("FROM_LOGIN", "a,b")
-    flags = ["--sweep=rounds=0,1", "--qsub=-W depend=afterok:99", "--queue=routing", "--account=mine", "--select=system=polaris"]
-    command = [sys.executable, "-m", "hpcai.submit", "--site=site.sh", "--launcher=pals", "--log-dir=a $b", "--scheduler=pbs"]
-    with subprocess.Popen([*command, *flags, "--follow", "--", "./work"], stdout=subprocess.PIPE, text=True) as following:
+    flags = [
+        "--sweep=rounds=0,1",
+        "--qsub=-W depend=afterok:99",
+        "--queue=routing",
+        "--account=mine",
+        "--select=system=polaris",
+    ]
+    command = [
+        sys.executable,
+        "-m",
+        "hpcai.submit",
+        "--site=site.sh",
+        "--launcher=pals",
+        "--log-dir=a $b",
+        "--scheduler=pbs",
+    ]
+    with subprocess.Popen(
+        [*command, *flags, "--follow", "--", "./work"], stdout=subprocess.PIPE, text=True
+    ) as following:
         try:
             wait_in(tmp_path / "a $b/pbs-1_1.log", "working")
             subprocess.run(["qsig", "-s", "USR1", "1[1]"], check=True)
@@ -163,7 +204,9 @@ def test_tasks_of_a_sweep_go_on_in_new_jobs_and_are_followed_to_their_ends(pbs, 
         finally:
             following.kill()
     assert following.returncode == 7
-    assert out.count(f"[1] working: --rounds=1 task=1 threads= from=a,b site=x in {tmp_path}\n") == 2
+    assert (
+        out.count(f"[1] working: --rounds=1 task=1 threads= from=a,b site=x in {tmp_path}\n") == 2
+    )
     assert out.count("[0] working: --rounds=0 task=0 ") == 1
     assert "requeued as job 2." in out
     assert "(restarts: 1)" in out
@@ -173,13 +216,26 @@ def test_tasks_of_a_sweep_go_on_in_new_jobs_and_are_followed_to_their_ends(pbs, 
 
 
 @pytest.mark.slow
-def test_the_template_warns_itself_and_keeps_the_options_of_qsub_until_the_limit_of_restarts(pbs, submit, tmp_path):
+def test_the_template_warns_itself_and_keeps_the_options_of_qsub_until_the_limit_of_restarts(
+    pbs, submit, tmp_path
+):
     """The walltime of qsub's command line leaves one second before the warning."""
     text = (ROOT / "slurm/train.pbs").read_text().replace("max_restarts=100", "max_restarts=1")
-    (tmp_path / "mine.pbs").write_text(text.replace("run_training", "run_program ./work --rounds=9"))
+    (tmp_path / "mine.pbs").write_text(
+        text.replace("run_training", "run_program ./work --rounds=9")
+    )
     (pbs.folder / "mandatory").touch()
-    flags = ["-A", "mine", "-l", "select=2:mpiprocs=3:system=polaris,walltime=0:02:01,filesystems=home"]
-    subprocess.run(["qsub", *flags, "mine.pbs"], env=os.environ | {"HPCAI_SITE": "site.sh", "HPCAI_LAUNCHER": "pals"}, check=True)
+    flags = [
+        "-A",
+        "mine",
+        "-l",
+        "select=2:mpiprocs=3:system=polaris,walltime=0:02:01,filesystems=home",
+    ]
+    subprocess.run(
+        ["qsub", *flags, "mine.pbs"],
+        env=os.environ | {"HPCAI_SITE": "site.sh", "HPCAI_LAUNCHER": "pals"},
+        check=True,
+    )
     assert [exit_status(pbs, job) for job in "12"] == [85, 85]
     assert pbs.jobs() == ["1", "2"]
     assert pbs.attributes("2")["options"] == pbs.attributes("1")["options"] | {"-q": "workq"}
@@ -226,12 +282,19 @@ def test_a_full_queue_ends_the_run_with_85(pbs, submit, tmp_path):
 @pytest.mark.slow
 @needs_mpirun
 @pytest.mark.parametrize("launcher", ["mpirun"] if OPEN_MPI else ["mpirun", "mpiexec"])
-def test_training_goes_on_after_the_warning_and_leaves_a_checkpoint_at_qdel(pbs, tmp_path, capsys, launcher):
+def test_training_goes_on_after_the_warning_and_leaves_a_checkpoint_at_qdel(
+    pbs, tmp_path, capsys, launcher
+):
     """On two real ranks. The job finds the launcher by itself."""
-    (tmp_path / "site.sh").write_text(f"PATH={pbs.folder}/pals/bin:$PATH" if launcher == "mpiexec" else "")
+    (tmp_path / "site.sh").write_text(
+        f"PATH={pbs.folder}/pals/bin:$PATH" if launcher == "mpiexec" else ""
+    )
     folder = tmp_path / "run"
     training = [*TINY, "--steps=1000000", "--checkpoint-steps=0", "--run-dir", folder]
-    assert run(capsys, "--scheduler=pbs", "--ranks-per-node=2", "--site=site.sh", "--", *training)[0] == 0
+    assert (
+        run(capsys, "--scheduler=pbs", "--ranks-per-node=2", "--site=site.sh", "--", *training)[0]
+        == 0
+    )
     log = folder / "pbs-1.log"
     wait_for(lambda: trains(folder), lambda: log.read_text())
     subprocess.run(["qsig", "-s", "USR1", "1"], check=True)
@@ -254,7 +317,9 @@ def test_mpirun_gives_each_rank_its_own_cores(pbs, tmp_path, capsys, ranks):
     cpus = os.sched_getaffinity(0)
     if len(cpus) != os.cpu_count() or len(cpus) < 2:
         pytest.skip("needs a whole machine with two processors or more")
-    (tmp_path / "where.py").write_text("import os; os.write(1, f'cpus {sorted(os.sched_getaffinity(0))}\\n'.encode())")
+    (tmp_path / "where.py").write_text(
+        "import os; os.write(1, f'cpus {sorted(os.sched_getaffinity(0))}\\n'.encode())"
+    )
     flags = [f"--ranks-per-node={ranks}", f"--select=ncpus={len(cpus)}", "--follow"]
     code, out, _ = run(capsys, "--scheduler=pbs", *flags, "--", "where.py")
     assert code == 0, out
@@ -266,12 +331,21 @@ def test_mpirun_gives_each_rank_its_own_cores(pbs, tmp_path, capsys, ranks):
 
 
 @pytest.mark.slow
-def test_training_goes_on_if_mpirun_ends_with_0_before_the_run_is_finished(pbs, tmp_path, capsys, monkeypatch):
+def test_training_goes_on_if_mpirun_ends_with_0_before_the_run_is_finished(
+    pbs, tmp_path, capsys, monkeypatch
+):
     """As it does when it loses a node."""
     pretend(monkeypatch, tmp_path / "bin", mpirun="#!/bin/sh\n")
     (tmp_path / "site.sh").write_text(f"PATH={tmp_path}/bin:$PATH")
     code, out, _ = run(
-        capsys, "--scheduler=pbs", "--nodes=2", "--site=site.sh", "--max-restarts=1", "--follow", "--", "--steps=1"
+        capsys,
+        "--scheduler=pbs",
+        "--nodes=2",
+        "--site=site.sh",
+        "--max-restarts=1",
+        "--follow",
+        "--",
+        "--steps=1",
     )
     assert (code, pbs.jobs()) == (85, ["1", "2"])
     assert "ranks or a node were lost; requeued as job 2." in out

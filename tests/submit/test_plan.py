@@ -36,20 +36,29 @@ ALL = "cray_shasta pmi2 pmix"
         (OPEN_MPI, "pmi2", "pmi2", True, "mpirun"),
     ],
 )
-def test_a_plugin_is_named_only_if_the_default_is_wrong(library, offered, default, has_mpirun, launcher):
+def test_a_plugin_is_named_only_if_the_default_is_wrong(
+    library, offered, default, has_mpirun, launcher
+):
     assert launchers.for_slurm(library, offered.split(), default, has_mpirun) == launcher
 
 
 def planned(seen, variables=(), command=(), **facts):
     """Return what the plan assigns or says, as text."""
     given = dict.fromkeys((name.replace("-", "_") for name in plan.FACTS), "")
-    given |= {"scheduler": "slurm", "launcher": "srun-pmix", "elastic": "never", "library": MPICH} | facts
+    given |= {
+        "scheduler": "slurm",
+        "launcher": "srun-pmix",
+        "elastic": "never",
+        "library": MPICH,
+    } | facts
     lines = plan.statements(argparse.Namespace(**given), command, dict(variables), seen)
     return dict(line.replace("say ", "say=", 1).partition("=")[::2] for line in lines)
 
 
 def slurm_job(tasks, cpus, **more):
-    return {"SLURM_TASKS_PER_NODE": tasks, "SLURM_JOB_CPUS_PER_NODE": cpus} | {f"SLURM_{name}": more[name] for name in more}
+    return {"SLURM_TASKS_PER_NODE": tasks, "SLURM_JOB_CPUS_PER_NODE": cpus} | {
+        f"SLURM_{name}": more[name] for name in more
+    }
 
 
 THREADED = Processors(cpus=256, cores=128, visible_cpus=256, machine_cpus=256)
@@ -75,11 +84,19 @@ CORES = "--threads-per-core=1 --cpu-bind=cores"
         (PLAIN, slurm_job("4", "64"), "-c2", "--cpu-bind=cores -c2"),
         (PLAIN, slurm_job("4", "64"), "-n 8", "-n 8"),
         (PLAIN, slurm_job("4", "64", CPU_BIND="ldoms"), "", ""),
-        (PLAIN, slurm_job("64", "64", CPU_BIND="mask_cpu:1", CPU_BIND_TYPE="mask_cpu:"), "", "--cpu-bind=cores"),
+        (
+            PLAIN,
+            slurm_job("64", "64", CPU_BIND="mask_cpu:1", CPU_BIND_TYPE="mask_cpu:"),
+            "",
+            "--cpu-bind=cores",
+        ),
     ],
 )
 def test_srun_divides_the_jobs_cores(seen, variables, options, binding):
-    assert planned(seen, variables, launcher_options=options)["launch"] == f"({f'srun --mpi=pmix {binding}'.strip()})"
+    assert (
+        planned(seen, variables, launcher_options=options)["launch"]
+        == f"({f'srun --mpi=pmix {binding}'.strip()})"
+    )
 
 
 FOUR = slurm_job("4", "64", NTASKS_PER_NODE="4")
@@ -90,10 +107,22 @@ FOUR = slurm_job("4", "64", NTASKS_PER_NODE="4")
     [
         (PLAIN, FOUR, {"library": OPEN_MPI}, "--bind-to core --map-by ppr:4:node:PE=16", ""),
         (PLAIN, FOUR | {"SLURM_CPUS_PER_TASK": "2"}, {}, "-bind-to core:2", ""),
-        (PLAIN, slurm_job("4,3", "64(x2)"), {"library": OPEN_MPI}, "--bind-to core --map-by slot:PE=16 -n 7", ""),
+        (
+            PLAIN,
+            slurm_job("4,3", "64(x2)"),
+            {"library": OPEN_MPI},
+            "--bind-to core --map-by slot:PE=16 -n 7",
+            "",
+        ),
         (CONFINED, slurm_job("2", "16"), {}, "-bind-to core:4", ""),
         (PLAIN, FOUR, {"library": "Intel(R) MPI Library 2021"}, "", ""),
-        (PLAIN, FOUR, {"library": OPEN_MPI, "launcher_options": "--bind-to numa"}, "--map-by ppr:4:node --bind-to numa", ""),
+        (
+            PLAIN,
+            FOUR,
+            {"library": OPEN_MPI, "launcher_options": "--bind-to numa"},
+            "--map-by ppr:4:node --bind-to numa",
+            "",
+        ),
         (PLAIN, slurm_job("4", "4"), {}, "", "other jobs may use the same cores"),
         (THREADED, slurm_job("256", "256"), {}, "", "more ranks than cores"),
         (PLAIN, FOUR, {"elastic": "grow"}, "", "new ranks need free cores"),
@@ -112,9 +141,18 @@ PALS = "/opt/cray/pals/1.4/bin/mpiexec"
 @pytest.mark.parametrize(
     "facts, launch",
     [
-        ({"library": CRAY, "mpiexec": "/usr/bin/mpiexec"}, "mpiexec -n 8 --ppn 4 --no-transfer --depth 8 --cpu-bind depth"),
-        ({"mpiexec": PALS, "select": "2:ncpus=8:mpiprocs=4"}, "mpiexec -n 8 --ppn 4 --no-transfer --depth 2 --cpu-bind depth"),
-        ({"mpiexec": PALS, "launcher_options": "--cpu-bind=list:1:2"}, "mpiexec -n 8 --ppn 4 --no-transfer --cpu-bind=list:1:2"),
+        (
+            {"library": CRAY, "mpiexec": "/usr/bin/mpiexec"},
+            "mpiexec -n 8 --ppn 4 --no-transfer --depth 8 --cpu-bind depth",
+        ),
+        (
+            {"mpiexec": PALS, "select": "2:ncpus=8:mpiprocs=4"},
+            "mpiexec -n 8 --ppn 4 --no-transfer --depth 2 --cpu-bind depth",
+        ),
+        (
+            {"mpiexec": PALS, "launcher_options": "--cpu-bind=list:1:2"},
+            "mpiexec -n 8 --ppn 4 --no-transfer --cpu-bind=list:1:2",
+        ),
         ({"mpiexec": "/venv/bin/mpiexec"}, "mpirun -n 8 -ppn 4"),
         ({"select": "2:ncpus=64:mpiprocs=4"}, "mpirun -n 8 -ppn 4 -bind-to core:8"),
         (
@@ -124,8 +162,16 @@ PALS = "/opt/cray/pals/1.4/bin/mpiexec"
     ],
 )
 def test_the_launchers_under_pbs(facts, launch):
-    facts = {"scheduler": "pbs", "launcher": "auto", "tasks": "4\n4", "select": "2:ncpus=4:mpiprocs=4"} | facts
-    assert planned(POLARIS, {"PBS_NODEFILE": "nodes", "HPCAI_LR": "1", "OTHER": ""}, **facts)["launch"] == f"({launch})"
+    facts = {
+        "scheduler": "pbs",
+        "launcher": "auto",
+        "tasks": "4\n4",
+        "select": "2:ncpus=4:mpiprocs=4",
+    } | facts
+    assert (
+        planned(POLARIS, {"PBS_NODEFILE": "nodes", "HPCAI_LR": "1", "OTHER": ""}, **facts)["launch"]
+        == f"({launch})"
+    )
 
 
 @pytest.mark.parametrize(
@@ -184,7 +230,10 @@ RESERVING = [
 
 @pytest.mark.parametrize("reserving", RESERVING)
 def test_reserved_gpus_are_used(capsys, monkeypatch, tmp_path, reserving):
-    assert "options=(--steps=1 --device cuda)" in submitted(capsys, monkeypatch, tmp_path, f"{reserving} -- --steps=1")[1]
+    assert (
+        "options=(--steps=1 --device cuda)"
+        in submitted(capsys, monkeypatch, tmp_path, f"{reserving} -- --steps=1")[1]
+    )
     code, _, err = submitted(capsys, monkeypatch, tmp_path, f"{reserving} -- --device=cpu")
     assert (code, err.count("\n")) == (2, 1)
     assert "reserves GPUs, got cpu" in err
@@ -223,8 +272,14 @@ def test_whole_nodes_and_cpu_jobs_reserve_no_gpus(capsys, monkeypatch, tmp_path,
 
 def test_a_model_of_the_users_may_choose_its_own_device():
     variables = slurm_job("2", "16", GPUS_PER_TASK="1")
-    assert planned(CONFINED, variables, ["-m", "hpcai.train", "--model", "mine:build"])["device"] == "()"
-    assert planned(CONFINED, variables, ["-m", "hpcai.train", "--model", "cnn"])["device"] == "(--device cuda)"
+    assert (
+        planned(CONFINED, variables, ["-m", "hpcai.train", "--model", "mine:build"])["device"]
+        == "()"
+    )
+    assert (
+        planned(CONFINED, variables, ["-m", "hpcai.train", "--model", "cnn"])["device"]
+        == "(--device cuda)"
+    )
 
 
 @pytest.mark.parametrize(
@@ -235,11 +290,16 @@ def test_a_model_of_the_users_may_choose_its_own_device():
         ("--gpus-per-rank=1 -- --config cpu.yaml", "got cpu"),
         ("HPCAI_DEVICE=cpu --gpus-per-rank=1 --", "got cpu"),
         ("--sweep=device=cpu,cuda --", "got cpu"),
-        ("--sbatch=--gres=none -- --device cuda", "expected a job with GPUs for --device cuda, got --sbatch=--gres=none"),
+        (
+            "--sbatch=--gres=none -- --device cuda",
+            "expected a job with GPUs for --device cuda, got --sbatch=--gres=none",
+        ),
         ("--scheduler=pbs --select=ngpus=0 -- --device cuda", "expected a job with GPUs"),
     ],
 )
-def test_gpus_and_a_device_that_contradict_each_other_are_refused(capsys, monkeypatch, tmp_path, line, words):
+def test_gpus_and_a_device_that_contradict_each_other_are_refused(
+    capsys, monkeypatch, tmp_path, line, words
+):
     code, out, err = submitted(capsys, monkeypatch, tmp_path, line)
     assert (code, out, err.count("\n")) == (2, "", 1)
     assert words in err

@@ -28,26 +28,41 @@ def program(monkeypatch, tmp_path):
     (tmp_path / "mine.py").touch()
 
 
-@pytest.mark.parametrize("command, python", [(["mine.py"], True), (["-m", "a.b"], True), (["true"], False)])
+@pytest.mark.parametrize(
+    "command, python", [(["mine.py"], True), (["-m", "a.b"], True), (["true"], False)]
+)
 def test_the_program_gets_its_arguments_unchanged(capsys, monkeypatch, tmp_path, command, python):
     words = [*command, "--help", "--resume=never", "--", "", "it's $(touch canary) `id` *"]
     monkeypatch.setattr("sys.executable", "python")
     text = run(capsys, "--dry-run", "--sweep", "a_$b=1,$(id)", "--", *words)[1]
-    script_run(monkeypatch, tmp_path, 'printf "%s\\n" "${@:4}" > words', text=text, SLURM_ARRAY_TASK_ID="1")
-    assert (tmp_path / "words").read_text().splitlines() == ["python"] * python + [*words, "--a_$b=$(id)"]
+    script_run(
+        monkeypatch, tmp_path, 'printf "%s\\n" "${@:4}" > words', text=text, SLURM_ARRAY_TASK_ID="1"
+    )
+    assert (tmp_path / "words").read_text().splitlines() == ["python"] * python + [
+        *words,
+        "--a_$b=$(id)",
+    ]
     assert not (tmp_path / "canary").exists()
 
 
 @pytest.mark.parametrize("flags, folder", [([], "runs/mine"), (["--log-dir", "logs"], "logs")])
 def test_script_and_log_are_in_the_programs_folder(capsys, monkeypatch, tmp_path, flags, folder):
     pretend_slurm(monkeypatch, tmp_path / "bin")
-    assert run(capsys, *flags, "--", "mine.py")[:2] == (0, f"job 7, log {tmp_path / folder}/slurm-7.log\n")
-    assert (tmp_path / folder / "program.sbatch").read_text() == (tmp_path / "bin" / "submitted").read_text()
+    assert run(capsys, *flags, "--", "mine.py")[:2] == (
+        0,
+        f"job 7, log {tmp_path / folder}/slurm-7.log\n",
+    )
+    assert (tmp_path / folder / "program.sbatch").read_text() == (
+        tmp_path / "bin" / "submitted"
+    ).read_text()
 
 
 @pytest.mark.parametrize("words", [["mine.py"], []])
 def test_a_sweep_has_a_limit_of_tasks(capsys, words):
-    assert "#SBATCH --array=0-2%2\n" in run(capsys, "--dry-run", "--sweep=seed=1,2,3", "--max-parallel=2", "--", *words)[1]
+    assert (
+        "#SBATCH --array=0-2%2\n"
+        in run(capsys, "--dry-run", "--sweep=seed=1,2,3", "--max-parallel=2", "--", *words)[1]
+    )
 
 
 @pytest.mark.parametrize(
@@ -82,7 +97,12 @@ ENDS = {
     "success": ("exit 0", OPEN_MPI, 0, False),
     "an error": ("exit 3", {}, 3, False),
     "a lost node": ("exit 0", OPEN_MPI | {"ping": "exit 1"}, 0, True),
-    "USR1 handled": ("trap 'exit 85' USR1; touch bin/ready; while :; do sleep 0.1; done", SIGNALLED, 0, True),
+    "USR1 handled": (
+        "trap 'exit 85' USR1; touch bin/ready; while :; do sleep 0.1; done",
+        SIGNALLED,
+        0,
+        True,
+    ),
     "USR1 not handled": ("touch bin/ready; exec sleep 1000", SIGNALLED, 138, False),
 }
 
@@ -95,8 +115,13 @@ def test_the_exit_code_decides_on_requeueing(monkeypatch, tmp_path, case):
 
 
 @pytest.mark.parametrize("text", [PROGRAM, script.train(script.Job())], ids=["program", "training"])
-@pytest.mark.parametrize("first, code", [("Exited with exit code 85", 0), ("Exited with exit code 3", 3), ("Killed", 143)])
-def test_the_first_exit_code_counts_although_srun_terminated_a_slower_rank(monkeypatch, tmp_path, text, first, code):
+@pytest.mark.parametrize(
+    "first, code",
+    [("Exited with exit code 85", 0), ("Exited with exit code 3", 3), ("Killed", 143)],
+)
+def test_the_first_exit_code_counts_although_srun_terminated_a_slower_rank(
+    monkeypatch, tmp_path, text, first, code
+):
     left = "srun: error: n1: task 0: Exited with exit code 85"
     (tmp_path / "log").write_text(f"{left}\n")  # from the previous allocation
     does = f"printf '%s\\n' 'srun: error: n2: tasks 1-2: {first}' '{left}' >&2; exit 143"
@@ -124,26 +149,42 @@ def test_a_loop_in_a_run_is_requeued_and_goes_on_in_the_folder_of_its_log(monkey
     folder = tmp_path / "runs" / "mine"
     folder.mkdir(parents=True)
     (folder / "slurm-41.log").touch()
-    does = f"PYTHONPATH={shlex.quote(str(ROOT))} exec {shlex.join([str(MPIRUN), '-n', '2', sys.executable, 'mine.py'])}"
-    code, out, requeued = script_run(monkeypatch, tmp_path, does, text=PROGRAM, strike=signal.SIGTERM)
+    does = (
+        f"PYTHONPATH={shlex.quote(str(ROOT))} exec "
+        f"{shlex.join([str(MPIRUN), '-n', '2', sys.executable, 'mine.py'])}"
+    )
+    code, out, requeued = script_run(
+        monkeypatch, tmp_path, does, text=PROGRAM, strike=signal.SIGTERM
+    )
     assert (code, requeued) == (0, "requeue 41\n"), out
     shutil.rmtree(tmp_path / "bin")
-    code, out, requeued = script_run(monkeypatch, tmp_path, does, text=PROGRAM, SLURM_RESTART_COUNT="1")
+    code, out, requeued = script_run(
+        monkeypatch, tmp_path, does, text=PROGRAM, SLURM_RESTART_COUNT="1"
+    )
     assert (code, requeued) == (0, ""), out
     assert "continuing after step" in out
     steps = [json.loads(line) for line in (folder / "metrics.jsonl").read_text().splitlines()]
-    assert [step["count"] for step in steps] == [step["step"] for step in steps] == list(range(1, len(steps) + 1))
+    assert (
+        [step["count"] for step in steps]
+        == [step["step"] for step in steps]
+        == list(range(1, len(steps) + 1))
+    )
     assert (folder / "slurm-41.log").exists()
 
 
 def test_a_server_with_a_wrong_option_is_not_requeued(monkeypatch, tmp_path):
     does = "echo 'srun: error: n1: task 0: Exited with exit code 2' >&2; exit 143"
-    assert script_run(monkeypatch, tmp_path, does, text=f"exec 2>> log\n{script.serve(script.Job())}")[::2] == (2, "")
+    assert script_run(
+        monkeypatch, tmp_path, does, text=f"exec 2>> log\n{script.serve(script.Job())}"
+    )[::2] == (2, "")
 
 
 @pytest.mark.parametrize("first, code", [("exited with code 3", 3), ("died from signal 9", 143)])
 def test_the_first_exit_code_counts_in_the_words_of_pals_too(monkeypatch, tmp_path, first, code):
-    does = f"printf '%s\\n' 'x3001c0s1b0n0: rank 2 {first}' 'x3001c0s1b0n0: rank 0 exited with code 85' >&2; exit 143"
+    does = (
+        f"printf '%s\\n' 'x3001c0s1b0n0: rank 2 {first}' 'x3001c0s1b0n0: rank 0 exited with code "
+        "85' >&2; exit 143"
+    )
     assert script_run(monkeypatch, tmp_path, does, text=f"exec 2>> log\n{PROGRAM}")[0] == code
 
 
@@ -165,7 +206,9 @@ def test_the_trainer_as_a_program_resumes_in_each_allocation(capsys, own, added)
 )
 def test_the_trainer_is_recognized_however_it_is_written(capsys, tmp_path, typed, in_job):
     (tmp_path / "hpcai").touch(mode=0o700)
-    code, out, _ = run(capsys, "--dry-run", "--gpus-per-rank", "1", "--", *typed.split(), "--epochs", "50")
+    code, out, _ = run(
+        capsys, "--dry-run", "--gpus-per-rank", "1", "--", *typed.split(), "--epochs", "50"
+    )
     assert code == 0
     assert f"options=({in_job} --epochs 50 --resume auto --device cuda)" in out
     assert "runs/hpcai.train" in out

@@ -1,4 +1,6 @@
-"""hpcai on a real Slurm, which is started here: three nodes in namespaces of one machine, under the MPI that lies beside this Python."""
+"""hpcai on a real Slurm, which is started here: three nodes in namespaces of one machine, under the
+MPI that lies beside this Python.
+"""
 
 import contextlib
 import json
@@ -20,12 +22,22 @@ from tests.submit.slurm_cluster import Cluster, refused, wait_for
 from tests.test_main import MODEL, add_checkout
 
 ROOT = Path(__file__).parents[2]
-OPEN_MPI = MPIRUN.exists() and "Open MPI" in subprocess.run([MPIRUN, "--version"], capture_output=True, text=True).stdout
-LAUNCHERS = {"srun-pmix": "srun --mpi=pmix", "mpirun": "mpirun"} if OPEN_MPI else {"srun-pmi2": "srun --mpi=pmi2"}
+OPEN_MPI = (
+    MPIRUN.exists()
+    and "Open MPI" in subprocess.run([MPIRUN, "--version"], capture_output=True, text=True).stdout
+)
+LAUNCHERS = (
+    {"srun-pmix": "srun --mpi=pmix", "mpirun": "mpirun"}
+    if OPEN_MPI
+    else {"srun-pmi2": "srun --mpi=pmi2"}
+)
 WRONG = ("srun", "srun --mpi=pmi2" if OPEN_MPI else "srun --mpi=pmix")
 TINY = ("--hidden", "16", "--batch", "64")
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not MPIRUN.exists(), reason="there is no mpirun beside this Python")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not MPIRUN.exists(), reason="there is no mpirun beside this Python"),
+]
 
 
 @pytest.fixture(scope="module")
@@ -45,7 +57,16 @@ class Run:
         self.folder = folder / "run"
         self.config = folder / "options.yaml"
         self.bound(steps)
-        self.options = [*options, "--", "--config", self.config, *TINY, "--run-dir", self.folder, *training]
+        self.options = [
+            *options,
+            "--",
+            "--config",
+            self.config,
+            *TINY,
+            "--run-dir",
+            self.folder,
+            *training,
+        ]
         command = [sys.executable, "-m", "hpcai.submit", *follow, *map(str, self.options)]
         self.said = slurm.run(*command, env=environment(), limit=150)
         assert self.said.returncode == 0, self.said.stdout + self.said.stderr
@@ -71,7 +92,9 @@ class Run:
         return int(resume.newest(folder or self.folder).name.split("-")[1])
 
     def finish(self, limit=120):
-        """After the strike: bound the run, start it again instead of in two minutes, and see it end."""
+        """After the strike: bound the run, start it again instead of in two minutes, and see it
+        end.
+        """
         self.ends_after(self.start_again(limit))
 
     def start_again(self, limit=120):
@@ -97,7 +120,9 @@ class Short(NamedTuple):
 
 @pytest.fixture(scope="module")
 def short(slurm, tmp_path_factory):
-    """Jobs that need no look while they run, all queued at once: by hand by the scripts, and by wrong launchers."""
+    """Jobs that need no look while they run, all queued at once: by hand by the scripts, and by
+    wrong launchers.
+    """
     folder = tmp_path_factory.mktemp("short")
     jobs = {}
 
@@ -106,12 +131,42 @@ def short(slurm, tmp_path_factory):
         run = folder / name.replace(" ", "-")
         sbatch_options = ("--parsable", "-N2", f"--ntasks-per-node={ranks}", f"--output={log}")
         jobs[name] = Short(
-            slurm.say("sbatch", *sbatch_options, *(str(entry).format(run=run) for entry in command), **more), log, run
+            slurm.say(
+                "sbatch",
+                *sbatch_options,
+                *(str(entry).format(run=run) for entry in command),
+                **more,
+            ),
+            log,
+            run,
         )
 
     variables = environment(PATH=f"{MPIRUN.parent}:/usr/bin:/bin")
-    queue("train", 1, "slurm/train.sbatch", *TINY, "--steps", "10", "--run-dir", "{run}", cwd=ROOT, env=variables)
-    queue("bench", 1, "slurm/bench.sbatch", "-e", "4", "-n", "1", "--parts", "collectives", cwd=ROOT, env=variables)
+    queue(
+        "train",
+        1,
+        "slurm/train.sbatch",
+        *TINY,
+        "--steps",
+        "10",
+        "--run-dir",
+        "{run}",
+        cwd=ROOT,
+        env=variables,
+    )
+    queue(
+        "bench",
+        1,
+        "slurm/bench.sbatch",
+        "-e",
+        "4",
+        "-n",
+        "1",
+        "--parts",
+        "collectives",
+        cwd=ROOT,
+        env=variables,
+    )
     for launch in WRONG:
         line = f"{launch} {sys.executable} -m hpcai.train --steps 1 --run-dir {{run}}"
         queue(launch, 2, f"--wrap={line}", env=environment())
@@ -119,11 +174,23 @@ def short(slurm, tmp_path_factory):
 
 
 def test_a_run_is_followed_to_its_end(slurm, short, tmp_path):
-    """In a folder and by a name that need quotes in bash, in Slurm's header, and in its pattern for logs."""
+    """In a folder and by a name that need quotes in bash, in Slurm's header, and in its pattern for
+    logs.
+    """
     folder = tmp_path / 'it\'s 50%j "b" #$(id) packjob'
     name = "a HetJob's JobState=FAILED \\ #1"
     folder.mkdir()
-    run = Run(slurm, folder, "--nodes", "2", "--name", name, f"--sbatch=--comment={name}", steps=10, follow=["--follow"])
+    run = Run(
+        slurm,
+        folder,
+        "--nodes",
+        "2",
+        "--name",
+        name,
+        f"--sbatch=--comment={name}",
+        steps=10,
+        follow=["--follow"],
+    )
     output = slurm.say("scontrol", "show", "job", run.job)
     assert f"JobName={name}\n" in output
     assert f"Comment={name}" in output
@@ -143,7 +210,10 @@ def test_the_scripts_by_hand_choose_the_launcher(slurm, short, script, words):
 def test_a_wrong_launcher_is_refused(slurm, short, launch):
     assert slurm.ends(short[launch].job) == "FAILED"
     output = short[launch].log.read_text()
-    assert f"Start with srun --mpi={'pmix' if OPEN_MPI else 'pmi2'}" in output or "unsupported PMI version PMIx" in output
+    assert (
+        f"Start with srun --mpi={'pmix' if OPEN_MPI else 'pmi2'}" in output
+        or "unsupported PMI version PMIx" in output
+    )
     assert not short[launch].run.exists()
 
 
@@ -154,7 +224,9 @@ def test_usr1_leaves_a_checkpoint_and_the_requeued_job_goes_on(slurm, tmp_path):
     for launcher in LAUNCHERS:
         (tmp_path / launcher).mkdir()
         flags = ("--nodes", "2", "--ranks-per-node", ranks[launcher], "--launcher", launcher)
-        runs[launcher] = Run(slurm, tmp_path / launcher, *flags, training=("--checkpoint-steps", "0"))
+        runs[launcher] = Run(
+            slurm, tmp_path / launcher, *flags, training=("--checkpoint-steps", "0")
+        )
     for run in runs.values():
         run.wait_for_training()
     for run in runs.values():
@@ -170,9 +242,28 @@ def test_usr1_leaves_a_checkpoint_and_the_requeued_job_goes_on(slurm, tmp_path):
 
 
 def test_a_job_of_higher_priority_preempts_the_run(slurm, tmp_path):
-    run = Run(slurm, tmp_path, "--nodes", "3", "--cpus-per-rank", "2", training=("--checkpoint-steps", "0"))
+    run = Run(
+        slurm,
+        tmp_path,
+        "--nodes",
+        "3",
+        "--cpus-per-rank",
+        "2",
+        training=("--checkpoint-steps", "0"),
+    )
     run.wait_for_training()
-    first = slurm.say("sbatch", "--parsable", "-p", "high", "-N", "3", "-c", "4", "--output=/dev/null", "--wrap=true")
+    first = slurm.say(
+        "sbatch",
+        "--parsable",
+        "-p",
+        "high",
+        "-N",
+        "3",
+        "-c",
+        "4",
+        "--output=/dev/null",
+        "--wrap=true",
+    )
     assert slurm.ends(first) == "COMPLETED"
     assert "a checkpoint is written; requeued" in run.log()
     run.finish()
@@ -180,7 +271,10 @@ def test_a_job_of_higher_priority_preempts_the_run(slurm, tmp_path):
 
 
 def kill_orphans(folder):
-    """Kill the ranks that mpirun has left behind, as a site's Slurm does by cgroups. This Slurm finds only a job's descendants."""
+    """Kill the ranks that mpirun has left behind, as a site's Slurm does by cgroups.
+
+    This Slurm finds only a job's descendants.
+    """
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
             arguments = (process / "cmdline").read_bytes()
@@ -191,7 +285,15 @@ def kill_orphans(folder):
 def test_a_job_whose_node_dies_goes_on_elsewhere(slurm, tmp_path):
     """Under Open MPI by mpirun, which ends with 0 when it loses a node."""
     launcher = "mpirun" if OPEN_MPI else "srun-pmi2"
-    run = Run(slurm, tmp_path, "--nodes", "2", "--launcher", launcher, training=("--checkpoint-steps", "20"))
+    run = Run(
+        slurm,
+        tmp_path,
+        "--nodes",
+        "2",
+        "--launcher",
+        launcher,
+        training=("--checkpoint-steps", "20"),
+    )
     run.wait_for_training()
     slurm.kill_node("node2")
     try:
@@ -200,12 +302,15 @@ def test_a_job_whose_node_dies_goes_on_elsewhere(slurm, tmp_path):
             run.wait(lambda: "ranks or a node were lost; requeued" in run.log(), "the requeue")
             kill_orphans(tmp_path)
             time.sleep(2)  # DOWN starts the job at once, which fails in the second of its end
-            slurm.run("scontrol", "update", "NodeName=node2", "State=DOWN", "Reason=killed")  # instead of SlurmdTimeout
+            # instead of SlurmdTimeout
+            slurm.run("scontrol", "update", "NodeName=node2", "State=DOWN", "Reason=killed")
         run.finish()
         assert "NodeList=node[1,3]" in slurm.say("scontrol", "show", "job", run.job)
     finally:
         slurm.start_node("node2")
-        wait_for(lambda: slurm.say("sinfo", "-h", "-n", "node2", "-o", "%t").startswith("idle"), "node2")
+        wait_for(
+            lambda: slurm.say("sinfo", "-h", "-n", "node2", "-o", "%t").startswith("idle"), "node2"
+        )
 
 
 @pytest.fixture(scope="module")
@@ -223,12 +328,17 @@ def test_a_sweep_is_an_array_whose_tasks_are_requeued_one_by_one(slurm, cancelle
     run.wait(lambda: "requeued" in run.log("_1"), "the requeue")
     assert slurm.state(f"{run.job}_0") == "RUNNING"
     slurm.run("scancel", "--batch", "--signal=USR1", f"{run.job}_0")
-    run.wait(lambda: all(slurm.state(f"{run.job}{task}") == "PENDING" for task in logs), "both pending")
+    run.wait(
+        lambda: all(slurm.state(f"{run.job}{task}") == "PENDING" for task in logs), "both pending"
+    )
     steps = max(run.step(folder) for folder in folders) + 10
     run.bound(steps)
     for task in logs:
         slurm.starts_again(f"{run.job}{task}")
-    run.wait(lambda: all(slurm.state(f"{run.job}{task}") == "COMPLETED" for task in logs), "both tasks' end")
+    run.wait(
+        lambda: all(slurm.state(f"{run.job}{task}") == "COMPLETED" for task in logs),
+        "both tasks' end",
+    )
     summaries = [json.loads((folder / "summary.json").read_text()) for folder in folders]
     assert [entry["options"]["lr"] for entry in summaries] == [0.1, 0.01]
     assert [entry["steps"] for entry in summaries] == [steps] * 2
@@ -239,7 +349,10 @@ def test_scancel_leaves_a_checkpoint_and_does_not_requeue(slurm, cancelled):
     run.wait_for_training()
     slurm.run("scancel", run.job)
     run.wait_for_state("CANCELLED")
-    run.wait(lambda: "Slurm is ending the job" in run.log() or "ended with exit code" in run.log(), "the end")
+    run.wait(
+        lambda: "Slurm is ending the job" in run.log() or "ended with exit code" in run.log(),
+        "the end",
+    )
     assert run.step() > 0
     assert slurm.state(run.job) == "CANCELLED"
 
@@ -253,9 +366,15 @@ os.write(1, f"{sys.argv[1]} {comm.allreduce(numpy.ones(1))[0]:g} {[[*ranks] for 
 
 @pytest.mark.parametrize("way", ["by name", "by sizes", "mpirun"])
 def test_programs_of_a_job_on_two_nodes_find_their_ranks(slurm, tmp_path, way):
-    """Under srun all programs give names, or a variable gives the sizes. Under mpirun the second node cannot see the launcher."""
+    """Under srun all programs give names, or a variable gives the sizes.
+
+    Under mpirun the second node cannot see the launcher.
+    """
     (tmp_path / "named.py").write_text(NAMED)
-    (tmp_path / "solver.py").write_text("from hpcai.comm.transport.mpi import library; library.load()")  # see launch/pmi.py
+    # see launch/pmi.py
+    (tmp_path / "solver.py").write_text(
+        "from hpcai.comm.transport.mpi import library; library.load()"
+    )
     learner = f"{sys.executable} named.py learner"
     solver = f"{sys.executable} {'named.py ' * (way == 'by name')}solver.py"
     (tmp_path / "job").write_text(f"0 {solver}\n1-3 {learner}\n")
@@ -264,8 +383,17 @@ def test_programs_of_a_job_on_two_nodes_find_their_ranks(slurm, tmp_path, way):
         command = f"{MPIRUN} {'--bind-to none' * OPEN_MPI} -n 1 {solver} : -n 3 {learner}"
     variables = environment(PYTHONPATH=str(ROOT), HPCAI_PROGRAM_SIZES="1,3" * (way == "by sizes"))
     log = tmp_path / "log"
-    options = ("--parsable", "--nodes=2", "--ntasks-per-node=2", f"--output={log}", "--wrap", command)
-    assert slurm.ends(slurm.say("sbatch", *options, env=variables, cwd=tmp_path)) == "COMPLETED", log.read_text()
+    options = (
+        "--parsable",
+        "--nodes=2",
+        "--ntasks-per-node=2",
+        f"--output={log}",
+        "--wrap",
+        command,
+    )
+    assert slurm.ends(slurm.say("sbatch", *options, env=variables, cwd=tmp_path)) == "COMPLETED", (
+        log.read_text()
+    )
     assert log.read_text().count("learner 3 [[0], [1, 2, 3]]") == 3
 
 
@@ -276,14 +404,29 @@ def test_ranks_are_bound_to_their_share_of_the_cores(tmp_path):
         pytest.skip(why)
     if len(set(seen)) > 1 or seen.cores < 2:
         pytest.skip("needs a whole machine of two cores or more, with one thread each")
-    (tmp_path / "where.py").write_text("import os; os.write(1, f'cpus {sorted(os.sched_getaffinity(0))}\\n'.encode())")
+    (tmp_path / "where.py").write_text(
+        "import os; os.write(1, f'cpus {sorted(os.sched_getaffinity(0))}\\n'.encode())"
+    )
     cluster = Cluster(nodes=1, cpus=seen.cores, binds=True)
     try:
         for launcher, ranks in (("srun", 1), ("srun", 2), ("mpirun", 2)):
-            flags = (f"--launcher={launcher}", f"--ranks-per-node={ranks}", "--sbatch=--exclusive", "--follow")
+            flags = (
+                f"--launcher={launcher}",
+                f"--ranks-per-node={ranks}",
+                "--sbatch=--exclusive",
+                "--follow",
+            )
             variables = environment(PYTHONPATH=str(ROOT))
             out = cluster.say(
-                sys.executable, "-m", "hpcai.submit", *flags, "--", "where.py", env=variables, cwd=tmp_path, limit=150
+                sys.executable,
+                "-m",
+                "hpcai.submit",
+                *flags,
+                "--",
+                "where.py",
+                env=variables,
+                cwd=tmp_path,
+                limit=150,
             )
             bound = [json.loads(line) for line in re.findall(r"^cpus (.*)", out, re.MULTILINE)]
             assert [len(cpus) for cpus in bound] == [seen.cores // ranks] * ranks, out
@@ -296,9 +439,22 @@ def test_srun_starts_the_console_script_in_a_folder_with_a_checkout(slurm, tmp_p
     add_checkout(tmp_path)
     (tmp_path / "mine.py").write_text(MODEL)
     srun = next(iter(LAUNCHERS.values())).split()
-    variables = environment(PYTHONPATH=str(ROOT), PATH=f"{console_script().parent}:{os.environ['PATH']}")
+    variables = environment(
+        PYTHONPATH=str(ROOT), PATH=f"{console_script().parent}:{os.environ['PATH']}"
+    )
     done = slurm.run(
-        *srun, "-N2", "-n2", "hpcai", "train", "--model", "mine:make", "--steps", "2", env=variables, cwd=tmp_path, limit=150
+        *srun,
+        "-N2",
+        "-n2",
+        "hpcai",
+        "train",
+        "--model",
+        "mine:make",
+        "--steps",
+        "2",
+        env=variables,
+        cwd=tmp_path,
+        limit=150,
     )
     assert done.returncode == 0, done.stderr
     assert json.loads((tmp_path / "runs/digits-make/summary.json").read_text())["ranks"] == 2

@@ -1,4 +1,6 @@
-"""python -m hpcai.submit without a Slurm: the scripts' text, and what is refused before anything is queued."""
+"""python -m hpcai.submit without a Slurm: the scripts' text, and what is refused before anything is
+queued.
+"""
 
 import io
 import json
@@ -46,17 +48,58 @@ def test_scripts_are_bash(tmp_path):
     )
     for text in (script.train(script.Job()), script.train(job), script.bench(script.Job())):
         subprocess.run(["bash", "-n"], input=text, text=True, check=True)
-    settings = script.train(job).split("site=${HPCAI_SITE")[0] + 'printf "%s\\n" "${python[@]}" "$site" "${options[@]}"'
-    done = subprocess.run(["bash"], input=settings, text=True, capture_output=True, env={"SLURM_ARRAY_TASK_ID": "1"}, check=True)
-    assert done.stdout.splitlines() == ["/a b/python", "/a b'c/site.sh", "--data", "csv:a b'c.csv", "--lr=2"]
+    settings = (
+        script.train(job).split("site=${HPCAI_SITE")[0]
+        + 'printf "%s\\n" "${python[@]}" "$site" "${options[@]}"'
+    )
+    done = subprocess.run(
+        ["bash"],
+        input=settings,
+        text=True,
+        capture_output=True,
+        env={"SLURM_ARRAY_TASK_ID": "1"},
+        check=True,
+    )
+    assert done.stdout.splitlines() == [
+        "/a b/python",
+        "/a b'c/site.sh",
+        "--data",
+        "csv:a b'c.csv",
+        "--lr=2",
+    ]
 
 
 def test_the_directives_for_slurm(capsys, tmp_path):
-    flags = ["--nodes", 2, "--ranks-per-node", 4, "--time", "2-0", "--partition", "p", "--account", "a", "--gpus-per-rank", 1]
-    flags += ["--cpus-per-rank", 3, "--signal-seconds", 60, "--name", "n", "--launcher", "mpirun", "--sbatch=--qos=q"]
+    flags = [
+        "--nodes",
+        2,
+        "--ranks-per-node",
+        4,
+        "--time",
+        "2-0",
+        "--partition",
+        "p",
+        "--account",
+        "a",
+        "--gpus-per-rank",
+        1,
+    ]
+    flags += [
+        "--cpus-per-rank",
+        3,
+        "--signal-seconds",
+        60,
+        "--name",
+        "n",
+        "--launcher",
+        "mpirun",
+        "--sbatch=--qos=q",
+    ]
     code, out, _ = run(capsys, *flags, "--dry-run", "--", "--run-dir", tmp_path / "run")
     assert code == 0
-    headers = [line.removeprefix("#SBATCH --") for line in out.splitlines() if line.startswith("#SBATCH")]
+    headers = [
+        line.removeprefix("#SBATCH --") for line in out.splitlines() if line.startswith("#SBATCH")
+    ]
     assert headers == [
         "job-name=n",
         "nodes=2",
@@ -86,11 +129,19 @@ def test_a_sweep_has_a_task_and_a_folder_for_each_combination(capsys, tmp_path):
     assert "#SBATCH --array=0-3" in out
     assert "slurm-%A_%a.log" in out
     tasks = sweep.runs(["--run-dir", str(tmp_path)], ["lr=0.1,0.01", "hidden=64,32;16"])
-    assert [(task.lr, task.hidden) for _, task in tasks] == [(0.1, (64, 32)), (0.1, (16,)), (0.01, (64, 32)), (0.01, (16,))]
+    assert [(task.lr, task.hidden) for _, task in tasks] == [
+        (0.1, (64, 32)),
+        (0.1, (16,)),
+        (0.01, (64, 32)),
+        (0.01, (16,)),
+    ]
     assert tasks[1][1].run_dir == str(tmp_path / "lr=0.1,hidden=16")
     assert len({task.run_dir for _, task in tasks}) == 4
     tasks = sweep.runs(["--checkpoint-dir", "s3://bucket/all/"], ["seed=0,1"])
-    assert [task.checkpoint_dir for _, task in tasks] == ["s3://bucket/all/seed=0", "s3://bucket/all/seed=1"]
+    assert [task.checkpoint_dir for _, task in tasks] == [
+        "s3://bucket/all/seed=0",
+        "s3://bucket/all/seed=1",
+    ]
 
 
 def test_each_run_of_a_sweep_is_checked_with_its_own_options(capsys, tmp_path):
@@ -107,11 +158,18 @@ def test_each_run_of_a_sweep_is_checked_with_its_own_options(capsys, tmp_path):
 
 def test_a_sweep_finds_the_folders_that_an_earlier_version_named(tmp_path):
     (tmp_path / "clip=0.5,lr=0.1,schedule=cosine").mkdir()
-    for flags in (["clip=0.5,1", "lr=0.1", "schedule=cosine"], ["clip-norm=0.5,1", "lr=0.1", "lr-schedule=cosine"]):
-        tasks = sweep.runs(["--run-dir", str(tmp_path), "--checkpoint-dir", "s3://bucket/all"], flags)
+    for flags in (
+        ["clip=0.5,1", "lr=0.1", "schedule=cosine"],
+        ["clip-norm=0.5,1", "lr=0.1", "lr-schedule=cosine"],
+    ):
+        tasks = sweep.runs(
+            ["--run-dir", str(tmp_path), "--checkpoint-dir", "s3://bucket/all"], flags
+        )
         names = ["clip=0.5,lr=0.1,schedule=cosine", "clip-norm=1,lr=0.1,lr-schedule=cosine"]
         assert [Path(task.run_dir).name for _, task in tasks] == names
-        assert [task.checkpoint_dir for _, task in tasks] == [f"s3://bucket/all/{name}" for name in names]
+        assert [task.checkpoint_dir for _, task in tasks] == [
+            f"s3://bucket/all/{name}" for name in names
+        ]
 
 
 def absent_text(folder):
@@ -129,7 +187,11 @@ def measured(folder, step_ms, made=10, **options):
     lines = [json.dumps({"step": i + 1, "step_ms": step_ms}) for i in range(made)]
     (folder / "metrics.jsonl").write_text("\n".join(lines) + "\n")
     had = parser.parse([f"--{name}={value}" for name, value in options.items()])
-    summary = {"ranks": 2, "steps": made, "options": {name: getattr(had, name) for name in parser.Options.__dataclass_fields__}}
+    summary = {
+        "ranks": 2,
+        "steps": made,
+        "options": {name: getattr(had, name) for name in parser.Options.__dataclass_fields__},
+    }
     (folder / "summary.json").write_text(json.dumps(summary))
 
 
@@ -147,24 +209,48 @@ BAD = {
     "unknown option": ([], ["--bacth", "3"], "--bacth"),
     "wrong value": ([], ["--optimizer", "none"], "--optimizer: expected one of"),
     "mesh": (["--nodes", "3"], ["--mesh", "dp=2"], "a multiple of 2 ranks, but there are 3"),
-    "batch below ranks": (["--ranks-per-node", "64"], ["--batch", "32"], "smaller than the number of ranks"),
+    "batch below ranks": (
+        ["--ranks-per-node", "64"],
+        ["--batch", "32"],
+        "smaller than the number of ranks",
+    ),
     "tp without gpt": (["--nodes", "2"], ["--mesh", "tp=2"], "--mesh tp=2 needs --model gpt"),
     "data absent": ([], absent_text, "there is no file absent.txt"),
     "data unknown": ([], ["--data", "cifar"], "unknown data set"),
     "data damaged": ([], damaged_csv, "expected a number, got 'one'"),
     "folder": ([], ["--run-dir", "/proc/run"], "nothing can be written to /proc/run"),
-    "metrics": ([], ["--metrics-file", "/proc/nowhere/m.jsonl"], "nothing can be written to /proc/nowhere"),
-    "checkpoints": ([], ["--checkpoint-dir", "/proc/nowhere"], "nothing can be written to /proc/nowhere"),
-    "metrics of a sweep": (["--sweep", "lr=1,2"], ["--metrics-file", "m.jsonl"], "one file for all runs"),
+    "metrics": (
+        [],
+        ["--metrics-file", "/proc/nowhere/m.jsonl"],
+        "nothing can be written to /proc/nowhere",
+    ),
+    "checkpoints": (
+        [],
+        ["--checkpoint-dir", "/proc/nowhere"],
+        "nothing can be written to /proc/nowhere",
+    ),
+    "metrics of a sweep": (
+        ["--sweep", "lr=1,2"],
+        ["--metrics-file", "m.jsonl"],
+        "one file for all runs",
+    ),
     "time": (["--time", "soon"], [], "--time: expected minutes"),
     "no time": (["--time", "0"], [], "is 0; expected a time above 0"),
-    "time shorter than the signal": (["--time", "2:00"], [], "too short for the signal 120 s before its end"),
+    "time shorter than the signal": (
+        ["--time", "2:00"],
+        [],
+        "too short for the signal 120 s before its end",
+    ),
     "time shorter than steps": (["--time", "3:00"], slow, "5 steps of 20 s (measured in"),
     "signals": ([], ["--signals", "TERM"], "add it to --signals"),
     "afresh": ([], ["--resume", "never"], "--resume is auto"),
     "elsewhere": ([], ["--resume=old/checkpoints/step-1"], "--resume is auto"),
     "elsewhere by a file": ([], elsewhere, "--resume is auto"),
-    "elastic under srun": (["--launcher", "srun-pmix"], ["--elastic", "shrink"], "srun ends all ranks when one fails"),
+    "elastic under srun": (
+        ["--launcher", "srun-pmix"],
+        ["--elastic", "shrink"],
+        "srun ends all ranks when one fails",
+    ),
     "all ranks spare": (
         ["--nodes", "2"],
         ["--elastic", "shrink", "--spare-ranks", "2"],
@@ -183,7 +269,9 @@ BAD = {
 
 
 @pytest.mark.parametrize("case", BAD)
-def test_a_job_that_would_fail_is_refused_in_one_line_and_leaves_nothing(capsys, tmp_path, monkeypatch, case):
+def test_a_job_that_would_fail_is_refused_in_one_line_and_leaves_nothing(
+    capsys, tmp_path, monkeypatch, case
+):
     monkeypatch.chdir(tmp_path)
     flags, training, words = BAD[case]
     more = training(tmp_path) if callable(training) else training
@@ -200,14 +288,23 @@ def test_a_job_that_would_fail_is_refused_in_one_line_and_leaves_nothing(capsys,
 @pytest.mark.parametrize("elastic", ["never", "shrink", "grow"])
 def test_the_script_knows_whether_ranks_may_fail(capsys, tmp_path, elastic):
     (tmp_path / "options.yaml").write_text(f"elastic: {elastic}\n")
-    out = run(capsys, "--dry-run", "--", "--run-dir", tmp_path / "run", "--config", tmp_path / "options.yaml")[1]
+    out = run(
+        capsys,
+        "--dry-run",
+        "--",
+        "--run-dir",
+        tmp_path / "run",
+        "--config",
+        tmp_path / "options.yaml",
+    )[1]
     assert f"\nelastic={elastic}\n" in out
 
 
 def test_a_job_resumes_regardless_of_a_config_file(monkeypatch, tmp_path):
     (tmp_path / "options.yaml").write_text("resume: never\n")
     flags = f"--config {tmp_path / 'options.yaml'}"
-    assert parser.parse(["--resume", "auto", *flags.split()]).resume == "auto"  # flags win, wherever the file is named
+    # flags win, wherever the file is named
+    assert parser.parse(["--resume", "auto", *flags.split()]).resume == "auto"
     script_run(monkeypatch, tmp_path, "exit 0", flags=flags, **OPEN_MPI)
     for name in ("launched", "judged"):
         received = (tmp_path / "bin" / name).read_text().split("hpcai.", 1)[1].split()[1:]
@@ -260,12 +357,21 @@ OWN = {
     "full-width digits": (["--time", "\uff11:00:00"], "--time: expected minutes"),
     "a very long time": (["--time", "99999999-0"], "longer than a year"),
     "no option of sbatch": (["--sbatch=hetjob"], "--sbatch: expected an option of sbatch"),
-    "an option of its own": (["--sbatch=--nodes=3"], "--nodes is set by the script itself; give --nodes instead"),
+    "an option of its own": (
+        ["--sbatch=--nodes=3"],
+        "--nodes is set by the script itself; give --nodes instead",
+    ),
     "a short one": (["--sbatch=-Jname"], "give --name instead"),
-    "two options of sbatch": (["--sbatch=--exclusive --wrap=x"], "--sbatch: expected one option each"),
+    "two options of sbatch": (
+        ["--sbatch=--exclusive --wrap=x"],
+        "--sbatch: expected one option each",
+    ),
     "no value for sbatch": (["--sbatch=--mem "], "--sbatch: expected one option each"),
     "the log": (["--sbatch=--output=x"], "the script depends on it"),
-    "a very long name": (["--name", "x" * 5000], "too long for a line that Slurm reads (4,096 bytes)"),
+    "a very long name": (
+        ["--name", "x" * 5000],
+        "too long for a line that Slurm reads (4,096 bytes)",
+    ),
     "a very large sweep": (
         ["--sweep", f"seed={','.join(map(str, range(10_001)))}"],
         "asks for 10,001 runs and allows 10,000 at most",
@@ -301,12 +407,18 @@ esac
 
 def pretend_slurm(monkeypatch, folder, trial="exit 0", **programs):
     """An sbatch that judges by `trial`, and other programs of Slurm."""
-    programs.setdefault("srun", "#!/bin/sh\nprintf 'MPI plugin types are...\\n\\tnone\\n\\tpmi2\\n'\n")
+    programs.setdefault(
+        "srun", "#!/bin/sh\nprintf 'MPI plugin types are...\\n\\tnone\\n\\tpmi2\\n'\n"
+    )
     pretend(monkeypatch, folder, sbatch=SBATCH.format(trial=trial, folder=folder), **programs)
 
 
 def test_a_job_that_slurm_refuses_is_not_queued_and_leaves_nothing(capsys, tmp_path, monkeypatch):
-    pretend_slurm(monkeypatch, tmp_path / "bin", "echo 'sbatch: error: invalid partition specified: x' >&2; exit 1")
+    pretend_slurm(
+        monkeypatch,
+        tmp_path / "bin",
+        "echo 'sbatch: error: invalid partition specified: x' >&2; exit 1",
+    )
     code, _, err = run(capsys, "--partition", "x", "--", "--run-dir", tmp_path / "run")
     assert code == 2
     assert "Slurm refuses the job: invalid partition specified: x" in err
@@ -326,7 +438,9 @@ def test_the_script_is_in_the_run_folder_and_job_and_log_are_printed(capsys, tmp
     pretend_slurm(monkeypatch, tmp_path / "bin")
     code, out, _ = run(capsys, "--", "--run-dir", tmp_path / "run")
     assert (code, out) == (0, f"job 7, log {tmp_path / 'run' / 'slurm-7.log'}\n")
-    assert (tmp_path / "run" / "train.sbatch").read_text() == (tmp_path / "bin" / "submitted").read_text()
+    assert (tmp_path / "run" / "train.sbatch").read_text() == (
+        tmp_path / "bin" / "submitted"
+    ).read_text()
     assert [path.name for path in (tmp_path / "run").iterdir()] == ["train.sbatch"]
     code, out, _ = run(capsys, "--sweep", "seed=0,1", "--", "--run-dir", tmp_path / "sweep")
     assert out == f"job 7 (2 tasks), log {tmp_path / 'sweep' / 'slurm-7_*.log'}\n"
@@ -379,14 +493,19 @@ def test_the_step_time_is_that_of_the_run_or_of_a_run_like_it(tmp_path):
 def test_how_many_allocations_a_run_takes(tmp_path):
     timing = walltime.StepTime(1.0, tmp_path, 100)
     assert "it fits" in walltime.check("1:00:00", 120, timing, 3000, False)
-    assert "takes about 3 allocations of 1:00:00" in walltime.check("1:00:00", 120, timing, 3480 * 2 + 1, False)
+    assert "takes about 3 allocations of 1:00:00" in walltime.check(
+        "1:00:00", 120, timing, 3480 * 2 + 1, False
+    )
     assert "100 steps" in walltime.check("1:00:00", 120, timing, 200, True)
     assert "not known" in walltime.check("1:00:00", 120, None, 200, False)
     with pytest.raises(UsageError, match="too short"):
         walltime.check("2:05", 120, timing, 10, False)
 
 
-@pytest.mark.parametrize("text, expected", [("5", 300), ("5:30", 330), ("1:02:03", 3723), ("1-2", 93600), ("1-2:03:04", 93784)])
+@pytest.mark.parametrize(
+    "text, expected",
+    [("5", 300), ("5:30", 330), ("1:02:03", 3723), ("1-2", 93600), ("1-2:03:04", 93784)],
+)
 def test_times_are_read_as_slurm_reads_them(text, expected):
     assert walltime.seconds(text) == expected
 
@@ -456,7 +575,15 @@ def test_a_log_is_printed_by_whole_lines_and_pieces(capsys, tmp_path, monkeypatc
 
 
 @pytest.mark.parametrize(
-    "message, job", [("7", "7"), ("7;cluster", "7"), ("Welcome!\n7;c", "7"), ("", None), ("queued", None), ("7 8", None)]
+    "message, job",
+    [
+        ("7", "7"),
+        ("7;cluster", "7"),
+        ("Welcome!\n7;c", "7"),
+        ("", None),
+        ("queued", None),
+        ("7 8", None),
+    ],
 )
 def test_a_jobs_number_is_a_number(tmp_path, monkeypatch, message, job):
     pretend(monkeypatch, tmp_path / "bin", sbatch=f"#!/bin/sh\nprintf '{message}'\n")
@@ -484,7 +611,14 @@ def test_a_script_that_cannot_be_written_leaves_nothing(capsys, tmp_path, monkey
 
 def test_a_task_that_an_array_does_not_have_trains_nothing(tmp_path):
     text = script.train(script.Job(tasks=[["--lr=1"], ["--lr=2"]]))
-    done = subprocess.run(["bash"], input=text, text=True, capture_output=True, cwd=tmp_path, env={"SLURM_ARRAY_TASK_ID": "2"})
+    done = subprocess.run(
+        ["bash"],
+        input=text,
+        text=True,
+        capture_output=True,
+        cwd=tmp_path,
+        env={"SLURM_ARRAY_TASK_ID": "2"},
+    )
     assert (done.returncode, done.stderr) == (2, "error: this script has tasks 0 to 1, not '2'\n")
 
 
@@ -493,16 +627,24 @@ def test_a_run_that_has_stopped_early_is_finished_for_the_same_patience(tmp_path
     """Also where its epochs are more now."""
     measured(tmp_path / "run", 1.0, made=24, epochs=20, patience=2)
     path = tmp_path / "run" / "summary.json"
-    path.write_text(json.dumps(json.loads(path.read_text()) | {"stopped_early": "stopped early after step 24"}))
+    path.write_text(
+        json.dumps(json.loads(path.read_text()) | {"stopped_early": "stopped early after step 24"})
+    )
     patience = [] if now is None else ["--patience", now]
     for epochs in ("20", "40"):
-        assert finished.main(["--run-dir", str(tmp_path / "run"), "--epochs", epochs, *patience]) == code
+        assert (
+            finished.main(["--run-dir", str(tmp_path / "run"), "--epochs", epochs, *patience])
+            == code
+        )
 
 
 def test_a_run_ends_by_steps_or_epochs_whichever_comes_first():
     data = SimpleNamespace(train_samples=50)
     for steps, epochs, expected in ((100, 1, 5), (3, 1, 3), (None, 2, 10), (7, None, 7)):
-        assert checks.total_steps(SimpleNamespace(steps=steps, epochs=epochs, batch=10), data) == expected
+        assert (
+            checks.total_steps(SimpleNamespace(steps=steps, epochs=epochs, batch=10), data)
+            == expected
+        )
     assert checks.total_steps(SimpleNamespace(steps=None, epochs=2, batch=10), None) is None
 
 
@@ -514,7 +656,10 @@ def test_the_longest_time_is_a_leap_year():
 
 def test_without_a_number_of_steps_the_estimate_is_the_step_time(tmp_path):
     timing = walltime.StepTime(0.25, tmp_path, 100)
-    assert walltime.check("1:00:00", 120, timing, None, False) == f"250.0 ms a step (measured in {tmp_path})"
+    assert (
+        walltime.check("1:00:00", 120, timing, None, False)
+        == f"250.0 ms a step (measured in {tmp_path})"
+    )
 
 
 def test_the_help_of_training_submits_nothing(capsys, tmp_path, monkeypatch):
@@ -535,7 +680,10 @@ def test_a_terminal_without_a_character_gets_the_script_in_utf_8(tmp_path, monke
 
 
 def test_folders_that_a_job_cannot_use_are_refused(capsys, tmp_path):
-    for name, words in (("a\\b", "a backslash in its name"), (f"new/{'x' * 256}", "File name too long")):
+    for name, words in (
+        ("a\\b", "a backslash in its name"),
+        (f"new/{'x' * 256}", "File name too long"),
+    ):
         code, _, err = run(capsys, "--dry-run", "--", "--run-dir", tmp_path / name)
         assert code == 2
         assert words in err
@@ -554,7 +702,11 @@ def test_an_interrupt_ends_following_and_not_the_job(capsys, tmp_path, monkeypat
 
 
 def test_a_job_that_is_refused_after_its_trial_is_an_error(tmp_path, monkeypatch):
-    pretend(monkeypatch, tmp_path / "bin", sbatch="#!/bin/sh\necho 'sbatch: error: QOSMaxSubmitJobPerUserLimit' >&2; exit 1\n")
+    pretend(
+        monkeypatch,
+        tmp_path / "bin",
+        sbatch="#!/bin/sh\necho 'sbatch: error: QOSMaxSubmitJobPerUserLimit' >&2; exit 1\n",
+    )
     with pytest.raises(HpcaiError, match=r"Slurm refused .*script: QOSMaxSubmitJobPerUserLimit$"):
         slurm.submit(tmp_path / "script")
 
@@ -574,7 +726,14 @@ def test_a_controller_that_times_out_is_asked_200_times(capsys, tmp_path, monkey
 
 
 def test_a_folder_of_data_files_must_exist_and_its_epochs_are_not_counted(capsys, tmp_path):
-    flags = ["--data", f"data-files:{tmp_path / 'data'}", "--epochs", "2", "--run-dir", str(tmp_path / "run")]
+    flags = [
+        "--data",
+        f"data-files:{tmp_path / 'data'}",
+        "--epochs",
+        "2",
+        "--run-dir",
+        str(tmp_path / "run"),
+    ]
     code, _, err = run(capsys, "--dry-run", "--", *flags)
     assert code == 2
     assert f"expected a folder, but there is no {tmp_path / 'data'}" in err

@@ -5,7 +5,9 @@ import collections
 import pytest
 
 RECENT_GLOO_GROUPS = collections.deque(maxlen=3)
-"""Freeing Gloo's group right after a call can hang: its destructor holds the GIL, which its threads need."""
+"""Freeing Gloo's group right after a call can hang: its destructor holds the GIL, which its threads
+need.
+"""
 
 
 @pytest.fixture

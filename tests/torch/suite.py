@@ -1,7 +1,9 @@
-"""PyTorch's own tests of torch.distributed, from its wheel, on this backend: `python -m tests.torch.suite --ranks 3 [names]`.
+"""PyTorch's own tests of torch.distributed, from its wheel, on this backend: `python -m
+tests.torch.suite --ranks 3 [names]`.
 
-The tests ask for backends by name, so their module is loaded once as for Gloo, and once as for MPI, for which a few more apply.
-One job runs one test after the other. When one fails the job ends, and another one goes on behind it.
+The tests ask for backends by name, so their module is loaded once as for Gloo, and once as for MPI,
+for which a few more apply. One job runs one test after the other. When one fails the job ends, and
+another one goes on behind it.
 `--backend gloo` runs Gloo's tests over Gloo in the same way, for comparison.
 """
 
@@ -27,7 +29,9 @@ TESTS = "torch.testing._internal.distributed.distributed_test"
 LIMIT_S = 120
 
 NOT_FOR_US = {
-    "test_barrier_timeout_full_group": "expects the text of Gloo's error; ours names the rank that did not come",
+    "test_barrier_timeout_full_group": (
+        "expects the text of Gloo's error; ours names the rank that did not come"
+    ),
     "test_barrier_timeout_group": "the same",
 }
 """Test -> why it does not apply. Tests that need GPUs skip themselves."""
@@ -49,7 +53,8 @@ def loaded(backend, carrier):
     """The module of the tests, as for this backend, on the backend `carrier`."""
     os.environ["BACKEND"] = backend
     spec = importlib.util.find_spec(TESTS)
-    module = sys.modules[TESTS] = importlib.util.module_from_spec(spec)  # where pickle looks for classes
+    # where pickle looks for classes
+    module = sys.modules[TESTS] = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     module.BACKEND = Ours("hpcai") if carrier == "hpcai" else carrier
     return module
@@ -60,7 +65,11 @@ def cases(carrier):
     by_name = {}
     for backend in ("mpi", "gloo") if carrier == "hpcai" else ("gloo",):
         module = loaded(backend, carrier)
-        kind = type(backend, (module.TestDistBackend, module.DistributedTest._DistTestBase), {"module": module})
+        kind = type(
+            backend,
+            (module.TestDistBackend, module.DistributedTest._DistTestBase),
+            {"module": module},
+        )
         for name in unittest.TestLoader().getTestCaseNames(kind):
             if not getattr(getattr(kind, name), "__unittest_skip__", False):
                 by_name[name] = kind
@@ -82,7 +91,8 @@ def run(kind, name):
     test = kind(name)
     test.rank = dist.get_rank()
     set_rng_seed(1234)
-    hpcai.init().barrier()  # else a rank that skips the test destroys Gloo's group while others still connect
+    # else a rank that skips the test destroys Gloo's group while others still connect
+    hpcai.init().barrier()
     try:
         getattr(test, name)()
     except unittest.SkipTest as skipped:
@@ -107,7 +117,8 @@ def ranks(names, carrier):
     world = hpcai.init()
     os.environ["WORLD_SIZE"] = str(world.size)
     all_cases = cases(carrier)
-    os.environ["BACKEND"] = "mpi" if world.size > 2 else "gloo"  # for which tests of groups need 3 ranks instead of 8
+    # for which tests of groups need 3 ranks instead of 8
+    os.environ["BACKEND"] = "mpi" if world.size > 2 else "gloo"
     for name in names:
         os.environ["TEMP_DIR"] = world.on_root(tempfile.mkdtemp)
         for folder in ("barrier", "test_dir"):
@@ -122,14 +133,23 @@ def ranks(names, carrier):
             os._exit(1)
         whys = world.allgather_object(why)
         if world.rank == 0:
-            print(f"skip {name}: {'; '.join(sorted(set(filter(None, whys))))}" if all(whys) else f"ok {name}", flush=True)
+            print(
+                f"skip {name}: {'; '.join(sorted(set(filter(None, whys))))}"
+                if all(whys)
+                else f"ok {name}",
+                flush=True,
+            )
 
 
 def job(count, names, log, carrier):
     """Start a job for these tests; returns what became of those that it came to."""
     arguments = "--names", ",".join(names), "--backend", carrier
     process = command.start(
-        count, *arguments, program=("-m", "tests.torch.suite"), WORLD_SIZE=str(count), GLOO_SOCKET_IFNAME="lo"
+        count,
+        *arguments,
+        program=("-m", "tests.torch.suite"),
+        WORLD_SIZE=str(count),
+        GLOO_SOCKET_IFNAME="lo",
     )
     begun = ""
     ended = {}
@@ -166,14 +186,21 @@ def main():
         return
     os.environ["WORLD_SIZE"] = str(arguments.ranks)  # which the tests read when they are loaded
     left_out = NOT_FOR_US if arguments.backend == "hpcai" else ()
-    names = arguments.names.split(",") if arguments.names else [name for name in cases(arguments.backend) if name not in left_out]
+    names = (
+        arguments.names.split(",")
+        if arguments.names
+        else [name for name in cases(arguments.backend) if name not in left_out]
+    )
     arguments.log.parent.mkdir(exist_ok=True)
     ended = {}
     while left := [name for name in names if name not in ended]:
         ended |= job(arguments.ranks, left, arguments.log, arguments.backend)
     for name, how in sorted(ended.items(), key=lambda entry: entry[1]):
         print(f"{how:8} {name}")
-    counts = {word: sum(how.startswith(word) for how in ended.values()) for word in ("ok", "skip", "FAILED")}
+    counts = {
+        word: sum(how.startswith(word) for how in ended.values())
+        for word in ("ok", "skip", "FAILED")
+    }
     print(f"{arguments.ranks} ranks: {counts}")
     sys.exit(counts["FAILED"] > 0)
 

@@ -17,15 +17,21 @@ def store():
 
 
 def test_rank_0_names_the_first_missing_rank_or_all_of_them(store):
-    with pytest.raises(barrier.BarrierTimeout, match=r"^Rank 1 failed to pass monitoredBarrier in 5 ms"):
+    with pytest.raises(
+        barrier.BarrierTimeout, match=r"^Rank 1 failed to pass monitoredBarrier in 5 ms"
+    ):
         barrier.monitored_barrier(store, 0, 4, SHORT, wait_all_ranks=False)
-    with pytest.raises(barrier.BarrierTimeout, match=r"^Ranks 1, 2, 3 failed to pass monitoredBarrier in 5 ms"):
+    with pytest.raises(
+        barrier.BarrierTimeout, match=r"^Ranks 1, 2, 3 failed to pass monitoredBarrier in 5 ms"
+    ):
         barrier.monitored_barrier(store, 0, 4, SHORT, wait_all_ranks=True)
 
 
 def test_a_rank_gives_up_on_rank_0_and_still_counts_as_arrived(store, monkeypatch):
     monkeypatch.setattr(barrier, "VERDICT_GRACE_S", 0.0)
-    with pytest.raises(barrier.BarrierTimeout, match=r"Rank 2 successfully reached .* did not come within 0\.005 s"):
+    with pytest.raises(
+        barrier.BarrierTimeout, match=r"Rank 2 successfully reached .* did not come within 0\.005 s"
+    ):
         barrier.monitored_barrier(store, 2, 4, SHORT, wait_all_ranks=True)
     with pytest.raises(barrier.BarrierTimeout, match=r"^Ranks 1, 3 failed"):
         barrier.monitored_barrier(store, 0, 4, SHORT, wait_all_ranks=True)

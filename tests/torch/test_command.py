@@ -1,4 +1,6 @@
-"""`python -m hpcai.torch`: programs run unchanged, and each mistake gets one line that says what to do."""
+"""`python -m hpcai.torch`: programs run unchanged, and each mistake gets one line that says what to
+do.
+"""
 
 import json
 import re
@@ -22,7 +24,9 @@ BEGIN = "import os, sys, torch, torch.distributed as dist\n"
 
 
 def run(ranks, *arguments, **more):
-    return command.run(ranks, *arguments, program=("-m", "hpcai.torch"), GLOO_SOCKET_IFNAME="lo", **more)
+    return command.run(
+        ranks, *arguments, program=("-m", "hpcai.torch"), GLOO_SOCKET_IFNAME="lo", **more
+    )
 
 
 def run_source(ranks, source, tmp_path, *options, **more):
@@ -38,9 +42,13 @@ def seen_by(ranks, *arguments, **more):
 
 def test_a_program_for_torchrun_runs_as_over_gloo(tmp_path):
     folder = tmp_path / "checkpoint"
-    expected, _ = seen_by(2, "--backend", "gloo", FOR_TORCHRUN, tmp_path / "other", "--workers", "fork", "fork")
+    expected, _ = seen_by(
+        2, "--backend", "gloo", FOR_TORCHRUN, tmp_path / "other", "--workers", "fork", "fork"
+    )
     stale = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1", "RANK": "5", "WORLD_SIZE": "9"}
-    seen, err = seen_by(2, "--threads", "1", FOR_TORCHRUN, folder, "--workers", "fork", "spawn", **stale)
+    seen, err = seen_by(
+        2, "--threads", "1", FOR_TORCHRUN, folder, "--workers", "fork", "spawn", **stale
+    )
     assert seen["losses"] == expected["losses"]
     assert expected["groups"]["gloo"] == ["gloo", "ProcessGroup", "ProcessGroup"]
     for asked, (heard, *classes) in seen["groups"].items():
@@ -53,10 +61,24 @@ def test_a_program_for_torchrun_runs_as_over_gloo(tmp_path):
     assert "a logger's thread fails" in err
 
     # On two pretended nodes, as a module, with compression; the checkpoint of 2 ranks loads on 3.
-    options = "--compress", "int8", "--symmetric", "-m", "tests.torch.programs.for_torchrun", folder, "--workers", "fork", "fork"
+    options = (
+        "--compress",
+        "int8",
+        "--symmetric",
+        "-m",
+        "tests.torch.programs.for_torchrun",
+        folder,
+        "--workers",
+        "fork",
+        "fork",
+    )
     resumed, err = seen_by(3, *options, HPCAI_RANKS_PER_NODE="2")
     assert (resumed["weights"], resumed["views"]) == (pytest.approx(seen["weights"]), True)
-    assert [names[:5] for names in resumed["variables"]] == [list("03020"), list("13120"), list("23011")]
+    assert [names[:5] for names in resumed["variables"]] == [
+        list("03020"),
+        list("13120"),
+        list("23011"),
+    ]
     assert sum(resumed["losses"][4:]) < sum(resumed["losses"][:4])
     assert "compress gradients with int8" in err
     assert "had no effect" not in err
@@ -92,14 +114,20 @@ mp.spawn(worker, args=(2,), nprocs=2)
 
 def test_an_old_program_gets_its_local_rank_and_the_ranks_replace_its_processes(tmp_path):
     code, out, err = run_source(2, OLD, tmp_path, "--compress", "bf16")
-    assert sorted(out.splitlines()) == ["0 0 ProcessGroupHpcai True", "1 1 ProcessGroupHpcai True"], err
+    assert sorted(out.splitlines()) == [
+        "0 0 ProcessGroupHpcai True",
+        "1 1 ProcessGroupHpcai True",
+    ], err
     assert "each rank's program gets --local_rank" in err
     assert "share their parent's global variables" in err  # it has no `if __name__ == "__main__"`
     assert code == 0
 
 
 def test_ranks_that_train_alone_are_warned_and_nccl_without_a_gpu_is_one_line(tmp_path):
-    source = "torch.optim.SGD([torch.ones(1, requires_grad=True)], 1).step()\ndist.init_process_group('nccl')"
+    source = (
+        "torch.optim.SGD([torch.ones(1, requires_grad=True)], 1).step()\n"
+        "dist.init_process_group('nccl')"
+    )
     code, _, err = run_source(2, source, tmp_path, "--symmetric", CUDA_VISIBLE_DEVICES="")
     assert code == 1
     assert (
@@ -135,15 +163,22 @@ def test_a_program_for_gpus_runs_on_cpus_on_request(tmp_path):
 
 
 def test_pretended_gpus_copy_and_count_as_real_ones():
-    code, _, err = run(2, "--cuda-as-cpu", FOR_TORCHRUN.with_name("pretended_gpus.py"), CUDA_VISIBLE_DEVICES="")
+    code, _, err = run(
+        2, "--cuda-as-cpu", FOR_TORCHRUN.with_name("pretended_gpus.py"), CUDA_VISIBLE_DEVICES=""
+    )
     assert code == 0, err
 
 
 def test_two_versions_of_pytorch_are_one_line():
-    source = BEGIN + "import hpcai.torch\ntorch.__version__ = f\"2.1{os.environ['RANK']}.0\"\ndist.init_process_group()"
+    source = (
+        BEGIN
+        + "import hpcai.torch\ntorch.__version__ = f\"2.1{os.environ['RANK']}.0\"\ndist.init_process_group()"
+    )
     code, _, err = command.run(2, program=("-c", source))
     assert code == 1
-    assert re.fullmatch("LaunchError: .* got '2.10.0' on rank 0 and '2.11.0' on rank 1; activate the same .*\n", err), err
+    assert re.fullmatch(
+        "LaunchError: .* got '2.10.0' on rank 0 and '2.11.0' on rank 1; activate the same .*\n", err
+    ), err
 
 
 def test_a_program_without_a_process_group_is_told_so(tmp_path):
@@ -168,26 +203,46 @@ for backend in (None, "mpi", "cpu:hpcai,cuda:nccl", "gloo"):
 
 def test_after_the_import_only_gloo_by_name_runs_over_gloo_and_is_warned_of(tmp_path):
     code, out, err = command.run(
-        2, tmp_path / "store", program=("-c", BEGIN + IMPORTED), GLOO_SOCKET_IFNAME="lo", CUDA_VISIBLE_DEVICES=""
+        2,
+        tmp_path / "store",
+        program=("-c", BEGIN + IMPORTED),
+        GLOO_SOCKET_IFNAME="lo",
+        CUDA_VISIBLE_DEVICES="",
     )
     assert code == 0, err
     ours = [f"{name} ProcessGroupHpcai" for name in ("undefined", "mpi", "cpu:hpcai,cuda:nccl")]
-    assert [line for line in out.splitlines() if "ProcessGroup" in line] == [*ours, "gloo ProcessGroup"]
+    assert [line for line in out.splitlines() if "ProcessGroup" in line] == [
+        *ours,
+        "gloo ProcessGroup",
+    ]
     assert (err.count("hpcai.torch:"), err.count("import it earlier")) == (2, 1)
     assert err.count("runs over Gloo. For hpcai: mpirun -n 2 python -m hpcai.torch") == 1
 
 
 def test_the_comparison_prints_a_table():
-    quick = "import sys; from hpcai.torch import __main__, compare as c; c.ROW_S = c.BLOCK_S = 0; c.WIDTHS = 8, 8; sys.exit(__main__.main())"
-    code, out, err = command.run(2, "--compare", "gloo", program=("-c", quick), GLOO_SOCKET_IFNAME="lo")
+    quick = (
+        "import sys; from hpcai.torch import __main__, compare as c; c.ROW_S = c.BLOCK_S = 0; "
+        "c.WIDTHS = 8, 8; sys.exit(__main__.main())"
+    )
+    code, out, err = command.run(
+        2, "--compare", "gloo", program=("-c", quick), GLOO_SOCKET_IFNAME="lo"
+    )
     assert code == 0, err
     assert re.search(r"your nodes +gloo +hpcai +gloo / hpcai\n", out)
-    assert len(re.findall(r"(?:all-reduce of|DDP step).* [0-9.]+ ms +[0-9.]+ ms +[0-9.]+\n", out)) == 6
+    assert (
+        len(re.findall(r"(?:all-reduce of|DDP step).* [0-9.]+ ms +[0-9.]+ ms +[0-9.]+\n", out)) == 6
+    )
 
 
 def test_without_mpi_there_is_one_line():
     line = [sys.executable, "-m", "hpcai.torch", FOR_TORCHRUN]
-    done = subprocess.run(line, env=command.environment(MPI4PY_LIBMPI="/none"), capture_output=True, text=True, timeout=150)
+    done = subprocess.run(
+        line,
+        env=command.environment(MPI4PY_LIBMPI="/none"),
+        capture_output=True,
+        text=True,
+        timeout=150,
+    )
     assert (done.returncode, done.stderr.count("\n")) == (1, 1), done.stderr
     assert "pip install" in done.stderr
 
@@ -213,7 +268,9 @@ def test_torchrun_by_habit_is_one_line(monkeypatch, capsys):
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "none")
     monkeypatch.setenv("WORLD_SIZE", "4")
     assert runner.main(["train.py"]) == 1
-    assert capsys.readouterr().err.endswith("but MPI must: mpirun -n 4 python -m hpcai.torch PROGRAM.py ARGUMENTS\n")
+    assert capsys.readouterr().err.endswith(
+        "but MPI must: mpirun -n 4 python -m hpcai.torch PROGRAM.py ARGUMENTS\n"
+    )
 
 
 @pytest.mark.parametrize(

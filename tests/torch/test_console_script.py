@@ -22,7 +22,9 @@ sys.exit(7)
 """
 
 
-@pytest.mark.parametrize("way, command, has_checkout", [(WAYS[0], "torch", True), (WAYS[1], "torch.horovod", False)])
+@pytest.mark.parametrize(
+    "way, command, has_checkout", [(WAYS[0], "torch", True), (WAYS[1], "torch.horovod", False)]
+)
 def test_a_program_finds_what_it_finds_under_python(way, command, has_checkout, tmp_path):
     (tmp_path / "work").mkdir()
     (tmp_path / "work/mine.py").write_text(PROGRAM)
@@ -30,7 +32,14 @@ def test_a_program_finds_what_it_finds_under_python(way, command, has_checkout, 
         add_checkout(tmp_path)
     words = ["work/mine.py", "--help"]
     variables = environment(PYTHONPATH=str(PACKAGE.parent))
-    plain = subprocess.run([sys.executable, *words], cwd=tmp_path, env=variables, capture_output=True, text=True, timeout=120)
+    plain = subprocess.run(
+        [sys.executable, *words],
+        cwd=tmp_path,
+        env=variables,
+        capture_output=True,
+        text=True,
+        timeout=120,
+    )
     done = start(way, command, *words, folder=tmp_path)
     assert done.returncode == plain.returncode == 7, done.stderr
     assert done.stdout == plain.stdout

@@ -11,7 +11,15 @@ def test_cuda_without_an_index_is_the_current_gpu():
     gpus = cuda_as_cpu._Gpus()
     assert gpus.named("cuda") == 0
     gpus.select("cuda:2")
-    devices = "cuda", torch.device("cuda"), "cuda:0", 0, torch.device("cuda", 1), gpus.devices[3], "cpu"
+    devices = (
+        "cuda",
+        torch.device("cuda"),
+        "cuda:0",
+        0,
+        torch.device("cuda", 1),
+        gpus.devices[3],
+        "cpu",
+    )
     assert [gpus.named(device) for device in devices] == [2, 2, 0, 0, 1, 3, None]
     for unchanged in ("cuda", None, -1):
         gpus.select(unchanged)

@@ -23,10 +23,15 @@ KEPT_GROUPS = []
 
 @pytest.mark.mpi
 @pytest.mark.parametrize("backend", ["hpcai", "gloo"])
-def test_any_history_gives_the_order_of_an_undisturbed_run(comm, world, tmp_path, monkeypatch, backend):
+def test_any_history_gives_the_order_of_an_undisturbed_run(
+    comm, world, tmp_path, monkeypatch, backend
+):
     """Each life runs on the first few ranks. HPCAI_FUZZ=N runs N histories."""
     files.divide_finely(monkeypatch)
-    groups = [torch.distributed.new_group([*range(size)], backend=backend) for size in range(1, comm.size + 1)]
+    groups = [
+        torch.distributed.new_group([*range(size)], backend=backend)
+        for size in range(1, comm.size + 1)
+    ]
     KEPT_GROUPS.extend(groups)
     for seed in range(int(os.environ.get("HPCAI_FUZZ", 3))):
         rng = np.random.default_rng(seed)
@@ -36,13 +41,17 @@ def test_any_history_gives_the_order_of_an_undisturbed_run(comm, world, tmp_path
         ledger = []
         state = None
         while not state or state["epoch"] < 2:
-            size, batch, steps, cache, per_node = (int(rng.integers(1, most + 1)) for most in (comm.size, 30, 6, 2, 4))
+            size, batch, steps, cache, per_node = (
+                int(rng.integers(1, most + 1)) for most in (comm.size, 30, 6, 2, 4)
+            )
             shares = []
             new_state = None
             if comm.rank < size:
                 ranks = data.ranks(groups[size - 1])
                 ranks.layout = NodeLayout(rank // per_node for rank in range(size))
-                loader = data.StatefulDataLoader(hpcai.data.loader(source, batch, ranks, seed, shuffle=shuffle, cache=cache == 1))
+                loader = data.StatefulDataLoader(
+                    hpcai.data.loader(source, batch, ranks, seed, shuffle=shuffle, cache=cache == 1)
+                )
                 if state:
                     loader.load_state_dict(state)
                 batches = (share["id"].tolist() for _ in range(loader.epoch, 2) for share in loader)
@@ -68,8 +77,14 @@ class Pairs(torch.utils.data.Dataset):
 
 
 def loaders(length, size, batch, seed=0, **options):
-    samplers = (torch.utils.data.DistributedSampler(Pairs(length), size, rank, seed=seed) for rank in range(size))
-    return [data.StatefulDataLoader(Pairs(length), batch, sampler=sampler, **options) for sampler in samplers]
+    samplers = (
+        torch.utils.data.DistributedSampler(Pairs(length), size, rank, seed=seed)
+        for rank in range(size)
+    )
+    return [
+        data.StatefulDataLoader(Pairs(length), batch, sampler=sampler, **options)
+        for sampler in samplers
+    ]
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -84,8 +99,15 @@ def test_a_data_set_with_indices_resumes_on_other_numbers_of_ranks(seed):
         for loader in loaders(length, int(rng.integers(1, 9)), int(rng.integers(1, 5)), seed):
             if state:
                 loader.load_state_dict(state)
-            shares = [*itertools.islice((share for _ in range(loader.epoch, 2) for share in loader), steps)]
-            assert all(len(share["id"]) == len(share["pair"][0]) == len(share["pair"][1]) for share in shares)
+            shares = [
+                *itertools.islice(
+                    (share for _ in range(loader.epoch, 2) for share in loader), steps
+                )
+            ]
+            assert all(
+                len(share["id"]) == len(share["pair"][0]) == len(share["pair"][1])
+                for share in shares
+            )
             by_rank.append([share["id"].tolist() for share in shares])
         ledger = ledger + [i for ids in files.merged(by_rank) for i in ids]
         state = loader.state_dict()
@@ -97,16 +119,26 @@ def test_a_data_set_with_indices_resumes_on_other_numbers_of_ranks(seed):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:This DataLoader will create")
 def test_batches_that_workers_fetched_ahead_do_not_count():
-    (loader,), (resumed,), (plain,) = loaders(50, 1, 4, num_workers=1), loaders(50, 1, 4), loaders(50, 1, 4)
+    (loader,), (resumed,), (plain,) = (
+        loaders(50, 1, 4, num_workers=1),
+        loaders(50, 1, 4),
+        loaders(50, 1, 4),
+    )
     first = [batch["id"].tolist() for batch in itertools.islice(loader, 3)]
     resumed.load_state_dict(loader.state_dict())
-    assert first + [batch["id"].tolist() for batch in resumed] == [batch["id"].tolist() for batch in plain]
+    assert first + [batch["id"].tolist() for batch in resumed] == [
+        batch["id"].tolist() for batch in plain
+    ]
 
 
 def test_an_iterable_data_set_gives_tensors(tmp_path):
     dataset = data.LoaderDataset(files.alone(files.parquet(tmp_path, [5]), shuffle=False))
     (batch,) = torch.utils.data.DataLoader(dataset, batch_size=None)
-    assert (batch["id"].dtype, batch["list"][2].tolist(), batch["text"][1]) == (torch.int64, [2, 2], "Zürich 1")
+    assert (batch["id"].dtype, batch["list"][2].tolist(), batch["text"][1]) == (
+        torch.int64,
+        [2, 2],
+        "Zürich 1",
+    )
     with pytest.raises(UsageError, match="expected no num_workers with a loader"):
         data.StatefulDataLoader(dataset, num_workers=2)
 
@@ -129,7 +161,10 @@ def test_it_behaves_as_a_data_loader_does():
     assert [epoch(loader, len(loader)) for _ in range(2)] == epochs[:2]
     loader.sampler.set_epoch(1)
     assert epoch(loader) == epochs[1]
-    seeded = [data.StatefulDataLoader(Pairs(9), 9, True, generator=torch.Generator().manual_seed(seed)) for seed in (1, 1, 2)]
+    seeded = [
+        data.StatefulDataLoader(Pairs(9), 9, True, generator=torch.Generator().manual_seed(seed))
+        for seed in (1, 1, 2)
+    ]
     assert epoch(seeded[0]) == epoch(seeded[1]) != epoch(seeded[2])
     dropping = torch.utils.data.DistributedSampler(Pairs(9), 2, 1, drop_last=True)
     assert [*map(len, epoch(data.StatefulDataLoader(Pairs(9), 3, sampler=dropping)))] == [3, 1]
@@ -220,12 +255,16 @@ def test_a_loop_ends_when_another_has_moved_the_position():
 
 
 def test_data_sets_options_and_states_without_a_position_are_refused():
-    with pytest.raises(UsageError, match=r"expected a data set with __len__ and indices, .* got list_iterator"):
+    with pytest.raises(
+        UsageError, match=r"expected a data set with __len__ and indices, .* got list_iterator"
+    ):
         data.StatefulDataLoader(iter([1]))
     for options in ({"batch_sampler": [[0]]}, {"in_order": False}):
         with pytest.raises(UsageError, match=next(iter(options))):
             data.StatefulDataLoader(Pairs(5), **options)
     loader = data.StatefulDataLoader(Pairs(5))
     for state in (None, {"_num_yielded": 3}, loader.state_dict() | {"other": 1}):
-        with pytest.raises(UsageError, match=r"expected the state_dict\(\) of hpcai's StatefulDataLoader"):
+        with pytest.raises(
+            UsageError, match=r"expected the state_dict\(\) of hpcai's StatefulDataLoader"
+        ):
             loader.load_state_dict(state)

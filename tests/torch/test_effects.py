@@ -1,4 +1,6 @@
-"""Each argument of hpcai.torch has its effect, and handles that are asked say what handles say that are waited for."""
+"""Each argument of hpcai.torch has its effect, and handles that are asked say what handles say that
+are waited for.
+"""
 
 import time
 
@@ -28,21 +30,33 @@ class Slopes(torch.nn.Module):
 
 def slopes(rank, step):
     rng = np.random.default_rng([rank, step])
-    return {name: torch.from_numpy(rng.normal(size=shape).astype(np.float32)) for name, shape in SIZES.items()}
+    return {
+        name: torch.from_numpy(rng.normal(size=shape).astype(np.float32))
+        for name, shape in SIZES.items()
+    }
 
 
 def means(world, how, steps=1, same=False, **options):
-    """What arrives of each step's gradients, and their exact means. same: each step has the same gradients."""
-    net = torch.nn.parallel.DistributedDataParallel(Slopes(), process_group=world, gradient_as_bucket_view=True)
+    """What arrives of each step's gradients, and their exact means.
+
+    same: each step has the same gradients.
+    """
+    net = torch.nn.parallel.DistributedDataParallel(
+        Slopes(), process_group=world, gradient_as_bucket_view=True
+    )
     hpcai.torch.hook(net, how, **options)
     reduced = []
     exact = []
     for step in range(steps):
         net.zero_grad()
         net(slopes(dist.get_rank(), step * (not same))).backward()
-        reduced.append({name: parameter.grad.clone() for name, parameter in net.module.named_parameters()})
+        reduced.append(
+            {name: parameter.grad.clone() for name, parameter in net.module.named_parameters()}
+        )
         every = [slopes(rank, step * (not same)) for rank in range(dist.get_world_size())]
-        exact.append({name: torch.stack([gradients[name] for gradients in every]).mean(0) for name in SIZES})
+        exact.append(
+            {name: torch.stack([gradients[name] for gradients in every]).mean(0) for name in SIZES}
+        )
     return reduced, exact
 
 
@@ -54,15 +68,22 @@ def test_gradients_are_means_and_small_ones_are_not_compressed(world):
         reduced, exact = means(world, "topk:0.1", smallest=smallest)
         for name in SIZES:
             kept = reduced[0][name].count_nonzero().item() / exact[0][name].numel()
-            assert (kept <= 0.1 * dist.get_world_size() + 0.01) == (name in compressed), (smallest, name)
+            assert (kept <= 0.1 * dist.get_world_size() + 0.01) == (name in compressed), (
+                smallest,
+                name,
+            )
             if name not in compressed:
                 torch.testing.assert_close(reduced[0][name], exact[0][name])
 
 
 def test_the_residual_is_delivered_later_only_with_feedback(world):
-    """The same gradient again and again: with feedback all elements arrive in the mean, without it always the same ones."""
+    """The same gradient again and again: with feedback all elements arrive in the mean, without it
+    always the same ones.
+    """
     for feedback in (True, False):
-        reduced, exact = means(world, "topk:0.25", steps=24, same=True, feedback=feedback, smallest=1)
+        reduced, exact = means(
+            world, "topk:0.25", steps=24, same=True, feedback=feedback, smallest=1
+        )
         mean = torch.stack([step["large"] for step in reduced]).mean(0)
         off = ((mean - exact[0]["large"]).norm() / exact[0]["large"].norm()).item()
         assert off < 0.2 if feedback else off > 0.3
@@ -87,19 +108,29 @@ def test_handles_are_completed_when_the_tensors_are_there(world):
     ranks = dist.get_world_size()
     x = torch.full((5,), rank + 1.0)
     y = torch.full((3,), rank)
-    works = [dist.all_reduce(x, async_op=True), dist.all_reduce(y, dist.ReduceOp.MAX, async_op=True)]
+    works = [
+        dist.all_reduce(x, async_op=True),
+        dist.all_reduce(y, dist.ReduceOp.MAX, async_op=True),
+    ]
     for work in reversed(works):
         polled(work)
     assert (x.tolist(), y.tolist()) == ([ranks * (ranks + 1) / 2] * 5, [ranks - 1] * 3)
     assert all(work.is_success() and work.wait() for work in works)
     z = torch.full((2,), float(rank))
-    assert dist.all_reduce(z, async_op=True).get_future().wait()[0].tolist() == [ranks * (ranks - 1) / 2] * 2
+    assert (
+        dist.all_reduce(z, async_op=True).get_future().wait()[0].tolist()
+        == [ranks * (ranks - 1) / 2] * 2
+    )
     to = (rank + 1) % ranks
     source = (rank - 1) % ranks
     if ranks > 1:
-        buffers = [torch.zeros(2, 2)[:, 0], torch.zeros(1)]  # the first one is received by way of a copy
+        # the first one is received by way of a copy
+        buffers = [torch.zeros(2, 2)[:, 0], torch.zeros(1)]
         received = [dist.irecv(buffer, source, tag=tag) for tag, buffer in enumerate(buffers)]
-        sent = [dist.isend(torch.full((n,), float(rank + 10 * tag)), to, tag=tag) for tag, n in ((1, 1), (0, 2))]
+        sent = [
+            dist.isend(torch.full((n,), float(rank + 10 * tag)), to, tag=tag)
+            for tag, n in ((1, 1), (0, 2))
+        ]
         for work in (*received, *sent):
             polled(work)
         assert [buffer.tolist() for buffer in buffers] == [[source] * 2, [source + 10]]
@@ -123,13 +154,23 @@ def test_shared_tensors_are_of_their_group_shape_and_dtype(world):
 
 @pytest.mark.parametrize("reduction", ["mean", "sum"])
 def test_a_summing_loss_is_declared_by_reduction(comm, tmp_path, reduction):
-    """Either way a step is along the mean over samples: of (w - x)^2 the gradient is 2 (w - mean x)."""
+    """Either way a step is along the mean over samples: of (w - x)^2 the gradient is 2 (w - mean
+    x).
+    """
     x = np.arange(12, dtype=np.float32)[:, None]
     net = torch.nn.Linear(1, 1, bias=False)
     torch.nn.init.constant_(net.weight, 5.0)
-    wrapped = hpcai.torch.model(net, lambda y, target: getattr(((y / 7 - 1) ** 2), reduction)(), reduction=reduction)
+    wrapped = hpcai.torch.model(
+        net, lambda y, target: getattr(((y / 7 - 1) ** 2), reduction)(), reduction=reduction
+    )
     data = (x * 0 + 7, np.zeros(12), x[:2], np.zeros(2))
-    options = {"steps": 1, "batch": 12, "lr": 0.1, "optimizer": "sgd", "run_dir": comm.on_root(lambda: str(tmp_path))}
+    options = {
+        "steps": 1,
+        "batch": 12,
+        "lr": 0.1,
+        "optimizer": "sgd",
+        "run_dir": comm.on_root(lambda: str(tmp_path)),
+    }
     trained = hpcai.fit(wrapped, data, comm, **options)
     hpcai.torch.load(net, trained.parameters)
     assert net.weight.item() == pytest.approx(5 - 0.1 * 2 * (5 - 1), rel=1e-5)

@@ -1,4 +1,6 @@
-"""Runs that go on when a rank dies: by a shell that starts them again, or with the ranks that are left."""
+"""Runs that go on when a rank dies: by a shell that starts them again, or with the ranks that are
+left.
+"""
 
 import os
 import signal
@@ -17,7 +19,10 @@ pytestmark = command.needs_mpirun
 
 @ulfm
 def test_horovods_elastic_training_loses_two_ranks():
-    """The second one is rank 0. What was done since the last commit, and the step that committed, is done again."""
+    """The second one is rank 0.
+
+    What was done since the last commit, and the step that committed, is done again.
+    """
     program = pages.ROOT / "tests" / "torch" / "programs" / "losing.py"
     code, out, err = command.run(3, program=(program,), launcher=("--with-ft", "ulfm"))
     assert "sizes [3, 2, 1], resets [2, 1], 42 steps, alike True" in out, err
@@ -28,7 +33,13 @@ def test_horovods_elastic_training_loses_two_ranks():
 @pytest.mark.skipif(not PROGRAM.exists(), reason="installed without examples")
 def test_it_goes_on_after_a_kill(tmp_path):
     loop = f"until {command.MPIRUN} -n 2 {sys.executable} {PROGRAM}; do sleep 0.1; done"
-    how = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True, "env": command.environment(), "cwd": tmp_path}
+    how = {
+        "stdout": subprocess.PIPE,
+        "stderr": subprocess.PIPE,
+        "text": True,
+        "env": command.environment(),
+        "cwd": tmp_path,
+    }
     shell = subprocess.Popen(["bash", "-c", loop], **how, preexec_fn=command.end_with_this_process)
     try:
         command.wait_for((tmp_path / "checkpoint.pt").exists)

@@ -40,7 +40,9 @@ def test_later_waits_have_their_own_timeout(monkeypatch):
 def test_a_subgroup_asks_for_ranks_by_their_numbers_in_the_job(monkeypatch):
     def asked(ranks, position, text, peer=None):
         transport = SimpleNamespace(ranks=ranks, rank=position)
-        return ended_peers._rank_to_ask(SimpleNamespace(comm=object(), transport=transport, text=text, peer=peer))
+        return ended_peers._rank_to_ask(
+            SimpleNamespace(comm=object(), transport=transport, text=text, peer=peer)
+        )
 
     monkeypatch.setattr(ended_peers.job, "default", lambda: None)
     for text in ("a send", "a receive"):

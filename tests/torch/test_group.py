@@ -8,9 +8,19 @@ import pytest
 
 torch = pytest.importorskip("torch")
 dist = torch.distributed
-pytestmark = [pytest.mark.mpi, pytest.mark.filterwarnings("ignore::FutureWarning")]  # names that 2.13 has others for
+# names that 2.13 has others for
+pytestmark = [pytest.mark.mpi, pytest.mark.filterwarnings("ignore::FutureWarning")]
 
-DTYPES = (torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int64, torch.int32, torch.int8, torch.uint8)
+DTYPES = (
+    torch.float32,
+    torch.float64,
+    torch.float16,
+    torch.bfloat16,
+    torch.int64,
+    torch.int32,
+    torch.int8,
+    torch.uint8,
+)
 SHAPES = ((), (0,), (1,), (7,), (3, 5), (40, 1000))
 
 
@@ -58,7 +68,11 @@ def test_all_reduce_of_bits_and_means(world, gloo):
     for dtype in (torch.int8, torch.int16, torch.uint8):  # which the kernels do not reduce
         x = torch.full((5,), 3 * dist.get_rank() + 1, dtype=dtype)
         dist.all_reduce(x, dist.ReduceOp.AVG)
-        assert x.tolist() == [sum(3 * rank + 1 for rank in range(dist.get_world_size())) // dist.get_world_size()] * 5
+        assert (
+            x.tolist()
+            == [sum(3 * rank + 1 for rank in range(dist.get_world_size())) // dist.get_world_size()]
+            * 5
+        )
     x = torch.ones(3)
     dist.all_reduce(x, dist._make_nccl_premul_sum(0.5))
     assert x.tolist() == [0.5 * dist.get_world_size()] * 3
@@ -70,7 +84,12 @@ def test_tensors_with_gaps_and_other_orders(world, gloo):
     whole = drawn((4, 6, 8), torch.float32)
     expected = whole.clone()
     dist.all_reduce(expected, group=gloo)
-    for part in (lambda x: x[:, ::2], lambda x: x.transpose(0, 2), lambda x: x[1:, :, 3], lambda x: x[2]):
+    for part in (
+        lambda x: x[:, ::2],
+        lambda x: x.transpose(0, 2),
+        lambda x: x[1:, :, 3],
+        lambda x: x[2],
+    ):
         x = whole.clone()
         dist.all_reduce(part(x))
         assert torch.equal(part(x), part(expected))
@@ -105,7 +124,9 @@ def test_broadcast_reduce_gather_and_scatter(world, gloo):
         expected = drawn((9,), torch.float32)
         dist.reduce(total, root)
         dist.all_reduce(expected, group=gloo)
-        assert torch.equal(total, expected if dist.get_rank() == root else drawn((9,), torch.float32))
+        assert torch.equal(
+            total, expected if dist.get_rank() == root else drawn((9,), torch.float32)
+        )
 
 
 @pytest.mark.parametrize("n", [1, 5, 20000])
@@ -113,8 +134,20 @@ def test_gathers_scatters_and_exchanges_of_one_tensor(world, gloo, n):
     ranks = dist.get_world_size()
     x = drawn((n, 2), torch.float32)
     whole = drawn((n * ranks, 2), torch.float32)
-    check_same(world, gloo, lambda group, x, out: dist.all_gather_into_tensor(out, x, group=group), x, whole)
-    check_same(world, gloo, lambda group, x, out: dist.all_to_all_single(out, x, group=group), whole, torch.empty_like(whole))
+    check_same(
+        world,
+        gloo,
+        lambda group, x, out: dist.all_gather_into_tensor(out, x, group=group),
+        x,
+        whole,
+    )
+    check_same(
+        world,
+        gloo,
+        lambda group, x, out: dist.all_to_all_single(out, x, group=group),
+        whole,
+        torch.empty_like(whole),
+    )
     total = whole.clone()
     original = whole.clone()
     dist.all_reduce(total, group=gloo)
@@ -125,18 +158,27 @@ def test_gathers_scatters_and_exchanges_of_one_tensor(world, gloo, n):
         original = whole.clone()
         dist.reduce_scatter_tensor(original.chunk(ranks)[place], original)
         assert torch.equal(original.chunk(ranks)[place], x)
-        assert all(torch.equal(original.chunk(ranks)[i], whole.chunk(ranks)[i]) for i in range(ranks) if i != place)
+        assert all(
+            torch.equal(original.chunk(ranks)[i], whole.chunk(ranks)[i])
+            for i in range(ranks)
+            if i != place
+        )
 
 
 def test_lists_of_any_lengths(world, gloo):
     ranks = dist.get_world_size()
     rank = dist.get_rank()
-    sizes = [[(3 * a + b) % 5 for b in range(ranks)] for a in range(ranks)]  # a sends b so many rows
+    # a sends b so many rows
+    sizes = [[(3 * a + b) % 5 for b in range(ranks)] for a in range(ranks)]
     sending = sizes[rank]
     coming = [row[rank] for row in sizes]
     x = drawn((sum(sending), 3), torch.float32)
     check_same(
-        world, gloo, lambda group, x, out: dist.all_to_all_single(out, x, coming, sending, group), x, torch.empty(sum(coming), 3)
+        world,
+        gloo,
+        lambda group, x, out: dist.all_to_all_single(out, x, coming, sending, group),
+        x,
+        torch.empty(sum(coming), 3),
     )
     out = [torch.empty(n, 3) for n in coming]
     dist.all_to_all(out, list(x.split(sending)))
@@ -173,7 +215,10 @@ def test_messages_with_tags_and_from_any_rank(world):
     first = torch.empty(70000)
     second = torch.empty(3)
     pending = [dist.irecv(second, source, tag=2), dist.irecv(first, source, tag=1)]
-    pending += [dist.isend(torch.full((70000,), float(rank)), to, tag=1), dist.isend(torch.full((3,), -1.0 - rank), to, tag=2)]
+    pending += [
+        dist.isend(torch.full((70000,), float(rank)), to, tag=1),
+        dist.isend(torch.full((3,), -1.0 - rank), to, tag=2),
+    ]
     for work in pending:
         work.wait()
     assert first.unique().tolist() == [source]
@@ -254,7 +299,9 @@ def test_a_wait_for_a_message_has_its_own_timeout_and_can_be_repeated(world):
         ("", timedelta(days=10000), 1e7),
     ],
 )
-def test_a_group_has_the_programs_timeout_else_the_users_else_pytorchs(world, monkeypatch, variable, timeout, expected_s):
+def test_a_group_has_the_programs_timeout_else_the_users_else_pytorchs(
+    world, monkeypatch, variable, timeout, expected_s
+):
     from hpcai.comm.watchdog import timeouts
 
     monkeypatch.setattr(timeouts.policy, "limit_s", None)
@@ -268,7 +315,9 @@ def test_a_barrier_has_its_own_timeout(world, monkeypatch):
     limits = []
     before_s = world.comm.transport.timeout_s
     options.timeout = timedelta(seconds=7)
-    monkeypatch.setattr(world.comm, "barrier", lambda: limits.append(world.comm.transport.timeout_s))
+    monkeypatch.setattr(
+        world.comm, "barrier", lambda: limits.append(world.comm.transport.timeout_s)
+    )
     world.barrier(options)
     dist.barrier()
     assert limits == [7, before_s]
@@ -295,7 +344,10 @@ def test_a_gather_into_one_tensor(world):
 
 
 def test_sparse_tensors_can_only_be_summed(world):
-    with pytest.raises(RuntimeError, match=r"sparse tensors of floats and integers can be summed; got MAX of torch\.float32"):
+    with pytest.raises(
+        RuntimeError,
+        match=r"sparse tensors of floats and integers can be summed; got MAX of torch\.float32",
+    ):
         dist.all_reduce(torch.ones(3).to_sparse(), dist.ReduceOp.MAX)
 
 
@@ -322,5 +374,7 @@ def test_a_symmetric_tensor_needs_a_group_of_hpcai(gloo):
     from hpcai.errors import UsageError
     from hpcai.torch.symmetric import symmetric_empty
 
-    with pytest.raises(UsageError, match='symmetric_empty expected a process group of the backend "hpcai"'):
+    with pytest.raises(
+        UsageError, match='symmetric_empty expected a process group of the backend "hpcai"'
+    ):
         symmetric_empty(3, group=gloo)

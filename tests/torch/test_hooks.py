@@ -37,7 +37,11 @@ CODECS = (
 
 def started(world, how, **options):
     net = data_parallel(world, gradient_as_bucket_view=True)
-    return net, hpcai.torch.hook(net, how, smallest=100, **options), torch.optim.SGD(net.parameters(), 0.05, 0.9)
+    return (
+        net,
+        hpcai.torch.hook(net, how, smallest=100, **options),
+        torch.optim.SGD(net.parameters(), 0.05, 0.9),
+    )
 
 
 @pytest.mark.mpi
@@ -64,7 +68,9 @@ def test_ranks_stay_equal_and_a_resumed_run_goes_on_bit_for_bit(world, how):
 def test_a_gradient_that_overflows_on_one_rank_leaves_nothing_in_later_steps(how, value, ranks):
     def program(comm, overflows):
         weight = torch.empty(40, 30)
-        reducers = compressed.ParameterReducers(lambda: comm, {weight: "weight"}, compressed.by_name(how, ranks), 0)
+        reducers = compressed.ParameterReducers(
+            lambda: comm, {weight: "weight"}, compressed.by_name(how, ranks), 0
+        )
         first, *later = np.random.default_rng(comm.rank).standard_normal((3, 1200), np.float32)
         if overflows:
             first[:600] = value if comm.rank == 1 else 1
@@ -82,7 +88,9 @@ def test_compressed_runs_come_near_the_exact_one(world):
     exact = train(data_parallel(world), optimizer=None)
     net, _, _ = started(world, "int8")
     begin = parameters(data_parallel(world))
-    assert 0 < (train(net) - exact).norm() < 0.2 * (exact - begin).norm() or dist.get_world_size() == 1
+    assert (
+        0 < (train(net) - exact).norm() < 0.2 * (exact - begin).norm() or dist.get_world_size() == 1
+    )
 
 
 @pytest.mark.mpi
@@ -91,7 +99,10 @@ def test_buckets_move_into_memory_that_ranks_share(world):
     train(net, steps=range(3), optimizer=optimizer)
     assert symmetric.CAN_MOVE or torch.__version__ < "2.13"
     where = [world.comm.addresses(p.grad.numpy()) for p in net.parameters()]
-    assert all((addresses is not None) == (world.comm.shares_memory and symmetric.CAN_MOVE) for addresses in where)
+    assert all(
+        (addresses is not None) == (world.comm.shares_memory and symmetric.CAN_MOVE)
+        for addresses in where
+    )
 
 
 @pytest.mark.mpi
@@ -110,7 +121,9 @@ def test_a_hook_refuses_invalid_arguments(world, gloo):
 @pytest.mark.parametrize("how", ["int8", "int4", "topk:0.1", "powersgd:2"])
 @pytest.mark.parametrize("before, after", [(2, 1), (2, 3), (3, 2), (4, 3)])
 def test_the_total_residual_survives_another_number_of_ranks(how, before, after):
-    """One more exact mean would deliver the mean over ranks of the residuals; that mean must not change."""
+    """One more exact mean would deliver the mean over ranks of the residuals; that mean must not
+    change.
+    """
     n = 5000
 
     def program(comm):
@@ -137,11 +150,15 @@ def test_the_total_residual_survives_another_number_of_ranks(how, before, after)
 
 
 def reduced_on_nodes(hosts, saved, steps):
-    """Return the state_dict after these steps, and what the steps left out: the exact means minus the delivered ones."""
+    """Return the state_dict after these steps, and what the steps left out: the exact means minus
+    the delivered ones.
+    """
     weight = torch.zeros(60_000)
 
     def program(comm):
-        reducers = compressed.ParameterReducers(lambda: comm, {weight: "w"}, compressed.by_name("int4", comm.size), 1)
+        reducers = compressed.ParameterReducers(
+            lambda: comm, {weight: "w"}, compressed.by_name("int4", comm.size), 1
+        )
         reducers.load_state_dict(saved)
         left_out = np.zeros(len(weight))
         for step in steps:
@@ -164,11 +181,21 @@ def test_a_state_dict_has_one_residual_for_each_node_and_continues_bit_for_bit()
     saved, _, _ = reduced_on_nodes("aaabbcc", {}, range(2))
     assert sum(len(state["memory"]["values"]) for state in saved["w"]) <= 3 * 60_000
     assert sum(len(state["inner"]["owed"]["values"]) for state in saved["w"]) <= 60_000
-    assert reduced_on_nodes("aaabbcc", saved, [2])[2].tobytes() == reduced_on_nodes("aaabbcc", {}, range(3))[2].tobytes()
+    assert (
+        reduced_on_nodes("aaabbcc", saved, [2])[2].tobytes()
+        == reduced_on_nodes("aaabbcc", {}, range(3))[2].tobytes()
+    )
 
 
 @pytest.mark.parametrize(
-    "before, after", [("aabbcc", "aaaaaa"), ("aaaaaa", "abcabc"), ("aabbcc", "aaabbb"), ("aabbcc", "aab"), ("aaa", "aabbcc")]
+    "before, after",
+    [
+        ("aabbcc", "aaaaaa"),
+        ("aaaaaa", "abcabc"),
+        ("aabbcc", "aaabbb"),
+        ("aabbcc", "aab"),
+        ("aaa", "aabbcc"),
+    ],
 )
 def test_the_total_residual_survives_another_layout(before, after):
     saved, left_out, _ = reduced_on_nodes(before, {}, range(2))
@@ -191,10 +218,14 @@ def test_ranks_may_run_out_of_data(world):
 def test_gradients_of_each_dtype_become_the_mean_of_the_ranks(world):
     for dtype in (torch.float16, torch.bfloat16, torch.float32, torch.float64):
         for how in ("none", "bf16"):
-            net = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 1, bias=False, dtype=dtype), process_group=world)
+            net = torch.nn.parallel.DistributedDataParallel(
+                torch.nn.Linear(8, 1, bias=False, dtype=dtype), process_group=world
+            )
             hpcai.torch.hook(net, how, smallest=1)
             net(torch.full((1, 8), 2.0 * dist.get_rank() + 1, dtype=dtype)).sum().backward()
-            assert net.module.weight.grad[0].tolist() == pytest.approx([dist.get_world_size()] * 8, rel=0.01), (dtype, how)
+            assert net.module.weight.grad[0].tolist() == pytest.approx(
+                [dist.get_world_size()] * 8, rel=0.01
+            ), (dtype, how)
 
 
 def test_a_saved_residual_of_another_size_or_kind_is_refused():
@@ -210,8 +241,12 @@ def test_the_ranks_of_a_node_share_the_tensors_of_a_state_dict():
     weight = torch.zeros(200_000)
 
     def program(comm):
-        reducers = compressed.ParameterReducers(lambda: comm, {weight: "w"}, compressed.by_name("int8", comm.size), 1)
-        reducers.reduce(np.random.default_rng(comm.rank).standard_normal(len(weight), np.float32), [weight])
+        reducers = compressed.ParameterReducers(
+            lambda: comm, {weight: "w"}, compressed.by_name("int8", comm.size), 1
+        )
+        reducers.reduce(
+            np.random.default_rng(comm.rank).standard_normal(len(weight), np.float32), [weight]
+        )
         return reducers.state_dict()["w"][0]["memory"]["values"]
 
     residuals = on_nodes("abab", program)

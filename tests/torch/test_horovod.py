@@ -60,7 +60,9 @@ def test_tensors_whose_elements_do_not_lie_in_order():
 def test_factors_and_half_precision():
     local = of_rank(hvd.rank(), 50)
     total = of_all(50).sum(0)
-    torch.testing.assert_close(hvd.allreduce(local, op=hvd.Sum, prescale_factor=0.5, postscale_factor=3.0), 1.5 * total)
+    torch.testing.assert_close(
+        hvd.allreduce(local, op=hvd.Sum, prescale_factor=0.5, postscale_factor=3.0), 1.5 * total
+    )
     assert torch.equal(hvd.allreduce(local, average=False, compression=hvd.Compression.fp16), total)
     torch.testing.assert_close(hvd.allreduce(local), total / hvd.size())
 
@@ -103,7 +105,9 @@ def test_a_rank_that_needs_one_result_before_it_asks_for_the_next():
     first = hvd.size() - 1
     names = ["a", "b"] if hvd.rank() == first else ["b", "a"]
     if hvd.rank() == first:
-        assert [hvd.allreduce(torch.ones(2), name=name, op=hvd.Sum)[0].item() for name in names] == [hvd.size()] * 2
+        assert [
+            hvd.allreduce(torch.ones(2), name=name, op=hvd.Sum)[0].item() for name in names
+        ] == [hvd.size()] * 2
     else:
         under_way = [hvd.allreduce_async(torch.ones(2), name=name, op=hvd.Sum) for name in names]
         while not hvd.poll(under_way[0]) or not hvd.poll(under_way[1]):
@@ -114,12 +118,18 @@ def test_a_rank_that_needs_one_result_before_it_asks_for_the_next():
 def test_objects_and_parts():
     size = hvd.size()
     rank = hvd.rank()
-    assert hvd.allgather_object({"rank": rank, "text": "x" * rank}) == [{"rank": r, "text": "x" * r} for r in range(size)]
+    assert hvd.allgather_object({"rank": rank, "text": "x" * rank}) == [
+        {"rank": r, "text": "x" * r} for r in range(size)
+    ]
     assert hvd.broadcast_object(("from", rank), root_rank=size - 1) == ("from", size - 1)
-    received, counts = hvd.alltoall(torch.full((size * (rank + 1),), rank), splits=[rank + 1] * size)
+    received, counts = hvd.alltoall(
+        torch.full((size * (rank + 1),), rank), splits=[rank + 1] * size
+    )
     assert counts.tolist() == list(range(1, size + 1))
     assert received.tolist() == [r for r in range(size) for _ in range(r + 1)]
-    sums = hvd.grouped_allreduce([torch.ones(3), torch.ones(20000), torch.ones(2, dtype=torch.int64)], op=hvd.Sum)
+    sums = hvd.grouped_allreduce(
+        [torch.ones(3), torch.ones(20000), torch.ones(2, dtype=torch.int64)], op=hvd.Sum
+    )
     assert [set(x.tolist()) for x in sums] == [{size}] * 3
     parts = hvd.grouped_reducescatter([torch.ones(size, 2), torch.ones(size + 1)], op=hvd.Sum)
     assert [x.shape[0] for x in parts] == [1, 1 + (rank == 0)]
@@ -133,14 +143,18 @@ def test_tensors_without_elements():
     assert hvd.allreduce_(torch.Tensor(0), name="barrier").shape == (0,)
     assert hvd.allgather(torch.full((rank, 2), rank)).shape == (size * (size - 1) // 2, 2)
     only_last = [0] * (size - 1) + [3]  # of which only the last rank gets rows, and all others none
-    received, counts = hvd.alltoall(torch.ones(3), splits=torch.tensor(only_last, dtype=torch.int32))
+    received, counts = hvd.alltoall(
+        torch.ones(3), splits=torch.tensor(only_last, dtype=torch.int32)
+    )
     assert len(received) == (3 * size if rank == size - 1 else 0) == counts.sum()
     received, _ = hvd.alltoall(torch.ones(0), splits=[0] * size)
     assert len(received) == 0
 
 
 def test_adasum():
-    """Of what agrees it is the mean, of what points apart the sum, and else what the paper's formula says."""
+    """Of what agrees it is the mean, of what points apart the sum, and else what the paper's
+    formula says.
+    """
     size = hvd.size()
     rank = hvd.rank()
     torch.testing.assert_close(hvd.allreduce(torch.ones(5), op=hvd.Adasum), torch.ones(5))
@@ -170,7 +184,11 @@ def test_gradients_flow():
     ):
         x.grad = None
         (scale * result).sum().backward()
-        rows = torch.arange(1.0, size + 1).repeat_interleave(2) if expected is None else torch.full((2 * size,), float(expected))
+        rows = (
+            torch.arange(1.0, size + 1).repeat_interleave(2)
+            if expected is None
+            else torch.full((2 * size,), float(expected))
+        )
         assert torch.equal(x.grad, rows[:, None].expand(-1, 3))
 
 
@@ -205,7 +223,9 @@ def test_ranks_with_fewer_batches_join():
         for step in range(steps[rank]):
             active = sum(step < count for count in steps)
             assert hvd.allreduce(torch.ones(3), op=hvd.Sum).tolist() == [active] * 3
-            torch.testing.assert_close(hvd.allreduce(torch.ones(3)), torch.full((3,), active / size))
+            torch.testing.assert_close(
+                hvd.allreduce(torch.ones(3)), torch.full((3,), active / size)
+            )
         assert hvd.join() == max(range(size), key=lambda r: steps[r])
     assert hvd.allreduce(torch.ones(1), op=hvd.Sum).item() == size
 
@@ -230,8 +250,13 @@ def test_differences_are_an_error_of_that_call_alone():
         return
     rank = hvd.rank()
     fine = hvd.allreduce_async(torch.ones(2), name="fine", op=hvd.Sum)
-    for tensor in (torch.ones(3 + (rank == 1)), torch.ones(3, dtype=torch.float64 if rank == 1 else torch.float32)):
-        with pytest.raises(hvd.HorovodInternalError, match=r"by the name 'allreduce.other'.*rank 1: allreduce"):
+    for tensor in (
+        torch.ones(3 + (rank == 1)),
+        torch.ones(3, dtype=torch.float64 if rank == 1 else torch.float32),
+    ):
+        with pytest.raises(
+            hvd.HorovodInternalError, match=r"by the name 'allreduce.other'.*rank 1: allreduce"
+        ):
             hvd.allreduce(tensor, name="other")
     with pytest.raises(RuntimeError, match="broadcast 0 of.*broadcast 1 of"):
         hvd.broadcast(torch.ones(2), min(rank, 1), name="root")
@@ -241,25 +266,45 @@ def test_differences_are_an_error_of_that_call_alone():
 def test_ranks_that_wait_for_each_other_are_told():
     if hvd.size() == 1:
         return
-    with pytest.raises(RuntimeError, match=r"rank 0: for 'allreduce.mine 0', of which ranks? 1.* did not ask"):
+    with pytest.raises(
+        RuntimeError, match=r"rank 0: for 'allreduce.mine 0', of which ranks? 1.* did not ask"
+    ):
         hvd.allreduce(torch.ones(2), name=f"mine {hvd.rank()}")
 
 
 REFUSED = {
     "an operation": (lambda: hvd.allreduce(torch.ones(1), op="Median"), "expected hvd.Average"),
     "Adasum of integers": (lambda: hvd.allreduce(torch.tensor([1]), op=hvd.Adasum), "of floats"),
-    "Adasum in parts": (lambda: hvd.reducescatter(torch.ones(9), op=hvd.Adasum), "is for allreduce"),
-    "average and op": (lambda: hvd.allreduce(torch.ones(1), average=True, op=hvd.Sum), "leave out average"),
+    "Adasum in parts": (
+        lambda: hvd.reducescatter(torch.ones(9), op=hvd.Adasum),
+        "is for allreduce",
+    ),
+    "average and op": (
+        lambda: hvd.allreduce(torch.ones(1), average=True, op=hvd.Sum),
+        "leave out average",
+    ),
     "splits": (lambda: hvd.alltoall(torch.ones(3), splits=[7] * hvd.size()), "splits are"),
-    "splits that are no integers": (lambda: hvd.alltoall(torch.ones(hvd.size()), splits=[1.0] * hvd.size()), "splits are"),
+    "splits that are no integers": (
+        lambda: hvd.alltoall(torch.ones(hvd.size()), splits=[1.0] * hvd.size()),
+        "splits are",
+    ),
     "no tensor": (lambda: hvd.allreduce(0.5), "got float: pass torch.tensor"),
     "a number": (lambda: hvd.allgather(torch.tensor(1.0)), "reshape"),
     "a root": (lambda: hvd.broadcast(torch.ones(1), 99), "root_rank is 99"),
-    "names": (lambda: hvd.DistributedOptimizer(sgd(), named_parameters=[("a", torch.ones(1))]), "lacks 1 parameter"),
-    "a name twice": (lambda: hvd.DistributedOptimizer(sgd(), named_parameters=[("a", ONE), ("a", ONE)]), "twice"),
+    "names": (
+        lambda: hvd.DistributedOptimizer(sgd(), named_parameters=[("a", torch.ones(1))]),
+        "lacks 1 parameter",
+    ),
+    "a name twice": (
+        lambda: hvd.DistributedOptimizer(sgd(), named_parameters=[("a", ONE), ("a", ONE)]),
+        "twice",
+    ),
     "other things": (lambda: hvd.broadcast_parameters("model", 0), "state_dict"),
     "a device": (lambda: hvd.allreduce(torch.ones(1, device="meta")), "host's memory"),
-    "compression": (lambda: hvd.DistributedOptimizer(sgd(), compression="int9"), "expected one of none"),
+    "compression": (
+        lambda: hvd.DistributedOptimizer(sgd(), compression="int9"),
+        "expected one of none",
+    ),
 }
 ONE = torch.ones(1, requires_grad=True)
 

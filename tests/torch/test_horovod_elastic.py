@@ -18,7 +18,14 @@ def state_of(**parts):
 
 
 def values(state):
-    return str([state.model.state_dict(), state.optimizer.state_dict(), state.schedule.state_dict(), state.epoch])
+    return str(
+        [
+            state.model.state_dict(),
+            state.optimizer.state_dict(),
+            state.schedule.state_dict(),
+            state.epoch,
+        ]
+    )
 
 
 def step(state):

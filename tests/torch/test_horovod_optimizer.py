@@ -1,4 +1,6 @@
-"""What programs do with Horovod's optimizer beside its steps: save it whole, copy it, scale and clip gradients, change its groups."""
+"""What programs do with Horovod's optimizer beside its steps: save it whole, copy it, scale and
+clip gradients, change its groups.
+"""
 
 import copy
 import io
@@ -9,7 +11,16 @@ torch = pytest.importorskip("torch")
 pytestmark = [pytest.mark.mpi, pytest.mark.usefixtures("horovod")]
 
 import hpcai.torch.horovod as hvd  # noqa: E402
-from tests.torch.test_horovod_training import adam, alone, batches, equal_on_all_ranks, loss, network, own_share, parameters  # noqa: E402
+from tests.torch.test_horovod_training import (  # noqa: E402
+    adam,
+    alone,
+    batches,
+    equal_on_all_ranks,
+    loss,
+    network,
+    own_share,
+    parameters,
+)
 
 
 def saved_and_loaded(everything):
@@ -72,7 +83,9 @@ def test_gradients_that_are_scaled():
     scaler = torch.amp.GradScaler("cpu", init_scale=8.0, growth_interval=100)
     for step, x in enumerate([batches(1)[0], *batches(8)]):
         optimizer.zero_grad()
-        scaler.scale(loss(net, own_share(x)) * (float("inf") if step == hvd.rank() == 0 else 1)).backward()
+        scaler.scale(
+            loss(net, own_share(x)) * (float("inf") if step == hvd.rank() == 0 else 1)
+        ).backward()
         optimizer.synchronize()
         scaler.unscale_(optimizer)
         torch.nn.utils.clip_grad_norm_(net.parameters(), 1e6)
@@ -88,7 +101,9 @@ def test_an_optimizer_that_compares_losses(search):
     """Ranks have other losses, by which they would make other numbers of passes."""
 
     def lbfgs(net):
-        return torch.optim.LBFGS(net.parameters(), lr=0.5, max_iter=12, tolerance_change=1e-3, line_search_fn=search)
+        return torch.optim.LBFGS(
+            net.parameters(), lr=0.5, max_iter=12, tolerance_change=1e-3, line_search_fn=search
+        )
 
     net = network().double()
     optimizer = hvd.DistributedOptimizer(lbfgs(net))
@@ -115,11 +130,14 @@ def test_hooks_are_called_once_a_step():
     loss(net, own_share(batches(1)[0])).backward()
     optimizer.step()
     assert len(calls) == 1
-    assert len({str(rank_calls) for rank_calls in hvd.allgather_object(calls)}) == 1  # they see gradients of all ranks
+    # they see gradients of all ranks
+    assert len({str(rank_calls) for rank_calls in hvd.allgather_object(calls)}) == 1
 
 
 def test_a_schedule_that_was_made_first():
-    """It changes the rates of the optimizer that is made of its own, and does not warn that its own never steps."""
+    """It changes the rates of the optimizer that is made of its own, and does not warn that its own
+    never steps.
+    """
     net = network()
     own = adam(net)
     schedule = torch.optim.lr_scheduler.StepLR(own, 1)
@@ -133,8 +151,12 @@ def test_groups_that_are_changed_by_hand(compression):
     first = torch.nn.Linear(2, 2)
     second = torch.nn.Linear(2, 2)
     hvd.broadcast_parameters([*first.parameters(), *second.parameters()], 0)
-    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(first.parameters(), 0.1), compression=compression)
-    optimizer.param_groups.append({**optimizer.param_groups[0], "params": list(second.parameters())})
+    optimizer = hvd.DistributedOptimizer(
+        torch.optim.SGD(first.parameters(), 0.1), compression=compression
+    )
+    optimizer.param_groups.append(
+        {**optimizer.param_groups[0], "params": list(second.parameters())}
+    )
 
     def step():
         second(first(torch.randn(3, 2))).square().sum().backward()  # other samples on each rank
@@ -160,7 +182,10 @@ def test_options_that_do_not_fit_are_refused():
     net = network()
     wrong = {
         "backward_passes_per_step is 0; expected at least 1": {"backward_passes_per_step": 0},
-        "gradient_predivide_factor is for op=hvd.Average": {"gradient_predivide_factor": 2, "op": hvd.Sum},
+        "gradient_predivide_factor is for op=hvd.Average": {
+            "gradient_predivide_factor": 2,
+            "op": hvd.Sum,
+        },
         "compression='int8' is for op=hvd.Average": {"compression": "int8", "op": hvd.Sum},
         "expected pairs of a name and a parameter": {"named_parameters": net.parameters()},
     }

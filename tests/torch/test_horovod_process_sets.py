@@ -57,7 +57,10 @@ def test_names_lie_where_programs_look_for_them():
 
 
 def test_local_and_cross_ranks():
-    assert (hvd.rank(), hvd.size()) == (hvd.global_process_set.rank(), hvd.global_process_set.size())
+    assert (hvd.rank(), hvd.size()) == (
+        hvd.global_process_set.rank(),
+        hvd.global_process_set.size(),
+    )
     assert hvd.size() == hvd.local_size() * hvd.cross_size() if hvd.is_homogeneous() else True
     by_rank = hvd.allgather_object((hvd.cross_rank(), hvd.local_rank()))
     assert len(set(by_rank)) == hvd.size()
@@ -73,7 +76,9 @@ def test_sets_from_communicators_of_mpi4py():
     last = hvd.ProcessSet(MPI.COMM_WORLD.Split(0 if rank == size - 1 else MPI.UNDEFINED))
     hvd.init(process_sets=[halves, whole, last])
     assert halves.ranks == list(range(rank % 2, size, 2))
-    assert hvd.allreduce(torch.tensor(rank), op=hvd.Sum, process_set=halves).item() == sum(halves.ranks)
+    assert hvd.allreduce(torch.tensor(rank), op=hvd.Sum, process_set=halves).item() == sum(
+        halves.ranks
+    )
     assert hvd.allreduce(torch.tensor(1), op=hvd.Sum, process_set=whole).item() == size
     assert (last.ranks, last.included()) == ([size - 1], rank == size - 1)
     with pytest.raises(ValueError, match="COMM_NULL on all"):
@@ -87,7 +92,9 @@ def test_an_optimizer_steps_with_its_own_gradients_outside_its_set(options, with
         return
     others = hvd.add_process_set(range(1, hvd.size()))
     weight = torch.zeros(1, requires_grad=True)
-    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], 1.0), process_set=others, **options)
+    optimizer = hvd.DistributedOptimizer(
+        torch.optim.SGD([weight], 1.0), process_set=others, **options
+    )
 
     def closure():
         loss = weight.sum() * (3 if hvd.rank() else 7)

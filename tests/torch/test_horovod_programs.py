@@ -1,4 +1,6 @@
-"""Programs for Horovod as people write them, but for the import: run as they are, with what they leave behind looked at."""
+"""Programs for Horovod as people write them, but for the import: run as they are, with what they
+leave behind looked at.
+"""
 
 import runpy
 import sys
@@ -32,7 +34,9 @@ PROGRAMS = {
 def test_a_program_runs_and_learns_the_same_on_all_ranks(name, comm, monkeypatch, capfd):
     torch.set_num_threads(1)
     monkeypatch.setattr(sys, "argv", [name])
-    left = runpy.run_path(str(Path(__file__).parent / "programs" / f"{name}.py"), run_name="__main__")
+    left = runpy.run_path(
+        str(Path(__file__).parent / "programs" / f"{name}.py"), run_name="__main__"
+    )
     losses = left["losses"]
     assert losses[-1] < PROGRAMS[name] * losses[0], losses
     modules = {
@@ -96,5 +100,7 @@ def test_a_program_runs_with_its_import_as_it_was(comm, monkeypatch, capfd, tmp_
 
 
 def test_run_on_another_number_of_ranks_says_what_to_type(comm):
-    with pytest.raises(UsageError, match=f"mpirun -n {comm.size + 1} python -m hpcai.torch.horovod"):
+    with pytest.raises(
+        UsageError, match=f"mpirun -n {comm.size + 1} python -m hpcai.torch.horovod"
+    ):
         command.run(print, num_proc=comm.size + 1)

@@ -11,7 +11,9 @@ from hpcai.torch.horovod import stalls
 
 
 def negotiation(**comm):
-    return SimpleNamespace(awaited="allreduce.loss", group=SimpleNamespace(comm=SimpleNamespace(**comm)))
+    return SimpleNamespace(
+        awaited="allreduce.loss", group=SimpleNamespace(comm=SimpleNamespace(**comm))
+    )
 
 
 def test_the_shutdown_time_limits_waits_unless_it_is_0(monkeypatch):
@@ -25,7 +27,9 @@ def test_the_shutdown_time_limits_waits_unless_it_is_0(monkeypatch):
 def test_times_that_are_no_seconds_are_refused(monkeypatch):
     for text in ("soon", "-1", "nan", "inf"):
         monkeypatch.setenv("HOROVOD_STALL_CHECK_TIME_SECONDS", text)
-        with pytest.raises(UsageError, match=f"HOROVOD_STALL_CHECK_TIME_SECONDS is '{text}'; expected seconds"):
+        with pytest.raises(
+            UsageError, match=f"HOROVOD_STALL_CHECK_TIME_SECONDS is '{text}'; expected seconds"
+        ):
             stalls.watch(negotiation(size=1))
 
 
@@ -33,4 +37,7 @@ def test_only_the_lowest_waiting_rank_warns_and_names_the_missing_rank_of_the_wo
     transport = SimpleNamespace(ranks=[4, 5, 6])
     for rank, warns in ((1, True), (2, False)):
         stalls._warn(negotiation(size=3, rank=rank, missing=lambda: [0], transport=transport), 61.0)
-        assert ("'allreduce.loss' has waited for 61 s: rank 4 did not ask for it" in capsys.readouterr().err) == warns
+        assert (
+            "'allreduce.loss' has waited for 61 s: rank 4 did not ask for it"
+            in capsys.readouterr().err
+        ) == warns

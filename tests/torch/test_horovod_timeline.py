@@ -16,7 +16,10 @@ def rows_of(path):
     """The events of each name, as the format's readers put them together."""
     events = json.loads(path.read_text())
     names = {entry["pid"]: entry["args"].get("name") for entry in events if entry["ph"] == "M"}
-    rows = {name: [entry for entry in events if names[entry["pid"]] == name and entry["ph"] != "M"] for name in names.values()}
+    rows = {
+        name: [entry for entry in events if names[entry["pid"]] == name and entry["ph"] != "M"]
+        for name in names.values()
+    }
     assert "start_time_since_epoch_in_micros" in events[0]["args"]
     for row in rows.values():
         assert [entry["ts"] for entry in row] == sorted(entry["ts"] for entry in row)

@@ -1,4 +1,6 @@
-"""Horovod's DistributedOptimizer: ranks with parts of a batch train as one process with the whole, and programs run as they are."""
+"""Horovod's DistributedOptimizer: ranks with parts of a batch train as one process with the whole,
+and programs run as they are.
+"""
 
 import os
 
@@ -71,7 +73,9 @@ def test_steps_are_those_of_the_whole_batch(way):
         loss(net, own_share(x)).backward()
         optimizer.step()
         schedule.step()
-    torch.testing.assert_close(parameters(net), alone(adam), atol=3e-3 if way == "half precision" else 1e-5, rtol=1e-3)
+    torch.testing.assert_close(
+        parameters(net), alone(adam), atol=3e-3 if way == "half precision" else 1e-5, rtol=1e-3
+    )
 
 
 def test_clipping_closures_and_several_passes():
@@ -100,7 +104,9 @@ def test_parameters_that_only_some_ranks_use():
     other = torch.nn.Linear(2, 1)
     for module in (net, other):
         hvd.broadcast_parameters(module.state_dict(), 0)
-    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([*net.parameters(), *other.parameters()], 1.0))
+    optimizer = hvd.DistributedOptimizer(
+        torch.optim.SGD([*net.parameters(), *other.parameters()], 1.0)
+    )
     before = other.bias.item()
     (net if hvd.rank() else other)(torch.ones(1, 2)).sum().backward()
     optimizer.step()
@@ -110,7 +116,9 @@ def test_parameters_that_only_some_ranks_use():
 def test_parameters_that_are_thawed_or_added_later_are_trained_too():
     body, head, more = (torch.nn.Linear(2, 2) for _ in range(3))
     body.requires_grad_(False)
-    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([*body.parameters(), *head.parameters()], 0.1))
+    optimizer = hvd.DistributedOptimizer(
+        torch.optim.SGD([*body.parameters(), *head.parameters()], 0.1)
+    )
     hvd.broadcast_parameters([*body.parameters(), *head.parameters(), *more.parameters()], 0)
     start = parameters(body)
     for step in range(3):
@@ -169,14 +177,30 @@ def test_models_that_differ_are_told_by_the_parameter_that_does():
     if hvd.size() == 1:
         return
     net = torch.nn.Sequential(torch.nn.Linear(2, 30), torch.nn.Linear(30, 3 + (hvd.rank() == 1)))
-    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(net.parameters(), 1.0), named_parameters=net.named_parameters())
+    optimizer = hvd.DistributedOptimizer(
+        torch.optim.SGD(net.parameters(), 1.0), named_parameters=net.named_parameters()
+    )
     with pytest.raises(
-        hvd.HorovodInternalError, match=r"gradients of 0.weight.*rank 1: allreduce.* of float32\[4, 30\], float32\[4\]"
+        hvd.HorovodInternalError,
+        match=r"gradients of 0.weight.*rank 1: allreduce.* of float32\[4, 30\], float32\[4\]",
     ):
         optimizer.step()
 
 
-OPTIMIZERS = ("SGD", "Adagrad", "Adadelta", "Adam", "AdamW", "Adamax", "ASGD", "NAdam", "RAdam", "RMSprop", "Rprop", "LBFGS")
+OPTIMIZERS = (
+    "SGD",
+    "Adagrad",
+    "Adadelta",
+    "Adam",
+    "AdamW",
+    "Adamax",
+    "ASGD",
+    "NAdam",
+    "RAdam",
+    "RMSprop",
+    "Rprop",
+    "LBFGS",
+)
 
 
 def test_states_of_all_optimizers_come_from_the_root():
@@ -207,7 +231,9 @@ def test_states_of_optimizers_come_from_the_root():
         optimizer.step()
     hvd.broadcast_optimizer_state(optimizer, root_rank=0)
     hvd.broadcast_parameters(net.named_parameters(), root_rank=0)
-    by_rank = hvd.allgather_object((optimizer.state_dict()["param_groups"], optimizer.state_dict()["state"], net.state_dict()))
+    by_rank = hvd.allgather_object(
+        (optimizer.state_dict()["param_groups"], optimizer.state_dict()["state"], net.state_dict())
+    )
     assert all(str(rank_state) == str(by_rank[0]) for rank_state in by_rank)
     assert by_rank[0][0][0]["lr"] == 0.01
     assert by_rank[0][1][0]["step"] == 1
@@ -218,7 +244,9 @@ def test_residuals_are_saved_and_restored(monkeypatch):
 
     def run(steps, saved=None):
         net = network()
-        optimizer = hvd.DistributedOptimizer(adam(net), named_parameters=net.named_parameters(), compression="topk:0.1")
+        optimizer = hvd.DistributedOptimizer(
+            adam(net), named_parameters=net.named_parameters(), compression="topk:0.1"
+        )
         if saved:
             net.load_state_dict(saved[0])
             optimizer.load_state_dict(saved[1])
@@ -232,11 +260,15 @@ def test_residuals_are_saved_and_restored(monkeypatch):
     whole = run(batches(8))
     resumed = run(batches(8)[4:], run(batches(8)[:4]))
     assert set(whole[2]) == {"0.weight", "2.weight"}
-    assert all(torch.equal(a, b) for a, b in zip(whole[0].values(), resumed[0].values(), strict=True))
+    assert all(
+        torch.equal(a, b) for a, b in zip(whole[0].values(), resumed[0].values(), strict=True)
+    )
 
 
 def test_batch_normalization_over_all_ranks():
-    """As BatchNorm of all samples, with gradients and running statistics; ranks have different numbers of samples."""
+    """As BatchNorm of all samples, with gradients and running statistics; ranks have different
+    numbers of samples.
+    """
     torch.manual_seed(3)
     size = hvd.size()
     lengths = [2 + r for r in range(size)]
@@ -250,8 +282,12 @@ def test_batch_normalization_over_all_ranks():
     torch.testing.assert_close(y, expected.split(lengths)[hvd.rank()])
     (y * weights.split(lengths)[hvd.rank()]).sum().backward()
     (expected * weights).sum().backward()
-    torch.testing.assert_close(part.grad, whole.grad.split(lengths)[hvd.rank()], atol=1e-5, rtol=1e-4)
-    torch.testing.assert_close((ours.running_mean, ours.running_var), (plain.running_mean, plain.running_var))
+    torch.testing.assert_close(
+        part.grad, whole.grad.split(lengths)[hvd.rank()], atol=1e-5, rtol=1e-4
+    )
+    torch.testing.assert_close(
+        (ours.running_mean, ours.running_var), (plain.running_mean, plain.running_var)
+    )
     torch.testing.assert_close(ours.eval()(part), plain.eval()(part))
 
 

@@ -1,4 +1,6 @@
-"""The law of the backend: each call, with each kind of tensor, leaves what it leaves over Gloo, or fails where Gloo fails."""
+"""The law of the backend: each call, with each kind of tensor, leaves what it leaves over Gloo, or
+fails where Gloo fails.
+"""
 
 import contextlib
 import gc
@@ -15,7 +17,10 @@ import pytest
 
 torch = pytest.importorskip("torch")
 dist = torch.distributed
-pytestmark = [pytest.mark.mpi, pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::UserWarning")]
+pytestmark = [
+    pytest.mark.mpi,
+    pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::UserWarning"),
+]
 
 from torch.distributed._functional_collectives import AsyncCollectiveTensor  # noqa: E402
 from torch.distributed.tensor import DeviceMesh, DTensor  # noqa: E402
@@ -23,7 +28,14 @@ from torch.testing._internal.two_tensor import TwoTensor  # noqa: E402
 from torch.utils._pytree import tree_map_only  # noqa: E402
 
 import hpcai.torch  # noqa: E402
-from hpcai.errors import IntegrityError, LaunchError, RankFailed, RankMismatch, StallError, UsageError  # noqa: E402
+from hpcai.errors import (  # noqa: E402
+    IntegrityError,
+    LaunchError,
+    RankFailed,
+    RankMismatch,
+    StallError,
+    UsageError,
+)
 from hpcai.torch import progress  # noqa: E402
 
 LENGTHS = (0, 6, 20000)
@@ -31,8 +43,10 @@ LENGTHS = (0, 6, 20000)
 
 
 class Call(NamedTuple):
-    """run(group, outputs, inputs) makes the call. outputs, inputs: "one" tensor, a "list" with a tensor for each rank, one
-    "joined" tensor with a part for each rank, or "" for none.
+    """run(group, outputs, inputs) makes the call.
+
+    outputs, inputs: "one" tensor, a "list" with a tensor for each rank, one "joined" tensor with a
+    part for each rank, or "" for none.
     """
 
     run: Callable
@@ -68,20 +82,40 @@ def all_gather_coalesced(group, outputs, inputs):
 
 CALLS = {
     "all_reduce": Call(lambda group, out, _: dist.all_reduce(out[0], group=group), "one", ""),
-    "all_reduce, async": Call(lambda group, out, _: dist.all_reduce(out[0], group=group, async_op=True).wait(), "one", ""),
-    "all_reduce, product": Call(lambda group, out, _: dist.all_reduce(out[0], dist.ReduceOp.PRODUCT, group), "one", ""),
-    "all_reduce_coalesced": Call(lambda group, out, _: dist.all_reduce_coalesced(out, group=group), "list", ""),
-    "reduce": Call(lambda group, out, x: dist.reduce((on_root(out) or [x[0].clone()])[0], 0, group=group), "one", "one"),
+    "all_reduce, async": Call(
+        lambda group, out, _: dist.all_reduce(out[0], group=group, async_op=True).wait(), "one", ""
+    ),
+    "all_reduce, product": Call(
+        lambda group, out, _: dist.all_reduce(out[0], dist.ReduceOp.PRODUCT, group), "one", ""
+    ),
+    "all_reduce_coalesced": Call(
+        lambda group, out, _: dist.all_reduce_coalesced(out, group=group), "list", ""
+    ),
+    "reduce": Call(
+        lambda group, out, x: dist.reduce((on_root(out) or [x[0].clone()])[0], 0, group=group),
+        "one",
+        "one",
+    ),
     "broadcast": Call(broadcast, "one", "one"),
     "all_gather": Call(lambda group, out, x: dist.all_gather(out, x[0], group), "list", "one"),
     "all_gather_coalesced": Call(all_gather_coalesced, "list", "one"),
-    "all_gather_into_tensor": Call(lambda group, out, x: dist.all_gather_into_tensor(out[0], x[0], group), "joined", "one"),
+    "all_gather_into_tensor": Call(
+        lambda group, out, x: dist.all_gather_into_tensor(out[0], x[0], group), "joined", "one"
+    ),
     "gather": Call(lambda group, out, x: dist.gather(x[0], on_root(out), 0, group), "list", "one"),
-    "scatter": Call(lambda group, out, x: dist.scatter(out[0], on_root(x), 0, group), "one", "list"),
-    "reduce_scatter": Call(lambda group, out, x: dist.reduce_scatter(out[0], x, group=group), "one", "list"),
-    "reduce_scatter_tensor": Call(lambda group, out, x: dist.reduce_scatter_tensor(out[0], x[0], group=group), "one", "joined"),
+    "scatter": Call(
+        lambda group, out, x: dist.scatter(out[0], on_root(x), 0, group), "one", "list"
+    ),
+    "reduce_scatter": Call(
+        lambda group, out, x: dist.reduce_scatter(out[0], x, group=group), "one", "list"
+    ),
+    "reduce_scatter_tensor": Call(
+        lambda group, out, x: dist.reduce_scatter_tensor(out[0], x[0], group=group), "one", "joined"
+    ),
     "all_to_all": Call(lambda group, out, x: dist.all_to_all(out, x, group), "list", "list"),
-    "all_to_all_single": Call(lambda group, out, x: dist.all_to_all_single(out[0], x[0], group=group), "joined", "joined"),
+    "all_to_all_single": Call(
+        lambda group, out, x: dist.all_to_all_single(out[0], x[0], group=group), "joined", "joined"
+    ),
     "all_to_all_single, splits": Call(all_to_all_with_splits, "joined", "joined"),
     "send and recv": Call(send_to_next, "one", "one"),
 }
@@ -134,7 +168,10 @@ KINDS = {
     "wrapper": Boxed,
     "read-only": read_only,
 }
-"""Each returns a tensor of its kind with the same values. Gloo gets the plain ones: it misreads some of the others."""
+"""Each returns a tensor of its kind with the same values.
+
+Gloo gets the plain ones: it misreads some of the others.
+"""
 
 
 def tensors(form, length, seed, dtype=torch.float32):
@@ -153,12 +190,17 @@ def versions(some):
 
 
 def outcome(call, group, outputs, inputs):
-    """Return the outputs' values, and whether their versions have changed. The inputs must stay as they are."""
+    """Return the outputs' values, and whether their versions have changed.
+
+    The inputs must stay as they are.
+    """
     inputs_before = [values(x) for x in inputs], versions(inputs)
     versions_before = versions(outputs)
     call.run(group, outputs, inputs)
     assert ([values(x) for x in inputs], versions(inputs)) == inputs_before
-    return [values(x) for x in outputs], [a != b for a, b in zip(versions(outputs), versions_before, strict=True)]
+    return [values(x) for x in outputs], [
+        a != b for a, b in zip(versions(outputs), versions_before, strict=True)
+    ]
 
 
 def over_gloo(name, gloo, outputs, inputs):
@@ -176,7 +218,12 @@ def test_each_call_with_each_kind_of_tensor(world, gloo, name):
         expected, changed = over_gloo(name, gloo, [x.clone() for x in outputs], inputs)
         for kind, make in KINDS.items():
             writable = KINDS["plain"] if kind == "read-only" else make
-            got = outcome(call, world, [writable(x.clone()) for x in outputs], [make(x.clone()) for x in inputs])
+            got = outcome(
+                call,
+                world,
+                [writable(x.clone()) for x in outputs],
+                [make(x.clone()) for x in inputs],
+            )
             assert got[0] == expected, (kind, length)
             if length and kind in ("plain", "with gaps", "parameter", "negative view"):
                 assert got[1] == changed, (kind, length)
@@ -188,13 +235,17 @@ def test_inputs_may_be_expanded_or_conjugate_views(world, gloo, name):
     for length in LENGTHS[1:]:
         outputs = tensors(call.outputs, length, 0)
         inputs = [x[:1].expand(len(x)) for x in tensors(call.inputs, length, 1)]
-        expected, _ = over_gloo(name, gloo, [x.clone() for x in outputs], [x.contiguous() for x in inputs])
+        expected, _ = over_gloo(
+            name, gloo, [x.clone() for x in outputs], [x.contiguous() for x in inputs]
+        )
         assert outcome(call, world, [x.clone() for x in outputs], inputs)[0] == expected
         if not name.startswith("reduce_scatter"):
             continue  # torch.distributed refuses them before any backend
         views = [(x * (1 - 1j)).conj() for x in inputs]
         got, _ = outcome(call, world, [x * (1 + 1j) for x in outputs], views)
-        assert got == [values(torch.frombuffer(output, dtype=torch.float32) * (1 + 1j)) for output in expected]
+        assert got == [
+            values(torch.frombuffer(output, dtype=torch.float32) * (1 + 1j)) for output in expected
+        ]
 
 
 def check_refused(run, match):
@@ -204,7 +255,9 @@ def check_refused(run, match):
 
 
 def alone():
-    """Return a group of this rank only, in which it is the root: the others would wait for a root that refuses."""
+    """Return a group of this rank only, in which it is the root: the others would wait for a root
+    that refuses.
+    """
     return [dist.new_group([rank]) for rank in range(dist.get_world_size())][dist.get_rank()]
 
 
@@ -221,12 +274,19 @@ def test_other_dtypes_and_sizes_are_refused(world):
         "scatter": lambda out: group.scatter([out], [[x]], dist.ScatterOptions()),
         "reduce_scatter": lambda out: group.reduce_scatter([out], [[x]]),
         "reduce_scatter_single": lambda out: group.reduce_scatter_single(out, x),
-        "reduce_scatter_single_coalesced": lambda out: group.reduce_scatter_single_coalesced([out], [x]),
+        "reduce_scatter_single_coalesced": lambda out: group.reduce_scatter_single_coalesced(
+            [out], [x]
+        ),
         "all_to_all_single": lambda out: group.all_to_all_single(out, x, [], []),
         "all_to_all_single, splits": lambda out: group.all_to_all_single(out, x, [4], [4]),
     }
     for name, call in calls.items():
-        for out in (torch.zeros(4, dtype=torch.int32), torch.zeros(4, dtype=torch.float64), torch.zeros(1), torch.zeros(5)):
+        for out in (
+            torch.zeros(4, dtype=torch.int32),
+            torch.zeros(4, dtype=torch.float64),
+            torch.zeros(1),
+            torch.zeros(5),
+        ):
             check_refused(partial(call, out), "expected")
             assert not out.any(), name
         call(out := torch.zeros(4))
@@ -252,18 +312,28 @@ def test_each_refusal_is_a_runtime_error_and_a_usage_error(world):
     check_refused(lambda: world.all_gather_single_coalesced([], [x]), "as many outputs as inputs")
     check_refused(lambda: world.alltoall([x] * ranks, [x] * (ranks + 1)), "tensors to send")
     check_refused(lambda: dist.all_reduce(x, dist.ReduceOp.BAND), "no reduction BAND")
-    check_refused(lambda: dist.all_reduce(x.int(), dist._make_nccl_premul_sum(0.5)), "no reduction PREMUL_SUM")
+    check_refused(
+        lambda: dist.all_reduce(x.int(), dist._make_nccl_premul_sum(0.5)), "no reduction PREMUL_SUM"
+    )
     check_refused(lambda: dist.all_reduce(x.to("meta")), "got one on meta")
-    check_refused(lambda: dist.all_reduce(DTensor.from_local(x, DeviceMesh.from_group(world, "cpu"))), "to_local")
+    check_refused(
+        lambda: dist.all_reduce(DTensor.from_local(x, DeviceMesh.from_group(world, "cpu"))),
+        "to_local",
+    )
     check_refused(lambda: dist.all_reduce(TwoTensor(x, x + 1)), "wraps several")
     if ranks > 1:
-        check_refused(lambda: dist.all_to_all_single(torch.ones(ranks + 1), torch.ones(ranks + 1)), "a multiple of")
+        check_refused(
+            lambda: dist.all_to_all_single(torch.ones(ranks + 1), torch.ones(ranks + 1)),
+            "a multiple of",
+        )
         with pytest.raises(RuntimeError, match="ranks disagree") as raised:
             dist.all_reduce(torch.ones(1 + dist.get_rank()))
         assert isinstance(raised.value, RankMismatch)
 
 
-@pytest.mark.parametrize("error", [StallError, RankMismatch, RankFailed, IntegrityError, LaunchError])
+@pytest.mark.parametrize(
+    "error", [StallError, RankMismatch, RankFailed, IntegrityError, LaunchError]
+)
 def test_errors_of_communication_are_runtime_errors(error):
     assert issubclass(error, RuntimeError)
 
@@ -308,9 +378,14 @@ def test_the_profiler_shows_each_call_as_for_gloo(world, gloo):
     def events(call, group):
         with torch.autograd.profiler.profile(record_shapes=True) as profile:
             call.run(group, tensors(call.outputs, 6, 0), tensors(call.inputs, 6, 1))
-        named = [(*event.name.partition(":")[::2], event.input_shapes) for event in profile.function_events]
+        named = [
+            (*event.name.partition(":")[::2], event.input_shapes)
+            for event in profile.function_events
+        ]
         operators = sorted(name for prefix, name, _ in named if prefix == "c10d")
-        return operators, sorted((name, shapes) for prefix, name, shapes in named if prefix == dist.get_backend(group))
+        return operators, sorted(
+            (name, shapes) for prefix, name, shapes in named if prefix == dist.get_backend(group)
+        )
 
     for name, call in CALLS.items():
         if name.startswith("reduce_scatter"):  # Gloo shows the all-reduces that it makes instead
@@ -325,7 +400,9 @@ def test_the_profiler_shows_each_call_as_for_gloo(world, gloo):
 def neighbors():
     if dist.get_world_size() == 1:
         pytest.skip("needs two ranks")
-    return (dist.get_rank() + 1) % dist.get_world_size(), (dist.get_rank() - 1) % dist.get_world_size()
+    return (dist.get_rank() + 1) % dist.get_world_size(), (
+        dist.get_rank() - 1
+    ) % dist.get_world_size()
 
 
 def test_a_shorter_message_fills_the_start_and_any_tag_works(world, gloo):
@@ -333,8 +410,14 @@ def test_a_shorter_message_fills_the_start_and_any_tag_works(world, gloo):
     tags = (2**31 - 1, 2**30, 2**29 - 1, 2**28, 0)
     for group in (world, gloo):
         buffers = [torch.full((3,), -1) for _ in tags]
-        works = [dist.irecv(buffer, source, group, tag) for buffer, tag in zip(buffers, tags, strict=True)]
-        works += [dist.isend(torch.tensor([tag, dist.get_rank()]), to, group, tag) for tag in reversed(tags)]
+        works = [
+            dist.irecv(buffer, source, group, tag)
+            for buffer, tag in zip(buffers, tags, strict=True)
+        ]
+        works += [
+            dist.isend(torch.tensor([tag, dist.get_rank()]), to, group, tag)
+            for tag in reversed(tags)
+        ]
         for work in works:
             work.wait()
         assert [buffer.tolist() for buffer in buffers] == [[tag, source, -1] for tag in tags]
@@ -381,12 +464,16 @@ WAITS = {
     "store": wait_in_the_store,
     "monitored_barrier": lambda gloo: dist.monitored_barrier(timeout=timedelta(minutes=1)),
     "new_group": lambda gloo: dist.new_group(),
-    "future of another backend": lambda gloo: dist.all_reduce(torch.ones(1), group=gloo, async_op=True).get_future().wait(),
+    "future of another backend": lambda gloo: (
+        dist.all_reduce(torch.ones(1), group=gloo, async_op=True).get_future().wait()
+    ),
 }
 
 
 def check_message_moves(wait, waiting_side):
-    """Rank 0 has a long message in flight when it begins the wait, which rank 1 reaches only after the message has ended."""
+    """Rank 0 has a long message in flight when it begins the wait, which rank 1 reaches only after
+    the message has ended.
+    """
     x = torch.full((1 << 21,), float(dist.get_rank()))
     work = None
     if dist.get_rank() == 0:
@@ -434,7 +521,9 @@ def test_a_message_outlives_its_handle_and_is_then_released(world):
 HOOKS = {
     "no hook": lambda net: None,
     "built-in": lambda net: net._register_builtin_comm_hook(dist.BuiltinCommHookType.ALLREDUCE),
-    "built-in FP16": lambda net: net._register_builtin_comm_hook(dist.BuiltinCommHookType.FP16_COMPRESS),
+    "built-in FP16": lambda net: net._register_builtin_comm_hook(
+        dist.BuiltinCommHookType.FP16_COMPRESS
+    ),
     "none": lambda net: hpcai.torch.hook(net),
     "fp16": lambda net: hpcai.torch.hook(net, "fp16", smallest=1),
     "int8": lambda net: hpcai.torch.hook(net, "int8", smallest=1),
@@ -443,7 +532,9 @@ HOOKS = {
 
 def gradients_under_join(group, hook, by_initial_size):
     """Rank r has 2r + 1 batches."""
-    net = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(300, 1, bias=False), process_group=group)
+    net = torch.nn.parallel.DistributedDataParallel(
+        torch.nn.Linear(300, 1, bias=False), process_group=group
+    )
     HOOKS[hook](net)
     gradients = []
     with net.join(divide_by_initial_world_size=by_initial_size):
@@ -458,10 +549,14 @@ def gradients_under_join(group, hook, by_initial_size):
 @pytest.mark.parametrize("hook", HOOKS)
 def test_gradients_of_uneven_inputs(world, gloo, hook, by_initial_size):
     """hpcai's hooks stand in for no hook."""
-    expected = gradients_under_join(gloo, hook if hook.startswith("built-in") else "no hook", by_initial_size)
+    expected = gradients_under_join(
+        gloo, hook if hook.startswith("built-in") else "no hook", by_initial_size
+    )
     for uses_thread in (world.uses_thread, True):
         world.uses_thread = uses_thread
-        torch.testing.assert_close(gradients_under_join(world, hook, by_initial_size), expected, rtol=0.01, atol=0)
+        torch.testing.assert_close(
+            gradients_under_join(world, hook, by_initial_size), expected, rtol=0.01, atol=0
+        )
 
 
 def test_the_hook_shows_in_the_profiler(world):
@@ -469,7 +564,9 @@ def test_the_hook_shows_in_the_profiler(world):
     hpcai.torch.hook(net)
     with torch.autograd.profiler.profile(record_shapes=True) as profile:
         net(torch.ones(3)).backward()
-    assert [event.input_shapes for event in profile.function_events if event.name == "hpcai:all_reduce"] == [[[3]]]
+    assert [
+        event.input_shapes for event in profile.function_events if event.name == "hpcai:all_reduce"
+    ] == [[[3]]]
 
 
 # Horovod's calls.
@@ -486,8 +583,19 @@ def test_horovods_calls_take_each_kind_of_tensor(horovod, kind):
             hvd.synchronize(handle)
         return x
 
-    reading = [hvd.allreduce, hvd.allgather, hvd.alltoall, hvd.reducescatter, lambda x: hvd.broadcast(x, 0), broadcast_fused]
-    writing = [hvd.allreduce_, partial(hvd.allreduce_, prescale_factor=2), partial(hvd.allreduce_, op=hvd.Adasum)]
+    reading = [
+        hvd.allreduce,
+        hvd.allgather,
+        hvd.alltoall,
+        hvd.reducescatter,
+        lambda x: hvd.broadcast(x, 0),
+        broadcast_fused,
+    ]
+    writing = [
+        hvd.allreduce_,
+        partial(hvd.allreduce_, prescale_factor=2),
+        partial(hvd.allreduce_, op=hvd.Adasum),
+    ]
     for length in LENGTHS[1:]:
         plain = torch.arange(1.0 * length * hvd.size()) + hvd.rank()
         for call in reading + ([] if kind == "read-only" else writing):

@@ -1,4 +1,6 @@
-"""Memory that steps free is not given back to the system, which would hand it out page by page again."""
+"""Memory that steps free is not given back to the system, which would hand it out page by page
+again.
+"""
 
 import os
 import resource
@@ -23,6 +25,9 @@ def new_pages(lengths):
     return resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before
 
 
-@pytest.mark.skipif(any(name in os.environ for name in MALLOC_VARIABLES), reason="a variable says how malloc is to be")
+@pytest.mark.skipif(
+    any(name in os.environ for name in MALLOC_VARIABLES),
+    reason="a variable says how malloc is to be",
+)
 def test_gradients_of_a_step_get_the_memory_of_the_last_one():
     assert new_pages([4 * MIB] * 20) < 10_000  # of 20,480; one of the arrays may lie elsewhere

@@ -1,4 +1,6 @@
-"""`hpcai.fit` gives a module the steps of PyTorch's own loop, wherever the program keeps its parameters."""
+"""`hpcai.fit` gives a module the steps of PyTorch's own loop, wherever the program keeps its
+parameters.
+"""
 
 import numpy as np
 import pytest
@@ -28,7 +30,12 @@ def linear():
 
 def with_penalty():
     net = linear()
-    return net, lambda y, target: torch.nn.functional.cross_entropy(y, target) + 0.1 * net.weight.square().sum()
+    return (
+        net,
+        lambda y, target: (
+            torch.nn.functional.cross_entropy(y, target) + 0.1 * net.weight.square().sum()
+        ),
+    )
 
 
 def with_masked_gradient():
@@ -72,7 +79,9 @@ def test_steps_equal_those_of_pytorch(build, ranks, tmp_path):
     }
 
     def fit(comm):
-        return hpcai.fit(hpcai.torch.model(*build()), (X, Y, X, Y), comm, run_dir=tmp_path, **options)
+        return hpcai.fit(
+            hpcai.torch.model(*build()), (X, Y, X, Y), comm, run_dir=tmp_path, **options
+        )
 
     trained = threads.run(ranks, fit)[0].parameters
     for name, parameter in net.named_parameters():
@@ -80,7 +89,13 @@ def test_steps_equal_those_of_pytorch(build, ranks, tmp_path):
 
 
 def fitted(net, folder, **options):
-    chosen = {"steps": STEPS, "batch": 24, "optimizer": "sgd", "lr": LR, "run_dir": folder} | options
+    chosen = {
+        "steps": STEPS,
+        "batch": 24,
+        "optimizer": "sgd",
+        "lr": LR,
+        "run_dir": folder,
+    } | options
     return hpcai.fit(net, (X, Y, X, Y), threads.alone(), **chosen)
 
 
@@ -123,7 +138,9 @@ def test_a_module_keeps_the_tables_that_it_was_built_with_and_names_them(tmp_pat
         hpcai.torch.load(loaded, trained.parameters)
     tuned = with_tables(32, 2.0)
     fitted(tuned, tmp_path / "tuned", weights=trained.checkpoint)
-    assert "no fitting values of module.mask, module.rotary" in capsys.readouterr().err.replace("'", "")
+    assert "no fitting values of module.mask, module.rotary" in capsys.readouterr().err.replace(
+        "'", ""
+    )
     for net in (loaded, tuned):
         assert (len(net.mask), float(net.rotary), float(net.mean)) == (32, 2.0, 1.0)
 
@@ -134,5 +151,7 @@ def test_a_complex_buffer_is_saved(tmp_path):
     fitted(net, tmp_path).save(tmp_path / "model.safetensors")
     fresh = linear()
     fresh.register_buffer("phases", torch.zeros(2, dtype=torch.complex128))
-    hpcai.torch.load(fresh, pytest.importorskip("safetensors.numpy").load_file(tmp_path / "model.safetensors"))
+    hpcai.torch.load(
+        fresh, pytest.importorskip("safetensors.numpy").load_file(tmp_path / "model.safetensors")
+    )
     assert fresh.phases.tolist() == [1j, 2.0]

@@ -24,7 +24,9 @@ def folder(comm, tmp_path):
 
 def network(outputs):
     torch.manual_seed(0)
-    return torch.nn.Sequential(torch.nn.Linear(3, 16), torch.nn.Dropout(0.0), torch.nn.Tanh(), torch.nn.Linear(16, outputs))
+    return torch.nn.Sequential(
+        torch.nn.Linear(3, 16), torch.nn.Dropout(0.0), torch.nn.Tanh(), torch.nn.Linear(16, outputs)
+    )
 
 
 def by_torch(net, loss, x, y):
@@ -55,11 +57,24 @@ def test_a_module_as_it_is(comm, folder, case):
     net = network(3 if cut else 1)
     before = copy.deepcopy(net)
     more = {"zero": 1} if cut else {}
-    trained = hpcai.fit(net, (X, y, X, y), comm, steps=STEPS, batch=64, lr=LR, optimizer="sgd", run_dir=folder, **more)
+    trained = hpcai.fit(
+        net,
+        (X, y, X, y),
+        comm,
+        steps=STEPS,
+        batch=64,
+        lr=LR,
+        optimizer="sgd",
+        run_dir=folder,
+        **more,
+    )
     check_alike(net, before)  # it is hpcai that holds what is trained
     target = torch.tensor(y) if cut else torch.tensor(y).float()[:, None]
     expected = by_torch(
-        before, torch.nn.functional.cross_entropy if cut else torch.nn.functional.mse_loss, torch.tensor(X), target
+        before,
+        torch.nn.functional.cross_entropy if cut else torch.nn.functional.mse_loss,
+        torch.tensor(X),
+        target,
     )
     hpcai.torch.load(net, trained.parameters)
     check_alike(net, expected)
@@ -75,7 +90,9 @@ def test_a_loss_and_frozen_parameters(comm, folder):
     weights = torch.tensor([1.0, 2.0, 0.5])
 
     def loss(scores, target):
-        return torch.nn.functional.cross_entropy(scores, target, weights, reduction="sum") / len(target)
+        return torch.nn.functional.cross_entropy(scores, target, weights, reduction="sum") / len(
+            target
+        )
 
     expected = by_torch(copy.deepcopy(net), loss, torch.tensor(X), torch.tensor(y))
     options = {"steps": STEPS, "batch": 64, "lr": LR, "optimizer": "sgd", "run_dir": folder}
@@ -136,7 +153,9 @@ def test_a_mean_over_probabilities_is_weighed_by_its_samples():
     target = logits.flip(0).softmax(1)
     weights = torch.tensor([1.0, 2.0, 0.5])
     mean, total = (torch.nn.CrossEntropyLoss(weights, reduction=name) for name in ("mean", "sum"))
-    assert modules._weight(mean, target) == pytest.approx(float(total(logits, target) / mean(logits, target)))
+    assert modules._weight(mean, target) == pytest.approx(
+        float(total(logits, target) / mean(logits, target))
+    )
 
 
 def test_a_network_that_returns_no_tensor_is_refused():

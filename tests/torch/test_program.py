@@ -22,11 +22,15 @@ COMMAND = ("-m", "hpcai.torch")
 
 def run_source(ranks, source, tmp_path, *arguments, program=COMMAND, **more):
     (tmp_path / "train.py").write_text(BEGIN + source)
-    return command.run(ranks, tmp_path / "train.py", *arguments, program=program, GLOO_SOCKET_IFNAME="lo", **more)
+    return command.run(
+        ranks, tmp_path / "train.py", *arguments, program=program, GLOO_SOCKET_IFNAME="lo", **more
+    )
 
 
 def some(table, *most):
-    """Return a table's names with HPCAI_ALL=1, else only these: each case takes seconds to import PyTorch on its ranks."""
+    """Return a table's names with HPCAI_ALL=1, else only these: each case takes seconds to import
+    PyTorch on its ranks.
+    """
     return list(table) if os.environ.get("HPCAI_ALL") else list(most)
 
 
@@ -54,7 +58,13 @@ if dist.get_rank() == 1:
 dist.destroy_process_group()
 """
 
-OF_THE_JOB = {"MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RUN_ID", "TORCHELASTIC_ERROR_FILE", "TORCHELASTIC_USE_AGENT_STORE"}
+OF_THE_JOB = {
+    "MASTER_ADDR",
+    "MASTER_PORT",
+    "TORCHELASTIC_RUN_ID",
+    "TORCHELASTIC_ERROR_FILE",
+    "TORCHELASTIC_USE_AGENT_STORE",
+}
 """Variables whose values differ: they name a job's own resources, or torchrun's agent."""
 
 
@@ -62,8 +72,19 @@ def test_a_program_observes_what_it_does_under_torchrun(tmp_path):
     code, out, err = run_source(2, OBSERVER, tmp_path, "fit", OMP_NUM_THREADS="1")
     assert code == 0, err
     seen = json.loads(out)
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--rdzv-backend=c10d"]
-    torchrun += ["--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1", tmp_path / "train.py", "fit"]
+    torchrun = [
+        sys.executable,
+        "-m",
+        "torch.distributed.run",
+        "--nproc-per-node=2",
+        "--rdzv-backend=c10d",
+    ]
+    torchrun += [
+        "--rdzv-endpoint=127.0.0.1:0",
+        "--local-addr=127.0.0.1",
+        tmp_path / "train.py",
+        "fit",
+    ]
     environment = command.environment(GLOO_SOCKET_IFNAME="lo", OMP_NUM_THREADS="1")
     done = subprocess.run(torchrun, env=environment, capture_output=True, text=True, timeout=200)
     assert done.returncode == 0, done.stderr
@@ -78,17 +99,28 @@ def test_a_program_observes_what_it_does_under_torchrun(tmp_path):
     assert (seen["thread"], seen["atexit"]) == ("Settings", "Settings")
 
 
-SHOW_MAIN = "import sys\nseen = [sys.argv, sys.path[0], __name__, __file__, __package__, __spec__ and __spec__.name]\n"
+SHOW_MAIN = (
+    "import sys\n"
+    "seen = [sys.argv, sys.path[0], __name__, __file__, __package__, __spec__ and __spec__.name]\n"
+)
 
 
-@pytest.mark.parametrize("words", ["pack/__main__.py", "pack", "pack.pyz", "compiled.pyc", "-m pack", "-m pack.__main__"])
+@pytest.mark.parametrize(
+    "words", ["pack/__main__.py", "pack", "pack.pyz", "compiled.pyc", "-m pack", "-m pack.__main__"]
+)
 def test_every_form_of_a_program_starts_as_under_python(words, tmp_path, monkeypatch):
     (tmp_path / "pack").mkdir()
     (tmp_path / "pack" / "__main__.py").write_text(SHOW_MAIN + "print(seen)")
     zipapp.create_archive(tmp_path / "pack")
     py_compile.compile(tmp_path / "pack" / "__main__.py", tmp_path / "compiled.pyc")
     monkeypatch.chdir(tmp_path)
-    expected = subprocess.run([sys.executable, *words.split(), "-x"], capture_output=True, text=True, timeout=60, check=True)
+    expected = subprocess.run(
+        [sys.executable, *words.split(), "-x"],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=True,
+    )
 
     monkeypatch.setattr(sys, "path", [str(tmp_path), *sys.path])
     monkeypatch.setattr(sys, "argv", [])
@@ -117,10 +149,20 @@ RECEIVE = "dist.recv(torch.zeros(1), 1)"
 REDUCE = "dist.all_reduce(torch.zeros(1), group=group)"
 COMPUTE = "time.sleep(1000)"
 FAILURES = {
-    "exit(3) while a rank computes": ("sys.exit(3)", COMPUTE, 3, "rank 1 has ended with exit code 3"),
+    "exit(3) while a rank computes": (
+        "sys.exit(3)",
+        COMPUTE,
+        3,
+        "rank 1 has ended with exit code 3",
+    ),
     "exit(text)": ("sys.exit('a reason')", COMPUTE, 1, "a reason"),
     "exception": ("1 / 0", COMPUTE, 1, "[rank 1] ZeroDivisionError"),
-    "exception with the program's hook": ("sys.excepthook = sys.__excepthook__; 1 / 0", COMPUTE, 1, "ZeroDivisionError"),
+    "exception with the program's hook": (
+        "sys.excepthook = sys.__excepthook__; 1 / 0",
+        COMPUTE,
+        1,
+        "ZeroDivisionError",
+    ),
     "exit(0) while a rank receives": ("sys.exit(0)", RECEIVE, 1, "its program ended"),
     "exit() while a rank reduces": ("sys.exit()", REDUCE, 1, "its program ended"),
 }
@@ -149,7 +191,9 @@ if dist.get_rank() == 0:
 
 
 def test_horovods_command_ends_the_job_too_and_takes_a_module(tmp_path, monkeypatch):
-    source = "import horovod.torch as hvd\nhvd.init()\nsys.exit(3) if hvd.rank() else time.sleep(1000)"
+    source = (
+        "import horovod.torch as hvd\nhvd.init()\nsys.exit(3) if hvd.rank() else time.sleep(1000)"
+    )
     (tmp_path / "training.py").write_text(BEGIN + source)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     code, _, err = command.run(2, "-m", "training", program=("-m", "hpcai.torch.horovod"))
@@ -199,5 +243,7 @@ def test_without_pytorch_there_is_one_line(module, tmp_path, monkeypatch):
     missing = "expected PyTorch, which this Python does not have: pip install torch\n"
     code, _, err = command.run(2, "train.py", program=("-m", module))
     assert (code, err) == (1, f"{module}: error: {missing}")
-    imported = subprocess.run([sys.executable, "-c", f"import {module}"], capture_output=True, text=True, timeout=60)
+    imported = subprocess.run(
+        [sys.executable, "-c", f"import {module}"], capture_output=True, text=True, timeout=60
+    )
     assert imported.stderr.endswith(f"ModuleNotFoundError: hpcai.torch {missing}")

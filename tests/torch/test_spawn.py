@@ -34,7 +34,8 @@ UNDER_PYTHON = {
     "fold 0": [[0, WORKER], [1, WORKER]],
     "fold 1": [[0, WORKER], [1, WORKER]],
     "parent": [
-        pytest.approx([0.9700530018, 0.5488135039, 0.8444218515]),  # the first numbers of the seed 0
+        # the first numbers of the seed 0
+        pytest.approx([0.9700530018, 0.5488135039, 0.8444218515]),
         {"batch": 64},
         ["parent"],
         ["parent"],
@@ -67,25 +68,36 @@ def run(ranks, *arguments, **more):
 
 def run_source(ranks, source, tmp_path, **more):
     script = tmp_path / "train.py"
-    script.write_text("import os, sys, time, torch, torch.distributed as dist, torch.multiprocessing as mp\n" + source)
+    script.write_text(
+        "import os, sys, time, torch, torch.distributed as dist, torch.multiprocessing as mp\n"
+        + source
+    )
     return run(ranks, script, **more)
 
 
 def test_parent_and_workers_observe_what_they_do_under_python(tmp_path):
-    code, out, err = run(2, SPAWNING, tmp_path, limit=900)  # the job starts many processes that import PyTorch
+    # the job starts many processes that import PyTorch
+    code, out, err = run(2, SPAWNING, tmp_path, limit=900)
     assert code == 3, err
     assert (tmp_path / "result").read_text() == "accuracy 0.9"
-    assert [gzip.decompress(path.read_bytes()) for path in sorted(tmp_path.glob("*/compressed*"))] == [b"loss 0", b"loss 1"]
+    assert [
+        gzip.decompress(path.read_bytes()) for path in sorted(tmp_path.glob("*/compressed*"))
+    ] == [b"loss 0", b"loss 1"]
     assert re.findall(r"exit function after (\d+)", err) == [str(len(UNDER_PYTHON))]
-    assert json.loads(out) == {"seen": UNDER_PYTHON, "carriers": ["ProcessGroupHpcai"]}  # once: there is one parent
+    # once: there is one parent
+    assert json.loads(out) == {"seen": UNDER_PYTHON, "carriers": ["ProcessGroupHpcai"]}
     assert "a reason" in err
     assert "rank 0 starts the program's processes, and they use Gloo" in err
 
 
-@pytest.mark.skipif(not os.environ.get("HPCAI_ALL"), reason="each of its 30 processes imports PyTorch")
+@pytest.mark.skipif(
+    not os.environ.get("HPCAI_ALL"), reason="each of its 30 processes imports PyTorch"
+)
 def test_the_table_is_what_python_gives(tmp_path):
     line = [sys.executable, SPAWNING, tmp_path]
-    done = subprocess.run(line, env=command.environment(**VARIABLES), capture_output=True, text=True, timeout=600)
+    done = subprocess.run(
+        line, env=command.environment(**VARIABLES), capture_output=True, text=True, timeout=600
+    )
     assert done.returncode == 3, done.stderr
     assert json.loads(done.stdout)["seen"] == UNDER_PYTHON
 
@@ -137,7 +149,9 @@ mp.spawn(print, nprocs=4)"""
     assert (code, out) == (2, "helperhelper")
     assert "starts 1 process of its own" in err
     assert re.search("spawns 0 processes, .* If it counts GPUs, start with .* --cuda-as-cpu ", err)
-    assert err.splitlines()[-1].startswith("UsageError: the program spawns 4 processes, but MPI started 2 ranks")
+    assert err.splitlines()[-1].startswith(
+        "UsageError: the program spawns 4 processes, but MPI started 2 ranks"
+    )
 
 
 STUCK = """
@@ -203,6 +217,8 @@ mp.start_processes(print, nprocs=2, start_method="fork")
 
 def test_a_job_that_encrypts_keeps_groups_apart_and_refuses_real_processes(tmp_path):
     pytest.importorskip("cryptography")
-    code, out, err = run_source(2, ENCRYPTED, tmp_path, HPCAI_ENCRYPT="1", XDG_CONFIG_HOME=str(tmp_path))
+    code, out, err = run_source(
+        2, ENCRYPTED, tmp_path, HPCAI_ENCRYPT="1", XDG_CONFIG_HOME=str(tmp_path)
+    )
     assert (code, out) == (2, "20\n"), err
     assert "Gloo in the processes that the program starts" in err

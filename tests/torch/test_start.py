@@ -1,4 +1,6 @@
-"""How programs of PyTorch start over MPI, and how they end: each mistake is a clear error, and nothing hangs."""
+"""How programs of PyTorch start over MPI, and how they end: each mistake is a clear error, and
+nothing hangs.
+"""
 
 import os
 import subprocess
@@ -29,8 +31,16 @@ def run(ranks, program, **more):
 
 
 def test_nothing_has_to_be_set():
-    program = START + 'print(sorted((n, os.environ[n]) for n in os.environ if n in ("RANK", "WORLD_SIZE", "LOCAL_RANK")))\n'
-    program += "dist.destroy_process_group()\ndist.init_process_group('hpcai')\ndist.all_reduce(x)\nassert x.sum() == 10\n"
+    program = (
+        START
+        + 'print(sorted((n, os.environ[n]) for n in os.environ if n in ("RANK", "WORLD_SIZE", "LOCAL_RANK")))\n'
+    )
+    program += (
+        "dist.destroy_process_group()\n"
+        "dist.init_process_group('hpcai')\n"
+        "dist.all_reduce(x)\n"
+        "assert x.sum() == 10\n"
+    )
     code, out, err = run(2, program)
     assert (code, err) == (0, "")
     for rank in ("0", "1"):
@@ -38,19 +48,37 @@ def test_nothing_has_to_be_set():
 
 
 def test_other_backends_start_by_mpi_too():
-    code, out, err = run(2, BEGIN + "dist.init_process_group('gloo')\nprint(dist.get_world_size())", GLOO_SOCKET_IFNAME="lo")
+    code, out, err = run(
+        2,
+        BEGIN + "dist.init_process_group('gloo')\nprint(dist.get_world_size())",
+        GLOO_SOCKET_IFNAME="lo",
+    )
     assert (code, "".join(out.split())) == (0, "22"), err  # launchers mix the lines of ranks
 
 
 def test_one_process_without_a_launcher():
     program = START + "dist.all_reduce(x)\nprint(x.sum().item(), dist.get_world_size())"
-    done = subprocess.run([sys.executable, "-c", program], env=command.environment(), capture_output=True, text=True, timeout=150)
+    done = subprocess.run(
+        [sys.executable, "-c", program],
+        env=command.environment(),
+        capture_output=True,
+        text=True,
+        timeout=150,
+    )
     assert (done.returncode, done.stdout, done.stderr) == (0, "5.0 1\n", "")
 
 
 WRONG = {
-    "other shapes": ("dist.all_reduce(torch.ones(5 + rank))", "ranks disagree in a collective", "float32[6]"),
-    "other calls": ("dist.barrier() if rank else dist.broadcast(x, 0)", "ranks disagree in a collective", "barrier"),
+    "other shapes": (
+        "dist.all_reduce(torch.ones(5 + rank))",
+        "ranks disagree in a collective",
+        "float32[6]",
+    ),
+    "other calls": (
+        "dist.barrier() if rank else dist.broadcast(x, 0)",
+        "ranks disagree in a collective",
+        "barrier",
+    ),
     "a rank that does not come": (
         "dist.all_reduce(x) if rank == 0 else __import__('time').sleep(1000)",
         "for rank 1",
@@ -62,7 +90,11 @@ WRONG = {
         "rank 1: left (its program ended)",
     ),
     "a rank that dies": ("dist.all_reduce(x) if rank == 0 else os._exit(3)", "", ""),
-    "an error on one rank": ("dist.all_reduce(x) if rank == 0 else 1 / 0", "[rank 1]", "ZeroDivisionError"),
+    "an error on one rank": (
+        "dist.all_reduce(x) if rank == 0 else 1 / 0",
+        "[rank 1]",
+        "ZeroDivisionError",
+    ),
     "a message of another length": (
         "dist.send(x, 1) if rank == 0 else dist.recv(torch.ones(3), 0)",
         "receives 12 bytes",
@@ -72,7 +104,8 @@ WRONG = {
 
 
 MOST = ("other shapes", "a rank that does not come", "an error on one rank")
-"""Each case takes seconds to import PyTorch on two ranks, so the others run with HPCAI_ALL=1 alone."""
+"""Each case takes seconds to import PyTorch on two ranks, so the others run with HPCAI_ALL=1 alone.
+"""
 
 
 @pytest.mark.parametrize("mistake", WRONG if os.environ.get("HPCAI_ALL") else MOST)
@@ -103,14 +136,25 @@ def test_ranks_that_contradict_mpi_are_refused(case):
 def test_torchrun_without_mpirun_is_refused(tmp_path):
     program = tmp_path / "program.py"
     program.write_text(START)
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", str(program)]
-    done = subprocess.run(torchrun, env=command.environment(), capture_output=True, text=True, timeout=200)
+    torchrun = [
+        sys.executable,
+        "-m",
+        "torch.distributed.run",
+        "--standalone",
+        "--nproc-per-node=2",
+        str(program),
+    ]
+    done = subprocess.run(
+        torchrun, env=command.environment(), capture_output=True, text=True, timeout=200
+    )
     assert done.returncode != 0
     assert "mpirun -n 2" in done.stderr
 
 
 def test_tensors_of_gpus_are_refused_by_name():
-    program = START + "from hpcai.torch import tensors\ntensors.check(torch.empty(3, device='meta'))"
+    program = (
+        START + "from hpcai.torch import tensors\ntensors.check(torch.empty(3, device='meta'))"
+    )
     code, _, err = run(2, program)
     assert code != 0
     assert "got one on meta" in err

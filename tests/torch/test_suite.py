@@ -26,7 +26,19 @@ SAMPLE = (
 
 def test_tests_of_pytorch_pass_on_three_ranks(tmp_path):
     log = tmp_path / "log"
-    line = [sys.executable, "-m", "tests.torch.suite", "--ranks", "3", "--log", log, "--names", ",".join(SAMPLE)]
-    done = subprocess.run(line, env=command.environment(), capture_output=True, text=True, timeout=280)
+    line = [
+        sys.executable,
+        "-m",
+        "tests.torch.suite",
+        "--ranks",
+        "3",
+        "--log",
+        log,
+        "--names",
+        ",".join(SAMPLE),
+    ]
+    done = subprocess.run(
+        line, env=command.environment(), capture_output=True, text=True, timeout=280
+    )
     assert done.returncode == 0, log.read_text() if log.exists() else done.stderr
     assert done.stdout.count("ok ") == len(SAMPLE), done.stdout

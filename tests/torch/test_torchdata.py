@@ -44,11 +44,18 @@ OPTIONS = {
     "sequential": lambda: {"sampler": plain.SequentialSampler(NUMBERS), "batch_size": 3},
     "random": lambda: {"sampler": plain.RandomSampler(NUMBERS), "batch_size": 3},
     "their random": lambda: {"sampler": theirs.sampler.RandomSampler(NUMBERS), "batch_size": 3},
-    "subset": lambda: {"sampler": plain.SubsetRandomSampler(torch.arange(3, 17, 2)), "batch_size": 2},
+    "subset": lambda: {
+        "sampler": plain.SubsetRandomSampler(torch.arange(3, 17, 2)),
+        "batch_size": 2,
+    },
     "list": lambda: {"sampler": [5, 3, 3, 19]},
     "shorter": lambda: {"sampler": plain.DistributedSampler(range(7), 1, 0)},
-    "batches": lambda: {"batch_sampler": plain.BatchSampler(plain.SequentialSampler(NUMBERS), 3, True)},
-    "their batches": lambda: {"batch_sampler": theirs.sampler.BatchSampler(plain.RandomSampler(NUMBERS), 3, False)},
+    "batches": lambda: {
+        "batch_sampler": plain.BatchSampler(plain.SequentialSampler(NUMBERS), 3, True)
+    },
+    "their batches": lambda: {
+        "batch_sampler": theirs.sampler.BatchSampler(plain.RandomSampler(NUMBERS), 3, False)
+    },
 }
 
 
@@ -105,7 +112,9 @@ def test_an_earlier_state_without_that_of_the_data_set_loads_with_a_warning(monk
     lines = []
     monkeypatch.setattr("hpcai.core.log.warn", lines.append)
     loader = StatefulDataLoader(Visits(), 4)
-    loader.load_state_dict({"format": 1, "seed": 0, "epoch": 0, "position": 8, "window": 0, "samples": 10})
+    loader.load_state_dict(
+        {"format": 1, "seed": 0, "epoch": 0, "position": 8, "window": 0, "samples": 10}
+    )
     assert values(loader) == [1, 2]
     assert "lacks the state_dict of Visits" in lines[0]
 
@@ -119,7 +128,11 @@ def test_state_that_hpcai_cannot_resume_is_refused_by_name():
         def __iter__(self):
             return iter(NUMBERS)
 
-    for sampler in (Backwards(NUMBERS), plain.WeightedRandomSampler(NUMBERS, 5), plain.RandomSampler(NUMBERS, num_samples=5)):
+    for sampler in (
+        Backwards(NUMBERS),
+        plain.WeightedRandomSampler(NUMBERS, 5),
+        plain.RandomSampler(NUMBERS, num_samples=5),
+    ):
         with pytest.raises(UsageError, match=f"got {type(sampler).__name__}"):
             StatefulDataLoader(NUMBERS, sampler=sampler)
     with pytest.raises(UsageError, match="got Stream"):

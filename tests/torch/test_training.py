@@ -4,7 +4,8 @@ import pytest
 
 torch = pytest.importorskip("torch")
 dist = torch.distributed
-pytestmark = [pytest.mark.mpi, pytest.mark.filterwarnings("ignore::FutureWarning")]  # names that 2.13 has others for
+# names that 2.13 has others for
+pytestmark = [pytest.mark.mpi, pytest.mark.filterwarnings("ignore::FutureWarning")]
 
 from torch.distributed.device_mesh import DeviceMesh  # noqa: E402
 from torch.distributed.fsdp import fully_shard  # noqa: E402
@@ -19,7 +20,11 @@ STEPS = 20
 def network():
     torch.manual_seed(0)
     return torch.nn.Sequential(
-        torch.nn.Linear(24, 96), torch.nn.ReLU(), torch.nn.Linear(96, 36), torch.nn.ReLU(), torch.nn.Linear(36, 5)
+        torch.nn.Linear(24, 96),
+        torch.nn.ReLU(),
+        torch.nn.Linear(96, 36),
+        torch.nn.ReLU(),
+        torch.nn.Linear(36, 5),
     )
 
 
@@ -55,13 +60,21 @@ def sharded(group):
 
 
 def tensor_parallel(group):
-    return parallelize_module(network(), DeviceMesh.from_group(group, "cpu"), {"0": ColwiseParallel(), "2": RowwiseParallel()})
+    return parallelize_module(
+        network(),
+        DeviceMesh.from_group(group, "cpu"),
+        {"0": ColwiseParallel(), "2": RowwiseParallel()},
+    )
 
 
 def check(ours, theirs):
-    """Two ranks add in one order whatever they do; of more, Gloo's ring adds in another order for each chunk."""
+    """Two ranks add in one order whatever they do; of more, Gloo's ring adds in another order for
+    each chunk.
+    """
     exactly = dist.get_world_size() <= 2
-    torch.testing.assert_close(ours, theirs, rtol=0 if exactly else 1e-3, atol=0 if exactly else 1e-4)
+    torch.testing.assert_close(
+        ours, theirs, rtol=0 if exactly else 1e-3, atol=0 if exactly else 1e-4
+    )
 
 
 @pytest.mark.parametrize("views", [False, True])
@@ -81,7 +94,10 @@ def test_fully_sharded(world, gloo):
 
 @pytest.mark.filterwarnings("ignore:DTensor random operators")
 def test_tensor_parallel(world, gloo):
-    check(train(tensor_parallel(world), same_batch=True), train(tensor_parallel(gloo), same_batch=True))
+    check(
+        train(tensor_parallel(world), same_batch=True),
+        train(tensor_parallel(gloo), same_batch=True),
+    )
 
 
 def test_distributed_checkpoint(world, tmp_path):
@@ -137,7 +153,9 @@ def test_a_checkpoint_is_written_in_the_background_while_training_goes_on(world,
     net = sharded(world)
     dcp.async_save(net.state_dict(), checkpoint_id=f"{folder}/first").result()
     expected = train(net)
-    saving = dcp.async_save(net.state_dict(), checkpoint_id=f"{folder}/second", process_group=dist.new_group())
+    saving = dcp.async_save(
+        net.state_dict(), checkpoint_id=f"{folder}/second", process_group=dist.new_group()
+    )
     train(net)
     saving.result()
     state = net.state_dict()
@@ -155,10 +173,17 @@ def test_a_pipeline(world):
     layers = torch.nn.Sequential(*(torch.nn.Linear(4, 4) for _ in range(ranks)))
     x = torch.randn(12, 4)
     y = torch.randn(12, 4)
-    (expected,) = torch.autograd.grad(torch.nn.functional.mse_loss(layers(x), y), layers[rank].weight)
-    schedule = Schedule1F1B(PipelineStage(layers[rank], rank, ranks, torch.device("cpu")), 4, torch.nn.functional.mse_loss)
+    (expected,) = torch.autograd.grad(
+        torch.nn.functional.mse_loss(layers(x), y), layers[rank].weight
+    )
+    schedule = Schedule1F1B(
+        PipelineStage(layers[rank], rank, ranks, torch.device("cpu")),
+        4,
+        torch.nn.functional.mse_loss,
+    )
     schedule.step(*[x][: rank == 0], **({"target": y} if rank == ranks - 1 else {}))
-    summed = 4 if torch.__version__ < "2.7" else 1  # later versions divide by the number of micro-batches
+    # later versions divide by the number of micro-batches
+    summed = 4 if torch.__version__ < "2.7" else 1
     torch.testing.assert_close(layers[rank].weight.grad, summed * expected)
 
 

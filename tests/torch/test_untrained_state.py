@@ -1,4 +1,6 @@
-"""The law of untrained state: each kind is equal on all ranks, is saved and restored, and is guarded like parameters."""
+"""The law of untrained state: each kind is equal on all ranks, is saved and restored, and is
+guarded like parameters.
+"""
 
 import dataclasses
 import itertools
@@ -58,7 +60,9 @@ class Stateful(torch.nn.Module):
         self.extra = state
 
     def forward(self, x):
-        h = (x @ self.frozen + self.persistent * self.transient + self.narrow.float() + self.expanded)[:, self.integers]
+        h = (
+            x @ self.frozen + self.persistent * self.transient + self.narrow.float() + self.expanded
+        )[:, self.integers]
         h = (h + torch.sparse.mm(self.adjacency, h.T).T) * self.mask * self.extra["gain"]
         y = self.head(torch.tanh(h - self.rebound + self.through_data + 0.01 * self.calls))
         if self.training and len(x):
@@ -71,7 +75,9 @@ class Stateful(torch.nn.Module):
 
 
 def built_like(net, seed):
-    """Return a module from another seed with the non-persistent buffer of `net`, which only a resume restores."""
+    """Return a module from another seed with the non-persistent buffer of `net`, which only a
+    resume restores.
+    """
     other = Stateful(seed)
     other.transient.copy_(net.transient)
     return other
@@ -174,7 +180,10 @@ def test_results_bring_the_state_along(comm, fit, tmp_path):
     trained.save(tmp_path / "own.npz")
     for form in ("checkpoint", "torch-state-dict"):
         export._write(trained.checkpoint, form, tmp_path / f"{form}.out")
-    exported = {name: tensor.numpy() for name, tensor in torch.load(tmp_path / "torch-state-dict.out").items()}
+    exported = {
+        name: tensor.numpy()
+        for name, tensor in torch.load(tmp_path / "torch-state-dict.out").items()
+    }
     copied = hpcai.load(tmp_path / "checkpoint.out").parameters
     for parameters in (trained.parameters, dict(np.load(tmp_path / "own.npz")), exported, copied):
         fresh = built_like(net, 777)
@@ -211,7 +220,11 @@ def test_a_loss_with_state_is_resumed_but_not_taken_with_weights(comm, fit):
             return self.scale * torch.nn.functional.cross_entropy(y, target)
 
     losses = [Scaled(first + comm.rank) for first in (2, 20, 200)]
-    options = [{"steps": 1}, {"steps": 2, "resume": "auto"}, {"steps": 1, "folder": "tuned", "weights": f"{fit.root}/run"}]
+    options = [
+        {"steps": 1},
+        {"steps": 2, "resume": "auto"},
+        {"steps": 1, "folder": "tuned", "weights": f"{fit.root}/run"},
+    ]
     for loss, chosen in zip(losses, options, strict=True):
         fit(hpcai.torch.model(torch.nn.Linear(4, 3), loss), **chosen)
     assert [float(loss.scale) for loss in losses] == [2, 2, 200]
@@ -221,7 +234,9 @@ def test_extra_state_that_cannot_be_stored_is_named():
     net = Stateful(0)
     net.extra = {"function": lambda: None}
     with pytest.warns(UserWarning, match="extra state of module has objects"):
-        assert not any("extra" in name for name in hpcai.torch.module_state.access({"module": net}).names())
+        assert not any(
+            "extra" in name for name in hpcai.torch.module_state.access({"module": net}).names()
+        )
 
 
 def test_a_recovery_undoes_a_step_and_gives_newcomers_the_state(comm):
@@ -231,8 +246,14 @@ def test_a_recovery_undoes_a_step_and_gives_newcomers_the_state(comm):
         built.append(Stateful(100 * comm.rank + len(built)))
         return built[-1]
 
-    values = {"model": own_name.as_option(build, "model"), "data": own_name.as_option(DATA, "data"), "batch": 24}
-    plan, dataset = resolve.draft(dataclasses.replace(parser.from_values(values), **values), comm, comm.size)
+    values = {
+        "model": own_name.as_option(build, "model"),
+        "data": own_name.as_option(DATA, "data"),
+        "batch": 24,
+    }
+    plan, dataset = resolve.draft(
+        dataclasses.replace(parser.from_values(values), **values), comm, comm.size
+    )
     options = plan.record.options
     old = new_replica(options, dataset, comm)
     net = built[-1]
@@ -244,7 +265,15 @@ def test_a_recovery_undoes_a_step_and_gives_newcomers_the_state(comm):
     step.decide_step(old, x, target, len(X), 1)
     old.undo.restore(1, old.persistent())
     joins = comm.rank == comm.size - 1 > 0
-    planned.rebuild_replica(options, dataset, comm, None if joins else old, set(range(comm.size)), old.decided, joined=True)
+    planned.rebuild_replica(
+        options,
+        dataset,
+        comm,
+        None if joins else old,
+        set(range(comm.size)),
+        old.decided,
+        joined=True,
+    )
     assert built[-1] is not net
     assert state_of(built[-1]) == expected
 
@@ -267,7 +296,9 @@ def test_a_private_run_stores_nothing_that_its_passes_write(comm, fit):
             return super().forward(x) + self.offset
 
     pytest.importorskip("dp_accounting")
-    trained = fit(Remembers(), private="noise_multiplier=1,delta=1e-5", steps=2, data=(*DATA[:2], -X, DATA[1]))
+    trained = fit(
+        Remembers(), private="noise_multiplier=1,delta=1e-5", steps=2, data=(*DATA[:2], -X, DATA[1])
+    )
     assert set(trained.parameters.untrained) == {"module.offset"}
 
 
@@ -285,8 +316,12 @@ def flip(tensor):
     tensor.data.as_strided((1,), (1,)).view(torch.uint8)[0] ^= 1
 
 
-@pytest.mark.parametrize("name, rank", list(zip([*CONSTANT, *WRITTEN[:3]], itertools.cycle([0, 2]))))
-def test_the_guard_names_the_rank_and_the_value_of_a_flipped_bit(comm, fit, three, monkeypatch, name, rank):
+@pytest.mark.parametrize(
+    "name, rank", list(zip([*CONSTANT, *WRITTEN[:3]], itertools.cycle([0, 2])))
+)
+def test_the_guard_names_the_rank_and_the_value_of_a_flipped_bit(
+    comm, fit, three, monkeypatch, name, rank
+):
     net = Stateful(comm.rank)
     before_step(monkeypatch, 2, lambda run: comm.rank == rank and flip(getattr(net, name)))
     with pytest.raises(SilentCorruption, match=rf"bits of module\.{name} have changed") as raised:
@@ -328,7 +363,11 @@ class Skips(torch.nn.Linear):
         return super().forward(x) * (2 if self.training and self.coin() else 1)
 
 
-GLOBAL = {"python": random.random, "numpy": np.random.random, "torch": lambda: float(torch.rand(()))}
+GLOBAL = {
+    "python": random.random,
+    "numpy": np.random.random,
+    "torch": lambda: float(torch.rand(())),
+}
 OWN = {
     "python": lambda: random.Random(0).random,
     "numpy": lambda: np.random.default_rng(0).random,
@@ -365,7 +404,11 @@ def test_without_random_numbers_one_wrong_gradient_names_its_rank(comm, fit, thr
     assert raised.value.ranks == (1,)
 
 
-@pytest.mark.parametrize("wins", [lambda call, rank: call > 4, lambda call, rank: call % 7 == 5 and rank < 2], ids=["all", "two"])
+@pytest.mark.parametrize(
+    "wins",
+    [lambda call, rank: call > 4, lambda call, rank: call % 7 == 5 and rank < 2],
+    ids=["all", "two"],
+)
 def test_a_counter_outside_the_buffers_is_no_corruption(comm, fit, three, wins):
     calls = itertools.count()
     with pytest.raises(UsageError, match="keep other state than buffers"):

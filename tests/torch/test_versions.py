@@ -36,5 +36,8 @@ def test_ranks_may_have_other_builds_but_no_other_releases(monkeypatch):
 
     monkeypatch.setattr(torch, "__version__", OfThread())
     threads.run(2, program, "2.6.0+cpu", "2.6.0+cu124")
-    with pytest.raises(LaunchError, match=r"version of PyTorch: .* got '2.6.0' on rank 0 and '2.7.0' on rank 1; activate"):
+    with pytest.raises(
+        LaunchError,
+        match=r"version of PyTorch: .* got '2.6.0' on rank 0 and '2.7.0' on rank 1; activate",
+    ):
         threads.run(2, program, "2.6.0", "2.7.0")

@@ -1,4 +1,6 @@
-"""A program for tests: train with the given options, and write what this rank did in steps 4 and 5 to calls.RANK.json."""
+"""A program for tests: train with the given options, and write what this rank did in steps 4 and 5
+to calls.RANK.json.
+"""
 
 import json
 import sys

@@ -1,4 +1,6 @@
-"""`python flipping.py KIND RANK STEP BIT OPTIONS`: hpcai.train with a planted fault (see bench/guard.py)."""
+"""`python flipping.py KIND RANK STEP BIT OPTIONS`: hpcai.train with a planted fault (see
+bench/guard.py).
+"""
 
 import sys
 from pathlib import Path

@@ -1,7 +1,8 @@
-"""`python -m tests.train.golden`: record what some configurations come to, before a change that must not change it (golden.json).
+"""`python -m tests.train.golden`: record what some configurations come to, before a change that
+must not change it (golden.json).
 
-Bits depend on the machine (BLAS, the compiler of Numba), so digests are compared where the processor and the libraries are those
-of the record, losses everywhere.
+Bits depend on the machine (BLAS, the compiler of Numba), so digests are compared where the
+processor and the libraries are those of the record, losses everywhere.
 """
 
 from __future__ import annotations
@@ -32,12 +33,26 @@ TEXT = b"What stays the same is not to be noticed; what changes is to be found a
 GPT = "--data text:t.txt --layers 2 --width 32 --heads 4 --context 16 --batch 16 --optimizer adamw"
 CONFIGURATIONS = {
     "softmax": (3, "--model softmax --optimizer sgd --batch 100"),
-    "mlp": (2, "--model mlp --hidden 32,16 --optimizer adam --lr-schedule cosine --lr-warmup-steps 3 --clip-norm 0.5"),
+    "mlp": (
+        2,
+        "--model mlp --hidden 32,16 --optimizer adam --lr-schedule cosine --lr-warmup-steps 3 "
+        "--clip-norm 0.5",
+    ),
     "cnn": (2, "--model cnn --channels 4,8 --optimizer nesterov --batch 64"),
-    "lamb": (2, "--model mlp --hidden 32 --optimizer lamb --activation gelu --overlap always --bucket-bytes 1000"),
+    "lamb": (
+        2,
+        "--model mlp --hidden 32 --optimizer lamb --activation gelu --overlap always "
+        "--bucket-bytes 1000",
+    ),
     "gpt": (2, f"{GPT} --dropout 0.1 --tied"),
-    "gpt on a mesh": (4, f"{GPT} --mesh tp=2,pp=2 --pipeline-schedule zb-h1 --micro-batches 4 --norm rms"),
-    "gpt, interleaved": (4, f"{GPT} --mesh dp=2,pp=2 --pipeline-schedule interleaved --micro-batches 2 --zero 1"),
+    "gpt on a mesh": (
+        4,
+        f"{GPT} --mesh tp=2,pp=2 --pipeline-schedule zb-h1 --micro-batches 4 --norm rms",
+    ),
+    "gpt, interleaved": (
+        4,
+        f"{GPT} --mesh dp=2,pp=2 --pipeline-schedule interleaved --micro-batches 2 --zero 1",
+    ),
     "ZeRO-1": (3, "--model mlp --hidden 32 --zero 1 --redundancy 1 --optimizer momentum"),
     "ZeRO-3": (2, "--model mlp --hidden 32 --zero 3 --bucket-bytes 1000"),
     "bf16": (2, "--model mlp --hidden 32 --dtype bf16 --zero 2"),
@@ -45,7 +60,8 @@ CONFIGURATIONS = {
     "int8": (3, "--model mlp --hidden 32 --compress int8 --compress-smallest 1 --zero 1"),
     "powersgd": (
         2,
-        "--model mlp --hidden 32 --compress powersgd:2 --compress-smallest 1 --compress-warmup-steps 2 --optimizer sgd",
+        "--model mlp --hidden 32 --compress powersgd:2 --compress-smallest 1 "
+        "--compress-warmup-steps 2 --optimizer sgd",
     ),
     "reproducible": (3, "--model mlp --hidden 32 --compress reproducible"),
     "f64": (4, "--model mlp --hidden 32 --dtype f64 --micro-batches 2 --optimizer adamw"),
@@ -58,7 +74,15 @@ def outcome(ranks: int, flags: str, folder: Path) -> dict[str, Any]:
     text = folder / "t.txt"
     text.write_bytes(TEXT)
     blas.limit_threads(1)  # bits depend on it
-    options = parser.parse(["--run-dir", str(folder / "run"), "--steps", "20", *flags.replace("t.txt", str(text)).split()])
+    options = parser.parse(
+        [
+            "--run-dir",
+            str(folder / "run"),
+            "--steps",
+            "20",
+            *flags.replace("t.txt", str(text)).split(),
+        ]
+    )
     with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
         threads.run(ranks, lambda comm: fit(options, comm))
     newest = resume.newest(folder / "run")
@@ -66,7 +90,10 @@ def outcome(ranks: int, flags: str, folder: Path) -> dict[str, Any]:
     arrays = format.read(newest)[1].arrays
     digest = hashlib.sha256()
     for name in sorted(arrays):
-        digest.update(f"{name} {arrays[name].dtype} {arrays[name].shape}".encode() + np.ascontiguousarray(arrays[name]).tobytes())
+        digest.update(
+            f"{name} {arrays[name].dtype} {arrays[name].shape}".encode()
+            + np.ascontiguousarray(arrays[name]).tobytes()
+        )
     lines = (folder / "run" / "metrics.jsonl").read_text().splitlines()
     return {"losses": [json.loads(line)["loss"] for line in lines], "digest": digest.hexdigest()}
 
@@ -75,13 +102,18 @@ def machine() -> str:
     """On what bits depend."""
     about = Path("/proc/cpuinfo")
     names = [
-        line.partition(":")[2].strip() for line in about.read_text().splitlines() if line.startswith(("model name", "flags"))
+        line.partition(":")[2].strip()
+        for line in about.read_text().splitlines()
+        if line.startswith(("model name", "flags"))
     ]
     libraries = [
         f"{library['internal_api']} {library.get('version')} {library.get('architecture')}"
         for library in threadpoolctl.threadpool_info()
     ]
-    versions = f"numpy {np.__version__}, numba {numba.__version__}, native {native.is_native()}, {platform.machine()}"
+    versions = (
+        f"numpy {np.__version__}, numba {numba.__version__}, native {native.is_native()}, "
+        f"{platform.machine()}"
+    )
     flags = hashlib.sha256(names[-1].encode()).hexdigest()[:8]
     return f"{names[0]} {flags}, {', '.join(sorted(libraries))}, {versions}"
 

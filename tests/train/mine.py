@@ -1,4 +1,6 @@
-"""A user's own objects: a softmax regression as layers, and as a program that only returns loss and gradients."""
+"""A user's own objects: a softmax regression as layers, and as a program that only returns loss and
+gradients.
+"""
 
 import numpy as np
 
@@ -63,7 +65,10 @@ class Program:
         losses = -np.log(shares[places])
         shares[places] -= 1
         weight = len(x) if self.reduction == "mean" else 1
-        return losses.sum() / weight, {"a.weight": x.T @ shares / weight, "bias": shares.sum(0) / weight}
+        return losses.sum() / weight, {
+            "a.weight": x.T @ shares / weight,
+            "bias": shares.sum(0) / weight,
+        }
 
 
 class Summing(Program):

@@ -1,7 +1,9 @@
-"""Checkpoints that accidents and forgers damage, seeded: python -m tests.train.mutations FOLDER COUNT SEED.
+"""Checkpoints that accidents and forgers damage, seeded: python -m tests.train.mutations FOLDER
+COUNT SEED.
 
-`mutated` damages the copy of a good checkpoint and says how; `outcome` is what reading it comes to. The command does so many times in
-a process whose address space may grow by LARGEST_BYTES, and fails where reading is neither refused by name nor exact.
+`mutated` damages the copy of a good checkpoint and says how; `outcome` is what reading it comes to.
+The command does so many times in a process whose address space may grow by LARGEST_BYTES, and fails
+where reading is neither refused by name nor exact.
 """
 
 import json
@@ -68,12 +70,22 @@ VALUES = [
 
 
 def good(folder):
-    """A checkpoint of eight ranks on three nodes and a mesh, with all kinds of arrays that there are; its folder."""
+    """A checkpoint of eight ranks on three nodes and a mesh, with all kinds of arrays that there
+    are; its folder.
+    """
     (folder / "text.txt").write_bytes(bytes(random.Random(0).choices(b"abcd efgh\n", k=3000)))
-    flags = f"--data text:{folder}/text.txt --layers 2 --width 16 --heads 2 --context 8 --batch 8 --mesh dp=2,tp=2,pp=2 "
-    flags += "--micro-batches 2 --compress powersgd:2 --compress-smallest 1 --steps 2 --model gpt --prune 0.9"
+    flags = (
+        f"--data text:{folder}/text.txt --layers 2 --width 16 --heads 2 --context 8 --batch 8 "
+        "--mesh dp=2,tp=2,pp=2 "
+    )
+    flags += (
+        "--micro-batches 2 --compress powersgd:2 --compress-smallest 1 --steps 2 --model gpt "
+        "--prune 0.9"
+    )
     options = parser.parse(["--run-dir", str(folder / "run"), *flags.split()])
-    timed = stages._time  # whose seconds would cut the pipeline elsewhere, and so change what ranks write, from run to run
+    # whose seconds would cut the pipeline elsewhere, and so change what ranks write, from run to
+    # run
+    timed = stages._time
     stages._time = lambda *part, **how: (1.0, timed(*part, **how)[1])
     try:
         on_nodes("aaaabbcc", lambda comm: fit(options, comm))
@@ -84,7 +96,21 @@ def good(folder):
 
 def mutated(rng, folder):
     """Damage a checkpoint's folder in one way, drawn by a random.Random; returns in words how."""
-    kind = rng.choice([forged, forged, forged, forged, unsealed, damaged, replaced, shard, shard, lying, elsewhere])
+    kind = rng.choice(
+        [
+            forged,
+            forged,
+            forged,
+            forged,
+            unsealed,
+            damaged,
+            replaced,
+            shard,
+            shard,
+            lying,
+            elsewhere,
+        ]
+    )
     return f"{kind.__name__}: {kind(rng, folder)}"
 
 
@@ -101,7 +127,13 @@ def text_of(folder):
 def places(value, path=()):
     """Every field of JSON, as the way to it."""
     yield path
-    for key, inner in value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ():
+    for key, inner in (
+        value.items()
+        if isinstance(value, dict)
+        else enumerate(value)
+        if isinstance(value, list)
+        else ()
+    ):
         yield from places(inner, (*path, key))
 
 
@@ -174,7 +206,9 @@ def damaged(rng, folder):
         "no ASCII": sealed(text.replace("text:", "t\u00e9xt:")),
         "a page of zeros": raw[:at] + bytes(4096) + raw[at + 4096 :],
         "more behind it": raw + b" ",
-        "a million parts": sealed(text.replace('"layouts": [', '"layouts": [' + '["w",[4],[[0,4]],0],' * 1_000_000)),
+        "a million parts": sealed(
+            text.replace('"layouts": [', '"layouts": [' + '["w",[4],[[0,4]],0],' * 1_000_000)
+        ),
         "three million lists": sealed(text + ', "more": [' + "[]," * 3_000_000 + "0]"),
         "a million objects": sealed(text + ', "more": [' + '{"a":1},' * 900_000 + "0]"),
         "an array": sealed("[" + "1," * 10 + "1"),
@@ -197,11 +231,15 @@ def replaced(rng, folder):
         "a FIFO": lambda: os.mkfifo(path),
         "a link to itself": lambda: path.symlink_to(path.name),
         "a link to /dev/zero": lambda: path.symlink_to("/dev/zero"),
-        "a link to the same elsewhere": lambda: path.symlink_to(folder.parent / f"{folder.name}.{path.name}"),
+        "a link to the same elsewhere": lambda: path.symlink_to(
+            folder.parent / f"{folder.name}.{path.name}"
+        ),
         "a dangling link": lambda: path.symlink_to("nowhere"),
         "zeros": lambda: sparse(path, size),
         "a terabyte of zeros": lambda: sparse(path, 1 << 40),
-        "a hard link to the same": lambda: path.hardlink_to(folder.parent / f"{folder.name}.{path.name}"),
+        "a hard link to the same": lambda: path.hardlink_to(
+            folder.parent / f"{folder.name}.{path.name}"
+        ),
     }
     name = rng.choice(list(ways))
     ways[name]()
@@ -251,7 +289,9 @@ def lying(rng, folder):
         "offsets out of range": raw[:end].replace(b'"data_offsets":[0,', b'"data_offsets":[9,', 1),
         "an unknown dtype": raw[:end].replace(b'"F32"', b'"F99"', 1),
         "a list within lists": raw[:8] + b"[" * (end - 8),
-        "names twice": raw[:end].replace(b"optimizer.mean/", b"optimizer.same/", 1).replace(b"params/0", b"params/1", 1),
+        "names twice": raw[:end]
+        .replace(b"optimizer.mean/", b"optimizer.same/", 1)
+        .replace(b"params/0", b"params/1", 1),
         "a size of NaN": raw[:end].replace(b'"shape":[', b'"shape":NaN', 1),
         "a run of another array": raw[:end].replace(b"optimizer.mean", b"optimizer.same"),
         "a run that is none": raw[:end].replace(b" float32 ", b" float33 ", 1),
@@ -276,7 +316,9 @@ def elsewhere(rng, folder):
 def parameters(path):
     """What a checkpoint has: every array's elements by parameter, others as they are."""
     step, checkpoint = format.read(path)
-    where = arena.layout({name: tuple(shape) for name, shape in checkpoint.meta["identity"]["parameters"]})
+    where = arena.layout(
+        {name: tuple(shape) for name, shape in checkpoint.meta["identity"]["parameters"]}
+    )
     arrays = {"step": np.array(step)}
     for name, array in checkpoint.arrays.items():
         for slot in where.slots if array.shape[-1] == where.size else ():
@@ -296,7 +338,9 @@ def outcome(path, expected):
         if "manifest.json" not in message and "shard-" not in message:
             return f"no file is named: {message}"
         return "refused" if took < LONGEST_S else f"{took:.1f} s to say: {message}"
-    same = restored.keys() == expected.keys() and all(restored[name].tobytes() == expected[name].tobytes() for name in expected)
+    same = restored.keys() == expected.keys() and all(
+        restored[name].tobytes() == expected[name].tobytes() for name in expected
+    )
     return "exact" if same else "other arrays without a word"
 
 

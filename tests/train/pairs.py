@@ -1,9 +1,10 @@
 """Two runs in one folder at once, by seed: `python -m tests.train.pairs --pairs 200 --seed 0`.
 
-Of each pair exactly one must train: the other is refused with code 75 while the first one holds the folder, and touches nothing.
-Runs start at random offsets, on one rank or two, afresh or with --resume auto, in a new folder or one that has a run, with their checkpoints in the run's folder or in one
-that both name; a third of the pairs is killed at a random instant, after which a run with --resume auto must go on at once. Ends
-non-zero if a pair did anything else.
+Of each pair exactly one must train: the other is refused with code 75 while the first one holds the
+folder, and touches nothing. Runs start at random offsets, on one rank or two, afresh or with
+--resume auto, in a new folder or one that has a run, with their checkpoints in the run's folder or
+in one that both name; a third of the pairs is killed at a random instant, after which a run with
+--resume auto must go on at once. Ends non-zero if a pair did anything else.
 """
 
 import argparse
@@ -43,7 +44,8 @@ class Done(NamedTuple):
     wrong: list[str]
 
 
-# Both are held back in their first step until one of them was refused, so that they meet however slow the machine is.
+# Both are held back in their first step until one of them was refused, so that they meet however
+# slow the machine is.
 PROGRAM = """
 import sys, time
 from pathlib import Path
@@ -65,7 +67,11 @@ def begin(ranks, program, until, *flags):
     launcher = [MPIRUN, "-n", str(ranks)] if ranks > 1 else []
     command = [*launcher, sys.executable, program, until, *FLAGS, *flags]
     return subprocess.Popen(
-        list(map(str, command)), env=environment(), stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
+        list(map(str, command)),
+        env=environment(),
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.PIPE,
+        text=True,
     )
 
 
@@ -88,7 +94,11 @@ def attempt_pairs(folder, pairs, seed, limit_s=float("inf")):
     program = folder / "held_run.py"
     program.write_text(PROGRAM.format(held=HELD_S))
     chosen = parse([*FLAGS, "--steps", "20", "--run-dir", str(folder / "earlier")])
-    with open(os.devnull, "w") as quiet, contextlib.redirect_stdout(quiet), contextlib.redirect_stderr(quiet):
+    with (
+        open(os.devnull, "w") as quiet,
+        contextlib.redirect_stdout(quiet),
+        contextlib.redirect_stderr(quiet),
+    ):
         threads.run(1, lambda comm: fit(chosen, comm))
     for pair_count in range(1, pairs + 1):
         ranks = 1 + pair_count % 2
@@ -96,7 +106,9 @@ def attempt_pairs(folder, pairs, seed, limit_s=float("inf")):
         verdict = attempt(rng, folder, program, ranks, kill)
         killed += kill
         if verdict:
-            wrong.append(f"pair {pair_count} ({ranks} ranks{', killed' if kill else ''}): {verdict}")
+            wrong.append(
+                f"pair {pair_count} ({ranks} ranks{', killed' if kill else ''}): {verdict}"
+            )
             print(wrong[-1], file=sys.stderr, flush=True)
         if time.monotonic() - began > limit_s:
             break
@@ -112,7 +124,9 @@ def attempt(rng, folder, program, ranks, kill):
         shutil.rmtree(folder / name, ignore_errors=True)
     if rng.random() < 0.5:
         shutil.copytree(folder / "earlier", run)
-    shared = ["--checkpoint-dir", folder / "shared", "--resume", "auto"] if rng.random() < 0.25 else []
+    shared = (
+        ["--checkpoint-dir", folder / "shared", "--resume", "auto"] if rng.random() < 0.25 else []
+    )
     flags = [shared or (["--resume", "auto"] if rng.random() < 0.5 else []) for _ in range(2)]
     runs = [run, folder / "other" if shared and flags[1] is shared else run]
     if shared:
@@ -127,7 +141,9 @@ def attempt(rng, folder, program, ranks, kill):
                 end(process, program)
             for process in both:
                 process.communicate(timeout=LIMIT_S)
-            return judged_after(begin(ranks, program, program, "--run-dir", run, *(shared or ["--resume", "auto"])))
+            return judged_after(
+                begin(ranks, program, program, "--run-dir", run, *(shared or ["--resume", "auto"]))
+            )
         return judged(both, until, runs)
     finally:
         for process in both:
@@ -147,9 +163,15 @@ def judged(both, until, runs):
         return f"codes {codes}: {[err for _, _, err in ended]}"
     errors = [err for process, _, err in ended if process.returncode]
     lines = [line for line in errors[0].splitlines() if "hpcai.train: error: " in line]
-    if len(lines) != 1 or "is in use by another run (process" not in lines[0] or "Traceback" in errors[0]:
+    if (
+        len(lines) != 1
+        or "is in use by another run (process" not in lines[0]
+        or "Traceback" in errors[0]
+    ):
         return f"said {errors}"
-    (winner,) = [where for (process, _, _), where in zip(ended, runs, strict=True) if process.returncode == 0]
+    (winner,) = [
+        where for (process, _, _), where in zip(ended, runs, strict=True) if process.returncode == 0
+    ]
     return judged_files(winner, "--checkpoint-dir" in both[0].args)
 
 
@@ -169,14 +191,20 @@ def judged_files(run, elsewhere):
     if steps and steps != list(range(steps[0], STEPS + 1)):
         return f"metrics of steps {steps}"
     newest = resume.newest(run)
-    return "" if elsewhere or (newest and newest.name == f"step-{STEPS:09d}") else f"the newest checkpoint is {newest}"
+    return (
+        ""
+        if elsewhere or (newest and newest.name == f"step-{STEPS:09d}")
+        else f"the newest checkpoint is {newest}"
+    )
 
 
 def main():
     parser = argparse.ArgumentParser(prog="tests.train.pairs", description=__doc__.splitlines()[0])
     parser.add_argument("--pairs", type=int, default=20)
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--minutes", type=float, default=600.0, help="end after so long, whatever was done")
+    parser.add_argument(
+        "--minutes", type=float, default=600.0, help="end after so long, whatever was done"
+    )
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         done = attempt_pairs(Path(folder), arguments.pairs, arguments.seed, 60 * arguments.minutes)

@@ -1,4 +1,6 @@
-"""The parts below a plan, called with options: exactly these options, without the decisions that a run makes for its data."""
+"""The parts below a plan, called with options: exactly these options, without the decisions that a
+run makes for its data.
+"""
 
 from hpcai.train import replica
 from hpcai.train.builders import parts
@@ -44,7 +46,11 @@ def new_replica(options, dataset, comm, *more, **named):
 
 def rebuild_replica(options, dataset, comm, *more, **named):
     return transfer.rebuild_replica(
-        from_options.plan_of(files.complete(options), dataset, comm.size), dataset, comm, *more, **named
+        from_options.plan_of(files.complete(options), dataset, comm.size),
+        dataset,
+        comm,
+        *more,
+        **named,
     )
 
 

@@ -1,8 +1,10 @@
-"""`python striking.py RANK PHASE STEP [RANK PHASE STEP]... -- OPTIONS`: hpcai.train whose rank RANK dies in a phase of step STEP.
+"""`python striking.py RANK PHASE STEP [RANK PHASE STEP]... -- OPTIONS`: hpcai.train whose rank RANK
+dies in a phase of step STEP.
 
-A suffix of RANK chooses another fault. 2!: the rank raises RankFailed, as if another rank had died during its last wait. 2-: the
-rank is stopped for good. 2+: the rank sleeps for SLOW_S seconds. 2*: the rank sleeps each time it reaches the phase. BLIND=1: no
-rank sees which processes are stopped, as with ranks on other nodes.
+A suffix of RANK chooses another fault. 2!: the rank raises RankFailed, as if another rank had died
+during its last wait. 2-: the rank is stopped for good. 2+: the rank sleeps for SLOW_S seconds. 2*:
+the rank sleeps each time it reaches the phase. BLIND=1: no rank sees which processes are stopped,
+as with ranks on other nodes.
 """
 
 import os

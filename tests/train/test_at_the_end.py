@@ -29,7 +29,9 @@ WAYS = {
 }
 
 
-@pytest.mark.parametrize(("case", "array"), [*((case, "vector") for case in WAYS), ("buckets", "matrix")])
+@pytest.mark.parametrize(
+    ("case", "array"), [*((case, "vector") for case in WAYS), ("buckets", "matrix")]
+)
 def test_a_gradient_that_is_not_finite_in_the_last_step_is_an_error(tmp_path, case, array):
     """Only the samples of the last rank, the last micro-batch and one element have it."""
     ranks, options = WAYS[case]
@@ -37,7 +39,10 @@ def test_a_gradient_that_is_not_finite_in_the_last_step_is_an_error(tmp_path, ca
     defaults = {"batch": SAMPLES, "steps": STEPS, "dtype": "f64", "lr": 0.01} | options
 
     def run_until(folder, last):
-        """The number of gradients that this rank computed, and the errors of all. last: which one is spoilt."""
+        """The number of gradients that this rank computed, and the errors of all.
+
+        last: which one is spoilt.
+        """
         computed = []
         raised = []
 
@@ -56,7 +61,13 @@ def test_a_gradient_that_is_not_finite_in_the_last_step_is_an_error(tmp_path, ca
             model = Spoilt()
             model.rank = comm.rank
             try:
-                hpcai.fit(model, (X, np.zeros(SAMPLES), X[:2], np.zeros(2)), comm, run_dir=str(tmp_path / folder), **defaults)
+                hpcai.fit(
+                    model,
+                    (X, np.zeros(SAMPLES), X[:2], np.zeros(2)),
+                    comm,
+                    run_dir=str(tmp_path / folder),
+                    **defaults,
+                )
             except NonFiniteError as error:
                 raised.append(str(error))
 
@@ -93,17 +104,26 @@ class Failing:
 def test_a_sink_that_fails_in_the_last_step_is_reported(tmp_path, kind):
     with pytest.raises(RuntimeError, match="^full$"):
         hpcai.run_threads(
-            2, lambda comm: hpcai.fit("softmax", "digits", comm, steps=STEPS, run_dir=str(tmp_path), sinks=[Failing(kind)])
+            2,
+            lambda comm: hpcai.fit(
+                "softmax", "digits", comm, steps=STEPS, run_dir=str(tmp_path), sinks=[Failing(kind)]
+            ),
         )
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="a device of Linux")
 def test_options_that_could_not_be_written_are_an_error_in_one_line():
-    """As where the disk is full, in a container without buffers: python -m hpcai.train --print-config > run.yaml"""
+    """As where the disk is full, in a container without buffers: python -m hpcai.train
+    --print-config > run.yaml
+    """
     with open("/dev/full", "w") as full:
         words = [sys.executable, "-m", "hpcai.train", "--print-config"]
         done = subprocess.run(
-            words, stdout=full, stderr=subprocess.PIPE, env=environment() | {"PYTHONUNBUFFERED": "1"}, text=True
+            words,
+            stdout=full,
+            stderr=subprocess.PIPE,
+            env=environment() | {"PYTHONUNBUFFERED": "1"},
+            text=True,
         )
     assert done.returncode == 1
     assert done.stderr.startswith("hpcai.train: error: ")

@@ -22,7 +22,9 @@ WORDS = "crop:2,flip,erase:2"
 
 def fit(folder, ranks=1, model="mlp", data=DATA, **options):
     chosen = (
-        {"run_dir": folder, "epochs": 2, "batch": 14, "dtype": "f64"} | ({"hidden": (4,)} if model == "mlp" else {}) | options
+        {"run_dir": folder, "epochs": 2, "batch": 14, "dtype": "f64"}
+        | ({"hidden": (4,)} if model == "mlp" else {})
+        | options
     )
     return threads.run(ranks, lambda comm: hpcai.fit(model, data, comm, **chosen))[0]
 
@@ -47,7 +49,9 @@ class Watcher:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("layout", ["last", "first"])
-def test_the_model_trains_on_the_transformed_images_and_is_tested_on_the_plain_ones(tmp_path, layout):
+def test_the_model_trains_on_the_transformed_images_and_is_tested_on_the_plain_ones(
+    tmp_path, layout
+):
     def arranged(x):
         return np.ascontiguousarray(np.moveaxis(x, 3, 1)) if layout == "first" else x
 
@@ -55,9 +59,14 @@ def test_the_model_trains_on_the_transformed_images_and_is_tested_on_the_plain_o
     data = (arranged(X[:30]), Y[:30], arranged(X[30:]), Y[30:])
     fit(tmp_path, model=model, data=data, augment=WORDS, seed=7, image_channels=layout)
     steps = [transforms.crop(padding=2), transforms.flip(), transforms.erase(2)]
-    for epoch, seen in enumerate((model.losses_of[-80:-50], model.losses_of[-40:-10])):  # 30 for training, then 10 for testing
-        expected = transforms.apply(steps, {"image": X[:30]}, transforms.sample_seeds(7, epoch, np.arange(30)))["image"]
-        assert {image.tobytes() for image in seen} == {image.tobytes() for image in arranged(expected)}
+    # 30 for training, then 10 for testing
+    for epoch, seen in enumerate((model.losses_of[-80:-50], model.losses_of[-40:-10])):
+        expected = transforms.apply(
+            steps, {"image": X[:30]}, transforms.sample_seeds(7, epoch, np.arange(30))
+        )["image"]
+        assert {image.tobytes() for image in seen} == {
+            image.tobytes() for image in arranged(expected)
+        }
     np.testing.assert_array_equal(model.tested_on[-10:], data[2])
 
 
@@ -68,7 +77,13 @@ def test_ranks_and_a_resume_within_an_epoch_do_not_change_the_result(tmp_path, o
     words = f"{WORDS},vflip,rotate:20"
     expected = fit(tmp_path / "one", augment=words).scores(X)
     fit(tmp_path / "run", 3, augment=words, epochs=None, steps=4, **options)
-    resumed = fit(tmp_path / "run", 2, augment=words.replace("20", "20.0").split(","), resume="auto", **options)
+    resumed = fit(
+        tmp_path / "run",
+        2,
+        augment=words.replace("20", "20.0").split(","),
+        resume="auto",
+        **options,
+    )
     np.testing.assert_allclose(resumed.scores(X), expected, atol=1e-10)
 
 
@@ -89,7 +104,19 @@ def test_a_resume_needs_the_same_augmentations(tmp_path, before, now, message):
 
 
 @pytest.mark.parametrize(
-    "words", ["crop", "crop:0", "crop:1.5", "crop:2:2", "flip:1", "mirror", "rotate:181", "rotate:nan", "erase:-1", "flip," * 17]
+    "words",
+    [
+        "crop",
+        "crop:0",
+        "crop:1.5",
+        "crop:2:2",
+        "flip:1",
+        "mirror",
+        "rotate:181",
+        "rotate:nan",
+        "erase:-1",
+        "flip," * 17,
+    ],
 )
 def test_wrong_words_are_refused_with_the_choices(words):
     with pytest.raises(UsageError, match=", ".join(augment.AUGMENTATIONS)):
@@ -104,7 +131,9 @@ def test_wrong_words_are_refused_with_the_choices(words):
         (X, "crop:6", "expected fewer pixels than a side of the images, which have 6 x 8"),
     ],
 )
-def test_data_that_cannot_be_augmented_are_refused_before_anything_is_written(tmp_path, x, words, message):
+def test_data_that_cannot_be_augmented_are_refused_before_anything_is_written(
+    tmp_path, x, words, message
+):
     with pytest.raises(UsageError, match=message):
         fit(tmp_path / "run", 2, data=(x, Y), augment=words)
     assert not (tmp_path / "run").exists()

@@ -1,4 +1,6 @@
-"""Shares by speed: the gradient does not depend on them, noise does not move them, and they outlive runs and ranks."""
+"""Shares by speed: the gradient does not depend on them, noise does not move them, and they outlive
+runs and ranks.
+"""
 
 import itertools
 import random
@@ -22,7 +24,8 @@ UNITS, FIXED = 256, 0.15
 
 
 def ratios(speed_of, steps, noise, seed):
-    """For each step of modelled ranks, how much longer it is than with the best shares, and after which steps shares changed.
+    """For each step of modelled ranks, how much longer it is than with the best shares, and after
+    which steps shares changed.
 
     Times vary log-normally by `noise`, and one step in 50 takes five times as long.
     """
@@ -37,10 +40,19 @@ def ratios(speed_of, steps, noise, seed):
         shares = balances[0].shares
         timings = [balance.timings(step) for balance in balances]
         for speed, share, balance in zip(speeds, shares, balances, strict=True):
-            of_samples = share * each / speed * rng.lognormvariate(0, noise) * (5 if rng.random() < 0.02 else 1)
+            of_samples = (
+                share
+                * each
+                / speed
+                * rng.lognormvariate(0, noise)
+                * (5 if rng.random() < 0.02 else 1)
+            )
             of_update = FIXED / speed * rng.lognormvariate(0, noise)
             balance.record(of_samples, of_update, UNITS)
-        outcomes = {balance.rebalance([sum(column) for column in zip(*timings, strict=True)]) for balance in balances}
+        outcomes = {
+            balance.rebalance([sum(column) for column in zip(*timings, strict=True)])
+            for balance in balances
+        }
         changed += [step] if outcomes == {True} else []
         assert len({balance.shares for balance in balances}) == 1
         assert sum(balances[0].shares) == UNITS
@@ -72,11 +84,20 @@ def test_the_division_is_optimal():
     for _ in range(100):
         ranks = rng.randint(1, 4)
         units = rng.randint(4, 9)
-        times = [[rng.choice((0.5, 1, 1.5, 3)) for _ in range(ranks)], [rng.choice((0, 0, 1, 5)) for _ in range(ranks)]]
+        times = [
+            [rng.choice((0.5, 1, 1.5, 3)) for _ in range(ranks)],
+            [rng.choice((0, 0, 1, 5)) for _ in range(ranks)],
+        ]
         optimum = optimal_shares(units, *times)
-        possible = [some for some in itertools.product(range(1, units + 1), repeat=ranks) if sum(some) == units]
+        possible = [
+            some
+            for some in itertools.product(range(1, units + 1), repeat=ranks)
+            if sum(some) == units
+        ]
         assert optimum in possible
-        assert step_s(optimum, *times) == pytest.approx(min(step_s(some, *times) for some in possible))
+        assert step_s(optimum, *times) == pytest.approx(
+            min(step_s(some, *times) for some in possible)
+        )
 
 
 @pytest.fixture
@@ -85,7 +106,9 @@ def moving(monkeypatch):
 
     def observe(balance, timings):
         balance.changes = getattr(balance, "changes", 0) + 1
-        balance.shares = tuple(np.random.default_rng(balance.changes).integers(1, 20, len(balance.shares)).tolist())
+        balance.shares = tuple(
+            np.random.default_rng(balance.changes).integers(1, 20, len(balance.shares)).tolist()
+        )
         return True
 
     monkeypatch.setattr(Balance, "rebalance", observe)
@@ -104,17 +127,37 @@ EXACT = [
 @pytest.mark.parametrize("ranks, flags", EXACT)
 def test_any_shares_give_the_parameters_of_one_process(tmp_path, moving, ranks, flags):
     """Dropout too: its masks belong to samples, not to ranks."""
-    (tmp_path / "text.txt").write_bytes(bytes(np.random.default_rng(0).integers(97, 123, 2000, np.uint8)))
-    flags = [*(["--data", f"text:{tmp_path / 'text.txt'}"] if "--layers" in flags else []), *flags.split()]
+    (tmp_path / "text.txt").write_bytes(
+        bytes(np.random.default_rng(0).integers(97, 123, 2000, np.uint8))
+    )
+    flags = [
+        *(["--data", f"text:{tmp_path / 'text.txt'}"] if "--layers" in flags else []),
+        *flags.split(),
+    ]
     flags += ["--dtype", "f64", "--optimizer", "sgd", "--lr", "0.1", "--steps", "12"]
-    train(1, options(tmp_path, *flags, "--mesh", "", "--zero", "0", "--micro-batches", "1", run="one"))
+    train(
+        1, options(tmp_path, *flags, "--mesh", "", "--zero", "0", "--micro-batches", "1", run="one")
+    )
     summary = train(ranks, options(tmp_path, *flags, "--balance", "auto"))
-    np.testing.assert_allclose(final(tmp_path)["params"], final(tmp_path, "one")["params"], rtol=1e-12, atol=1e-12)
+    np.testing.assert_allclose(
+        final(tmp_path)["params"], final(tmp_path, "one")["params"], rtol=1e-12, atol=1e-12
+    )
     assert len(summary["shares"]) == summary["mesh"]["dp"]
 
 
 def test_with_fixed_micro_batches_any_shares_give_the_same_bits(tmp_path, moving):
-    flags = ["--hidden", "16", "--compress", "reproducible", "--fixed-micro-batch", "4", "--steps", "12", "--batch", "50"]
+    flags = [
+        "--hidden",
+        "16",
+        "--compress",
+        "reproducible",
+        "--fixed-micro-batch",
+        "4",
+        "--steps",
+        "12",
+        "--batch",
+        "50",
+    ]
     train(1, options(tmp_path, *flags, run="one"))
     train(3, options(tmp_path, *flags, "--balance", "auto"))
     assert final(tmp_path)["params"].tobytes() == final(tmp_path, "one")["params"].tobytes()
@@ -174,7 +217,10 @@ def test_shares_in_proportion_fill_the_batch_and_stay_if_they_do_already():
         units = rng.randint(len(parts), 2000)
         shares = proportional_shares(units, parts)
         assert sum(shares) == units
-        assert all(abs(share - units * part / sum(parts)) < len(parts) for share, part in zip(shares, parts, strict=True))
+        assert all(
+            abs(share - units * part / sum(parts)) < len(parts)
+            for share, part in zip(shares, parts, strict=True)
+        )
 
 
 def test_shares_of_another_batch_size_still_follow_speeds():
@@ -196,8 +242,14 @@ def test_a_disturbance_of_a_few_steps_moves_no_shares():
 def test_speeds_travel_with_the_votes(tmp_path, monkeypatch):
     """Ranks exchange timings in which rank 1 is three times slower."""
     plain = Balance.record
-    monkeypatch.setattr(Balance, "record", lambda balance, *_: plain(balance, 3.0 if balance.rank else 1.0, 0.0, balance.targets))
-    summary = train(2, options(tmp_path, "--hidden", "8", "--balance", "auto", "--steps", str(EVERY)))
+    monkeypatch.setattr(
+        Balance,
+        "record",
+        lambda balance, *_: plain(balance, 3.0 if balance.rank else 1.0, 0.0, balance.targets),
+    )
+    summary = train(
+        2, options(tmp_path, "--hidden", "8", "--balance", "auto", "--steps", str(EVERY))
+    )
     assert summary["shares"] == [48, 16]
 
 

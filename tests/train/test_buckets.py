@@ -1,4 +1,6 @@
-"""The size of buckets between nodes, the choice of a thread beside backward, and the size in checkpoints."""
+"""The size of buckets between nodes, the choice of a thread beside backward, and the size in
+checkpoints.
+"""
 
 import threading
 
@@ -31,7 +33,9 @@ TWO_LAYERS = ("--hidden", "512,512")
 def tune(monkeypatch):
     """Make each rank a node, and return the function that sets the tuned constants."""
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
-    return lambda constants: monkeypatch.setattr(cost_model, "load", lambda *_: (constants, "tuned"))
+    return lambda constants: monkeypatch.setattr(
+        cost_model, "load", lambda *_: (constants, "tuned")
+    )
 
 
 def replica_of(chosen):
@@ -72,7 +76,9 @@ def test_buckets_grow_with_the_nodes_and_the_speed_of_the_link(nodes, constants,
     ],
 )
 def test_the_gain_of_overlap(sizes, per_node, constants, spare_core, gain_s):
-    assert buckets.overlap_gain_s(sizes, NodeLayout.of_sizes([per_node] * 2), constants, spare_core) == pytest.approx(gain_s)
+    assert buckets.overlap_gain_s(
+        sizes, NodeLayout.of_sizes([per_node] * 2), constants, spare_core
+    ) == pytest.approx(gain_s)
 
 
 @pytest.mark.parametrize(
@@ -86,7 +92,9 @@ def test_the_gain_of_overlap(sizes, per_node, constants, spare_core, gain_s):
         ("--bucket-bytes 1000000", FABRIC, False, 10**6, False),
     ],
 )
-def test_a_replica_between_nodes_follows_the_tuning(tmp_path, tune, monkeypatch, flags, constants, spare_core, nbytes, overlaps):
+def test_a_replica_between_nodes_follows_the_tuning(
+    tmp_path, tune, monkeypatch, flags, constants, spare_core, nbytes, overlaps
+):
     tune(constants)
     monkeypatch.setattr(host, "has_spare_core", lambda: spare_core)
     replica = replica_of(options(tmp_path, *TWO_LAYERS, *flags.split()))
@@ -129,22 +137,33 @@ def test_a_resume_on_the_same_layout_keeps_its_bits_after_new_tuning(tmp_path, t
     tune(FABRIC)
     train(3, options(tmp_path, *flags, "--steps", "4", "--resume", "auto"))
     train(3, options(tmp_path, *flags, "--steps", "4", run="retuned"))
-    whole, resumed, retuned = (final(tmp_path, run)["params"].tobytes() for run in ("whole", "run", "retuned"))
+    whole, resumed, retuned = (
+        final(tmp_path, run)["params"].tobytes() for run in ("whole", "run", "retuned")
+    )
     assert resumed == whole != retuned
     assert recorded(tmp_path) == {"bytes": MIB, "layout": "3 nodes of 1 rank"}
 
 
-@pytest.mark.parametrize("ranks, flags, nbytes", [(2, "", MIB), (3, "", 4 * MIB), (2, "--bucket-bytes 5000", 5000)])
-def test_another_layout_or_an_option_replaces_the_recorded_size(tmp_path, tune, ranks, flags, nbytes):
+@pytest.mark.parametrize(
+    "ranks, flags, nbytes", [(2, "", MIB), (3, "", 4 * MIB), (2, "--bucket-bytes 5000", 5000)]
+)
+def test_another_layout_or_an_option_replaces_the_recorded_size(
+    tmp_path, tune, ranks, flags, nbytes
+):
     tune(ETHERNET)
     train(2, options(tmp_path, "--model", "softmax", "--steps", "1"))
     tune(FABRIC)
-    train(ranks, options(tmp_path, "--model", "softmax", "--steps", "2", "--resume", "auto", *flags.split()))
+    train(
+        ranks,
+        options(tmp_path, "--model", "softmax", "--steps", "2", "--resume", "auto", *flags.split()),
+    )
     assert recorded(tmp_path)["bytes"] == nbytes
 
 
 @pytest.mark.parametrize("ranks, nbytes", [(2, MIB), (3, 4 * MIB)])
-def test_a_checkpoint_without_a_size_resumes_with_the_released_one(tmp_path, tune, monkeypatch, ranks, nbytes):
+def test_a_checkpoint_without_a_size_resumes_with_the_released_one(
+    tmp_path, tune, monkeypatch, ranks, nbytes
+):
     tune(FABRIC)
     meta = contents._meta
 
@@ -166,6 +185,8 @@ def test_a_recovery_keeps_the_size_also_on_ranks_that_join(tmp_path, tune):
     def program(comm):
         before = comm.split(0 if comm.rank < 2 else None)
         old = None if before is None else new_replica(chosen, dataset, before, bucket_bytes=1000)
-        return planned.rebuild_replica(chosen, dataset, comm, old, {0, 1}, None, joined=True).bucket_bytes
+        return planned.rebuild_replica(
+            chosen, dataset, comm, old, {0, 1}, None, joined=True
+        ).bucket_bytes
 
     assert threads.run(3, program) == [1000] * 3

@@ -1,4 +1,6 @@
-"""Columns and classes meet by name between any two kinds of source, in training, predictions, serving and export."""
+"""Columns and classes meet by name between any two kinds of source, in training, predictions,
+serving and export.
+"""
 
 import functools
 import itertools
@@ -27,7 +29,11 @@ INPUTS = ["a", "b", "c"]
 def rows(task, shift=0):
     z = np.random.default_rng(shift).normal(size=(60, 3))
     frame = pd.DataFrame((z + shift) * [50, 1, 5] + [200, 0, -30], columns=INPUTS)
-    label = np.array(["ant", "bee", "cat"])[z.argmax(1)] if task == "classes" else 40 + 9 * (z[:, 0] + shift)
+    label = (
+        np.array(["ant", "bee", "cat"])[z.argmax(1)]
+        if task == "classes"
+        else 40 + 9 * (z[:, 0] + shift)
+    )
     return frame.assign(label=label)
 
 
@@ -38,7 +44,11 @@ def source(kind, frame, folder):
     if kind in ("csv", "loaded"):
         frame.to_csv(folder / "rows.csv", index=False)
         name = f"csv:{folder}/rows.csv"
-        return {"data": name, "label_column": "label"} if kind == "csv" else {"data": sources.load(name, label="label")}
+        return (
+            {"data": name, "label_column": "label"}
+            if kind == "csv"
+            else {"data": sources.load(name, label="label")}
+        )
     if kind == "files":
         (folder / "files").mkdir()
         for split in ("train", "test"):
@@ -70,7 +80,9 @@ def earlier(tmp_path_factory):
 
 
 @pytest.mark.parametrize("task", ["classes", "number"])
-@pytest.mark.parametrize(("first", "second"), [*itertools.product(("frame", "csv", "files", "arrays"), NAMED + UNNAMED)])
+@pytest.mark.parametrize(
+    ("first", "second"), [*itertools.product(("frame", "csv", "files", "arrays"), NAMED + UNNAMED)]
+)
 def test_a_later_run_reads_its_data_like_the_earlier_model(earlier, tmp_path, first, second, task):
     before = earlier(first, task)
     frame = rows(task, shift=1).query("label != 'ant'")
@@ -88,7 +100,9 @@ def test_a_later_run_reads_its_data_like_the_earlier_model(earlier, tmp_path, fi
     if task == "classes":  # the run itself saw what predictions see
         assert after.summary["test_accuracy"] == pytest.approx(np.mean(predicted == tested.label))
     else:
-        assert after.summary["test_rmse"] == pytest.approx(np.mean((predicted - tested.label) ** 2) ** 0.5, rel=1e-3)
+        assert after.summary["test_rmse"] == pytest.approx(
+            np.mean((predicted - tested.label) ** 2) ** 0.5, rel=1e-3
+        )
     fit(tmp_path / "run", **options, steps=2, resume=after.checkpoint)
 
 
@@ -102,9 +116,14 @@ def test_a_missing_column_is_refused_by_name(earlier, tmp_path, second, option):
 
 @pytest.mark.parametrize("second", ["frame", "csv", "files"])
 @pytest.mark.parametrize("classes", [["dog", "bee", "cat"], ["dog", "elk", "fox"]])
-def test_weights_learn_new_classes_but_a_teacher_does_not(earlier, tmp_path, capfd, second, classes):
+def test_weights_learn_new_classes_but_a_teacher_does_not(
+    earlier, tmp_path, capfd, second, classes
+):
     options = source(second, rows("classes").replace(["ant", "bee", "cat"], classes), tmp_path)
-    assert fit(tmp_path / "run", **options, weights=earlier("csv").checkpoint).data.class_names == classes
+    assert (
+        fit(tmp_path / "run", **options, weights=earlier("csv").checkpoint).data.class_names
+        == classes
+    )
     assert "has not learned dog" in capfd.readouterr().err
     with pytest.raises(CheckpointError, match="has not learned dog"):
         fit(tmp_path / "student", **options, teacher=earlier("csv").checkpoint)
@@ -118,8 +137,12 @@ def test_categories_keep_their_features(tmp_path, second):
     after = fit(tmp_path / "second", **source(second, later, tmp_path), weights=before.checkpoint)
     tested = later if second == "files" else later.iloc[hold_out(len(later))[1]]
     logits = before.scores(tested)
-    of_label = logits[np.arange(len(tested)), np.searchsorted(before.data.class_names, tested.label.tolist())]
-    assert after.summary["test_loss"] == pytest.approx(np.mean(np.log(np.exp(logits).sum(1)) - of_label), abs=1e-4)
+    of_label = logits[
+        np.arange(len(tested)), np.searchsorted(before.data.class_names, tested.label.tolist())
+    ]
+    assert after.summary["test_loss"] == pytest.approx(
+        np.mean(np.log(np.exp(logits).sum(1)) - of_label), abs=1e-4
+    )
     np.testing.assert_allclose(after.scores(frame), before.scores(frame), atol=1e-4)
 
 
@@ -130,7 +153,9 @@ def test_standardized_arrays_after_a_table_are_not_scaled_twice(earlier, tmp_pat
     np.testing.assert_allclose(after.scores(x), earlier("csv").scores(x), atol=1e-5)
 
 
-@pytest.mark.parametrize(("first", "second"), [(np.uint8, np.float32), (np.float32, np.uint8), (np.uint8, np.uint8)])
+@pytest.mark.parametrize(
+    ("first", "second"), [(np.uint8, np.float32), (np.float32, np.uint8), (np.uint8, np.uint8)]
+)
 def test_pixels_keep_the_models_scale_and_few_rows_its_classes(tmp_path, first, second):
     x = np.random.default_rng(0).integers(0, 256, (90, 4, 4))
     y = np.arange(90) % 40
@@ -145,7 +170,12 @@ def test_digits_and_arrays_with_some_of_their_classes(tmp_path):
     digits = sources.digits()
     x = digits.x_test[digits.y_test > 4].reshape(-1, 8, 8)
     before = fit(tmp_path / "first", "digits")
-    after = fit(tmp_path / "second", (x, digits.y_test[digits.y_test > 4]), weights=before.checkpoint, teacher=before.checkpoint)
+    after = fit(
+        tmp_path / "second",
+        (x, digits.y_test[digits.y_test > 4]),
+        weights=before.checkpoint,
+        teacher=before.checkpoint,
+    )
     again = fit(tmp_path / "third", "digits", weights=after.checkpoint, teacher=after.checkpoint)
     assert before.predict(x).tolist() == after.predict(x).tolist() == again.predict(x).tolist()
 
@@ -154,7 +184,9 @@ def test_sparse_rows_may_lack_a_class_and_the_last_feature(tmp_path):
     (tmp_path / "all.svm").write_text("1 3:1\n2 2:1\n" * 20)
     (tmp_path / "some.svm").write_text("2 2:1\n" * 20)
     before = fit(tmp_path / "first", f"svmlight:{tmp_path}/all.svm", None, steps=20, lr=0.3)
-    after = fit(tmp_path / "second", f"svmlight:{tmp_path}/some.svm", None, weights=before.checkpoint)
+    after = fit(
+        tmp_path / "second", f"svmlight:{tmp_path}/some.svm", None, weights=before.checkpoint
+    )
     assert after.summary["test_accuracy"] == 1
 
 
@@ -163,14 +195,19 @@ def test_private_runs_take_the_models_order(earlier, tmp_path):
     data = (train[INPUTS[::-1]], train.label, test[["b", "a", "c"]], test.label)
     before = earlier("frame")
     after = fit(tmp_path, data, weights=before.checkpoint, private="noise_multiplier=1,delta=1e-5")
-    assert after.summary["test_accuracy"] == pytest.approx(np.mean(before.predict(test) == test.label))
+    assert after.summary["test_accuracy"] == pytest.approx(
+        np.mean(before.predict(test) == test.label)
+    )
 
 
 @pytest.mark.parametrize("validation", [None, 0.2])
 def test_a_data_set_may_have_its_labels_as_a_column(tmp_path, validation):
     x = np.random.default_rng(0).normal(size=(40, 2))
     labels = x.argmax(1)
-    flat, column = (fit(tmp_path, Dataset("own", x, y, x, y, (2,), 2), validation=validation) for y in (labels, labels[:, None]))
+    flat, column = (
+        fit(tmp_path, Dataset("own", x, y, x, y, (2,), 2), validation=validation)
+        for y in (labels, labels[:, None])
+    )
     assert column.summary["test_loss"] == flat.summary["test_loss"]
 
 
@@ -192,7 +229,10 @@ def test_predictions_find_columns_by_name(earlier, kind, container):
     expected = trained.predict(frame[INPUTS]).tolist()
     x = CONTAINERS[container](frame[["c", "remark", "a", "b"]])
     assert trained.predict(x).tolist() == expected
-    assert list(hpcai.predictions(trained.checkpoint, x, comm=threads.alone()).columns["prediction"]) == expected
+    assert (
+        list(hpcai.predictions(trained.checkpoint, x, comm=threads.alone()).columns["prediction"])
+        == expected
+    )
     with pytest.raises(DataError, match="no column 'b'"):
         trained.predict(CONTAINERS[container](frame[INPUTS].rename(columns={"b": "d"})))
 
@@ -206,7 +246,12 @@ def test_a_repeated_name_does_not_switch_the_check_off(earlier):
 def test_ranks_must_predict_the_same_dict(earlier):
     path = earlier("frame").checkpoint
     with pytest.raises(DataError, match="rank 1 has other arrays"):
-        threads.run(2, lambda comm: hpcai.predictions(path, rows("classes", comm.rank).to_dict("list"), comm=comm))
+        threads.run(
+            2,
+            lambda comm: hpcai.predictions(
+                path, rows("classes", comm.rank).to_dict("list"), comm=comm
+            ),
+        )
 
 
 @pytest.mark.parametrize("kind", ["frame", "csv", "files"])
@@ -215,7 +260,9 @@ def test_requests_name_their_columns(earlier, kind):
     restored = restore(earlier(kind).checkpoint)
     read, _ = columns.input_reader(restored.encoding)
     request = {name.upper(): x[name].to_numpy() for name in "cab"}
-    np.testing.assert_allclose(scores.scores(restored, read(request)), earlier(kind).scores(x), atol=1e-5)
+    np.testing.assert_allclose(
+        scores.scores(restored, read(request)), earlier(kind).scores(x), atol=1e-5
+    )
     assert not columns.unseen_categories(restored.encoding, request)
     if kind != "csv":
         np.testing.assert_array_equal(read({"input": x.to_numpy()}), read(request))
@@ -241,4 +288,9 @@ def test_boolean_labels_come_back_as_booleans(tmp_path, kind):
     frame = rows("classes").eval("label = a > 200")
     trained = fit(tmp_path / "run", **source(kind, frame, tmp_path))
     assert trained.predict(frame[INPUTS]).dtype == bool
-    assert hpcai.predictions(trained.checkpoint, frame[INPUTS], comm=threads.alone()).columns["prediction"].dtype == bool
+    assert (
+        hpcai.predictions(trained.checkpoint, frame[INPUTS], comm=threads.alone())
+        .columns["prediction"]
+        .dtype
+        == bool
+    )

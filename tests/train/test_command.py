@@ -12,7 +12,16 @@ import pytest
 
 from hpcai.checkpoint import format
 from hpcai.train.checkpoints import resume
-from tests.command import children, descendants, end, environment, needs_mpirun, run, start, wait_for
+from tests.command import (
+    children,
+    descendants,
+    end,
+    environment,
+    needs_mpirun,
+    run,
+    start,
+    wait_for,
+)
 
 LINE = "hpcai.train: error: "
 
@@ -34,13 +43,29 @@ def test_help_is_printed_once_and_starts_no_mpi():
     code, out, _ = run(3, "--help")
     assert code == 0
     assert out.count("usage: [mpirun -n RANKS] python -m hpcai.train") == 1
-    check = "import sys; from hpcai.train.__main__ import main\ntry: main(['--help'])\nexcept SystemExit: pass\nassert 'mpi4py.MPI' not in sys.modules"
-    subprocess.run([sys.executable, "-c", check], check=True, env=environment(), stdout=subprocess.DEVNULL)
+    check = (
+        "import sys; from hpcai.train.__main__ import main\n"
+        "try: main(['--help'])\n"
+        "except SystemExit: pass\n"
+        "assert 'mpi4py.MPI' not in sys.modules"
+    )
+    subprocess.run(
+        [sys.executable, "-c", check], check=True, env=environment(), stdout=subprocess.DEVNULL
+    )
 
 
 @pytest.mark.slow
 def test_reproducible_training_gives_the_same_bits_on_any_number_of_processes(tmp_path):
-    flags = ["--compress", "reproducible", "--steps", "100", "--hidden", "64,32", "--checkpoint-steps", "0"]
+    flags = [
+        "--compress",
+        "reproducible",
+        "--steps",
+        "100",
+        "--hidden",
+        "64,32",
+        "--checkpoint-steps",
+        "0",
+    ]
     parameters = []
     for ranks in (1, 2, 3, 4, 7):
         code, _, err = run(ranks, *flags, "--run-dir", tmp_path / str(ranks))
@@ -114,8 +139,21 @@ def test_bad_input_is_one_clear_line_and_a_code_on_all_ranks(tmp_path, case):
 
 
 def disturbed(tmp_path, strike, *flags):
-    """A long run that `strike(process)` hits after its first checkpoint; returns (exit code, stderr)."""
-    process = start(3, "--epochs", "100000", "--checkpoint-steps", "20", "--hidden", "64", "--run-dir", tmp_path / "run", *flags)
+    """A long run that `strike(process)` hits after its first checkpoint; returns (exit code,
+    stderr).
+    """
+    process = start(
+        3,
+        "--epochs",
+        "100000",
+        "--checkpoint-steps",
+        "20",
+        "--hidden",
+        "64",
+        "--run-dir",
+        tmp_path / "run",
+        *flags,
+    )
     wait_for(lambda: resume.newest(tmp_path / "run"))
     strike(process)
     try:
@@ -132,7 +170,9 @@ def names_in_memory():
 
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc").is_dir(), reason="looks for the ranks in /proc")
-@pytest.mark.parametrize(("victim", "more"), [(0, []), (-1, ["--compress", "int4", "--compress-smallest", "1"])])
+@pytest.mark.parametrize(
+    ("victim", "more"), [(0, []), (-1, ["--compress", "int4", "--compress-smallest", "1"])]
+)
 def test_a_killed_rank_ends_the_job_and_the_run_goes_on_bitwise(tmp_path, victim, more):
     def strike(process):
         ranks = children(process)
@@ -147,7 +187,9 @@ def test_a_killed_rank_ends_the_job_and_the_run_goes_on_bitwise(tmp_path, victim
     flags = ["--steps", step + 60, "--checkpoint-steps", "20", "--hidden", "64", *more]
     assert run(3, *flags, "--resume", "auto", "--run-dir", tmp_path / "run")[0] == 0
     assert run(3, *flags, "--run-dir", tmp_path / "whole")[0] == 0
-    (resumed, whole) = (format.read(resume.newest(tmp_path / name))[1].arrays for name in ("run", "whole"))
+    (resumed, whole) = (
+        format.read(resume.newest(tmp_path / name))[1].arrays for name in ("run", "whole")
+    )
     assert resumed.keys() == whole.keys()
     assert all(resumed[name].tobytes() == whole[name].tobytes() for name in whole)
 
@@ -161,8 +203,12 @@ def test_a_killed_rank_ends_the_job_and_the_run_goes_on_bitwise(tmp_path, victim
         (signal.SIGINT, [], 130),
     ],
 )
-def test_a_signal_to_one_rank_makes_all_write_a_checkpoint_and_leave(tmp_path, number, flags, expected_code):
-    code, err = disturbed(tmp_path, lambda process: os.kill(sorted(children(process))[1], number), *flags)
+def test_a_signal_to_one_rank_makes_all_write_a_checkpoint_and_leave(
+    tmp_path, number, flags, expected_code
+):
+    code, err = disturbed(
+        tmp_path, lambda process: os.kill(sorted(children(process))[1], number), *flags
+    )
     assert code == expected_code, err
     step = int(resume.newest(tmp_path / "run").name.split("-")[1])
     assert f"left after step {step:,} with a checkpoint" in err
@@ -170,7 +216,9 @@ def test_a_signal_to_one_rank_makes_all_write_a_checkpoint_and_leave(tmp_path, n
 
 
 def press_ctrl_c(process):
-    """To all that were started in the launcher's group, as a terminal does; Intel's launcher is a script that waits for another."""
+    """To all that were started in the launcher's group, as a terminal does; Intel's launcher is a
+    script that waits for another.
+    """
     group = os.getpgid(process.pid)
     for pid in (process.pid, *descendants(process.pid)):
         with contextlib.suppress(ProcessLookupError):
@@ -200,7 +248,10 @@ comm.allreduce(np.ones(3))
 @pytest.mark.parametrize(
     "action, words",
     [
-        ("raise ZeroDivisionError('here')", ["[rank 1] Traceback", "[rank 1] ZeroDivisionError: here"]),
+        (
+            "raise ZeroDivisionError('here')",
+            ["[rank 1] Traceback", "[rank 1] ZeroDivisionError: here"],
+        ),
         ("sys.exit(3)", ["rank 1: left", "allreduce"]),
         ("comm.barrier()", ["rank 1: barrier", "ranks 0, 2: allreduce"]),
         ("comm.allreduce(np.ones(4))", ["float64[4]", "float64[3]"]),
@@ -234,7 +285,9 @@ comm.allreduce(np.ones(100_000))
 @pytest.mark.parametrize("shared", ["0", "1"])
 def test_a_rank_that_never_comes_is_named_and_the_job_ends(shared, tmp_path):
     (tmp_path / "program.py").write_text(STALLING)
-    process = start(3, program=(str(tmp_path / "program.py"),), HPCAI_TIMEOUT_S="2", HPCAI_NODE=shared)
+    process = start(
+        3, program=(str(tmp_path / "program.py"),), HPCAI_TIMEOUT_S="2", HPCAI_NODE=shared
+    )
     _, err = process.communicate(timeout=100)
     assert process.returncode != 0
     assert "waited 2 s" in err
@@ -243,12 +296,19 @@ def test_a_rank_that_never_comes_is_named_and_the_job_ends(shared, tmp_path):
 
 @pytest.mark.parametrize(
     "variables",
-    [{"OMPI_COMM_WORLD_RANK": "0", "OMPI_COMM_WORLD_SIZE": "2"}, {"SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": "4"}],
+    [
+        {"OMPI_COMM_WORLD_RANK": "0", "OMPI_COMM_WORLD_SIZE": "2"},
+        {"SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": "4"},
+    ],
 )
 def test_singleton_ranks_of_a_foreign_launcher_are_refused(variables):
     """Each variable set as the other launcher would set it: this process is started by nobody."""
     done = subprocess.run(
-        [sys.executable, "-m", "hpcai.train"], env=environment(**variables), capture_output=True, text=True, timeout=150
+        [sys.executable, "-m", "hpcai.train"],
+        env=environment(**variables),
+        capture_output=True,
+        text=True,
+        timeout=150,
     )
     assert done.returncode == 1
     assert "each process is rank 0 of 1" in done.stderr

@@ -1,4 +1,6 @@
-"""Training on devices: the losses of the CPU, for every model, mesh and strategy; what is copied a step; and what is refused."""
+"""Training on devices: the losses of the CPU, for every model, mesh and strategy; what is copied a
+step; and what is refused.
+"""
 
 import json
 import subprocess
@@ -47,7 +49,10 @@ RUNS = {
     "rounded to 8 bits": (2, f"{GPT} --quantize int8"),
     "powersgd": (2, f"{MLP} --compress powersgd:2 --compress-smallest 1"),
     "reproducible": (2, f"{MLP} --compress reproducible --batch 16"),
-    "class weights and a sum": (1, f"{MLP} --class-weights balanced --loss-reduction sum --lr 1e-3 --optimizer sgd"),
+    "class weights and a sum": (
+        1,
+        f"{MLP} --class-weights balanced --loss-reduction sum --lr 1e-3 --optimizer sgd",
+    ),
     "a sample of text": (1, f"{GPT} --sample-bytes 5 --norm rms"),
     "overlap": (2, f"{MLP} --overlap always --bucket-bytes 1000"),
 }
@@ -91,7 +96,13 @@ def copied(monkeypatch, cupy):
     def counted(run):
         with device.copies() as transfers:
             step(run)
-        steps.append([(transfer.way, transfer.nbytes) for transfer in transfers if transfer.thread == threading.get_ident()])
+        steps.append(
+            [
+                (transfer.way, transfer.nbytes)
+                for transfer in transfers
+                if transfer.thread == threading.get_ident()
+            ]
+        )
 
     monkeypatch.setattr(loop, "_step", counted)
     return steps
@@ -102,24 +113,32 @@ NUMBERS = [("to host", 24)]
 
 
 @device.only_standin
-@pytest.mark.parametrize("flags", [MLP, "--model cnn --channels 2 --batch 16", f"{GPT} --dropout 0.1 --optimizer sgd"])
+@pytest.mark.parametrize(
+    "flags", [MLP, "--model cnn --channels 2 --batch 16", f"{GPT} --dropout 0.1 --optimizer sgd"]
+)
 def test_a_step_on_one_rank_copies_the_loss_and_the_norm(tmp_path, flags, copied):
     run(tmp_path, flags, 1, "run", "--device", "cuda")
     assert len(copied) == STEPS
-    assert all(step == NUMBERS for step in copied[1:]), copied  # before the first the epoch's order is copied
+    # before the first the epoch's order is copied
+    assert all(step == NUMBERS for step in copied[1:]), copied
 
 
 @device.only_standin
 @pytest.mark.parametrize("reach", ["1", "0"])
-def test_gradients_leave_the_device_only_where_ranks_do_not_reach_each_other_s(tmp_path, monkeypatch, copied, reach):
+def test_gradients_leave_the_device_only_where_ranks_do_not_reach_each_other_s(
+    tmp_path, monkeypatch, copied, reach
+):
     monkeypatch.setenv("HPCAI_REACH", reach)
-    run(tmp_path, MLP, 2, "run", "--device", "cuda", "--overlap", "never")  # so that one thread makes all copies
+    # so that one thread makes all copies
+    run(tmp_path, MLP, 2, "run", "--device", "cuda", "--overlap", "never")
     nbytes = 4 * final(tmp_path)["params"].size
     for step in copied[2:]:
         if reach == "1":
             assert step == NUMBERS
         else:
-            assert sum(size for way, size in step if way == "to host") == pytest.approx(nbytes, abs=64)
+            assert sum(size for way, size in step if way == "to host") == pytest.approx(
+                nbytes, abs=64
+            )
 
 
 def test_a_run_resumes_on_the_device_and_back_on_the_cpu(tmp_path):
@@ -128,7 +147,9 @@ def test_a_run_resumes_on_the_device_and_back_on_the_cpu(tmp_path):
             more = ["--steps", str(last), "--resume", "auto", "--device", device_name]
             run(tmp_path, f"{MLP} --compress int8 --compress-smallest 1 --zero 1", 2, name, *more)
     for key, array in final(tmp_path, "whole").items():
-        np.testing.assert_allclose(final(tmp_path, "parts")[key], array, atol=1e-4 * max(1, np.abs(array).max()))
+        np.testing.assert_allclose(
+            final(tmp_path, "parts")[key], array, atol=1e-4 * max(1, np.abs(array).max())
+        )
 
 
 @device.only_standin
@@ -144,7 +165,9 @@ def test_auto_takes_gpus_only_where_every_rank_has_one(tmp_path, monkeypatch):
     for finder, name in ((gpu, "all"), (of_the_first_rank, "one")):
         monkeypatch.setattr(placement.device, "gpu", finder)
         with device.copies() as transfers:
-            np.testing.assert_allclose(run(tmp_path, "--model softmax", 2, name, "--device", "auto"), here, rtol=1e-4)
+            np.testing.assert_allclose(
+                run(tmp_path, "--model softmax", 2, name, "--device", "auto"), here, rtol=1e-4
+            )
         assert bool(transfers) == (name == "all")
     with pytest.raises(UsageError, match="^--device cuda on rank 1: there is none"):
         threads.run(2, lambda comm: fit(options(tmp_path, "--device", "cuda"), comm))
@@ -160,16 +183,18 @@ def test_data_that_do_not_fit_on_the_device_come_in_batches(tmp_path, monkeypatc
 
 LACKING = {
     "there is no NVIDIA driver on this node": {"driverGetVersion": 0},
-    "cupy is built for CUDA 13, but this node's driver is for CUDA 12; pip install 'cupy-cuda12x[ctk]'": {
-        "driverGetVersion": 12080
-    },
-    "no GPU can be used (cudaErrorNoDevice: no CUDA-capable device is detected); is $CUDA_VISIBLE_DEVICES right?": {},
+    "cupy is built for CUDA 13, but this node's driver is for CUDA 12; pip install "
+    "'cupy-cuda12x[ctk]'": {"driverGetVersion": 12080},
+    "no GPU can be used (cudaErrorNoDevice: no CUDA-capable device is detected); is "
+    "$CUDA_VISIBLE_DEVICES right?": {},
 }
 
 
 @device.only_standin
 @pytest.mark.parametrize("words", LACKING)
-def test_missing_gpu_support_is_reported_before_anything_is_written(tmp_path, monkeypatch, cupy, words):
+def test_missing_gpu_support_is_reported_before_anything_is_written(
+    tmp_path, monkeypatch, cupy, words
+):
     for name, value in LACKING[words].items():
         monkeypatch.setattr(cupy.cuda.runtime, name, lambda value=value: value)
     monkeypatch.setattr(cupy.cuda.machine, "devices", 0)
@@ -177,7 +202,9 @@ def test_missing_gpu_support_is_reported_before_anything_is_written(tmp_path, mo
         threads.run(2, lambda comm: fit(options(tmp_path, "--device", "cuda"), comm))
     assert str(caught.value) == f"--device cuda: {words}; to train on the CPU, use --device cpu"
     assert not list(tmp_path.iterdir())
-    assert run(tmp_path, "--model softmax", 1, "auto", "--device", "auto") == run(tmp_path, "--model softmax", 1, "cpu")
+    assert run(tmp_path, "--model softmax", 1, "auto", "--device", "auto") == run(
+        tmp_path, "--model softmax", 1, "cpu"
+    )
 
 
 @device.only_standin
@@ -188,7 +215,10 @@ def test_a_cupy_without_cuda_s_compiler_is_named(monkeypatch, cupy):
         raise RuntimeError('Failure finding "libnvrtc.so.13"')
 
     monkeypatch.setattr(cupy, "add", add)
-    with pytest.raises(UsageError, match=r"^cupy cannot compile \(Failure finding .*; pip install 'cupy-cuda13x\[ctk\]' brings"):
+    with pytest.raises(
+        UsageError,
+        match=r"^cupy cannot compile \(Failure finding .*; pip install 'cupy-cuda13x\[ctk\]' brings",
+    ):
         placement.device.gpu(0)
 
 
@@ -197,7 +227,9 @@ def test_a_v100_needs_cupy_for_cuda_12(monkeypatch, cupy):
     device.pretend_capability(monkeypatch, "75")
     assert placement.device.gpu(0) is cupy
     device.pretend_capability(monkeypatch, "70")
-    with pytest.raises(UsageError, match=r"7\.5 or later for CUDA 13, got 7\.0; .* pip install 'cupy-cuda12x"):
+    with pytest.raises(
+        UsageError, match=r"7\.5 or later for CUDA 13, got 7\.0; .* pip install 'cupy-cuda12x"
+    ):
         placement.device.gpu(0)
     monkeypatch.setattr(cupy.cuda.runtime, "runtimeGetVersion", lambda: 12090)
     assert placement.device.gpu(0) is cupy
@@ -206,17 +238,25 @@ def test_a_v100_needs_cupy_for_cuda_12(monkeypatch, cupy):
 @device.only_standin
 def test_a_full_gpu_is_a_usage_error(monkeypatch, cupy):
     monkeypatch.setenv("STANDIN_FAULTS", "malloc")
-    with cupy.cuda.using_allocator(cupy.cuda.MemoryPool().malloc), pytest.raises(UsageError, match="expected free memory"):
+    with (
+        cupy.cuda.using_allocator(cupy.cuda.MemoryPool().malloc),
+        pytest.raises(UsageError, match="expected free memory"),
+    ):
         placement.device.gpu(0)
 
 
 @pytest.mark.parametrize("option", ["--dtype", "--compress"])
 def test_only_bf16_needs_numpy_2_1_2(tmp_path, monkeypatch, cupy, option):
     def library(*words):
-        return threads.run(1, lambda comm: placement.library(from_options.compute(options(tmp_path, *words)), comm))[0]
+        return threads.run(
+            1, lambda comm: placement.library(from_options.compute(options(tmp_path, *words)), comm)
+        )[0]
 
     monkeypatch.setattr(np, "__version__", "2.1.1")
-    with pytest.raises(UsageError, match=r"expected numpy 2\.1\.2 or later for bf16 on GPUs, got 2\.1\.1; pip install"):
+    with pytest.raises(
+        UsageError,
+        match=r"expected numpy 2\.1\.2 or later for bf16 on GPUs, got 2\.1\.1; pip install",
+    ):
         library("--device", "cuda", option, "bf16")
     assert library("--device", "auto", option, "bf16") is np
     assert library("--device", "cuda") is cupy
@@ -227,8 +267,14 @@ MACHINES = {
         {"STANDIN_DRIVER": "12080"},
         "--device cuda: cupy is built for CUDA 13, but this node's driver",
     ),
-    "has no GPU": ({"STANDIN_DEVICES": "0"}, "--device cuda: no GPU can be used (cudaErrorNoDevice: "),
-    "has little memory": ({"STANDIN_MEMORY": "20000000"}, "memory ran out after 0 steps (Out of memory allocating "),
+    "has no GPU": (
+        {"STANDIN_DEVICES": "0"},
+        "--device cuda: no GPU can be used (cudaErrorNoDevice: ",
+    ),
+    "has little memory": (
+        {"STANDIN_MEMORY": "20000000"},
+        "memory ran out after 0 steps (Out of memory allocating ",
+    ),
 }
 
 
@@ -238,37 +284,60 @@ def test_a_machine_on_which_a_run_is_not_possible_is_one_line_and_exit_code_2(tm
     more, words = MACHINES[machine]
     flags = ["--run-dir", tmp_path, "--device", "cuda", "--hidden", "4096", "--batch", "1400"]
     command = [sys.executable, "-m", "hpcai.train", *flags]
-    done = subprocess.run(command, env=environment(PYTHONPATH=device.STANDIN, **more), capture_output=True, text=True)
+    done = subprocess.run(
+        command, env=environment(PYTHONPATH=device.STANDIN, **more), capture_output=True, text=True
+    )
     assert done.returncode == 2, done.stderr
     assert done.stderr.startswith(f"hpcai.train: error: {words}"), done.stderr
     assert done.stderr.count("\n") == 1
 
 
 @device.only_standin
-def test_a_cupy_that_cannot_be_imported_is_one_line_and_training_on_the_cpu_works(tmp_path, monkeypatch):
+def test_a_cupy_that_cannot_be_imported_is_one_line_and_training_on_the_cpu_works(
+    tmp_path, monkeypatch
+):
     broken = tmp_path / "broken"
     out = tmp_path / "run"
     broken.mkdir()
     (broken / "cupy.py").write_text("raise ImportError('libcudart.so.13: no such file')")
-    command = [sys.executable, "-m", "hpcai.train", "--model", "softmax", "--run-dir", out, "--device", "cuda"]
-    done = subprocess.run(command, env=environment(PYTHONPATH=str(broken)), capture_output=True, text=True)
+    command = [
+        sys.executable,
+        "-m",
+        "hpcai.train",
+        "--model",
+        "softmax",
+        "--run-dir",
+        out,
+        "--device",
+        "cuda",
+    ]
+    done = subprocess.run(
+        command, env=environment(PYTHONPATH=str(broken)), capture_output=True, text=True
+    )
     assert (done.returncode, done.stdout) == (2, "")
     assert done.stderr == (
-        "hpcai.train: error: --device cuda: cupy cannot be imported (libcudart.so.13: no such file); "
-        "pip install 'cupy-cuda13x[ctk]', or cupy-cuda12x for older drivers; to train on the CPU, use --device cpu\n"
+        "hpcai.train: error: --device cuda: cupy cannot be imported (libcudart.so.13: no such "
+        "file); pip install 'cupy-cuda13x[ctk]', or cupy-cuda12x for older drivers; to train on "
+        "the CPU, use --device cpu\n"
     )
     assert not out.exists()
 
     monkeypatch.syspath_prepend(broken)
     for name in ("cupy", "hpcai.ops.gpu.dispatch"):
         monkeypatch.delitem(sys.modules, name, raising=False)
-    assert run(tmp_path, "--model softmax", 1, "auto", "--device", "auto") == run(tmp_path, "--model softmax", 1, "cpu")
+    assert run(tmp_path, "--model softmax", 1, "auto", "--device", "auto") == run(
+        tmp_path, "--model softmax", 1, "cpu"
+    )
     assert "hpcai.ops.gpu.dispatch" not in sys.modules
 
 
 def test_options_that_need_the_cpu_are_refused_by_name(tmp_path):
-    with pytest.raises(UsageError, match="--compress auto needs --device cpu, got --device cuda; .* name a codec"):
+    with pytest.raises(
+        UsageError, match="--compress auto needs --device cpu, got --device cuda; .* name a codec"
+    ):
         options(tmp_path, "--device", "cuda", "--compress", "auto")
     own = external({"w": np.zeros((3, 1))}, lambda p, x, target: (0.0, {"w": p["w"]}))
-    with pytest.raises(UsageError, match="--device cuda is for layers of hpcai; model external has its own device"):
+    with pytest.raises(
+        UsageError, match="--device cuda is for layers of hpcai; model external has its own device"
+    ):
         require_supported(own, False, "f32", "cuda")

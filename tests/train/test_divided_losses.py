@@ -1,4 +1,6 @@
-"""Losses whose mean is not over samples: training is the same on any number of ranks and micro-batches, or refused."""
+"""Losses whose mean is not over samples: training is the same on any number of ranks and
+micro-batches, or refused.
+"""
 
 import numpy as np
 import pytest
@@ -18,7 +20,14 @@ DIVISIONS = [(2, {}), (3, {"micro_batches": 2}), (4, {"zero": 1, "clip_norm": 0.
 
 
 def trained(tmp_path, model, ranks=1, data=mine.points, **options):
-    chosen = {"run_dir": tmp_path / "run", "steps": 8, "batch": 48, "lr": 0.05, "optimizer": "sgd", "dtype": "f64"} | options
+    chosen = {
+        "run_dir": tmp_path / "run",
+        "steps": 8,
+        "batch": 48,
+        "lr": 0.05,
+        "optimizer": "sgd",
+        "dtype": "f64",
+    } | options
     return threads.run(ranks, lambda comm: hpcai.fit(model, data, comm, **chosen))[0]
 
 
@@ -26,12 +35,18 @@ def check_same_on_any_ranks(tmp_path, model, divisions=DIVISIONS, **options):
     """Eight steps of 48 samples; the last batch of an epoch has fewer."""
     single = trained(tmp_path, model, **options)
     for ranks, more in divisions:
-        alone = single if "clip_norm" not in more else trained(tmp_path, model, clip_norm=more["clip_norm"], **options)
+        alone = (
+            single
+            if "clip_norm" not in more
+            else trained(tmp_path, model, clip_norm=more["clip_norm"], **options)
+        )
         run = trained(tmp_path, model, ranks, **options, **more)
         for key, value in alone.parameters.items():
             np.testing.assert_allclose(run.parameters[key], value, rtol=1e-9, atol=1e-12)
         for key in ("loss", "test_loss"):
-            assert [step[key] for step in run.history] == pytest.approx([step[key] for step in alone.history], rel=1e-9)
+            assert [step[key] for step in run.history] == pytest.approx(
+                [step[key] for step in alone.history], rel=1e-9
+            )
     return single
 
 
@@ -65,7 +80,13 @@ def test_programs_report_the_weight_of_their_targets(tmp_path):
 
 def test_a_batch_without_a_target_that_counts_changes_nothing(tmp_path):
     x, y = mine.points()
-    run = trained(tmp_path, program(weight=weight), 2, data=(x, np.where(np.arange(len(x)) < 2, y, MASKED)), batch=2)
+    run = trained(
+        tmp_path,
+        program(weight=weight),
+        2,
+        data=(x, np.where(np.arange(len(x)) < 2, y, MASKED)),
+        batch=2,
+    )
     assert np.isfinite(run.parameters["external.w"]).all()
 
 
@@ -93,7 +114,10 @@ def averaged():
     [
         (program(), "give weight=, a function of the targets"),
         (program("sum", weight=lambda target: 1), None),
-        (program(weight=lambda target: len(target)), "expected a loss that is a mean by the given weight"),
+        (
+            program(weight=lambda target: len(target)),
+            "expected a loss that is a mean by the given weight",
+        ),
         (averaged(), "expected a loss that returns the sum over samples"),
     ],
 )

@@ -1,4 +1,6 @@
-"""PyTorch's losses whose mean is not over samples: the same on any number of ranks and micro-batches, or refused."""
+"""PyTorch's losses whose mean is not over samples: the same on any number of ranks and
+micro-batches, or refused.
+"""
 
 import copy
 
@@ -6,7 +8,13 @@ import numpy as np
 import pytest
 
 from hpcai.errors import UsageError
-from tests.train.test_divided_losses import CLASS_WEIGHTS, DIVISIONS, MASKED, check_same_on_any_ranks, trained
+from tests.train.test_divided_losses import (
+    CLASS_WEIGHTS,
+    DIVISIONS,
+    MASKED,
+    check_same_on_any_ranks,
+    trained,
+)
 
 torch = pytest.importorskip("torch")
 from torch.nn import functional  # noqa: E402
@@ -28,14 +36,19 @@ def module(loss=None, net=LINEAR, **more):
 def test_modules_of_torch_with_masks_and_class_weights(tmp_path):
     weights = torch.tensor(CLASS_WEIGHTS)
     runs = [
-        check_same_on_any_ranks(tmp_path, module(loss, **more), DIVISIONS[1:2]).parameters["module.weight"]
+        check_same_on_any_ranks(tmp_path, module(loss, **more), DIVISIONS[1:2]).parameters[
+            "module.weight"
+        ]
         for loss, more in [
             (torch.nn.CrossEntropyLoss(weights), {}),
             (
                 torch.nn.CrossEntropyLoss(weights, reduction="sum"),
                 {"weight": lambda target: weights[target].sum(), "reduction": "sum"},
             ),
-            (lambda y, t: functional.cross_entropy(y, t, weights), {"weight": lambda target: weights[target].sum()}),
+            (
+                lambda y, t: functional.cross_entropy(y, t, weights),
+                {"weight": lambda target: weights[target].sum()},
+            ),
             (torch.nn.CrossEntropyLoss(ignore_index=MASKED), {}),
             (
                 lambda y, t: functional.mse_loss(y[t != MASKED, 0], t[t != MASKED] * 1.0),
@@ -62,7 +75,9 @@ def test_other_means_of_torch_are_refused(tmp_path, loss):
 
 
 def test_modules_whose_outputs_are_random_or_of_the_batch_train(tmp_path):
-    net = torch.nn.Sequential(LINEAR, torch.nn.BatchNorm1d(3, track_running_stats=False).double(), torch.nn.Dropout(0.5))
+    net = torch.nn.Sequential(
+        LINEAR, torch.nn.BatchNorm1d(3, track_running_stats=False).double(), torch.nn.Dropout(0.5)
+    )
     trained(tmp_path, module(net=net), 2)
 
 

@@ -27,7 +27,9 @@ def textbook(values, patience, rising=False):
     best_value = None
     best_at = 0
     for at, value in enumerate(values, 1):
-        better = value == value and (best_value is None or (value > best_value if rising else value < best_value))
+        better = value == value and (
+            best_value is None or (value > best_value if rising else value < best_value)
+        )
         if better:
             best_value = value
             best_at = at
@@ -36,7 +38,9 @@ def textbook(values, patience, rising=False):
     return len(values), best_at
 
 
-@pytest.mark.parametrize("metric, rising", [("validation_loss", False), ("validation_accuracy", True)])
+@pytest.mark.parametrize(
+    "metric, rising", [("validation_loss", False), ("validation_accuracy", True)]
+)
 @pytest.mark.parametrize("patience", [1, 2, 3])
 def test_early_stopping_matches_the_textbook(metric, rising, patience):
     rng = np.random.default_rng(patience)
@@ -47,7 +51,9 @@ def test_early_stopping_matches_the_textbook(metric, rising, patience):
         progress = Progress()
         for at, value in enumerate(values, 1):
             progress.step = at
-            early_stopping.update_best(progress, {metric: value}, from_options.early_stopping(chosen))
+            early_stopping.update_best(
+                progress, {metric: value}, from_options.early_stopping(chosen)
+            )
             if early_stopping.patience_exhausted(progress, from_options.early_stopping(chosen)):
                 break
         expected = textbook(values, patience, rising)
@@ -98,14 +104,27 @@ def test_the_result_is_the_same_on_any_number_of_ranks(tmp_path):
     for ranks, more in ((1, []), (2, ["--zero", "1"]), (4, ["--zero", "3"])):
         train(ranks, options(tmp_path, *flags, *more, run=str(ranks)))
         histories.append(
-            [[epoch["validation_loss"], epoch["validation_accuracy"]] for epoch in json_history(tmp_path / str(ranks))]
+            [
+                [epoch["validation_loss"], epoch["validation_accuracy"]]
+                for epoch in json_history(tmp_path / str(ranks))
+            ]
         )
     np.testing.assert_allclose(histories[1], histories[0], rtol=1e-9)
     np.testing.assert_allclose(histories[2], histories[0], rtol=1e-9)
 
 
 def test_a_resumed_run_stops_where_an_uninterrupted_run_does(tmp_path, capsys):
-    flags = [*FLAGS, "--epochs", "40", "--keep-best", "validation_loss", "--patience", "2", "--dtype", "f64"]
+    flags = [
+        *FLAGS,
+        "--epochs",
+        "40",
+        "--keep-best",
+        "validation_loss",
+        "--patience",
+        "2",
+        "--dtype",
+        "f64",
+    ]
     whole = train(2, options(tmp_path, *flags, run="whole"))
     last = judged(tmp_path / "whole")
     train(2, options(tmp_path, *flags, "--steps", str(last - 3), run="cut"))
@@ -115,7 +134,10 @@ def test_a_resumed_run_stops_where_an_uninterrupted_run_does(tmp_path, capsys):
     assert again["steps"] == whole["steps"] == last
     capsys.readouterr()
     train(2, options(tmp_path, *flags, "--resume", "auto", run="cut"))
-    assert "nothing was left to do; give a greater --patience, or none, to continue" in capsys.readouterr().err
+    assert (
+        "nothing was left to do; give a greater --patience, or none, to continue"
+        in capsys.readouterr().err
+    )
     more = [*flags, "--resume", "auto", "--steps", str(last + 4)]
     more[more.index("--patience") + 1] = "30"
     assert train(2, options(tmp_path, *more, run="cut"))["steps"] == last + 4
@@ -123,10 +145,19 @@ def test_a_resumed_run_stops_where_an_uninterrupted_run_does(tmp_path, capsys):
 
 def test_more_epochs_go_on_and_fewer_leave_nothing_to_do(tmp_path, capsys):
     train(2, options(tmp_path, *FLAGS, "--epochs", "2"))
-    assert train(2, options(tmp_path, *FLAGS, "--epochs", "3", "--resume", "auto"))["steps"] == 3 * PER_EPOCH
+    assert (
+        train(2, options(tmp_path, *FLAGS, "--epochs", "3", "--resume", "auto"))["steps"]
+        == 3 * PER_EPOCH
+    )
     capsys.readouterr()
-    assert train(2, options(tmp_path, *FLAGS, "--epochs", "1", "--resume", "auto"))["steps"] == 3 * PER_EPOCH
-    assert "nothing was left to do; give more --epochs or --steps to continue" in capsys.readouterr().err
+    assert (
+        train(2, options(tmp_path, *FLAGS, "--epochs", "1", "--resume", "auto"))["steps"]
+        == 3 * PER_EPOCH
+    )
+    assert (
+        "nothing was left to do; give more --epochs or --steps to continue"
+        in capsys.readouterr().err
+    )
 
 
 def test_another_fraction_is_refused_by_its_name(tmp_path):
@@ -147,7 +178,10 @@ def test_another_fraction_is_refused_by_its_name(tmp_path):
         ("--validation 1", "--validation: expected a number above 0 below 1, got '1'"),
         ("--validation 0", "--validation: expected a number above 0 below 1, got '0'"),
         ("--patience 0", "--patience: expected an integer from 1, got '0'"),
-        ("--keep-best f1", "--keep-best: expected one of validation_loss, validation_accuracy, test_loss"),
+        (
+            "--keep-best f1",
+            "--keep-best: expected one of validation_loss, validation_accuracy, test_loss",
+        ),
     ],
 )
 def test_invalid_options_are_refused(flags, words):
@@ -159,7 +193,10 @@ def test_accuracy_of_regression_is_refused(tmp_path):
     rng = np.random.default_rng(0)
     np.savez(tmp_path / "d.npz", x=rng.normal(size=(100, 3)), y=rng.normal(size=100))
     flags = ["--data", f"npz:{tmp_path / 'd.npz'}", "--epochs", "1", "--keep-best", "test_accuracy"]
-    with pytest.raises(UsageError, match="test_accuracy is for classes, but these are regression targets; take test_loss"):
+    with pytest.raises(
+        UsageError,
+        match="test_accuracy is for classes, but these are regression targets; take test_loss",
+    ):
         train(2, options(tmp_path, *flags))
 
 
@@ -167,7 +204,13 @@ def test_from_python(tmp_path):
     x = np.random.default_rng(0).uniform(-1, 1, (300, 2))
     y = np.hypot(*x.T) > 0.6
     run = hpcai.fit(
-        "mlp", (x, y), epochs=4, validation=0.25, keep_best="validation_accuracy", run_dir=tmp_path / "run", hidden=[8]
+        "mlp",
+        (x, y),
+        epochs=4,
+        validation=0.25,
+        keep_best="validation_accuracy",
+        run_dir=tmp_path / "run",
+        hidden=[8],
     )
     assert run.best["metric"] == "validation_accuracy"
     assert run.best["value"] == max(epoch["validation_accuracy"] for epoch in run.history)
@@ -175,7 +218,17 @@ def test_from_python(tmp_path):
 
 
 def test_a_run_without_checkpoints_between_keeps_its_best(tmp_path):
-    flags = [*FLAGS, "--epochs", "6", "--checkpoint-steps", "0", "--keep-best", "loss", "--keep-checkpoints", "1"]
+    flags = [
+        *FLAGS,
+        "--epochs",
+        "6",
+        "--checkpoint-steps",
+        "0",
+        "--keep-best",
+        "loss",
+        "--keep-checkpoints",
+        "1",
+    ]
     summary = train(2, options(tmp_path, *flags))
     kept = [int(path.name[5:]) for path in format.all_in(tmp_path / "run" / "checkpoints")]
     assert summary["best"]["step"] in kept
@@ -187,7 +240,9 @@ def kept(folder):
 
 
 def test_where_the_best_cannot_be_written_the_former_best_stays(tmp_path, monkeypatch, capsys):
-    """Losses fall, so every epoch is the best; the third one's checkpoint fails, and those behind it are no better."""
+    """Losses fall, so every epoch is the best; the third one's checkpoint fails, and those behind
+    it are no better.
+    """
     write = LocalStore.write
     steps = [PER_EPOCH * epoch for epoch in range(1, 7)]
     figures = dict(zip(steps, (0.5, 0.4, 0.3, 0.6, 0.7, 0.8), strict=True))
@@ -199,13 +254,23 @@ def test_where_the_best_cannot_be_written_the_former_best_stays(tmp_path, monkey
 
     monkeypatch.setattr(LocalStore, "write", failing)
     record = Progress.record
-    monkeypatch.setattr(Progress, "record", lambda self, metrics: record(self, metrics) | {"validation_loss": figures[self.step]})
+    monkeypatch.setattr(
+        Progress,
+        "record",
+        lambda self, metrics: record(self, metrics) | {"validation_loss": figures[self.step]},
+    )
     flags = [*FLAGS, "--keep-best", "validation_loss", "--keep-checkpoints", "2"]
     summary = train(2, options(tmp_path, *flags, "--epochs", "5"))
-    assert summary["best"] == {"metric": "validation_loss", "step": steps[2], "value": 0.3, "checkpoint": None}
+    assert summary["best"] == {
+        "metric": "validation_loss",
+        "step": steps[2],
+        "value": 0.3,
+        "checkpoint": None,
+    }
     assert kept(tmp_path / "run") == [steps[1], steps[3], steps[4]]
     assert (
-        f"the best epoch, which ended after step {steps[2]}, has no checkpoint; the best one kept is" in capsys.readouterr().err
+        f"the best epoch, which ended after step {steps[2]}, has no checkpoint; the best one kept "
+        "is" in capsys.readouterr().err
     )
     train(2, options(tmp_path, *flags, "--epochs", "6", "--resume", "auto"))
     assert kept(tmp_path / "run") == [steps[1], steps[4], steps[5]], "also by a run that goes on"
@@ -222,10 +287,19 @@ def test_the_former_best_goes_only_when_the_next_is_durable(tmp_path, monkeypatc
     monkeypatch.setattr(LocalStore, "commit", watched)
     figures = iter((0.5, 0.6, 0.4, 0.7))
     record = Progress.record
-    monkeypatch.setattr(Progress, "record", lambda self, metrics: record(self, metrics) | {"loss": next(figures)})
-    train(1, options(tmp_path, *FLAGS, "--keep-best", "loss", "--keep-checkpoints", "2", "--epochs", "4"))
+    monkeypatch.setattr(
+        Progress, "record", lambda self, metrics: record(self, metrics) | {"loss": next(figures)}
+    )
+    train(
+        1,
+        options(
+            tmp_path, *FLAGS, "--keep-best", "loss", "--keep-checkpoints", "2", "--epochs", "4"
+        ),
+    )
     third = naming.name_of(3 * PER_EPOCH)
-    assert dict(seen)[third] == [], "a power cut in this commit may take the new one and what it supersedes"
+    assert dict(seen)[third] == [], (
+        "a power cut in this commit may take the new one and what it supersedes"
+    )
     assert kept(tmp_path / "run") == [2 * PER_EPOCH, 3 * PER_EPOCH, 4 * PER_EPOCH]
 
 
@@ -233,7 +307,11 @@ def test_the_former_best_goes_only_when_the_next_is_durable(tmp_path, monkeypatc
 def test_a_best_checkpoint_that_is_not_there_is_not_named(tmp_path, how, monkeypatch, capsys):
     figures = iter((0.1, 0.5, 0.6, 0.7))
     record = Progress.record
-    monkeypatch.setattr(Progress, "record", lambda self, metrics: record(self, metrics) | {"validation_loss": next(figures)})
+    monkeypatch.setattr(
+        Progress,
+        "record",
+        lambda self, metrics: record(self, metrics) | {"validation_loss": next(figures)},
+    )
     keep = ["--keep-best", "validation_loss"]
     other = how == "another folder"
     flags = [*FLAGS, "--keep-checkpoints", "1"]
@@ -251,7 +329,9 @@ def test_an_interruption_within_an_epoch_changes_nothing(tmp_path, monkeypatch):
     monkeypatch.setattr(
         Progress,
         "record",
-        lambda self, metrics: record(self, metrics) | {"loss": 1.0 if self.step % PER_EPOCH else 2.0 + self.step},
+        lambda self, metrics: (
+            record(self, metrics) | {"loss": 1.0 if self.step % PER_EPOCH else 2.0 + self.step}
+        ),
     )
     summary = train(1, options(tmp_path, *flags, "--steps", str(PER_EPOCH + 2)))
     assert summary["best"]["step"] == PER_EPOCH + 2
@@ -265,12 +345,17 @@ def test_the_best_stays_on_a_url_too(tmp_path, monkeypatch):
     pytest.importorskip("fsspec")
     figures = iter((0.5, 0.4, 0.6, 0.7, 0.8))
     record = Progress.record
-    monkeypatch.setattr(Progress, "record", lambda self, metrics: record(self, metrics) | {"loss": next(figures)})
+    monkeypatch.setattr(
+        Progress, "record", lambda self, metrics: record(self, metrics) | {"loss": next(figures)}
+    )
     url = f"memory://{tmp_path}/there"
     flags = [*FLAGS, "--keep-best", "loss", "--keep-checkpoints", "1", "--checkpoint-dir", url]
     train(1, options(tmp_path, *flags, "--epochs", "4"))
     summary = train(1, options(tmp_path, *flags, "--epochs", "5", "--resume", "auto"))
-    assert storage.open_store(url).names() == [naming.name_of(2 * PER_EPOCH), naming.name_of(5 * PER_EPOCH)]
+    assert storage.open_store(url).names() == [
+        naming.name_of(2 * PER_EPOCH),
+        naming.name_of(5 * PER_EPOCH),
+    ]
     assert hpcai.load(summary["best"]["checkpoint"]).step == 2 * PER_EPOCH
 
 
@@ -280,7 +365,9 @@ def test_more_epochs_go_on_along_a_longer_cosine(tmp_path, capsys):
     capsys.readouterr()
     train(1, options(tmp_path, *flags, "--epochs", "3", "--resume", "auto"))
     assert "--epochs 3 (was 2)" in capsys.readouterr().err
-    lines = [json.loads(line) for line in (tmp_path / "run" / "metrics.jsonl").read_text().splitlines()]
+    lines = [
+        json.loads(line) for line in (tmp_path / "run" / "metrics.jsonl").read_text().splitlines()
+    ]
     rates = [line["lr"] for line in lines if "lr" in line][2 * PER_EPOCH :]
     total = 3 * PER_EPOCH
     expected = [0.05 * (1 + np.cos(np.pi * at / total)) / 2 for at in range(2 * PER_EPOCH, total)]
@@ -298,8 +385,16 @@ class Uncounted:
 
 def test_accuracy_of_a_model_that_has_none_is_refused(tmp_path):
     x = np.random.default_rng(0).normal(size=(60, 2))
-    with pytest.raises(UsageError, match="--keep-best test_accuracy .* no accuracy; take test_loss"):
-        hpcai.fit(Uncounted(), (x, np.arange(60) % 3), epochs=1, keep_best="test_accuracy", run_dir=tmp_path / "run")
+    with pytest.raises(
+        UsageError, match="--keep-best test_accuracy .* no accuracy; take test_loss"
+    ):
+        hpcai.fit(
+            Uncounted(),
+            (x, np.arange(60) % 3),
+            epochs=1,
+            keep_best="test_accuracy",
+            run_dir=tmp_path / "run",
+        )
 
 
 def draw_samples(rng, n):
@@ -314,7 +409,10 @@ def test_the_validation_samples_of_user_data_decide(tmp_path, capsys):
     assert run.best["metric"] == "validation_loss"
     assert run.best["value"] == min(epoch["validation_loss"] for epoch in run.history)
     assert "ends the run by the test data" not in capsys.readouterr().err
-    with pytest.raises(UsageError, match="--validation 0.2 would hold samples out.* already has samples for validation"):
+    with pytest.raises(
+        UsageError,
+        match="--validation 0.2 would hold samples out.* already has samples for validation",
+    ):
         hpcai.fit("mlp", data, epochs=3, validation=0.2, run_dir=tmp_path / "other", hidden=[8])
     x, y = draw_samples(rng, 40)
     other = hpcai.data.from_arrays(*draw_samples(np.random.default_rng(0), 200), validation=(x, y))
@@ -333,7 +431,9 @@ def test_validation_and_test_have_separate_metrics(tmp_path):
     x = np.linspace(-1, 1, 200)[:, None]
     y = (x[:, 0] > 0).astype(int)
     data = hpcai.data.from_arrays(x, y, x, 1 - y, validation=(x, y))
-    last = hpcai.fit("softmax", data, epochs=20, batch=50, lr=0.1, run_dir=str(tmp_path / "run")).history[-1]
+    last = hpcai.fit(
+        "softmax", data, epochs=20, batch=50, lr=0.1, run_dir=str(tmp_path / "run")
+    ).history[-1]
     assert last["validation_accuracy"] > 0.9
     assert last["test_accuracy"] == pytest.approx(1 - last["validation_accuracy"])
     assert last["validation_loss"] < last["test_loss"]
@@ -345,16 +445,29 @@ def test_another_metric_begins_with_no_best_epoch():
         early_stopping.update_best(progress, {"validation_loss": loss}, EarlyStopping(patience=3))
     progress.step = 9
     chosen = EarlyStopping(keep_best="validation_accuracy")
-    early_stopping.update_best(progress, {"validation_loss": 0.3, "validation_accuracy": 0.05}, chosen)
-    assert [progress.best[key] for key in ("metric", "step", "value")] == ["validation_accuracy", 9, 0.05]
+    early_stopping.update_best(
+        progress, {"validation_loss": 0.3, "validation_accuracy": 0.05}, chosen
+    )
+    assert [progress.best[key] for key in ("metric", "step", "value")] == [
+        "validation_accuracy",
+        9,
+        0.05,
+    ]
     assert progress.waited == 0
 
 
 def test_a_best_value_that_is_not_finite_is_read_as_a_number():
-    progress = Progress.of({"history": [], "best": {"metric": "test_loss", "step": 1, "value": "inf"}})
+    progress = Progress.of(
+        {"history": [], "best": {"metric": "test_loss", "step": 1, "value": "inf"}}
+    )
     assert progress.best["value"] == np.inf
 
 
 def test_a_metric_of_validation_needs_such_data(tmp_path):
     with pytest.raises(UsageError, match="--keep-best validation_loss needs data for validation"):
-        hpcai.fit("softmax", (np.eye(20), np.arange(20) % 2), keep_best="validation_loss", run_dir=tmp_path)
+        hpcai.fit(
+            "softmax",
+            (np.eye(20), np.arange(20) % 2),
+            keep_best="validation_loss",
+            run_dir=tmp_path,
+        )

@@ -1,4 +1,6 @@
-"""An evaluation and predictions hold the scores of one batch at a time, whatever the number of rows and classes."""
+"""An evaluation and predictions hold the scores of one batch at a time, whatever the number of rows
+and classes.
+"""
 
 import gc
 import tracemalloc
@@ -24,7 +26,9 @@ BATCH = 50
 
 
 def peak(call):
-    """Return the most bytes that arrays take within a call, without the help of the collector of cycles."""
+    """Return the most bytes that arrays take within a call, without the help of the collector of
+    cycles.
+    """
     memory._free.clear()
     gc.collect()
     gc.disable()
@@ -44,7 +48,15 @@ def test_scores_are_held_for_one_batch(tmp_path, monkeypatch):
     monkeypatch.setattr(predictor, "BATCH_SIZE", BATCH)
     x = np.arange(12 * CLASSES, dtype=np.float32).reshape(-1, 1)
     np.savez(tmp_path / "many.npz", x=x, y=np.arange(len(x)) % CLASSES)
-    chosen = options(tmp_path, "--data", f"npz:{tmp_path / 'many.npz'}", "--model", "softmax", "--task", "classification")
+    chosen = options(
+        tmp_path,
+        "--data",
+        f"npz:{tmp_path / 'many.npz'}",
+        "--model",
+        "softmax",
+        "--task",
+        "classification",
+    )
     dataset = planned.load_local(chosen)
     comm = threads.alone()
     replica = new_replica(chosen, dataset, comm)
@@ -52,7 +64,13 @@ def test_scores_are_held_for_one_batch(tmp_path, monkeypatch):
     assert dataset.test_samples == 24 * BATCH
     assert peak(lambda: epoch.evaluate(replica, dataset)) < 6 * 4 * CLASSES * BATCH
 
-    run = hpcai.fit("softmax", f"npz:{tmp_path / 'many.npz'}", task="classification", steps=1, run_dir=str(tmp_path / "run"))
+    run = hpcai.fit(
+        "softmax",
+        f"npz:{tmp_path / 'many.npz'}",
+        task="classification",
+        steps=1,
+        run_dir=str(tmp_path / "run"),
+    )
     predicted = hpcai.predictions(str(tmp_path / "run"), x, top=2)
     assert (predicted.columns["prediction"] == run.predict(x)).all()
     assert peak(lambda: run.predict(x)) < 4 * CLASSES * len(x) / 2
@@ -62,7 +80,9 @@ def test_scores_are_held_for_one_batch(tmp_path, monkeypatch):
     p = np.random.default_rng(0).integers(0, 9, (50, 100)) / 9  # many are equal
     for most in 1, 3, 99, 200:
         assert (work.top_classes(p, most) == np.argsort(-p, axis=1, kind="stable")[:, :most]).all()
-    assert peak(lambda: hpcai.predictions(str(tmp_path / "run"), x, top=2)) < 4 * CLASSES * len(x) / 2
+    assert (
+        peak(lambda: hpcai.predictions(str(tmp_path / "run"), x, top=2)) < 4 * CLASSES * len(x) / 2
+    )
 
 
 @pytest.mark.parametrize("mesh", ["dp=2", "pp=2"])
@@ -70,7 +90,18 @@ def test_figures_of_several_batches_are_those_of_one(tmp_path, monkeypatch, mesh
     summaries = []
     for batch in 1 << 20, 70:
         monkeypatch.setattr(epoch, "BATCH_SIZE", batch)
-        chosen = {"mesh": mesh, "hidden": (16,), "steps": 20, "lr": 0.01, "dtype": "f64", "run_dir": str(tmp_path / f"{batch}")}
-        summaries.append(threads.run(2, lambda comm, chosen=chosen: hpcai.fit("mlp", "digits", comm, **chosen))[0].summary)
+        chosen = {
+            "mesh": mesh,
+            "hidden": (16,),
+            "steps": 20,
+            "lr": 0.01,
+            "dtype": "f64",
+            "run_dir": str(tmp_path / f"{batch}"),
+        }
+        summaries.append(
+            threads.run(2, lambda comm, chosen=chosen: hpcai.fit("mlp", "digits", comm, **chosen))[
+                0
+            ].summary
+        )
     assert summaries[0]["test_accuracy"] == summaries[1]["test_accuracy"] > 0.3
     assert summaries[0]["test_loss"] == pytest.approx(summaries[1]["test_loss"], rel=1e-12)

@@ -1,4 +1,6 @@
-"""Fine-tuning: LoRA and packed conversations give the same model on any ranks, and what does not work is refused by name."""
+"""Fine-tuning: LoRA and packed conversations give the same model on any ranks, and what does not
+work is refused by name.
+"""
 
 import json
 import shutil
@@ -30,7 +32,10 @@ SHORT = {"steps": 4, "batch": 4, "lr": 0.01, "dtype": "f64"}
 def base(request, tmp_path_factory):
     """The options of a run on conversations from a small model."""
     folder = tmp_path_factory.mktemp("base")
-    pairs = ({"prompt": "q" * (i % 5) + str(i), "completion": str(i * i) * (1 + i % 3)} for i in range(60))
+    pairs = (
+        {"prompt": "q" * (i % 5) + str(i), "completion": str(i * i) * (1 + i % 3)}
+        for i in range(60)
+    )
     (folder / "chat.jsonl").write_text("".join(json.dumps(pair) + "\n" for pair in pairs))
     options = SHAPE | {"model": request.param}
     hpcai.fit(data=f"text:{folder}/chat.jsonl", steps=3, batch=4, run_dir=folder / "run", **options)
@@ -93,41 +98,85 @@ def test_a_run_resumes_on_other_ranks(tmp_path, alone):
 @pytest.mark.parametrize(
     "more",
     [{"strategy": name} for name in ("local:2", "diloco:2", "gossip:ring", "ps:async", "ps:ssp:1")]
-    + [{"compress": name, "compress_smallest": 1} for name in ("int8", "topk:0.25", "powersgd:1", "reproducible", "auto")]
-    + [{"balance": "auto"}, {"optimizer": "lamb"}, {"guard": True, "guard_every": 2}, {"robust": "median"}],
+    + [
+        {"compress": name, "compress_smallest": 1}
+        for name in ("int8", "topk:0.25", "powersgd:1", "reproducible", "auto")
+    ]
+    + [
+        {"balance": "auto"},
+        {"optimizer": "lamb"},
+        {"guard": True, "guard_every": 2},
+        {"robust": "median"},
+    ],
     ids=str,
 )
 def test_adapters_learn_with_strategies_and_compression(tmp_path, base, more):
-    summary = fit(tmp_path, base | {"lora_rank": 2, "steps": 6, "batch": 6, "lr": 0.02} | more, 3).summary
+    summary = fit(
+        tmp_path, base | {"lora_rank": 2, "steps": 6, "batch": 6, "lr": 0.02} | more, 3
+    ).summary
     assert summary["test_loss"] < summary["initial_test_loss"] - 0.005
 
 
 def test_only_the_targets_change_and_by_a_low_rank(tmp_path, base):
-    run = fit(tmp_path, base | SHORT | {"lora_rank": 2, "lora_targets": "qkv,block2/*/down", "weight_decay": 0.1})
+    run = fit(
+        tmp_path,
+        base | SHORT | {"lora_rank": 2, "lora_targets": "qkv,block2/*/down", "weight_decay": 0.1},
+    )
     before = arrays(base["weights"])
     after = run.parameters
-    changes = {name: after[name] - array for name, array in before.items() if not np.array_equal(after[name], array)}
-    assert sorted(changes) == ["block1/attention/qkv.weight", "block2/attention/qkv.weight", "block2/hidden/down.weight"]
-    assert {np.linalg.matrix_rank(change.reshape(-1, 16), 1e-10) for change in changes.values()} == {2}
+    changes = {
+        name: after[name] - array
+        for name, array in before.items()
+        if not np.array_equal(after[name], array)
+    }
+    assert sorted(changes) == [
+        "block1/attention/qkv.weight",
+        "block2/attention/qkv.weight",
+        "block2/hidden/down.weight",
+    ]
+    assert {
+        np.linalg.matrix_rank(change.reshape(-1, 16), 1e-10) for change in changes.values()
+    } == {2}
     memory = run.summary["memory"]
-    assert memory["gradients"] == memory["optimizer"] / 2 == 8 * run.summary["parameters"] == 8 * 2 * (2 * 64 + 80)
+    assert (
+        memory["gradients"]
+        == memory["optimizer"] / 2
+        == 8 * run.summary["parameters"]
+        == 8 * 2 * (2 * 64 + 80)
+    )
 
 
-@pytest.mark.parametrize("more", [{}, {"strategy": "local:2"}, {"mesh": "tp=2"}, {"lora_rank": 1}], ids=str)
+@pytest.mark.parametrize(
+    "more", [{}, {"strategy": "local:2"}, {"mesh": "tp=2"}, {"lora_rank": 1}], ids=str
+)
 def test_the_merged_model_is_the_trained_one(tmp_path, alone, more):
     options, first = alone
-    second = fit(tmp_path, options | {"weights": first.checkpoint, "lora_rank": None, "steps": 1} | more, 2)
-    assert second.summary["initial_test_loss"] == pytest.approx(first.summary["test_loss"], rel=1e-12)
+    second = fit(
+        tmp_path, options | {"weights": first.checkpoint, "lora_rank": None, "steps": 1} | more, 2
+    )
+    assert second.summary["initial_test_loss"] == pytest.approx(
+        first.summary["test_loss"], rel=1e-12
+    )
 
 
 def test_a_restored_model_is_merged_on_any_mesh(alone):
     x = np.arange(64)[None]
 
     def scores(comm):
-        return restore(alone[1].checkpoint, meshes.mesh(comm, meshes.Sizes(tp=comm.size))).predictor.scores_at(x, 9, 256)
+        return restore(
+            alone[1].checkpoint, meshes.mesh(comm, meshes.Sizes(tp=comm.size))
+        ).predictor.scores_at(x, 9, 256)
 
-    np.testing.assert_allclose(hpcai.run_threads(2, scores)[0], hpcai.run_threads(1, scores)[0], atol=1e-12)
-    assert abs(restore(alone[0]["weights"]).predictor.scores_at(x, 9, 256) - hpcai.run_threads(1, scores)[0]).max() > 1e-3
+    np.testing.assert_allclose(
+        hpcai.run_threads(2, scores)[0], hpcai.run_threads(1, scores)[0], atol=1e-12
+    )
+    assert (
+        abs(
+            restore(alone[0]["weights"]).predictor.scores_at(x, 9, 256)
+            - hpcai.run_threads(1, scores)[0]
+        ).max()
+        > 1e-3
+    )
 
 
 def test_the_loss_is_the_mean_over_the_answers_of_conversations_taken_alone(tmp_path, base):
@@ -136,14 +185,22 @@ def test_the_loss_is_the_mean_over_the_answers_of_conversations_taken_alone(tmp_
     text = b"User:\nq\nAssistant:\nabc\n"
     predictor = restore(base["weights"]).predictor
     (scores,) = predictor.scores(np.frombuffer(text.ljust(64), np.uint8).astype(np.int64)[None])
-    losses = [np.log(np.exp(scores[i - 1]).sum()) - scores[i - 1, text[i]] for i in range(len(text) - 4, len(text))]
+    losses = [
+        np.log(np.exp(scores[i - 1]).sum()) - scores[i - 1, text[i]]
+        for i in range(len(text) - 4, len(text))
+    ]
     run = fit(tmp_path / "run", base | {"data": f"chat:{path}", "steps": 1})
-    assert [run.summary["initial_test_loss"], *run.summary["epoch_losses"]] == pytest.approx([np.mean(losses)] * 2, rel=1e-5)
+    assert [run.summary["initial_test_loss"], *run.summary["epoch_losses"]] == pytest.approx(
+        [np.mean(losses)] * 2, rel=1e-5
+    )
 
 
 def test_defaults_are_safe_and_told(tmp_path, base, capsys):
     run = fit(tmp_path / "a", base | {"steps": 20})
-    told = "--lr 5e-05 --lr-schedule cosine --lr-warmup-steps 2 --clip-norm 1 --batch 1 --micro-batches 1"
+    told = (
+        "--lr 5e-05 --lr-schedule cosine --lr-warmup-steps 2 --clip-norm 1 --batch 1 "
+        "--micro-batches 1"
+    )
     errors = capsys.readouterr().err
     assert f"for fine-tuning the defaults are {told}\n" in errors
     assert f"before the first step   test loss {run.summary['initial_test_loss']:.4f}" in errors
@@ -153,11 +210,20 @@ def test_defaults_are_safe_and_told(tmp_path, base, capsys):
 
 
 def test_a_run_on_text_from_a_checkpoint_keeps_its_defaults(tmp_path, base):
-    options = fit(tmp_path, base | {"data": base["data"].replace("chat:", "text:", 1), "steps": 1}).options
-    assert (options.lr, options.batch, options.lr_schedule, options.clip_norm) == (1e-3, 128, "constant", 0)
+    options = fit(
+        tmp_path, base | {"data": base["data"].replace("chat:", "text:", 1), "steps": 1}
+    ).options
+    assert (options.lr, options.batch, options.lr_schedule, options.clip_norm) == (
+        1e-3,
+        128,
+        "constant",
+        0,
+    )
 
 
-@pytest.mark.parametrize("steps, words", [(2, "the test loss"), (10, "the loss of the last 10 steps")])
+@pytest.mark.parametrize(
+    "steps, words", [(2, "the test loss"), (10, "the loss of the last 10 steps")]
+)
 def test_a_rising_loss_gets_one_warning(tmp_path, base, capsys, steps, words):
     fit(tmp_path, base | {"steps": steps, "batch": 1, "lr": 3.0})
     (warning,) = (line for line in capsys.readouterr().err.splitlines() if "warning" in line)
@@ -217,9 +283,22 @@ def test_adapters_need_their_own_base_model(tmp_path, base):
         restore(run.checkpoint)
 
 
-@pytest.mark.parametrize("more", [{"strategy": "diloco:2"}, {"strategy": "gossip:ring"}, {"compress": "topk:0.1"}], ids=str)
+@pytest.mark.parametrize(
+    "more",
+    [{"strategy": "diloco:2"}, {"strategy": "gossip:ring"}, {"compress": "topk:0.1"}],
+    ids=str,
+)
 def test_the_first_evaluation_changes_no_bit(tmp_path, base, monkeypatch, more):
-    options = base | more | {"data": base["data"].replace("chat:", "text:", 1), "steps": 3, "batch": 3, "dropout": 0.1}
+    options = (
+        base
+        | more
+        | {
+            "data": base["data"].replace("chat:", "text:", 1),
+            "steps": 3,
+            "batch": 3,
+            "dropout": 0.1,
+        }
+    )
     evaluated = fit(tmp_path / "a", options, 3)
     monkeypatch.setattr("hpcai.train.loop.before_first_step", lambda run: None)
     assert_close(evaluated.parameters, fit(tmp_path / "b", options, 3).parameters, 0)
@@ -228,7 +307,9 @@ def test_the_first_evaluation_changes_no_bit(tmp_path, base, monkeypatch, more):
 def test_a_run_keeps_the_template_of_its_tokenizer_and_of_weights_in_its_own_folder(tmp_path, base):
     pytest.importorskip("tokenizers")
     (tmp_path / "tokenizer.json").write_bytes(bytes_tokenizer())
-    (tmp_path / "tokenizer_config.json").write_text(json.dumps({"chat_template": TEMPLATE, "eos_token": "$"}))
+    (tmp_path / "tokenizer_config.json").write_text(
+        json.dumps({"chat_template": TEMPLATE, "eos_token": "$"})
+    )
     first = fit(tmp_path / "a" / "run", base | SHORT | {"tokenizer": str(tmp_path)})
     second = fit(tmp_path / "a" / "run", base | SHORT | {"weights": str(tmp_path / "a" / "run")})
     assert chat.find(second.checkpoint).render([{"role": "user", "content": "q"}], True) == "u:q$a:"
@@ -248,11 +329,16 @@ def test_a_run_leaves_the_folder_of_a_pretrained_model_alone(tmp_path, base):
 
 def test_commands_take_a_lora_run_or_say_why_not(tmp_path, base, capsys):
     run = fit(tmp_path / "run", base | {"lora_rank": 2, "steps": 1}).checkpoint
-    assert chat.find(run).render([{"role": "user", "content": "q"}], True) == "User:\nq\nAssistant:\n"
+    assert (
+        chat.find(run).render([{"role": "user", "content": "q"}], True) == "User:\nq\nAssistant:\n"
+    )
     for form in ("peft", "checkpoint"):
         assert export([run, "--to", form, "--output", str(tmp_path / form)]) == 0
     assert_close(arrays(tmp_path / "checkpoint"), arrays(run), 0)
-    assert export([str(tmp_path / "checkpoint"), "--to", "peft", "--output", str(tmp_path / "none")]) == 2
+    assert (
+        export([str(tmp_path / "checkpoint"), "--to", "peft", "--output", str(tmp_path / "none")])
+        == 2
+    )
     assert "which has no adapters" in capsys.readouterr().err
     with pytest.raises(CheckpointError, match="a version must hold its whole model"):
         copying.copy("name", run, tmp_path / "version", {}, "")
@@ -265,9 +351,14 @@ def test_a_resumed_run_whose_weights_are_gone_takes_its_shape_from_its_checkpoin
     text.write_text("to be or not " * 50)
     shape = {"layers": 1, "width": 8, "heads": 1, "context": 4}
     hpcai.fit("gpt", f"text:{text}", steps=1, batch=4, run_dir=tmp_path / "base", **shape)
-    hpcai.fit(data=f"text:{text}", weights=tmp_path / "base", steps=1, batch=4, run_dir=tmp_path / "run")
+    hpcai.fit(
+        data=f"text:{text}", weights=tmp_path / "base", steps=1, batch=4, run_dir=tmp_path / "run"
+    )
     shutil.rmtree(tmp_path / "base")
-    flags = f"--data text:{text} --weights {tmp_path / 'base'} --run-dir {tmp_path / 'run'} --resume auto"
+    flags = (
+        f"--data text:{text} --weights {tmp_path / 'base'} --run-dir {tmp_path / 'run'} --resume "
+        "auto"
+    )
     chosen = read_options([*flags.split(), "--epochs", "3"])
     assert {name: getattr(chosen, name) for name in shape} == shape
     assert (chosen.weights, chosen.epochs) == (None, 3)

@@ -1,4 +1,6 @@
-"""Models whose gradients PyTorch or JAX compute: the same as hpcai's own layers, on any number of ranks."""
+"""Models whose gradients PyTorch or JAX compute: the same as hpcai's own layers, on any number of
+ranks.
+"""
 
 import numpy as np
 import pytest
@@ -29,8 +31,13 @@ class Torch:
     def __init__(self):
         import torch
 
-        self.module = torch.nn.Sequential(torch.nn.Linear(5, WIDTH), torch.nn.ReLU(), torch.nn.Linear(WIDTH, 3)).double()
-        self.parameters = {name: np.ascontiguousarray(array.T) if array.ndim == 2 else array for name, array in initial().items()}
+        self.module = torch.nn.Sequential(
+            torch.nn.Linear(5, WIDTH), torch.nn.ReLU(), torch.nn.Linear(WIDTH, 3)
+        ).double()
+        self.parameters = {
+            name: np.ascontiguousarray(array.T) if array.ndim == 2 else array
+            for name, array in initial().items()
+        }
 
     def _scores(self, params, x, torch):
         tensors = {name: torch.from_numpy(array).requires_grad_() for name, array in params.items()}
@@ -41,7 +48,9 @@ class Torch:
 
         tensors, scores = self._scores(params, x, torch)
         loss = torch.nn.functional.cross_entropy(scores, torch.from_numpy(target))
-        return loss.item(), dict(zip(tensors, torch.autograd.grad(loss, tensors.values()), strict=True))
+        return loss.item(), dict(
+            zip(tensors, torch.autograd.grad(loss, tensors.values()), strict=True)
+        )
 
     def predict(self, params, x):
         import torch
@@ -69,10 +78,15 @@ class Jax:
     def predict(self, params, x):
         import jax
 
-        return jax.nn.relu(x @ params["0.weight"] + params["0.bias"]) @ params["2.weight"] + params["2.bias"]
+        return (
+            jax.nn.relu(x @ params["0.weight"] + params["0.bias"]) @ params["2.weight"]
+            + params["2.bias"]
+        )
 
 
-@pytest.mark.parametrize("options", [{}, {"zero": 1, "micro_batches": 2, "clip": 0.5}, {"zero": 3}], ids=str)
+@pytest.mark.parametrize(
+    "options", [{}, {"zero": 1, "micro_batches": 2, "clip": 0.5}, {"zero": 3}], ids=str
+)
 @pytest.mark.parametrize("library", [Torch, Jax])
 def test_gradients_of_another_library_train_as_layers_do(tmp_path, library, options):
     pytest.importorskip(library.__name__.lower())

@@ -1,4 +1,6 @@
-"""Training matches the record (golden.py): bit for bit on the machine of the record, up to rounding elsewhere."""
+"""Training matches the record (golden.py): bit for bit on the machine of the record, up to rounding
+elsewhere.
+"""
 
 import json
 

@@ -1,4 +1,6 @@
-"""Training with every codec on 2 nodes of 2 GPUs, with a CUDA-aware MPI: no gradient or payload reaches the host."""
+"""Training with every codec on 2 nodes of 2 GPUs, with a CUDA-aware MPI: no gradient or payload
+reaches the host.
+"""
 
 import json
 import threading
@@ -44,7 +46,9 @@ def trained(comm, folder, name, device_name):
 
 def reduced(comm, name, xp):
     """Return the means, residuals and states of two reductions."""
-    gradients = device.on(xp, list(np.random.default_rng(comm.rank).standard_normal((2, 1210), np.float32)))
+    gradients = device.on(
+        xp, list(np.random.default_rng(comm.rank).standard_normal((2, 1210), np.float32))
+    )
     reducer = by_name(name, comm.size)
     state = reducer.init(gradients[0])
     seen = []
@@ -67,8 +71,13 @@ def with_every_codec(folder):
         assert reduced(comm, name, cupy) == reduced(comm, name, np), name
         assert len(steps) == STEPS
         for calls in steps[3:]:
-            assert max(call.nbytes for call in calls if call.kind == "to host") <= NUMBERS_BYTES, (name, calls)
-            assert not [call for call in calls if call.kind == "allocation" and call.name == "device"], (name, calls)
+            assert max(call.nbytes for call in calls if call.kind == "to host") <= NUMBERS_BYTES, (
+                name,
+                calls,
+            )
+            assert not [
+                call for call in calls if call.kind == "allocation" and call.name == "device"
+            ], (name, calls)
             if name != "reproducible":  # its host decides whether to repeat the step
                 waits = [call.thread for call in calls if call.kind == "wait"]
                 assert waits in ([], [threading.get_ident()]), (name, calls)
@@ -78,7 +87,10 @@ def with_every_codec(folder):
 @device.only_standin
 @pytest.mark.slow
 def test_no_codec_copies_a_gradient_to_the_host_and_all_agree_with_the_cpu(tmp_path):
-    program = f"from tests.train.test_gpu_compression import with_every_codec; with_every_codec({str(tmp_path)!r})"
+    program = (
+        "from tests.train.test_gpu_compression import with_every_codec; "
+        f"with_every_codec({str(tmp_path)!r})"
+    )
     settings = {"HPCAI_RANKS_PER_NODE": "2", "HPCAI_GPU_MPI": "1", "STANDIN_FAULTS": "aware"}
     code, _, stderr = run(4, program=("-c", program), limit=600, **settings)
     assert code == 0, stderr

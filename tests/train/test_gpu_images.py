@@ -1,4 +1,6 @@
-"""A step of cnn and resnet on a GPU: few kernels, none of cupy's, no wait or copy of its own, and tensor cores with bf16."""
+"""A step of cnn and resnet on a GPU: few kernels, none of cupy's, no wait or copy of its own, and
+tensor cores with bf16.
+"""
 
 import json
 from collections import Counter
@@ -12,7 +14,10 @@ from tests.train.test_loop import options, train
 
 pytestmark = [pytest.mark.usefixtures("clean_environment"), pytest.mark.slow]
 
-MODELS = {"resnet": ("--model resnet --channels 4,8,16 --blocks 3", 400), "cnn": ("--model cnn --channels 4,8", 60)}
+MODELS = {
+    "resnet": ("--model resnet --channels 4,8,16 --blocks 3", 400),
+    "cnn": ("--model cnn --channels 4,8", 60),
+}
 """Each model's flags, and the most kernels of a step, cuBLAS's among them."""
 
 
@@ -48,7 +53,11 @@ def third_step(tmp_path, flags, name):
 def generic(calls):
     """Count cupy's own kernels, waits, copies and allocations."""
     kinds = ("wait", "to host", "to device", "on device", "allocation")
-    return Counter((call.kind, call.name) for call in calls if call.kind in kinds or call.name.startswith("cupy_"))
+    return Counter(
+        (call.kind, call.name)
+        for call in calls
+        if call.kind in kinds or call.name.startswith("cupy_")
+    )
 
 
 @device.only_standin
@@ -58,7 +67,13 @@ def test_a_step_takes_few_kernels_and_has_the_losses_of_the_cpu(tmp_path, model,
     flags, max_kernels = MODELS[model]
     calls, metrics = third_step(tmp_path, f"{flags} --dtype {dtype}", "cuda")
     assert 20 < sum(call.kind in ("kernel", "gemm") for call in calls) <= max_kernels
-    assert not generic(calls) - generic(third_step(tmp_path, f"--model softmax --dtype {dtype}", "softmax")[0])
+    assert not generic(calls) - generic(
+        third_step(tmp_path, f"--model softmax --dtype {dtype}", "softmax")[0]
+    )
     factors = {call.name.partition(" c=")[0] for call in calls if call.kind == "gemm"}
     assert factors == {"a=14 b=14" if dtype == "bf16" else "a=0 b=0"}  # CUDA_R_16BF and CUDA_R_32F
-    np.testing.assert_allclose(metrics, run(tmp_path, f"{flags} --dtype {dtype}", "cpu"), rtol=5e-2 if dtype == "bf16" else 1e-4)
+    np.testing.assert_allclose(
+        metrics,
+        run(tmp_path, f"{flags} --dtype {dtype}", "cpu"),
+        rtol=5e-2 if dtype == "bf16" else 1e-4,
+    )

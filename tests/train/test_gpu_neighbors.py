@@ -1,4 +1,6 @@
-"""What surrounds training takes GPU arrays and GPU runs: evaluation, robust rules, verification, embeddings and the registry."""
+"""What surrounds training takes GPU arrays and GPU runs: evaluation, robust rules, verification,
+embeddings and the registry.
+"""
 
 import numpy as np
 import pytest
@@ -26,7 +28,9 @@ def cupy():
 
 @device.only_standin
 def test_evaluation_leaves_a_language_model_s_logits_on_the_gpu(cupy):
-    model = nn.sequential("head", nn.unembedding("head", 1000, 4), loss=nn.token_cross_entropy(tokens=1000))
+    model = nn.sequential(
+        "head", nn.unembedding("head", 1000, 4), loss=nn.token_cross_entropy(tokens=1000)
+    )
     logits = cupy.asarray(np.zeros((8, 1000), np.float32))
     target = cupy.asarray(np.zeros((2, 4), np.int64))
     with device.copies() as transfers:
@@ -44,7 +48,9 @@ def test_robust_and_verified_reductions_have_the_bits_of_the_cpu(cupy, name):
 
     def program(comm, xp):
         x = xp.array(rows[comm.rank])
-        return cupy.asnumpy(reducer.reduce(x, Verified(comm) if name == "verified" else comm, reducer.init(x)).mean)
+        return cupy.asnumpy(
+            reducer.reduce(x, Verified(comm) if name == "verified" else comm, reducer.init(x)).mean
+        )
 
     expected = threads.run(3, program, np)
     assert np.isfinite(expected).all()

@@ -1,4 +1,6 @@
-"""`--compress reproducible`: the same bits for any number of ranks, topology and cut, also after an interruption."""
+"""`--compress reproducible`: the same bits for any number of ranks, topology and cut, also after an
+interruption.
+"""
 
 import numpy as np
 import pytest
@@ -14,7 +16,16 @@ FLAGS = ["--compress", "reproducible", "--steps", "100", "--batch", "50"]
 SETUPS = {
     "mlp": ["--hidden", "16,8"],
     "cnn": ["--model", "cnn", "--channels", "4,4", "--steps", "12"],
-    "large grain": ["--hidden", "16", "--fixed-micro-batch", "20", "--optimizer", "lamb", "--clip-norm", "0.5"],
+    "large grain": [
+        "--hidden",
+        "16",
+        "--fixed-micro-batch",
+        "20",
+        "--optimizer",
+        "lamb",
+        "--clip-norm",
+        "0.5",
+    ],
     "grain of one": ["--model", "softmax", "--fixed-micro-batch", "1", "--steps", "20"],
 }
 
@@ -26,33 +37,84 @@ def arrays(tmp_path, run):
 @pytest.mark.slow
 @pytest.mark.parametrize("setup", SETUPS)
 def test_any_number_of_ranks_gives_the_same_bits(tmp_path, setup):
-    """Batch 50 in grains of 8 leaves a short grain; 7 ranks or more get uneven shares, and some none."""
+    """Batch 50 in grains of 8 leaves a short grain; 7 ranks or more get uneven shares, and some
+    none.
+    """
     flags = [*FLAGS, *SETUPS[setup]]
     single = train(1, options(tmp_path, *flags, run="one"))
     for ranks in (2, 3, 4, 7):
         many = train(ranks, options(tmp_path, *flags, run=f"run{ranks}"))
         assert arrays(tmp_path, f"run{ranks}") == arrays(tmp_path, "one")
         assert many["epoch_losses"] == single["epoch_losses"]
-    plain = train(3, options(tmp_path, *[flag for flag in flags if flag not in FLAGS[:2]], run="plain"))
+    plain = train(
+        3, options(tmp_path, *[flag for flag in flags if flag not in FLAGS[:2]], run="plain")
+    )
     assert plain["test_loss"] == pytest.approx(single["test_loss"], rel=0.05)
 
 
 def test_dropout_drops_the_same_elements_on_any_number_of_ranks_and_without_grains(tmp_path):
-    """Masks follow the number of a sample in the global batch, whichever grain, micro-batch or rank it is in."""
-    (tmp_path / "text.txt").write_bytes(bytes(np.random.default_rng(0).integers(97, 123, 2000, np.uint8)))
-    flags = ["--data", f"text:{tmp_path / 'text.txt'}", "--layers", "1", "--width", "8", "--heads", "2", "--context", "8"]
-    flags += ["--batch", "12", "--steps", "6", "--dropout", "0.4", "--optimizer", "sgd", "--lr", "0.1"]
-    single = train(1, options(tmp_path, *flags, "--compress", "reproducible", "--fixed-micro-batch", "2", run="one"))
+    """Masks follow the number of a sample in the global batch, whichever grain, micro-batch or rank
+    it is in.
+    """
+    (tmp_path / "text.txt").write_bytes(
+        bytes(np.random.default_rng(0).integers(97, 123, 2000, np.uint8))
+    )
+    flags = [
+        "--data",
+        f"text:{tmp_path / 'text.txt'}",
+        "--layers",
+        "1",
+        "--width",
+        "8",
+        "--heads",
+        "2",
+        "--context",
+        "8",
+    ]
+    flags += [
+        "--batch",
+        "12",
+        "--steps",
+        "6",
+        "--dropout",
+        "0.4",
+        "--optimizer",
+        "sgd",
+        "--lr",
+        "0.1",
+    ]
+    single = train(
+        1,
+        options(
+            tmp_path, *flags, "--compress", "reproducible", "--fixed-micro-batch", "2", run="one"
+        ),
+    )
     for ranks in (2, 3):
-        train(ranks, options(tmp_path, *flags, "--compress", "reproducible", "--fixed-micro-batch", "2", run=f"run{ranks}"))
+        train(
+            ranks,
+            options(
+                tmp_path,
+                *flags,
+                "--compress",
+                "reproducible",
+                "--fixed-micro-batch",
+                "2",
+                run=f"run{ranks}",
+            ),
+        )
         assert arrays(tmp_path, f"run{ranks}") == arrays(tmp_path, "one")
     for ranks, more in ((1, []), (2, []), (1, ["--micro-batches", "3"])):
         plain = train(ranks, options(tmp_path, *flags, *more, run="plain"))
         assert plain["epoch_losses"] == pytest.approx(single["epoch_losses"], rel=1e-5)
-        np.testing.assert_allclose(final(tmp_path, "plain")["params"], final(tmp_path, "one")["params"], atol=1e-5)
+        np.testing.assert_allclose(
+            final(tmp_path, "plain")["params"], final(tmp_path, "one")["params"], atol=1e-5
+        )
 
 
-@pytest.mark.parametrize("how", [{"HPCAI_NODE": "0"}, {"HPCAI_RANKS_PER_NODE": "2"}, {"HPCAI_ALGORITHM": "halving_doubling"}])
+@pytest.mark.parametrize(
+    "how",
+    [{"HPCAI_NODE": "0"}, {"HPCAI_RANKS_PER_NODE": "2"}, {"HPCAI_ALGORITHM": "halving_doubling"}],
+)
 def test_topology_and_algorithm_change_no_bit(tmp_path, how, monkeypatch):
     flags = [*FLAGS, "--hidden", "16", "--steps", "10"]
     train(3, options(tmp_path, *flags, run="plain"))
@@ -77,7 +139,14 @@ def test_gradients_that_jump_are_computed_again_and_not_cut_off(tmp_path, monkey
 
     def jumping(model, params, grads, caches, dy, *filled):
         count[0] += 1
-        plain(model, params, grads, caches, dy * np.float32(2.0**40 if 50 < count[0] < 100 else 1), *filled)
+        plain(
+            model,
+            params,
+            grads,
+            caches,
+            dy * np.float32(2.0**40 if 50 < count[0] < 100 else 1),
+            *filled,
+        )
 
     monkeypatch.setattr(models, "backward", jumping)
     flags = [*FLAGS, "--model", "softmax", "--optimizer", "sgd", "--lr", "1e-13", "--steps", "20"]

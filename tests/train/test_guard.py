@@ -1,4 +1,6 @@
-"""--guard in whole runs: planted bit flips, clean runs with other options, and the actions after a fault."""
+"""--guard in whole runs: planted bit flips, clean runs with other options, and the actions after a
+fault.
+"""
 
 import itertools
 import json
@@ -19,7 +21,16 @@ from hpcai.train.checkpoints import resume
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
-GPT = {"model": "gpt", "hidden": None, "layers": 2, "width": 16, "heads": 2, "context": 8, "batch": 8, "dropout": 0.1}
+GPT = {
+    "model": "gpt",
+    "hidden": None,
+    "layers": 2,
+    "width": 16,
+    "heads": 2,
+    "context": 8,
+    "batch": 8,
+    "dropout": 0.1,
+}
 
 
 @pytest.fixture(scope="module")
@@ -29,7 +40,9 @@ def clean():
 
 @pytest.fixture
 def gpt(tmp_path):
-    (tmp_path / "text").write_bytes(bytes(np.random.default_rng(0).integers(97, 105, 2000, np.uint8)))
+    (tmp_path / "text").write_bytes(
+        bytes(np.random.default_rng(0).integers(97, 105, 2000, np.uint8))
+    )
     return GPT | {"data": f"text:{tmp_path / 'text'}"}
 
 
@@ -58,9 +71,18 @@ def test_the_error_names_rank_host_array_and_a_checkpoint_from_before_the_flip(t
     error = found(Flip("optimizer", 0, 8, 20), **options)
     host = socket.gethostname()
     assert (error.exit_code, error.ranks, error.hosts, error.certain) == (85, (0,), (host,), True)
-    for part in (f"on rank 0 (host {host}", "optimizer.mean", "step 9;", "step-000000006", f"--exclude={host}"):
+    for part in (
+        f"on rank 0 (host {host}",
+        "optimizer.mean",
+        "step 9;",
+        "step-000000006",
+        f"--exclude={host}",
+    ):
         assert part in str(error)
-    assert json.loads((tmp_path / "events.jsonl").read_text().splitlines()[-1])["error"] == "SilentCorruption"
+    assert (
+        json.loads((tmp_path / "events.jsonl").read_text().splitlines()[-1])["error"]
+        == "SilentCorruption"
+    )
     assert distance(train(**options, resume="auto").parameters, clean) < 1e-6
 
 
@@ -70,17 +92,30 @@ def test_the_step_before_a_checkpoint_is_replayed(tmp_path):
 
 
 def test_state_is_compared_before_the_checkpoint_after_a_signal(tmp_path, monkeypatch):
-    monkeypatch.setattr(signals, "check", lambda votes, step, written=True: hpcai.errors.Preempted("", 85) if step == 3 else None)
+    monkeypatch.setattr(
+        signals,
+        "check",
+        lambda votes, step, written=True: hpcai.errors.Preempted("", 85) if step == 3 else None,
+    )
     assert found(Flip("optimizer", 2, 3, 20), run_dir=str(tmp_path)).ranks == (2,)
     assert resume.newest(tmp_path) is None
 
 
 @pytest.mark.parametrize(
-    "flip, ranks", [(Flip("weights", 1, 3, 9), (0, 1)), (Flip("core", 1, 3, 9), (0, 1)), (Flip("gradient", 1, 5, 9), (1,))]
+    "flip, ranks",
+    [
+        (Flip("weights", 1, 3, 9), (0, 1)),
+        (Flip("core", 1, 3, 9), (0, 1)),
+        (Flip("gradient", 1, 5, 9), (1,)),
+    ],
 )
 def test_of_two_ranks_only_one_that_contradicts_itself_is_named(flip, ranks):
     error = found(flip, 2)
-    assert (error.ranks, error.certain, "one of ranks 0, 1" in str(error)) == (ranks, len(ranks) == 1, len(ranks) == 2)
+    assert (error.ranks, error.certain, "one of ranks 0, 1" in str(error)) == (
+        ranks,
+        len(ranks) == 1,
+        len(ranks) == 2,
+    )
 
 
 def test_a_small_flip_in_a_step_that_is_not_checked_is_missed_unless_all_steps_are(clean):
@@ -89,7 +124,11 @@ def test_a_small_flip_in_a_step_that_is_not_checked_is_missed_unless_all_steps_a
     assert found(flip, guard_every=1).ranks == (1,)
 
 
-@pytest.mark.parametrize("options", [{}, {"compress": "topk:0.5", "compress_smallest": 1}, {"robust": "centered:1e9"}], ids=str)
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"compress": "topk:0.5", "compress_smallest": 1}, {"robust": "centered:1e9"}],
+    ids=str,
+)
 def test_a_spike_is_repeated_and_leaves_no_trace(options):
     with planted(Flip("gradient", 1, 3, 30)):
         trained = train(**options)
@@ -103,7 +142,9 @@ def test_a_run_that_diverges_is_no_corruption():
         train(optimizer="sgd", lr=1e20)
 
 
-@pytest.mark.parametrize("flip", [Flip("core", 0, 4, 20), Flip("weights", 3, 4, 30), Flip("received", 1, 3, 22)], ids=str)
+@pytest.mark.parametrize(
+    "flip", [Flip("core", 0, 4, 20), Flip("weights", 3, 4, 30), Flip("received", 1, 3, 22)], ids=str
+)
 def test_without_the_share_of_a_dropped_rank_the_run_ends_as_a_clean_one(clean, flip):
     with planted(flip):
         trained = train(guard_action="drop", guard_every=1 if flip.kind == "core" else EVERY)
@@ -166,7 +207,9 @@ def test_on_a_mesh_the_ranks_of_the_faulty_replica_are_named(gpt, mesh, replica)
 
 
 def test_a_sparse_model_gives_no_false_alarm(tmp_path):
-    (tmp_path / "rows").write_text("".join(f"{i % 2} {1 + i % 50}:1 {60 + i % 37}:0.5\n" for i in range(800)))
+    (tmp_path / "rows").write_text(
+        "".join(f"{i % 2} {1 + i % 50}:1 {60 + i % 37}:0.5\n" for i in range(800))
+    )
     trained = train(3, model="fm", hidden=None, data=f"svmlight:{tmp_path / 'rows'}", guard_every=2)
     assert trained.summary["guard"]["corruptions"] == []
 
@@ -180,7 +223,9 @@ class Noisy:
         return 66
 
     def take(self, index):
-        return np.random.default_rng().standard_normal((len(index), 5), np.float32), np.asarray(index) % 3
+        return np.random.default_rng().standard_normal((len(index), 5), np.float32), np.asarray(
+            index
+        ) % 3
 
 
 def test_samples_of_objects_are_sent_to_the_neighbour():
@@ -192,7 +237,9 @@ def test_samples_of_objects_are_sent_to_the_neighbour():
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_random_gradients_are_refused_in_the_first_step(ranks):
     calls = itertools.count()
-    model = hpcai.nn.external({"w": np.zeros(2)}, lambda p, x, target: (1.0, {"w": np.full(2, float(next(calls)))}))
+    model = hpcai.nn.external(
+        {"w": np.zeros(2)}, lambda p, x, target: (1.0, {"w": np.full(2, float(next(calls)))})
+    )
     with pytest.raises(UsageError, match="draw random numbers"):
         train(ranks, model=model, hidden=None)
 

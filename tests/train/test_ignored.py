@@ -1,6 +1,8 @@
-"""No option is ignored: another value comes to other parameters, where the documentation says that it changes the training.
+"""No option is ignored: another value comes to other parameters, where the documentation says that
+it changes the training.
 
-Whether they are the right ones, tests of each option tell. An option that is new belongs into one of the tables.
+Whether they are the right ones, tests of each option tell. An option that is new belongs into one
+of the tables.
 """
 
 import dataclasses
@@ -13,13 +15,27 @@ from hpcai.train.options.options import Options
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
-MLP = {"model": "mlp", "data": "digits", "hidden": (12, 8), "steps": 12, "batch": 100, "optimizer": "momentum"}
+MLP = {
+    "model": "mlp",
+    "data": "digits",
+    "hidden": (12, 8),
+    "steps": 12,
+    "batch": 100,
+    "optimizer": "momentum",
+}
 GPT = {"model": "gpt", "layers": 1, "width": 16, "heads": 2, "context": 8, "steps": 6, "batch": 16}
 PRUNED = MLP | {"prune": 0.5, "prune_end": 8}
 CODED = MLP | {"compress": "topk:0.1", "compress_smallest": 1}
 LORA = MLP | {"weights": "begin", "lora_rank": 2}
 ROUNDS = MLP | {"strategy": "diloco:4"}
-TABLE = {"model": "mlp", "data": "csv", "label_column": "size", "categorical_columns": ("kind",), "hidden": (8,), "steps": 6}
+TABLE = {
+    "model": "mlp",
+    "data": "csv",
+    "label_column": "size",
+    "categorical_columns": ("kind",),
+    "hidden": (8,),
+    "steps": 6,
+}
 
 CHANGES = {
     "activation": (MLP, "gelu"),
@@ -55,7 +71,11 @@ CHANGES = {
     "hidden_width": (GPT, 24),
     "ignore_columns": (TABLE, ("a",)),
     "image_channels": ({"model": "cnn", "data": "npz", "channels": (4,), "steps": 4}, "first"),
-    "label_column": (TABLE | {"label_column": "b", "ignore_columns": ("kind", "size"), "categorical_columns": ()}, "a"),
+    "label_column": (
+        TABLE
+        | {"label_column": "b", "ignore_columns": ("kind", "size"), "categorical_columns": ()},
+        "a",
+    ),
     "layers": (GPT, 2),
     "lora_alpha": (LORA, 1.0),
     "lora_rank": (LORA, 3),
@@ -82,11 +102,19 @@ CHANGES = {
     "quantize": (MLP, "int4"),
     "robust": (MLP | {"ranks": 3}, "median"),
     "robust_momentum": (MLP | {"ranks": 3, "robust": "clip"}, 0.5),
-    "seed": (MLP | {"compress": "randomk:0.1", "compress_smallest": 1, "weights": "begin", "batch": 2000}, 1),
+    "seed": (
+        MLP
+        | {"compress": "randomk:0.1", "compress_smallest": 1, "weights": "begin", "batch": 2000},
+        1,
+    ),
     "steps": (MLP, 13),
     "strategy": (MLP, "local:4"),
     "strategy_warmup_steps": (MLP | {"strategy": "local:5"}, 6),
-    "task": (TABLE | {"label_column": "b", "categorical_columns": (), "ignore_columns": ("kind", "size")}, "regression"),
+    "task": (
+        TABLE
+        | {"label_column": "b", "categorical_columns": (), "ignore_columns": ("kind", "size")},
+        "regression",
+    ),
     "teacher": (MLP, "begin"),
     "teacher_weight": (MLP | {"teacher": "begin"}, 0.2),
     "temperature": (MLP | {"teacher": "begin"}, 1.5),
@@ -100,13 +128,43 @@ CHANGES = {
 
 OTHERS = {
     *("data", "data_dir", "impute", "tokenizer", "data_memory", "skip_broken"),  # what is read
-    *("columns", "missing_values", "decimal", "encoding", "no_header"),  # tests/data/table/test_guesses.py
+    # tests/data/table/test_guesses.py
+    *("columns", "missing_values", "decimal", "encoding", "no_header"),
     *("group_column", "time_column", "weight_column", "auto_options"),  # tests/train/test_tables.py
-    *("mesh", "micro_batches", "pipeline_schedule", "pipeline_chunks", "balance", "zero", "recompute", "device"),  # who computes
+    # who computes
+    *(
+        "mesh",
+        "micro_batches",
+        "pipeline_schedule",
+        "pipeline_chunks",
+        "balance",
+        "zero",
+        "recompute",
+        "device",
+    ),
     "tf32",  # only on GPUs
-    *("overlap", "bucket_bytes", "allreduce_algorithm", "pulls", "servers", "redundancy"),  # and sends: the same but for rounding
-    *("run_dir", "metrics_file", "metrics_textfile", "metrics_port", "tensorboard", "plot", "trace_file", "carbon_intensity"),
-    *("sample_bytes", "dry_run", "find_lr", "checkpoint_dir", "checkpoint_steps", "keep_checkpoints", "keep_best", "patience"),
+    # and sends: the same but for rounding
+    *("overlap", "bucket_bytes", "allreduce_algorithm", "pulls", "servers", "redundancy"),
+    *(
+        "run_dir",
+        "metrics_file",
+        "metrics_textfile",
+        "metrics_port",
+        "tensorboard",
+        "plot",
+        "trace_file",
+        "carbon_intensity",
+    ),
+    *(
+        "sample_bytes",
+        "dry_run",
+        "find_lr",
+        "checkpoint_dir",
+        "checkpoint_steps",
+        "keep_checkpoints",
+        "keep_best",
+        "patience",
+    ),
     "private",  # random, so any two runs differ: tests/train/private
     *("resume", "signals", "elastic", "spare_ranks", "stall_timeout"),
     *("guard", "guard_every", "guard_action"),  # tests/train/test_guard.py
@@ -130,8 +188,12 @@ def data_files(tmp_path_factory):
         for a, b, c in zip(rng.random(80), *rng.integers(0, 3, (2, 80)), strict=True)
     )
     (folder / "csv").write_text("\n".join(["a,b,kind,size", *rows]) + "\n")
-    (folder / "svmlight").write_text("".join(f"{i % 2} {1 + i % 5}:1 {6 + i % 3}:0.5\n" for i in range(80)))
-    np.savez(folder / "npz.npz", x=rng.integers(0, 255, (60, 4, 4, 4), np.uint8), y=np.arange(60) % 3)
+    (folder / "svmlight").write_text(
+        "".join(f"{i % 2} {1 + i % 5}:1 {6 + i % 3}:0.5\n" for i in range(80))
+    )
+    np.savez(
+        folder / "npz.npz", x=rng.integers(0, 255, (60, 4, 4, 4), np.uint8), y=np.arange(60) % 3
+    )
     (folder / "npz.npz").rename(folder / "npz")
     run = hpcai.fit(**MLP | {"steps": 1, "seed": 9, "batch": 2000}, run_dir=str(folder / "begin"))
     assert run.summary["steps"] == 1
@@ -140,25 +202,37 @@ def data_files(tmp_path_factory):
 
 def trained(data_files, folder, options):
     ranks = options.get("ranks", 2)
-    options = {name: value for name, value in options.items() if name != "ranks" and value is not None}
+    options = {
+        name: value for name, value in options.items() if name != "ranks" and value is not None
+    }
     if options["model"] in ("gpt", "llama"):
         options["data"] = "text"
     if options["data"] != "digits":
         options["data"] = f"{options['data']}:{data_files / options['data']}"
-    options |= {name: str(data_files / "begin") for name in ("weights", "teacher") if name in options}
-    return hpcai.run_threads(ranks, lambda comm: hpcai.fit(comm=comm, run_dir=str(folder), **options))[0].parameters
+    options |= {
+        name: str(data_files / "begin") for name in ("weights", "teacher") if name in options
+    }
+    return hpcai.run_threads(
+        ranks, lambda comm: hpcai.fit(comm=comm, run_dir=str(folder), **options)
+    )[0].parameters
 
 
 @pytest.mark.parametrize("name", CHANGES)
 def test_another_value_gives_other_parameters(tmp_path, data_files, name):
     options, value = CHANGES[name]
     first, other = (
-        trained(data_files, tmp_path / f"{i}", changed) for i, changed in enumerate((options, options | {name: value}))
+        trained(data_files, tmp_path / f"{i}", changed)
+        for i, changed in enumerate((options, options | {name: value}))
     )
-    assert first.keys() != other.keys() or any(not np.array_equal(first[key], other[key]) for key in first)
+    assert first.keys() != other.keys() or any(
+        not np.array_equal(first[key], other[key]) for key in first
+    )
 
 
-@pytest.mark.parametrize("name", ["compress", "delay", "dropout", "dtype", "fixed_micro_batch", "prune", "quantize", "teacher"])
+@pytest.mark.parametrize(
+    "name",
+    ["compress", "delay", "dropout", "dtype", "fixed_micro_batch", "prune", "quantize", "teacher"],
+)
 def test_a_run_leaves_nothing_to_the_next_one_of_the_process(tmp_path, data_files, name):
     """The same options come to the same bits, also after a run with others."""
     options, value = CHANGES[name]

@@ -1,4 +1,6 @@
-"""A run that goes on from a checkpoint comes to the parameters and figures of a run that was not interrupted, with any option."""
+"""A run that goes on from a checkpoint comes to the parameters and figures of a run that was not
+interrupted, with any option.
+"""
 
 import json
 
@@ -22,7 +24,8 @@ KEPT = {
     "f16": MLP | {"dtype": "f16"},
     "fragments": ROUNDS | {"fragments": 3},
     "global": MLP | {"strategy": "gossip:ring", "global_every": 3, "ranks": 3},
-    "moments": MLP | {"optimizer": "adamw", "lr_schedule": "cosine", "lr_warmup_steps": 7, "clip_norm": 0.5},
+    "moments": MLP
+    | {"optimizer": "adamw", "lr_schedule": "cosine", "lr_warmup_steps": 7, "clip_norm": 0.5},
     "movement": PRUNED | {"prune_importance": "movement", "prune_every": 3},
     "muon": MLP | {"optimizer": "muon", "hidden": (12, 8, 8)},
     "pruning": PRUNED | {"prune_begin": 2, "prune_every": 2},
@@ -33,7 +36,10 @@ KEPT = {
     "ZeRO of more than ten ranks": MLP | {"optimizer": "adam", "zero": 1, "ranks": 12},
     "ZeRO": MLP | {"optimizer": "adam", "zero": 3},
 }
-"""Options of which something is kept from step to step, or that count steps. Some runs are cut within their second epoch."""
+"""Options of which something is kept from step to step, or that count steps.
+
+Some runs are cut within their second epoch.
+"""
 
 SAME = [
     "epoch_losses",
@@ -60,7 +66,10 @@ def test_a_resumed_run_equals_an_uninterrupted_run(tmp_path, data_files, case): 
 
     def run(name, **more):
         return hpcai.run_threads(
-            ranks, lambda comm: hpcai.fit(comm=comm, run_dir=str(tmp_path / name), checkpoint_steps=done, **options, **more)
+            ranks,
+            lambda comm: hpcai.fit(
+                comm=comm, run_dir=str(tmp_path / name), checkpoint_steps=done, **options, **more
+            ),
         )[0]
 
     whole = run("whole", keep_checkpoints=9)
@@ -70,12 +79,20 @@ def test_a_resumed_run_equals_an_uninterrupted_run(tmp_path, data_files, case): 
     assert rest.history == whole.history
     for name in SAME:
         assert rest.summary.get(name) == whole.summary.get(name), name
-    best = [uninterrupted.best and (uninterrupted.best["step"], uninterrupted.best["value"]) for uninterrupted in (whole, rest)]
+    best = [
+        uninterrupted.best and (uninterrupted.best["step"], uninterrupted.best["value"])
+        for uninterrupted in (whole, rest)
+    ]
     assert best[0] == best[1]
     assert case != "best" or best[0][0] < done  # no later epoch is better
     lines = {
-        name: [json.loads(line) for line in (tmp_path / name / "metrics.jsonl").read_text().splitlines()]
+        name: [
+            json.loads(line)
+            for line in (tmp_path / name / "metrics.jsonl").read_text().splitlines()
+        ]
         for name in ("whole", "rest")
     }
     for uninterrupted, other in zip(lines["whole"][done:], lines["rest"], strict=True):
-        assert all(uninterrupted[key] == other[key] for key in ("step", "epoch", "loss", "lr", "grad_norm"))
+        assert all(
+            uninterrupted[key] == other[key] for key in ("step", "epoch", "loss", "lr", "grad_norm")
+        )

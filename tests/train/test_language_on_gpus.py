@@ -1,4 +1,6 @@
-"""Llama-type models, conversations and LoRA on GPUs: the results of the CPU, few kernels, and no waits that grow with the model."""
+"""Llama-type models, conversations and LoRA on GPUs: the results of the CPU, few kernels, and no
+waits that grow with the model.
+"""
 
 import json
 import tempfile
@@ -40,7 +42,10 @@ RUNS = {
     "all settings": (1, f"{VARIANT} {TEXT} --context 8"),
     "conversations": (1, f"{VARIANT} {CHAT} --context 32"),
     "conversations of a gpt": (1, f"{GPT} {CHAT} --context 32 --tied --recompute"),
-    "conversations on a mesh": (4, f"{VARIANT} {CHAT} --context 32 --mesh tp=2,pp=2 --micro-batches 2"),
+    "conversations on a mesh": (
+        4,
+        f"{VARIANT} {CHAT} --context 32 --mesh tp=2,pp=2 --micro-batches 2",
+    ),
     "conversations in bf16": (1, f"{VARIANT} {CHAT} --context 32 --dtype bf16"),
 }
 
@@ -54,7 +59,9 @@ def data(tmp_path, monkeypatch):
 
 def write_data(folder, times=1):
     (folder / "t.txt").write_text("to be or not to be " * 20 * times)
-    pairs = ({"prompt": "a" * (1 + i % 3), "completion": "bc"[: 1 + i % 2]} for i in range(24 * times))
+    pairs = (
+        {"prompt": "a" * (1 + i % 3), "completion": "bc"[: 1 + i % 2]} for i in range(24 * times)
+    )
     (folder / "c.jsonl").write_text("".join(json.dumps(pair) + "\n" for pair in pairs))
 
 
@@ -69,8 +76,13 @@ def test_parameters_and_test_loss_are_those_of_the_cpu(tmp_path, name):
     here, there = (trained(ranks, f"{flags} --device {kind}", kind) for kind in ("cpu", "cuda"))
     tolerance = 2e-2 if "bf16" in flags else 2e-5
     for key, array in here.items():
-        np.testing.assert_allclose(there[key], array, rtol=0, atol=tolerance * np.abs(array).max(), err_msg=key)
-    expected, actual = (json.loads((tmp_path / kind / "summary.json").read_text())["test_loss"] for kind in ("cpu", "cuda"))
+        np.testing.assert_allclose(
+            there[key], array, rtol=0, atol=tolerance * np.abs(array).max(), err_msg=key
+        )
+    expected, actual = (
+        json.loads((tmp_path / kind / "summary.json").read_text())["test_loss"]
+        for kind in ("cpu", "cuda")
+    )
     assert actual == pytest.approx(expected, rel=tolerance)
 
 
@@ -82,7 +94,10 @@ class Counted(BaseException):
 
 
 def calls_of_a_step(flags):
-    """Return the number of calls of each kind in a run's second step, when caches are filled. No kernel runs."""
+    """Return the number of calls of each kind in a run's second step, when caches are filled.
+
+    No kernel runs.
+    """
     step = loop._step
     made = []
 
@@ -108,7 +123,9 @@ UPLOADS_OF_PACKING = Counter({"to device": 2})
 
 @device.only_standin
 @pytest.mark.parametrize("dtype", ["f32", "bf16"])
-def test_the_default_llama_takes_at_most_200_kernels_and_windows_and_conversations_add_none(tmp_path, dtype):
+def test_the_default_llama_takes_at_most_200_kernels_and_windows_and_conversations_add_none(
+    tmp_path, dtype
+):
     write_data(tmp_path, 40)
     default = f"--model llama --batch 8 --dtype {dtype}"
     plain = calls_of_a_step(f"{default} {TEXT}")
@@ -121,7 +138,10 @@ def test_the_default_llama_takes_at_most_200_kernels_and_windows_and_conversatio
 @pytest.mark.parametrize("model", [GPT, VARIANT], ids=["gpt", "llama"])
 def test_conversations_add_no_kernel_or_wait_for_a_layer_or_a_micro_batch(model):
     flags = f"{model} --context 32 --recompute --micro-batches 2"
-    assert calls_of_a_step(f"{flags} {CHAT}") == calls_of_a_step(f"{flags} {TEXT}") + UPLOADS_OF_PACKING
+    assert (
+        calls_of_a_step(f"{flags} {CHAT}")
+        == calls_of_a_step(f"{flags} {TEXT}") + UPLOADS_OF_PACKING
+    )
 
 
 @device.only_standin
@@ -143,7 +163,9 @@ def assert_same_run(actual, expected):
 LORA = {"steps": 3, "batch": 2, "optimizer": "sgd", "lr": 0.3, "lr_schedule": "constant"}
 
 
-@pytest.mark.parametrize(("kind", "tied", "ranks", "mesh"), [("llama", False, 2, "dp=2"), ("gpt2", True, 2, "tp=2")])
+@pytest.mark.parametrize(
+    ("kind", "tied", "ranks", "mesh"), [("llama", False, 2, "dp=2"), ("gpt2", True, 2, "tp=2")]
+)
 def test_lora_with_token_rows_gives_the_results_of_the_cpu(tmp_path, kind, tied, ranks, mesh):
     options = write_base(tmp_path, kind, tied) | LORA
     here = fit(tmp_path / "cpu", options)
@@ -157,11 +179,15 @@ def test_lora_resumes_between_cpu_and_gpu_and_exports_its_adapters(tmp_path):
     options = write_base(tmp_path) | LORA
     whole = fit(tmp_path / "whole", options)
     for steps, kind in enumerate(["cuda", "cpu", "cuda"], 1):
-        parts = fit(tmp_path / "parts", options | {"steps": steps, "device": kind, "resume": "auto"})
+        parts = fit(
+            tmp_path / "parts", options | {"steps": steps, "device": kind, "resume": "auto"}
+        )
     assert_same_run(parts, whole)
     for name in ("whole", "parts"):
         export([name, "--to", "peft", "--output", f"{name}-peft"])
-    expected, actual = (load_file(f"{name}-peft/adapter_model.safetensors") for name in ("whole", "parts"))
+    expected, actual = (
+        load_file(f"{name}-peft/adapter_model.safetensors") for name in ("whole", "parts")
+    )
     for name, array in expected.items():
         np.testing.assert_allclose(actual[name], array, rtol=0, atol=2e-6, err_msg=name)
 

@@ -1,6 +1,8 @@
-"""An option that is left out is what --help-all says, and one that is 0 is not taken for one that is left out.
+"""An option that is left out is what --help-all says, and one that is 0 is not taken for one that
+is left out.
 
-The values are written down here as the documentation has them, so that a default cannot change unnoticed.
+The values are written down here as the documentation has them, so that a default cannot change
+unnoticed.
 """
 
 import dataclasses
@@ -20,15 +22,27 @@ LEFT_OUT = {
     "adamw": (MLP | {"optimizer": "adamw"}, {"lr": 0.001, "weight_decay": 0.01}),
     "adam": (MLP | {"optimizer": "adam"}, {"lr": 0.001, "weight_decay": 0.0}),
     "lamb": (MLP | {"optimizer": "lamb"}, {"lr": 0.005, "weight_decay": 0.01}),
-    "momentum": (MLP | {"optimizer": "momentum"}, {"lr": 0.02, "momentum": 0.9, "weight_decay": 0.0}),
+    "momentum": (
+        MLP | {"optimizer": "momentum"},
+        {"lr": 0.02, "momentum": 0.9, "weight_decay": 0.0},
+    ),
     "muon": (MLP | {"optimizer": "muon"}, {"lr": 0.001, "momentum": 0.95, "weight_decay": 0.01}),
-    "nesterov": (MLP | {"optimizer": "nesterov"}, {"lr": 0.02, "momentum": 0.9, "weight_decay": 0.0}),
+    "nesterov": (
+        MLP | {"optimizer": "nesterov"},
+        {"lr": 0.02, "momentum": 0.9, "weight_decay": 0.0},
+    ),
     "sgd": (MLP | {"optimizer": "sgd"}, {"lr": 0.1, "momentum": 0.0, "weight_decay": 0.0}),
     "diloco": (ROUNDS | {"delay": 2}, {"alpha": 0.5, "outer_lr": 0.7, "outer_momentum": 0.9}),
     "local": (MLP | {"strategy": "local:4", "delay": 2}, {"alpha": 0.5}),
     "gossip": (CODED | {"strategy": "gossip:ring"}, {"gossip_rate": 0.2}),  # topk:0.1
-    "gossip of random elements": (CODED | {"strategy": "gossip:ring", "compress": "randomk:0.5"}, {"gossip_rate": 0.25}),
-    "pruning": (MLP | {"prune": 0.5, "prune_begin": 2, "steps": 42}, {"prune_end": 22, "prune_every": 1}),
+    "gossip of random elements": (
+        CODED | {"strategy": "gossip:ring", "compress": "randomk:0.5"},
+        {"gossip_rate": 0.25},
+    ),
+    "pruning": (
+        MLP | {"prune": 0.5, "prune_begin": 2, "steps": 42},
+        {"prune_end": 22, "prune_every": 1},
+    ),
     "pruning every few steps": (PRUNED | {"prune_end": 40, "steps": 41}, {"prune_every": 2}),
     "epochs": (MLP | {"steps": None, "batch": 1438}, {"epochs": 20}),
     "cnn": (CNN, {"hidden_width": 128}),
@@ -40,7 +54,10 @@ LEFT_OUT = {
 
 NOTHING = {
     "momentum": (MLP | {"lr": 0.02, "momentum": 0.0}, {"optimizer": "sgd", "momentum": None}),
-    "nesterov": (MLP | {"optimizer": "nesterov", "lr": 0.02, "momentum": 0.0}, {"optimizer": "sgd", "momentum": None}),
+    "nesterov": (
+        MLP | {"optimizer": "nesterov", "lr": 0.02, "momentum": 0.0},
+        {"optimizer": "sgd", "momentum": None},
+    ),
     "weight decay": (MLP | {"optimizer": "adamw", "weight_decay": 0.0}, {"optimizer": "adam"}),
     "outer momentum": (
         ROUNDS | {"outer_lr": 1.0, "outer_momentum": 0.0},
@@ -105,7 +122,9 @@ DEFAULTS = {
 def test_defaults_are_those_of_released_versions():
     """Programs rely on what they leave out."""
     defaults = {field.name: field.default for field in dataclasses.fields(Options)}
-    assert {name: value for name, value in defaults.items() if value not in (None, (), False, "")} == DEFAULTS
+    assert {
+        name: value for name, value in defaults.items() if value not in (None, (), False, "")
+    } == DEFAULTS
 
 
 def trained(data_files, folder, options):  # noqa: F811
@@ -116,21 +135,31 @@ def trained(data_files, folder, options):  # noqa: F811
         options["teacher"] = str(data_files / "begin")
     if options.get("weights"):
         options["weights"] = str(data_files / "begin")
-    return hpcai.run_threads(2, lambda comm: hpcai.fit(comm=comm, run_dir=str(folder), **options))[0].parameters
+    return hpcai.run_threads(2, lambda comm: hpcai.fit(comm=comm, run_dir=str(folder), **options))[
+        0
+    ].parameters
 
 
 @pytest.mark.parametrize("case", LEFT_OUT)
 def test_an_omitted_option_has_its_documented_default(tmp_path, data_files, case):  # noqa: F811
     options, documented = LEFT_OUT[case]
-    first, other = (trained(data_files, tmp_path / str(i), some) for i, some in enumerate((options, options | documented)))
+    first, other = (
+        trained(data_files, tmp_path / str(i), some)
+        for i, some in enumerate((options, options | documented))
+    )
     assert all(np.array_equal(first[name], other[name]) for name in first | other)
 
 
 @pytest.mark.parametrize("case", NOTHING)
 def test_0_is_a_value(tmp_path, data_files, case):  # noqa: F811
     options, same = NOTHING[case]
-    first, other = (trained(data_files, tmp_path / str(i), some) for i, some in enumerate((options, options | same)))
-    assert all(np.allclose(first[name], other[name], rtol=1e-5, atol=1e-6) for name in first | other)
+    first, other = (
+        trained(data_files, tmp_path / str(i), some)
+        for i, some in enumerate((options, options | same))
+    )
+    assert all(
+        np.allclose(first[name], other[name], rtol=1e-5, atol=1e-6) for name in first | other
+    )
 
 
 @pytest.mark.parametrize(
@@ -144,5 +173,8 @@ def test_0_is_a_value(tmp_path, data_files, case):  # noqa: F811
     ],
 )
 def test_0_is_not_the_default(tmp_path, data_files, options, name):  # noqa: F811
-    first, other = (trained(data_files, tmp_path / str(i), some) for i, some in enumerate((options, options | {name: 0})))
+    first, other = (
+        trained(data_files, tmp_path / str(i), some)
+        for i, some in enumerate((options, options | {name: 0}))
+    )
     assert any(not np.allclose(first[key], other[key], rtol=1e-4, atol=1e-6) for key in first)

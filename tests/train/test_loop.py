@@ -1,4 +1,6 @@
-"""Training on ranks as threads: the number of ranks does not matter, checkpoints continue bitwise, errors are everyone's."""
+"""Training on ranks as threads: the number of ranks does not matter, checkpoints continue bitwise,
+errors are everyone's.
+"""
 
 import itertools
 import json
@@ -48,7 +50,8 @@ def final(tmp_path, run="run"):
     [
         "--model softmax --optimizer sgd --batch 100",
         "--model mlp --hidden 16 --optimizer momentum --batch 37",
-        "--model mlp --hidden 16,8 --activation gelu --optimizer adamw --batch 64 --lr-schedule cosine --lr-warmup-steps 5 --clip-norm 0.5",
+        "--model mlp --hidden 16,8 --activation gelu --optimizer adamw --batch 64 --lr-schedule "
+        "cosine --lr-warmup-steps 5 --clip-norm 0.5",
         "--model cnn --channels 4 --optimizer nesterov --batch 10 --loss-reduction sum --lr 0.001",
         "--model mlp --hidden 16 --optimizer lamb --batch 360",
         "--model mlp --hidden 16 --bucket-bytes 64 --optimizer adam",
@@ -57,7 +60,10 @@ def final(tmp_path, run="run"):
     ],
 )
 def test_any_number_of_ranks_gives_the_parameters_of_one(tmp_path, flags):
-    """Batch 360 leaves an epoch's tail of 358, batch 37 one of 32, on 5 ranks: uneven shares. f64, 25 steps."""
+    """Batch 360 leaves an epoch's tail of 358, batch 37 one of 32, on 5 ranks: uneven shares.
+
+    f64, 25 steps.
+    """
     flags = [*flags.split(), "--dtype", "f64", "--steps", "25"]
     train(1, options(tmp_path, *flags, run="one"))
     single = final(tmp_path, "one")
@@ -82,13 +88,18 @@ def test_overlap_is_chosen_where_ranks_span_nodes_and_threads_are_served(tmp_pat
     def chosen(overlap, size=4):
         chosen = options(tmp_path, "--overlap", overlap)
         return threads.run(
-            size, lambda comm: overlaps(chosen.overlap, from_options.strategy(chosen), chosen.zero, mesh(comm, Sizes(size)))
+            size,
+            lambda comm: overlaps(
+                chosen.overlap, from_options.strategy(chosen), chosen.zero, mesh(comm, Sizes(size))
+            ),
         )[0]
 
     assert (chosen("auto"), chosen("always"), chosen("always", 1)) == (False, True, False)
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
     assert (chosen("auto"), chosen("never")) == (True, False)
-    monkeypatch.setattr(threads.ThreadTransport, "serves_threads", lambda transport: transport.rank != 3)
+    monkeypatch.setattr(
+        threads.ThreadTransport, "serves_threads", lambda transport: transport.rank != 3
+    )
     assert chosen("auto") is False
     with pytest.raises(UsageError, match="MPI_THREAD_SERIALIZED"):
         chosen("always")
@@ -98,8 +109,21 @@ def test_a_tail_smaller_than_the_ranks_is_counted_once(tmp_path):
     x = np.random.default_rng(0).normal(size=(29, 6))
     y = np.arange(29) % 3
     np.savez(tmp_path / "d.npz", x_train=x, y_train=y, x_test=x[:2], y_test=y[:2])
-    flags = ["--data", f"npz:{tmp_path / 'd.npz'}", "--batch", "7", "--epochs", "2", "--dtype", "f64", "--hidden", "4"]
-    losses = [train(ranks, options(tmp_path, *flags, run=str(ranks)))["epoch_losses"] for ranks in (1, 5)]
+    flags = [
+        "--data",
+        f"npz:{tmp_path / 'd.npz'}",
+        "--batch",
+        "7",
+        "--epochs",
+        "2",
+        "--dtype",
+        "f64",
+        "--hidden",
+        "4",
+    ]
+    losses = [
+        train(ranks, options(tmp_path, *flags, run=str(ranks)))["epoch_losses"] for ranks in (1, 5)
+    ]
     np.testing.assert_allclose(*losses, rtol=1e-12)
 
 
@@ -122,7 +146,9 @@ def test_reduction_sum_is_the_mean_times_the_batch(tmp_path):
             run=reduction,
         )
         train(2, chosen)
-    np.testing.assert_allclose(final(tmp_path, "sum")["params"], final(tmp_path, "mean")["params"], rtol=1e-9, atol=1e-12)
+    np.testing.assert_allclose(
+        final(tmp_path, "sum")["params"], final(tmp_path, "mean")["params"], rtol=1e-9, atol=1e-12
+    )
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", "momentum", "adam", "lamb"])
@@ -137,16 +163,40 @@ def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, cut, optimiz
         assert array.tobytes() == final(tmp_path, "cut")[name].tobytes()
     assert went_on["epoch_losses"] == whole["epoch_losses"]
     assert went_on["test_accuracy"] == whole["test_accuracy"]
-    steps = [json.loads(line)["step"] for line in (tmp_path / "cut" / "metrics.jsonl").read_text().splitlines()]
+    steps = [
+        json.loads(line)["step"]
+        for line in (tmp_path / "cut" / "metrics.jsonl").read_text().splitlines()
+    ]
     assert steps == list(range(1, 51))
 
 
-COMPRESSIONS = ["bf16", "fp16", "fp8", "int8", "int8sum", "int4", "dynamiq:5", "sign", "topk:0.02", "randomk:0.1", "powersgd:2"]
+COMPRESSIONS = [
+    "bf16",
+    "fp16",
+    "fp8",
+    "int8",
+    "int8sum",
+    "int4",
+    "dynamiq:5",
+    "sign",
+    "topk:0.02",
+    "randomk:0.1",
+    "powersgd:2",
+]
 
 
 @pytest.mark.parametrize("compress", COMPRESSIONS)
 def test_a_resumed_run_with_compression_equals_the_undisturbed_run_bitwise(tmp_path, compress):
-    flags = ["--compress", compress, "--compress-smallest", "100", "--compress-warmup-steps", "3", "--bucket-bytes", "2000"]
+    flags = [
+        "--compress",
+        compress,
+        "--compress-smallest",
+        "100",
+        "--compress-warmup-steps",
+        "3",
+        "--bucket-bytes",
+        "2000",
+    ]
     flags += ["--hidden", "16,16", "--checkpoint-steps", "10", "--overlap", "always"]
     summary = train(3, options(tmp_path, *flags, "--steps", "30", run="whole"))
     assert summary["compression"]["name"] == f"{compress}, error feedback"
@@ -171,7 +221,9 @@ def test_another_number_of_ranks_keeps_the_mean_of_residuals(tmp_path, ranks_bef
 
     def resumed(comm):
         chosen = options(tmp_path, *flags, "--steps", "12", "--resume", "auto")
-        replica = new_replica(chosen, broadcast_dataset(comm, lambda: sources.load("digits", None, None, ())), comm)
+        replica = new_replica(
+            chosen, broadcast_dataset(comm, lambda: sources.load("digits", None, None, ())), comm
+        )
         planned.restored(chosen, replica)
         again = Saver(comm, storage.open_store(tmp_path / f"again{comm.size}"), 1, replica.votes)
         again.save(planned.replica_state(chosen, replica, Progress(12)), 12)
@@ -181,7 +233,9 @@ def test_another_number_of_ranks_keeps_the_mean_of_residuals(tmp_path, ranks_bef
     for ranks in (1, 2, 3, 4):
         after = threads.run(ranks, resumed)[0]
         assert after["memories"].shape == (ranks, before["memories"].shape[1])
-        total, expected = (saved["memories"].mean(0) + saved.get("owed", 0) for saved in (after, before))
+        total, expected = (
+            saved["memories"].mean(0) + saved.get("owed", 0) for saved in (after, before)
+        )
         np.testing.assert_allclose(total, expected, atol=1e-8)
         if ranks == ranks_before:
             assert after.keys() == before.keys()
@@ -195,7 +249,10 @@ OTHERS = [
     ((3, "powersgd:2"), (2, "int8")),
     ((2, "int4"), (2, "reproducible")),
     ((2, "reproducible"), (3, "sign")),
-    ((2, "int8 --compress-layers linear1.*=none"), (2, "int8 --compress-layers linear2.*=topk:0.1,*.bias=bf16")),
+    (
+        (2, "int8 --compress-layers linear1.*=none"),
+        (2, "int8 --compress-layers linear2.*=topk:0.1,*.bias=bf16"),
+    ),
     ((2, "int8 --bucket-bytes 500"), (2, "randomk:0.1")),
 ]
 
@@ -203,7 +260,10 @@ OTHERS = [
 @pytest.mark.parametrize(("before", "after"), OTHERS)
 def test_a_run_resumes_with_other_ranks_or_another_choice(tmp_path, before, after):
     for steps, (ranks, choice) in ((5, before), (10, after), (15, after)):
-        flags = f"--compress-smallest 1 --hidden 16,16 --steps {steps} --resume auto --compress {choice}"
+        flags = (
+            f"--compress-smallest 1 --hidden 16,16 --steps {steps} --resume auto --compress "
+            f"{choice}"
+        )
         train(ranks, options(tmp_path, *flags.split()))
     arrays = final(tmp_path)
     assert all(np.isfinite(array).all() for array in arrays.values())
@@ -239,19 +299,37 @@ def test_a_gradient_that_is_not_finite_is_named_through_any_codec(tmp_path, comp
 
     monkeypatch.setattr(WholeGradients, "filled", spoilt)
     with pytest.raises(NonFiniteError, match="gradient of linear2"):
-        flags = ["--compress", compress, "--compress-smallest", "1", "--hidden", "16", "--steps", "3", "--bucket-bytes", "100"]
+        flags = [
+            "--compress",
+            compress,
+            "--compress-smallest",
+            "1",
+            "--hidden",
+            "16",
+            "--steps",
+            "3",
+            "--bucket-bytes",
+            "100",
+        ]
         train(2, options(tmp_path, *flags))
 
 
-def test_a_run_that_outlives_no_failure_does_not_inherit_that_from_an_earlier_one(tmp_path, monkeypatch):
+def test_a_run_that_outlives_no_failure_does_not_inherit_that_from_an_earlier_one(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr(timeouts.policy, "is_rank_failure", True)
     train(1, options(tmp_path, "--steps", "1", "--hidden", "8"))
     assert not timeouts.policy.is_rank_failure
 
 
 @pytest.mark.parametrize("overlap", ["always", "never"])
-@pytest.mark.parametrize("error", [KeyboardInterrupt, NonFiniteError("in a layer of mine"), KeyError("in a layer of mine")])
-def test_an_error_within_backward_is_what_is_seen_and_the_step_can_be_made_again(tmp_path, monkeypatch, overlap, error):
+@pytest.mark.parametrize(
+    "error",
+    [KeyboardInterrupt, NonFiniteError("in a layer of mine"), KeyError("in a layer of mine")],
+)
+def test_an_error_within_backward_is_what_is_seen_and_the_step_can_be_made_again(
+    tmp_path, monkeypatch, overlap, error
+):
     chosen = options(tmp_path, "--hidden", "16", "--bucket-bytes", "100", "--overlap", overlap)
 
     begun = set()  # of ranks, which are threads
@@ -281,7 +359,9 @@ def test_an_error_within_backward_is_what_is_seen_and_the_step_can_be_made_again
 
 def test_metrics_and_summary_have_their_keys(tmp_path):
     pytest.importorskip("matplotlib")
-    summary = train(2, options(tmp_path, "--epochs", "1", "--metrics-file", str(tmp_path / "m.jsonl"), "--plot"))
+    summary = train(
+        2, options(tmp_path, "--epochs", "1", "--metrics-file", str(tmp_path / "m.jsonl"), "--plot")
+    )
     keys = {
         "ranks",
         "seed",
@@ -299,7 +379,10 @@ def test_metrics_and_summary_have_their_keys(tmp_path):
     lines = [json.loads(line) for line in (tmp_path / "m.jsonl").read_text().splitlines()]
     assert len(lines) == 23
     assert {"step", "epoch", "loss", "lr", "samples_per_s", "step_ms", "comm_ms"} <= lines[0].keys()
-    mean = sum(line["loss"] * (64 if i < 22 else 1438 - 22 * 64) for i, line in enumerate(lines)) / 1438
+    mean = (
+        sum(line["loss"] * (64 if i < 22 else 1438 - 22 * 64) for i, line in enumerate(lines))
+        / 1438
+    )
     assert mean == pytest.approx(summary["epoch_losses"][0])
     assert (tmp_path / "run" / "loss.png").read_bytes().startswith(b"\x89PNG")
 
@@ -330,7 +413,12 @@ def test_checkpoints_behind_a_link_are_moved_aside_there(tmp_path):
     for _ in range(3):
         train(1, options(tmp_path, "--steps", "3"))
     assert (tmp_path / "run" / "checkpoints").is_symlink()
-    assert sorted(p.name for p in (tmp_path / "scratch").iterdir()) == [".lock", "previous-1", "previous-2", "step-000000003"]
+    assert sorted(p.name for p in (tmp_path / "scratch").iterdir()) == [
+        ".lock",
+        "previous-1",
+        "previous-2",
+        "step-000000003",
+    ]
     assert sorted(p.name for p in (tmp_path / "run" / "previous-2").iterdir()) == [
         "events.jsonl",
         "metrics.jsonl",
@@ -339,7 +427,9 @@ def test_checkpoints_behind_a_link_are_moved_aside_there(tmp_path):
 
 
 def test_only_the_newest_checkpoints_are_kept(tmp_path):
-    train(1, options(tmp_path, "--steps", "50", "--checkpoint-steps", "10", "--keep-checkpoints", "3"))
+    train(
+        1, options(tmp_path, "--steps", "50", "--checkpoint-steps", "10", "--keep-checkpoints", "3")
+    )
     assert [p.name for p in format.all_in(tmp_path / "run" / "checkpoints")] == [
         "step-000000040",
         "step-000000046",
@@ -347,10 +437,15 @@ def test_only_the_newest_checkpoints_are_kept(tmp_path):
     ]
 
 
-@pytest.mark.parametrize("flags", ["--lr 1e30 --optimizer sgd", "--lr 1e38 --optimizer sgd --model cnn"])
+@pytest.mark.parametrize(
+    "flags", ["--lr 1e30 --optimizer sgd", "--lr 1e38 --optimizer sgd --model cnn"]
+)
 def test_a_loss_that_is_not_finite_stops_all_with_step_layer_and_checkpoint(tmp_path, flags):
     train(2, options(tmp_path, *flags.split()[2:], "--steps", "2"))
-    with pytest.raises(NonFiniteError, match=r"step \d+.*(layer \w+|gradient of \w+).*last good checkpoint is .*step-000000002"):
+    with pytest.raises(
+        NonFiniteError,
+        match=r"step \d+.*(layer \w+|gradient of \w+).*last good checkpoint is .*step-000000002",
+    ):
         train(2, options(tmp_path, *flags.split(), "--steps", "20", "--resume", "auto"))
 
 
@@ -373,16 +468,30 @@ SPOILS = {
         lambda p: one_shard(p).write_bytes(one_shard(p).read_bytes()[:-1] + b"?"),
         r"shard-00000-of-00001.safetensors differs from its checksum, in params\[0:",
     ),
-    "shard cut": (lambda p: one_shard(p).write_bytes(one_shard(p).read_bytes()[:-1]), "shard-00000-of-00001.* is cut short"),
+    "shard cut": (
+        lambda p: one_shard(p).write_bytes(one_shard(p).read_bytes()[:-1]),
+        "shard-00000-of-00001.* is cut short",
+    ),
     "shard empty": (lambda p: one_shard(p).write_bytes(b""), "is cut short"),
-    "shard absent": (lambda p: one_shard(p).unlink(), "shard-00000-of-00001.safetensors is missing"),
-    "manifest cut": (lambda p: (p / "manifest.json").write_text('{"format"'), "manifest.json is damaged or of another version"),
+    "shard absent": (
+        lambda p: one_shard(p).unlink(),
+        "shard-00000-of-00001.safetensors is missing",
+    ),
+    "manifest cut": (
+        lambda p: (p / "manifest.json").write_text('{"format"'),
+        "manifest.json is damaged or of another version",
+    ),
     "manifest changed": (
-        lambda p: (p / "manifest.json").write_text((p / "manifest.json").read_text().replace('"samples": 192', '"samples": 193')),
+        lambda p: (p / "manifest.json").write_text(
+            (p / "manifest.json").read_text().replace('"samples": 192', '"samples": 193')
+        ),
         "manifest.json differs from its checksum",
     ),
     "manifest foreign": (lambda p: (p / "manifest.json").write_text("[]"), "format"),
-    "manifest of an older version": (lambda p: (p / "manifest.json").write_text('{"format": 1}'), "format"),
+    "manifest of an older version": (
+        lambda p: (p / "manifest.json").write_text('{"format": 1}'),
+        "format",
+    ),
     "manifest absent": (lambda p: (p / "manifest.json").unlink(), "manifest.json is missing"),
 }
 
@@ -482,7 +591,10 @@ def test_a_loss_that_is_not_finite_names_no_layer_if_ranks_have_parts(tmp_path):
 
 
 def test_the_summary_lists_eight_buckets_and_counts_the_others(tmp_path, capsys):
-    flags = "--hidden 8,8,8,8,8,8,8,8,8 --bucket-bytes 64 --compress int8 --compress-smallest 1 --steps 2"
+    flags = (
+        "--hidden 8,8,8,8,8,8,8,8,8 --bucket-bytes 64 --compress int8 --compress-smallest 1 "
+        "--steps 2"
+    )
     train(2, options(tmp_path, *flags.split()))
     buckets = json.loads((tmp_path / "run/summary.json").read_text())["compression"]["buckets"]
     assert f"and {len(buckets) - 8} more (in summary.json)" in capsys.readouterr().out
@@ -490,11 +602,16 @@ def test_the_summary_lists_eight_buckets_and_counts_the_others(tmp_path, capsys)
 
 def test_a_tied_embedding_trains_in_bf16_on_stages_of_replicas_that_differ(tmp_path):
     (tmp_path / "text").write_text("to be or not " * 50)
-    flags = f"--data text:{tmp_path / 'text'} --model gpt --layers 2 --width 8 --heads 1 --context 4 --batch 4 --steps 2"
+    flags = (
+        f"--data text:{tmp_path / 'text'} --model gpt --layers 2 --width 8 --heads 1 --context 4 "
+        "--batch 4 --steps 2"
+    )
     flags += " --strategy local:2 --optimizer sgd --lr 0.1"
     train(2, options(tmp_path, *flags.split(), run="whole"))
     train(4, options(tmp_path, *flags.split(), "--mesh", "dp=2,pp=2", run="stages"))
-    train(4, options(tmp_path, *flags.split(), "--mesh", "dp=2,pp=2", "--dtype", "bf16", run="bf16"))
+    train(
+        4, options(tmp_path, *flags.split(), "--mesh", "dp=2,pp=2", "--dtype", "bf16", run="bf16")
+    )
     expected = final(tmp_path, "whole")["params"]
     np.testing.assert_allclose(final(tmp_path, "stages")["params"], expected, atol=1e-6)
     np.testing.assert_allclose(final(tmp_path, "bf16")["params"], expected, atol=5e-3)

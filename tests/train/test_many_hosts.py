@@ -1,4 +1,7 @@
-"""A run on 8 hosts is stopped by USR1, and resumes on 5 hosts of fewer ranks. Runs only in `make many-hosts`: it takes minutes."""
+"""A run on 8 hosts is stopped by USR1, and resumes on 5 hosts of fewer ranks.
+
+Runs only in `make many-hosts`: it takes minutes.
+"""
 
 import json
 import os
@@ -16,7 +19,9 @@ from tests.train.test_loop import train
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.usefixtures("clean_environment"),
-    pytest.mark.skipif("RANKS_PER_HOST" not in os.environ, reason="takes minutes: make MPI=openmpi many-hosts"),
+    pytest.mark.skipif(
+        "RANKS_PER_HOST" not in os.environ, reason="takes minutes: make MPI=openmpi many-hosts"
+    ),
 ]
 
 FLAGS = ["--hidden", "512,256", "--batch", "192", "--checkpoint-steps", "4"]
@@ -42,16 +47,27 @@ runpy.run_module("hpcai.train", run_name="__main__")
 
 
 def losses(run):
-    return np.array([json.loads(line)["loss"] for line in (run / "metrics.jsonl").read_text().splitlines()])
+    return np.array(
+        [json.loads(line)["loss"] for line in (run / "metrics.jsonl").read_text().splitlines()]
+    )
 
 
 @pytest.mark.parametrize("flags, tolerance", [("--zero 1", 1e-3), ("--compress int8", 2e-2)])
-def test_a_stopped_run_resumes_on_other_hosts_with_the_losses_of_one_process(prefix, tmp_path, flags, tolerance):  # noqa: F811
+def test_a_stopped_run_resumes_on_other_hosts_with_the_losses_of_one_process(
+    prefix,  # noqa: F811
+    tmp_path,
+    flags,
+    tolerance,
+):
     run = tmp_path / "run"
     log = tmp_path / "errors"
     arguments = [*FLAGS, *flags.split(), "--run-dir", run, "--resume", "auto"]
-    with job(prefix, tmp_path, HOSTS, PER_HOST, "-m", "hpcai.train", *arguments, "--steps", 10_000) as process:
-        wait_for(lambda: process.poll() is not None or any(run.glob("checkpoints/step-*")), limit=900)
+    with job(
+        prefix, tmp_path, HOSTS, PER_HOST, "-m", "hpcai.train", *arguments, "--steps", 10_000
+    ) as process:
+        wait_for(
+            lambda: process.poll() is not None or any(run.glob("checkpoints/step-*")), limit=900
+        )
         process.send_signal(signal.SIGUSR1)
         assert process.wait(600) == 85, log.read_text()
     stopped = finding.newest(str(run))
@@ -68,6 +84,9 @@ def test_a_stopped_run_resumes_on_other_hosts_with_the_losses_of_one_process(pre
 
     train(1, parser.parse([*FLAGS, *steps, "--run-dir", str(tmp_path / "alone")]))
     difference = np.abs(losses(run) / losses(tmp_path / "alone") - 1).max()
-    print(f"stopped after step {stopped.step}; read {sum(requests) / stored:.3f} x {stored:,} bytes in {len(requests)} requests")
+    print(
+        f"stopped after step {stopped.step}; read {sum(requests) / stored:.3f} x {stored:,} bytes "
+        f"in {len(requests)} requests"
+    )
     print(f"largest relative difference from the losses of one process: {difference:.1e}")
     assert difference < tolerance

@@ -23,17 +23,27 @@ from tests.train import planned
 
 
 @pytest.mark.parametrize(
-    "values", [[1e100, 1.0, -1e100, 1e-30, 0.1], [5e-324, 5e-324, 2.0**-1060], [1.0, 2.0**-53, 2.0**-110], [], [math.inf, 1.0]]
+    "values",
+    [
+        [1e100, 1.0, -1e100, 1e-30, 0.1],
+        [5e-324, 5e-324, 2.0**-1060],
+        [1.0, 2.0**-53, 2.0**-110],
+        [],
+        [math.inf, 1.0],
+    ],
 )
 def test_an_exact_sum_is_that_of_fsum_however_it_is_divided(values):
     for ranks in (1, 2, 4):
         assert (
-            threads.run(ranks, lambda comm: grains.exact_sum(comm, values[comm.rank :: comm.size])) == [math.fsum(values)] * ranks
+            threads.run(ranks, lambda comm: grains.exact_sum(comm, values[comm.rank :: comm.size]))
+            == [math.fsum(values)] * ranks
         )
 
 
 def test_a_nan_on_one_rank_makes_the_exact_sum_nan():
-    assert np.isnan(threads.run(2, lambda comm: grains.exact_sum(comm, [math.nan if comm.rank else 1.0]))).all()
+    assert np.isnan(
+        threads.run(2, lambda comm: grains.exact_sum(comm, [math.nan if comm.rank else 1.0]))
+    ).all()
 
 
 def test_results_that_are_swapped_between_parts_do_not_cancel_out():
@@ -42,11 +52,16 @@ def test_results_that_are_swapped_between_parts_do_not_cancel_out():
 
     right = {0: "part of 3", 1: "no member", 2: "part of 0", 3: "part of 2"}
     swapped = right | {0: "part of 0", 2: "part of 3"}
-    assert threads.run(4, lambda comm: (cancels(comm, right), cancels(comm, swapped))) == [(True, False)] * 4
+    assert (
+        threads.run(4, lambda comm: (cancels(comm, right), cancels(comm, swapped)))
+        == [(True, False)] * 4
+    )
 
 
 @pytest.mark.parametrize("listed", [True, False])
-def test_rank_statistics_leave_out_the_server_and_count_a_machine_once(listed, monkeypatch, tmp_path):
+def test_rank_statistics_leave_out_the_server_and_count_a_machine_once(
+    listed, monkeypatch, tmp_path
+):
     waited = [3.0, 1.0, 3.5, 0.0]
     monkeypatch.setattr(rank_stats, "MAX_LISTED_RANKS", 3 if listed else 2)
     monkeypatch.setattr(rank_stats, "residual_norm", lambda replica: replica.residual)
@@ -57,9 +72,15 @@ def test_rank_statistics_leave_out_the_server_and_count_a_machine_once(listed, m
         stats.meter.close()
         stats.machine = "abab"[comm.rank]
         stats.meter = SimpleNamespace(
-            read=lambda: Reading({("processors", "0"): 10.0 + comm.rank, ("gpus", str(comm.rank)): 1.0})
+            read=lambda: Reading(
+                {("processors", "0"): 10.0 + comm.rank, ("gpus", str(comm.rank)): 1.0}
+            )
         )
-        return stats.compare(replica, comm, SimpleNamespace(servers=1, waited_s=waited[comm.rank], spent_s=18.0 + comm.rank))
+        return stats.compare(
+            replica,
+            comm,
+            SimpleNamespace(servers=1, waited_s=waited[comm.rank], spent_s=18.0 + comm.rank),
+        )
 
     values, *others = threads.run(4, compared)
     assert values.pop("free_bytes") > 0
@@ -74,16 +95,28 @@ def test_rank_statistics_leave_out_the_server_and_count_a_machine_once(listed, m
 
 
 def test_one_machine_without_a_measurement_is_all_that_is_kept():
-    readings = [{f"node{i}": Reading({}, "no rights") if i == 7 else Reading({("gpus", "0"): 1.0})} for i in range(20)]
-    totals = functools.reduce(rank_stats.RankTotals.merge, [rank_stats.RankTotals(readings=reading) for reading in readings])
+    readings = [
+        {f"node{i}": Reading({}, "no rights") if i == 7 else Reading({("gpus", "0"): 1.0})}
+        for i in range(20)
+    ]
+    totals = functools.reduce(
+        rank_stats.RankTotals.merge,
+        [rank_stats.RankTotals(readings=reading) for reading in readings],
+    )
     assert totals.readings == {"node7": Reading({}, "no rights")}
 
 
 @pytest.mark.parametrize(
     "rank_bytes, named",
-    [(3 * 10**9, ""), (3 * 10**9 + 1, "3 ranks need at least 9.0 GB, and 9.0 GB are free in node b"), (5 * 10**9, "in node b")],
+    [
+        (3 * 10**9, ""),
+        (3 * 10**9 + 1, "3 ranks need at least 9.0 GB, and 9.0 GB are free in node b"),
+        (5 * 10**9, "in node b"),
+    ],
 )
-def test_memory_is_counted_by_pool_and_by_the_least_that_a_rank_saw_free(rank_bytes, named, monkeypatch):
+def test_memory_is_counted_by_pool_and_by_the_least_that_a_rank_saw_free(
+    rank_bytes, named, monkeypatch
+):
     free_gb = [20, 10, 20, 9, 11]
     own = threading.local()
     monkeypatch.setattr(memory_check, "pools", lambda: own.pools)
@@ -91,7 +124,12 @@ def test_memory_is_counted_by_pool_and_by_the_least_that_a_rank_saw_free(rank_by
 
     def problem(comm):
         node = "ababb"[comm.rank]
-        process = MemoryPool(f"process {comm.rank}", str(comm.rank), 4 * 10**9 if comm.rank == 2 else 10**12, is_shared=False)
+        process = MemoryPool(
+            f"process {comm.rank}",
+            str(comm.rank),
+            4 * 10**9 if comm.rank == 2 else 10**12,
+            is_shared=False,
+        )
         own.pools = [MemoryPool(f"node {node}", node, free_gb[comm.rank] * 10**9), process]
         return memory_check.shortage(plan, MemoryNeed(1, 0, {"parameters": rank_bytes}), comm)
 
@@ -102,10 +140,14 @@ def test_memory_is_counted_by_pool_and_by_the_least_that_a_rank_saw_free(rank_by
 
 def test_the_plot_of_a_trace_has_a_bounded_height(monkeypatch, tmp_path):
     plotted = []
-    monkeypatch.setattr(trace, "plot", lambda path, timelines, title: plotted.append((len(timelines), title)))
+    monkeypatch.setattr(
+        trace, "plot", lambda path, timelines, title: plotted.append((len(timelines), title))
+    )
     mesh = SimpleNamespace(dp=SimpleNamespace(size=2000), tp=SimpleNamespace(size=1))
     timelines = {rank: [TimedAction(Action("F", 0), 0.0, 1.0)] for rank in range(2000)}
-    replica = SimpleNamespace(mesh=mesh, model=SimpleNamespace(name="mlp"), pipeline_schedule="1f1b")
+    replica = SimpleNamespace(
+        mesh=mesh, model=SimpleNamespace(name="mlp"), pipeline_schedule="1f1b"
+    )
     trace.write_outputs(tmp_path / "trace.json", timelines, replica, plots=True)
     assert plotted == [(64, "mlp, 1f1b, one step, the first 64 of 2,000 ranks")]
     assert (tmp_path / "trace.json").read_text().count('"ph"') == 2000
@@ -119,7 +161,12 @@ def test_many_ranks_get_the_same_errors_and_only_the_file_lists_their_waits(monk
 
     def summaries(name):
         return threads.run(
-            4, lambda comm: api.fit("mlp", data, comm, hidden=(4,), batch=8, epochs=1, run_dir=tmp_path / name).summary
+            4,
+            lambda comm: (
+                api.fit(
+                    "mlp", data, comm, hidden=(4,), batch=8, epochs=1, run_dir=tmp_path / name
+                ).summary
+            ),
         )
 
     few = summaries("few")[0]

@@ -1,4 +1,6 @@
-"""Training on a mesh, from the outside: what is refused, checkpoints that fit any mesh, memory, samples, timelines, compression."""
+"""Training on a mesh, from the outside: what is refused, checkpoints that fit any mesh, memory,
+samples, timelines, compression.
+"""
 
 import json
 
@@ -24,13 +26,30 @@ from tests.train.test_loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
-TINY = ["--layers", "2", "--width", "16", "--heads", "2", "--context", "8", "--batch", "16", "--steps", "6", "--dtype", "f64"]
+TINY = [
+    "--layers",
+    "2",
+    "--width",
+    "16",
+    "--heads",
+    "2",
+    "--context",
+    "8",
+    "--batch",
+    "16",
+    "--steps",
+    "6",
+    "--dtype",
+    "f64",
+]
 
 
 @pytest.fixture
 def text(tmp_path):
     path = tmp_path / "text.txt"
-    path.write_bytes(bytes(np.random.default_rng(0).choice(np.frombuffer(b"abcd efgh\n", np.uint8), 3000)))
+    path.write_bytes(
+        bytes(np.random.default_rng(0).choice(np.frombuffer(b"abcd efgh\n", np.uint8), 3000))
+    )
     return ["--data", f"text:{path}", *TINY]
 
 
@@ -57,11 +76,16 @@ def text(tmp_path):
             ],
             "too few for 6",
         ),
-        (2, ["--mesh", "pp=2", "--micro-batches", "3"], "--batch 16 is not divisible by --micro-batches 3"),
+        (
+            2,
+            ["--mesh", "pp=2", "--micro-batches", "3"],
+            "--batch 16 is not divisible by --micro-batches 3",
+        ),
         (
             2,
             ["--micro-batches", "16"],
-            "--batch 16 does not divide into 16 micro-batches on each of dp=2 ranks; --batch 32 divides",
+            "--batch 16 does not divide into 16 micro-batches on each of dp=2 ranks; --batch 32 "
+            "divides",
         ),
         (
             2,
@@ -70,15 +94,33 @@ def text(tmp_path):
         ),
         (6, ["--mesh", "dp=2,tp=2"], "there are 6"),
         (2, ["--mesh", "dp=2,sp=1"], "--mesh: expected dp=N,tp=N,pp=N"),
-        (2, ["--mesh", "pp=2", "--compress", "reproducible", "--dtype", "f32"], "--compress reproducible needs --mesh pp=1"),
-        (2, ["--mesh", "tp=2", "--compress", "auto", "--dtype", "f32"], "--compress auto needs --mesh tp=1"),
+        (
+            2,
+            ["--mesh", "pp=2", "--compress", "reproducible", "--dtype", "f32"],
+            "--compress reproducible needs --mesh pp=1",
+        ),
+        (
+            2,
+            ["--mesh", "tp=2", "--compress", "auto", "--dtype", "f32"],
+            "--compress auto needs --mesh tp=1",
+        ),
         (2, ["--mesh", "tp=2", "--optimizer", "lamb"], "lamb needs --mesh tp=1, got --mesh tp=2"),
         (2, ["--mesh", "tp=2", "--overlap", "always"], "--overlap always needs --mesh tp=1"),
-        (2, ["--mesh", "pp=2", "--tied", "--zero", "2"], "--tied with --mesh pp=2 needs --zero 0 or 1"),
-        (2, ["--pipeline-chunks", "2", "--pipeline-schedule", "interleaved"], "--pipeline-chunks 2 needs --mesh pp=2 or more"),
+        (
+            2,
+            ["--mesh", "pp=2", "--tied", "--zero", "2"],
+            "--tied with --mesh pp=2 needs --zero 0 or 1",
+        ),
+        (
+            2,
+            ["--pipeline-chunks", "2", "--pipeline-schedule", "interleaved"],
+            "--pipeline-chunks 2 needs --mesh pp=2 or more",
+        ),
     ],
 )
-def test_an_incompatible_mesh_is_refused_before_anything_is_written(tmp_path, text, ranks, flags, words):
+def test_an_incompatible_mesh_is_refused_before_anything_is_written(
+    tmp_path, text, ranks, flags, words
+):
     with pytest.raises(UsageError) as caught:
         train(ranks, options(tmp_path, *text, *flags))
     assert words in str(caught.value)
@@ -96,10 +138,16 @@ def test_an_incompatible_mesh_is_refused_before_anything_is_written(tmp_path, te
         (["--model", "mlp"], "needs --model gpt or llama, got --model mlp"),
         (["--data", "digits", "--model", "gpt"], "--model gpt needs --data text:PATH"),
         (["--micro-batches", "0"], "--micro-batches: expected an integer from 1"),
-        (["--compress", "reproducible", "--dtype", "f32", "--trace-file", "t.json"], "does not work with --trace-file t.json"),
+        (
+            ["--compress", "reproducible", "--dtype", "f32", "--trace-file", "t.json"],
+            "does not work with --trace-file t.json",
+        ),
         (["--pipeline-chunks", "2"], "--pipeline-chunks 2 needs --pipeline-schedule interleaved"),
         (["--sample-bytes", "-1"], "--sample-bytes: expected an integer from 0"),
-        (["--pipeline-schedule", "2f2b"], "--pipeline-schedule: expected one of gpipe, 1f1b, interleaved, zb-h1, got '2f2b'"),
+        (
+            ["--pipeline-schedule", "2f2b"],
+            "--pipeline-schedule: expected one of gpipe, 1f1b, interleaved, zb-h1, got '2f2b'",
+        ),
     ],
 )
 def test_options_invalid_on_any_mesh_are_refused_by_the_parser(tmp_path, text, flags, words):
@@ -119,7 +167,12 @@ def test_a_model_of_few_layers_has_few_stages(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "model", [["--model", "mlp", "--hidden", "16,8"], ["--model", "cnn", "--channels", "4"], ["--model", "softmax"]]
+    "model",
+    [
+        ["--model", "mlp", "--hidden", "16,8"],
+        ["--model", "cnn", "--channels", "4"],
+        ["--model", "softmax"],
+    ],
 )
 @pytest.mark.parametrize(
     "split",
@@ -137,7 +190,9 @@ def test_other_models_take_pipelines_and_shards(tmp_path, model, split):
     two = train(2, options(tmp_path, *flags, *split.split(), run="two"))
     assert single["epoch_losses"] == pytest.approx(two["epoch_losses"], rel=1e-10)
     for name, array in final(tmp_path, "one").items():
-        np.testing.assert_allclose(final(tmp_path, "two")[name], array, rtol=0, atol=1e-10, err_msg=name)
+        np.testing.assert_allclose(
+            final(tmp_path, "two")[name], array, rtol=0, atol=1e-10, err_msg=name
+        )
 
 
 @pytest.mark.parametrize(
@@ -153,18 +208,29 @@ def test_other_models_take_pipelines_and_shards(tmp_path, model, split):
 def test_a_checkpoint_fits_any_mesh(tmp_path, text, before, after):
     """Six steps, three on one mesh and three on another, end where six on one process do."""
     flags = [*text, "--tied", "--micro-batches", "2", "--clip-norm", "1", "--batch", "24"]
-    tied = [*flags] if "zero" not in before[1] + after[1] else [flag for flag in flags if flag != "--tied"]
+    tied = (
+        [*flags]
+        if "zero" not in before[1] + after[1]
+        else [flag for flag in flags if flag != "--tied"]
+    )
     train(1, options(tmp_path, *tied, run="one"))
     (ranks, mesh), (others, other) = before, after
     train(ranks, options(tmp_path, *tied, "--steps", "3", "--mesh", *mesh.split(), run="two"))
     train(others, options(tmp_path, *tied, "--resume", "auto", "--mesh", *other.split(), run="two"))
     for name, array in final(tmp_path, "one").items():
-        np.testing.assert_allclose(final(tmp_path, "two")[name], array, rtol=0, atol=1e-10, err_msg=name)
+        np.testing.assert_allclose(
+            final(tmp_path, "two")[name], array, rtol=0, atol=1e-10, err_msg=name
+        )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "mesh", ["dp=2,tp=2,pp=2 --zero 1", "dp=4,tp=1,pp=1 --zero 3", "dp=1,tp=1,pp=4 --pipeline-schedule zb-h1"]
+    "mesh",
+    [
+        "dp=2,tp=2,pp=2 --zero 1",
+        "dp=4,tp=1,pp=1 --zero 3",
+        "dp=1,tp=1,pp=4 --pipeline-schedule zb-h1",
+    ],
 )
 def test_the_same_mesh_goes_on_bit_for_bit(tmp_path, text, mesh):
     ranks = 8 if "tp=2" in mesh else 4
@@ -179,23 +245,44 @@ def test_the_same_mesh_goes_on_bit_for_bit(tmp_path, text, mesh):
 @pytest.mark.parametrize("stage", [0, 1, 2, 3])
 @pytest.mark.parametrize("optimizer, states", [("adamw", 2), ("momentum", 1), ("sgd", 0)])
 def test_memory_is_what_the_formula_says(tmp_path, text, stage, optimizer, states):
-    flags = [*text, "--width", "64", "--layers", "4", "--dtype", "f32", "--optimizer", optimizer, "--zero", str(stage)]
+    flags = [
+        *text,
+        "--width",
+        "64",
+        "--layers",
+        "4",
+        "--dtype",
+        "f32",
+        "--optimizer",
+        optimizer,
+        "--zero",
+        str(stage),
+    ]
     unit_bytes = 1 << 16
     chosen = options(tmp_path, *flags, "--bucket-bytes", str(unit_bytes))
 
     def program(comm):
         replica = new_replica(chosen, load(chosen, comm), comm)
-        largest = 4 * max(unit.stop - unit.start for unit in find_state(replica.state, Sharded).setup.units)
+        largest = 4 * max(
+            unit.stop - unit.start for unit in find_state(replica.state, Sharded).setup.units
+        )
         return memory_bytes(replica.buffers), replica.model.layout.size, largest
 
     for memory, n, largest in threads.run(4, program):
-        assert sum(memory.values()) == pytest.approx(zero.memory_in_theory(n, 4, stage, 4, states, largest), rel=0.02)
+        assert sum(memory.values()) == pytest.approx(
+            zero.memory_in_theory(n, 4, stage, 4, states, largest), rel=0.02
+        )
         assert memory["optimizer"] == pytest.approx(states * 4 * n / (4 if stage else 1), rel=0.02)
 
 
-@pytest.mark.parametrize("mesh, ranks", [("dp=1", 1), ("tp=2,dp=1", 2), ("dp=1,tp=2,pp=2", 4), ("dp=2 --zero 3", 2)])
+@pytest.mark.parametrize(
+    "mesh, ranks", [("dp=1", 1), ("tp=2,dp=1", 2), ("dp=1,tp=2,pp=2", 4), ("dp=2 --zero 3", 2)]
+)
 def test_any_mesh_writes_the_same_sample(tmp_path, text, mesh, ranks, capsys):
-    train(ranks, options(tmp_path, *text, "--lr", "0.01", "--sample-bytes", "40", "--mesh", *mesh.split()))
+    train(
+        ranks,
+        options(tmp_path, *text, "--lr", "0.01", "--sample-bytes", "40", "--mesh", *mesh.split()),
+    )
     written = capsys.readouterr().out.split("\n\n", 1)[1]
     train(1, options(tmp_path, *text, "--lr", "0.01", "--sample-bytes", "40", run="other"))
     assert written == capsys.readouterr().out.split("\n\n", 1)[1]
@@ -204,7 +291,17 @@ def test_any_mesh_writes_the_same_sample(tmp_path, text, mesh, ranks, capsys):
 def test_the_timeline_is_chromes_and_idle_time_is_reported(tmp_path, text):
     pytest.importorskip("matplotlib")
     trace = tmp_path / "trace" / "t.json"
-    flags = ["--mesh", "dp=2,pp=2", "--pipeline-schedule", "zb-h1", "--micro-batches", "4", "--trace-file", str(trace), "--plot"]
+    flags = [
+        "--mesh",
+        "dp=2,pp=2",
+        "--pipeline-schedule",
+        "zb-h1",
+        "--micro-batches",
+        "4",
+        "--trace-file",
+        str(trace),
+        "--plot",
+    ]
     summary = train(4, options(tmp_path, *text, *flags))
     events = json.loads(trace.read_text())["traceEvents"]
     assert len(events) == 4 * 3 * 4
@@ -224,7 +321,17 @@ def test_text_is_reported_in_bits_per_byte(tmp_path, text):
 @pytest.mark.parametrize("mesh, ranks", [("dp=2,tp=2", 4), ("dp=2,pp=2", 4), ("dp=2 --zero 1", 2)])
 def test_compression_acts_on_the_data_parallel_axis(tmp_path, text, mesh, ranks):
     """int8 with feedback on a mesh stays near the uncompressed run, and sends less."""
-    flags = [*text, "--dtype", "f32", "--micro-batches", "2", "--steps", "30", "--compress-smallest", "1"]
+    flags = [
+        *text,
+        "--dtype",
+        "f32",
+        "--micro-batches",
+        "2",
+        "--steps",
+        "30",
+        "--compress-smallest",
+        "1",
+    ]
     plain = train(1, options(tmp_path, *flags, run="plain"))
     summary = train(ranks, options(tmp_path, *flags, "--compress", "int8", "--mesh", *mesh.split()))
     assert summary["test_loss"] == pytest.approx(plain["test_loss"], rel=0.01)
@@ -251,17 +358,24 @@ HALVES = {
 
 @pytest.mark.parametrize("dtype", ["bf16", "f16"])
 @pytest.mark.parametrize("split", HALVES)
-def test_16_bits_with_a_master_copy_learn_what_f32_learns_on_any_split(tmp_path, text, dtype, split, monkeypatch):
-    timed = stages._time  # whose seconds would cut a pipeline elsewhere, and so change a rank's memory, from run to run
+def test_16_bits_with_a_master_copy_learn_what_f32_learns_on_any_split(
+    tmp_path, text, dtype, split, monkeypatch
+):
+    # whose seconds would cut a pipeline elsewhere, and so change a rank's memory, from run to run
+    timed = stages._time
     monkeypatch.setattr(stages, "_time", lambda *part, **how: (1.0, timed(*part, **how)[1]))
     flags = [*text, "--dtype", "f32", "--steps", "60", "--lr", "3e-3", "--micro-batches", "2"]
     plain = train(1, options(tmp_path, *flags, run="plain"))
     ranks, mesh = HALVES[split]
     summary = train(ranks, options(tmp_path, *flags, *mesh, "--dtype", dtype))
-    assert summary["test_loss"] == pytest.approx(plain["test_loss"], rel=0.02 if dtype == "bf16" else 0.005)
+    assert summary["test_loss"] == pytest.approx(
+        plain["test_loss"], rel=0.02 if dtype == "bf16" else 0.005
+    )
     assert summary["test_loss"] != plain["test_loss"]
     share = ranks if split == "zero 3" else 4 if split == "all" else 1
-    assert summary["memory"]["parameters"] == pytest.approx(2 * summary["parameters"] / share, rel=0.4)
+    assert summary["memory"]["parameters"] == pytest.approx(
+        2 * summary["parameters"] / share, rel=0.4
+    )
 
 
 @pytest.mark.parametrize("split", ["alone", "zero 1", "zero 3"])
@@ -275,7 +389,9 @@ def test_16_bits_go_on_bit_for_bit(tmp_path, text, split):
         assert final(tmp_path, "two")[name].tobytes() == array.tobytes(), name
 
 
-def test_a_step_whose_gradients_overflow_f16_is_left_out_and_the_scale_is_halved(tmp_path, text, monkeypatch):
+def test_a_step_whose_gradients_overflow_f16_is_left_out_and_the_scale_is_halved(
+    tmp_path, text, monkeypatch
+):
     monkeypatch.setattr(mixed, "FIRST_SCALE", 2.0**40)
     summary = train(2, options(tmp_path, *text, "--dtype", "f16", "--steps", "40", "--lr", "1e-2"))
     meta = format.read(resume.newest(tmp_path / "run"))[1].meta
@@ -299,13 +415,27 @@ def five_steps(chosen, comm, samples):
 
 def test_arrays_that_tensor_parallel_ranks_all_have_stay_the_same_bits(tmp_path, text):
     """Whatever compression makes of their neighbors."""
-    flags = [*text, "--dtype", "f32", "--mesh", "dp=2,tp=2", "--compress", "topk:0.05", "--compress-smallest", "0"]
+    flags = [
+        *text,
+        "--dtype",
+        "f32",
+        "--mesh",
+        "dp=2,tp=2",
+        "--compress",
+        "topk:0.05",
+        "--compress-smallest",
+        "0",
+    ]
     chosen = options(tmp_path, *flags)
 
     def program(comm):
         replica = five_steps(chosen, comm, 8)
         views = arena.views(replica.params, replica.model.layout)
-        return {name: views[name].tobytes() for name, p in models.parameters(replica.model).items() if p.whole is None}
+        return {
+            name: views[name].tobytes()
+            for name, p in models.parameters(replica.model).items()
+            if p.whole is None
+        }
 
     first, *others = threads.run(4, program)
     assert len(first) > 5
@@ -313,7 +443,9 @@ def test_arrays_that_tensor_parallel_ranks_all_have_stay_the_same_bits(tmp_path,
 
 
 @pytest.mark.parametrize("zero", ["0", "1"])
-def test_two_copies_of_a_tied_embedding_stay_the_same_bits_on_a_ring(tmp_path, text, zero, monkeypatch):
+def test_two_copies_of_a_tied_embedding_stay_the_same_bits_on_a_ring(
+    tmp_path, text, zero, monkeypatch
+):
     monkeypatch.setenv("HPCAI_NODE", "0")
     flags = [
         *text,
@@ -350,7 +482,11 @@ def test_a_step_at_which_f16s_scale_grows_is_no_shorter(tmp_path, text, monkeypa
             before = replica.params.copy()
             x, y = np.random.default_rng(0).integers(0, 256, (2, 16, 8))
             done = train_step(replica, x, y, 16, 0, 0.1)
-            return done.grad_norm, float(np.linalg.norm(replica.params - before)), find_state(replica.state, Mixed).scale
+            return (
+                done.grad_norm,
+                float(np.linalg.norm(replica.params - before)),
+                find_state(replica.state, Mixed).scale,
+            )
 
         return threads.run(1, program)[0]
 
@@ -396,6 +532,8 @@ def test_ranks_need_not_divide_the_vocabulary(tmp_path, text, tied):
     flags = [*text, "--heads", "3", "--width", "15", "--context", "9", *tied]
     train(1, options(tmp_path / "one", *flags))
     train(3, options(tmp_path / "three", *flags, "--mesh", "tp=3"))
-    one, three = (hpcai.load(options(tmp_path / name).run_dir).parameters for name in ("one", "three"))
+    one, three = (
+        hpcai.load(options(tmp_path / name).run_dir).parameters for name in ("one", "three")
+    )
     for name, expected in one.items():
         np.testing.assert_allclose(three[name], expected, atol=1e-8, err_msg=name)

@@ -1,4 +1,6 @@
-"""LoRA trains the rows of special tokens that the base model has not learned, and these rows are state like the adapters."""
+"""LoRA trains the rows of special tokens that the base model has not learned, and these rows are
+state like the adapters.
+"""
 
 import json
 from pathlib import Path
@@ -34,7 +36,12 @@ TEMPLATE = (
     "{% for m in messages %}<turn>{{ m.role[0] }}<known>{{ m.content }}<stop>{% endfor %}"
     "{% if add_generation_prompt %}<turn>a<known>{% endif %}"
 )
-SIZES = {"vocab_size": VOCABULARY, "hidden_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
+SIZES = {
+    "vocab_size": VOCABULARY,
+    "hidden_size": 32,
+    "num_hidden_layers": 1,
+    "num_attention_heads": 2,
+}
 SIZES |= {"max_position_embeddings": 32, "bos_token_id": None, "eos_token_id": STOP}
 CONFIGS = {"gpt2": {"resid_pdrop": 0.0}, "llama": {"intermediate_size": 32}}
 SHORT = {"steps": 3, "batch": 4, "lr": 0.01, "lr_schedule": "constant", "dtype": "f64"}
@@ -44,14 +51,19 @@ SAMPLED_DIGEST = "dc84853587e493587ca085f93017ebf7"
 
 
 def write_base(folder, kind="llama", tied=False):
-    """Write a model whose rows from 256 on are nearly equal, except that of <known>. Return the options of a LoRA run."""
+    """Write a model whose rows from 256 on are nearly equal, except that of <known>.
+
+    Return the options of a LoRA run.
+    """
     model = folder / "model"
     model.mkdir()
     config = SIZES | CONFIGS[kind] | {"model_type": kind, "tie_word_embeddings": tied}
     rng = np.random.default_rng(0)
     tensors = {}
     for piece in reader.translate(ModelConfig(config, "")).pieces:
-        values = 0.1 * rng.standard_normal(piece.shape, np.float32) + np.float32(piece.ours.endswith("norm.weight"))
+        values = 0.1 * rng.standard_normal(piece.shape, np.float32) + np.float32(
+            piece.ours.endswith("norm.weight")
+        )
         if piece.ours in adapters.TOKEN_MATRICES:
             twins = [token for token in range(256, VOCABULARY) if token != KNOWN]
             values[twins] = values[-1] + 1e-3 * values[twins]
@@ -62,10 +74,17 @@ def write_base(folder, kind="llama", tied=False):
     tokenizer.add_tokens(["<turn>"])  # not marked as special
     tokenizer.add_special_tokens(["<stop>", "<known>", "<unused>"])
     tokenizer.save(str(model / "tokenizer.json"))
-    (model / "tokenizer_config.json").write_text(json.dumps({"chat_template": TEMPLATE, "eos_token": "<stop>"}))
+    (model / "tokenizer_config.json").write_text(
+        json.dumps({"chat_template": TEMPLATE, "eos_token": "<stop>"})
+    )
     pairs = ({"prompt": f"{i}?", "completion": "ok"} for i in range(60))
     (folder / "chat.jsonl").write_text("".join(json.dumps(pair) + "\n" for pair in pairs))
-    return {"weights": str(model), "data": f"chat:{folder}/chat.jsonl", "lora_rank": 2, "context": 32}
+    return {
+        "weights": str(model),
+        "data": f"chat:{folder}/chat.jsonl",
+        "lora_rank": 2,
+        "context": 32,
+    }
 
 
 def fit(folder, options, ranks=1):
@@ -121,8 +140,14 @@ def test_a_run_resumes_on_other_ranks_and_gives_the_same_rows(tmp_path, alone, r
 
 def test_the_merged_model_is_the_trained_one_on_any_mesh(tmp_path, alone):
     options, first = alone
-    second = fit(tmp_path, options | {"weights": first.checkpoint, "lora_rank": None, "steps": 1, "mesh": "tp=2,pp=2"}, 4)
-    assert second.summary["initial_test_loss"] == pytest.approx(first.summary["test_loss"], rel=1e-12)
+    second = fit(
+        tmp_path,
+        options | {"weights": first.checkpoint, "lora_rank": None, "steps": 1, "mesh": "tp=2,pp=2"},
+        4,
+    )
+    assert second.summary["initial_test_loss"] == pytest.approx(
+        first.summary["test_loss"], rel=1e-12
+    )
 
 
 def test_rows_that_do_not_fit_the_base_model_are_refused(alone):
@@ -133,7 +158,11 @@ def test_rows_that_do_not_fit_the_base_model_are_refused(alone):
 
 
 def test_a_text_trains_the_rows_of_its_tokens_with_the_given_tokenizer(tmp_path):
-    options = write_base(tmp_path) | SHORT | {"data": f"text:{tmp_path}/text.txt", "tokenizer": str(tmp_path)}
+    options = (
+        write_base(tmp_path)
+        | SHORT
+        | {"data": f"text:{tmp_path}/text.txt", "tokenizer": str(tmp_path)}
+    )
     (tmp_path / "model" / "tokenizer.json").rename(tmp_path / "tokenizer.json")
     (tmp_path / "text.txt").write_text("one<known>two<unused>" * 100)
     run = fit(tmp_path / "run", options)
@@ -149,7 +178,11 @@ def test_padding_is_no_occurrence_and_streamed_data_may_have_any_token(tmp_path)
     y = np.array([[STOP, END, IGNORED]])
     dataset = Dataset("packed", x, y, x, y, (3,), VOCABULARY, context=3)
     assert new_tokens.find(base, None, dataset) == {STOP: "<stop>"}
-    assert list(new_tokens.find(base, None, dataset._replace(samples=((), ())))) == [TURN, STOP, UNUSED]
+    assert list(new_tokens.find(base, None, dataset._replace(samples=((), ())))) == [
+        TURN,
+        STOP,
+        UNUSED,
+    ]
 
 
 def test_each_way_to_fill_an_unused_row_is_recognized():
@@ -172,7 +205,9 @@ def test_a_run_of_an_earlier_version_goes_on_as_it_began(tmp_path, monkeypatch, 
         earlier.setattr(reader.PretrainedReader, "digest", SAMPLED_DIGEST)
         expected = fit(tmp_path / "whole", options)
         first = fit(tmp_path / "parts", options | {"steps": 2})
-    resumed = fit(tmp_path / "parts", options | {"resume": first.checkpoint if resume == "path" else resume})
+    resumed = fit(
+        tmp_path / "parts", options | {"resume": first.checkpoint if resume == "path" else resume}
+    )
     assert_same_model(resumed, expected)
     change_head(options, row=0)
     with pytest.raises(CheckpointError, match="has changed since"):
@@ -191,14 +226,22 @@ def test_a_base_model_with_one_other_element_is_refused(tmp_path):
     run = fit(tmp_path / "run", options)
     change_head(options, row=100)
     with pytest.raises(CheckpointError, match="has changed since"):
-        hpcai.run_threads(2, lambda comm: restore(run.checkpoint, meshes.mesh(comm, meshes.Sizes(tp=2))))
+        hpcai.run_threads(
+            2, lambda comm: restore(run.checkpoint, meshes.mesh(comm, meshes.Sizes(tp=2)))
+        )
     with pytest.raises(CheckpointError, match="other --weights"):
         fit(tmp_path / "run", options | {"resume": "auto"})
-    arguments = parser.parse(["--data", options["data"], "--weights", options["weights"], "--lora-rank", "2"])
+    arguments = parser.parse(
+        ["--data", options["data"], "--weights", options["weights"], "--lora-rank", "2"]
+    )
     running = finding.newest(run.checkpoint).meta["identity"]
     with pytest.raises(CheckpointError, match="has changed during the run"):
         base_model._identity(
-            from_options.lora(arguments), from_options.origins(arguments), None, finding.newest(options["weights"]), running
+            from_options.lora(arguments),
+            from_options.origins(arguments),
+            None,
+            finding.newest(options["weights"]),
+            running,
         )
 
 
@@ -206,7 +249,14 @@ def test_a_pretrained_teacher_with_one_other_element_is_refused(tmp_path, monkey
     base = write_base(tmp_path)
     (tmp_path / "text.txt").write_text("to be or not " * 50)
     options = (
-        base | SHORT | {"data": f"text:{tmp_path}/text.txt", "lora_rank": None, "teacher": base["weights"], "resume": "auto"}
+        base
+        | SHORT
+        | {
+            "data": f"text:{tmp_path}/text.txt",
+            "lora_rank": None,
+            "teacher": base["weights"],
+            "resume": "auto",
+        }
     )
     with monkeypatch.context() as earlier:
         earlier.setattr(reader.PretrainedReader, "digest", "")
@@ -219,6 +269,10 @@ def test_a_pretrained_teacher_with_one_other_element_is_refused(tmp_path, monkey
 
 def test_one_rank_checks_the_base_model_once(alone, monkeypatch):
     checks = []
-    monkeypatch.setattr(reader.PretrainedReader, "has_digest", lambda source, digest: checks.append(digest) or True)
-    hpcai.run_threads(3, lambda comm: restore(alone[1].checkpoint, meshes.mesh(comm, meshes.Sizes(dp=3))))
+    monkeypatch.setattr(
+        reader.PretrainedReader, "has_digest", lambda source, digest: checks.append(digest) or True
+    )
+    hpcai.run_threads(
+        3, lambda comm: restore(alone[1].checkpoint, meshes.mesh(comm, meshes.Sizes(dp=3)))
+    )
     assert len(checks) == 1

@@ -32,7 +32,9 @@ def model_with(tanh):
         cache["y"] = tanh(x)
         return cache["y"]
 
-    layer = nn.Layer("tanh", {}, forward, lambda params, cache, dy: dy * (1 - cache["y"] * cache["y"]))
+    layer = nn.Layer(
+        "tanh", {}, forward, lambda params, cache, dy: dy * (1 - cache["y"] * cache["y"])
+    )
     layers = nn.linear("a", outputs=8), layer, nn.linear("b", outputs=2)
     return nn.sequential("own", *layers, loss=nn.softmax_cross_entropy(), inputs=(4,))
 
@@ -42,7 +44,10 @@ def host_tanh(x):
 
 
 def fit(folder, model, data=(X, Y), ranks=1, **options):
-    return threads.run(ranks, lambda comm: hpcai.fit(model, data, comm, steps=3, batch=8, run_dir=folder, **options))[0]
+    return threads.run(
+        ranks,
+        lambda comm: hpcai.fit(model, data, comm, steps=3, batch=8, run_dir=folder, **options),
+    )[0]
 
 
 def test_a_layer_written_for_cupy_gets_its_sizes_trains_and_predicts(tmp_path, cupy):
@@ -55,8 +60,14 @@ def test_a_layer_written_for_cupy_gets_its_sizes_trains_and_predicts(tmp_path, c
 
 
 @pytest.mark.parametrize("assignment", ['grads["gain"][...] =', 'grads["gain"] ='])
-def test_the_layer_of_the_page_learns_however_it_assigns_its_gradient(tmp_path, monkeypatch, cupy, assignment):
-    (program,) = [block.text for block in pages.blocks(pages.DOCS / "how-to/gpu.md") if "nn.Layer" in block.text]
+def test_the_layer_of_the_page_learns_however_it_assigns_its_gradient(
+    tmp_path, monkeypatch, cupy, assignment
+):
+    (program,) = [
+        block.text
+        for block in pages.blocks(pages.DOCS / "how-to/gpu.md")
+        if "nn.Layer" in block.text
+    ]
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(job, "default", lambda comm: threads.alone())
     names = {"__name__": "page"}
@@ -65,11 +76,18 @@ def test_the_layer_of_the_page_learns_however_it_assigns_its_gradient(tmp_path, 
 
 
 def test_a_layer_for_the_other_device_is_refused_by_name(tmp_path, cupy):
-    with pytest.raises(UsageError, match=r"layer 'tanh' does not take float32 of shape \(8,\) a sample on a GPU: Implicit"):
+    with pytest.raises(
+        UsageError,
+        match=r"layer 'tanh' does not take float32 of shape \(8,\) a sample on a GPU: Implicit",
+    ):
         fit(tmp_path, model_with(host_tanh), device="cuda")
-    with pytest.raises(UsageError, match="expected an array of cupy from layer 'tanh', got numpy.ndarray"):
+    with pytest.raises(
+        UsageError, match="expected an array of cupy from layer 'tanh', got numpy.ndarray"
+    ):
         fit(tmp_path, model_with(cupy.asnumpy), device="cuda")
-    with pytest.raises(UsageError, match="layer 'tanh' does not take .*; code for cupy needs --device cuda"):
+    with pytest.raises(
+        UsageError, match="layer 'tanh' does not take .*; code for cupy needs --device cuda"
+    ):
         fit(tmp_path, model_with(cupy.tanh))
     assert not list(tmp_path.iterdir())
 
@@ -90,7 +108,9 @@ def optimizer_of(library):
         state["sum"] += grads
         params -= np.float32(lr) * state["sum"]
 
-    return Optimizer("own", lambda params: {"sum": library.zeros(params.shape, params.dtype)}, update)
+    return Optimizer(
+        "own", lambda params: {"sum": library.zeros(params.shape, params.dtype)}, update
+    )
 
 
 def test_an_optimizer_needs_state_on_the_runs_device(tmp_path, cupy):
@@ -106,19 +126,30 @@ def test_auto_takes_the_cpu_for_code_that_needs_it(tmp_path, cupy, capsys):
     runs = {
         "layer 'tanh' does not take": {"model": model_with(host_tanh)},
         "has its own device": {"model": external},
-        "expected sum as an array of cupy": {"model": "softmax", "optimizer": optimizer_of(np), "lr": 0.1},
+        "expected sum as an array of cupy": {
+            "model": "softmax",
+            "optimizer": optimizer_of(np),
+            "lr": 0.1,
+        },
         "--strategy local:2 needs": {"model": "softmax", "strategy": "local:2"},
     }
     for number, (words, options) in enumerate(runs.items()):
         assert fit(tmp_path / str(number), device="auto", **options).options.device == "cpu"
-        (line,) = [line for line in capsys.readouterr().err.splitlines() if "--device auto takes the CPU" in line]
+        (line,) = [
+            line
+            for line in capsys.readouterr().err.splitlines()
+            if "--device auto takes the CPU" in line
+        ]
         assert words in line
 
 
 NEED_THE_CPU = (
     *("--guard", "--robust median", "--compress auto", "--private epsilon=1,delta=1e-5"),
     *("--strategy local:4", "--strategy ps", "--strategy gossip:ring"),
-    *("--data svmlight:a --model logistic", "--data svmlight:a --model fm --strategy hogwild --optimizer sgd"),
+    *(
+        "--data svmlight:a --model logistic",
+        "--data svmlight:a --model fm --strategy hogwild --optimizer sgd",
+    ),
 )
 
 
@@ -145,7 +176,12 @@ def test_data_and_samples_may_be_on_a_gpu(tmp_path, cupy):
 
 def test_shards_of_data_on_gpus_are_noticed(tmp_path, cupy):
     def program(comm):
-        hpcai.fit("softmax", (cupy.asarray(X[comm.rank :: 2]), cupy.asarray(Y[comm.rank :: 2])), comm, run_dir=tmp_path)
+        hpcai.fit(
+            "softmax",
+            (cupy.asarray(X[comm.rank :: 2]), cupy.asarray(Y[comm.rank :: 2])),
+            comm,
+            run_dir=tmp_path,
+        )
 
     with pytest.raises(DataError, match="rank 1 has other arrays than rank 0"):
         threads.run(2, program)

@@ -1,4 +1,6 @@
-"""Queued steps on a GPU: who waits and what is allocated, errors that the host learns late, and the CPU's results."""
+"""Queued steps on a GPU: who waits and what is allocated, errors that the host learns late, and the
+CPU's results.
+"""
 
 import json
 import threading
@@ -36,7 +38,8 @@ def cupy(tmp_path, monkeypatch):
     (tmp_path / "t.csv").write_text("\n".join(["u,v,w,label", *rows]))
     xp = device.library("cupy")
     if not device.REAL:
-        monkeypatch.setattr(xp.cuda.machine, "devices", 2)  # ranks on one GPU share a stream, which would hide missing waits
+        # ranks on one GPU share a stream, which would hide missing waits
+        monkeypatch.setattr(xp.cuda.machine, "devices", 2)
     return xp
 
 
@@ -45,7 +48,9 @@ def chosen(tmp_path, flags, name="run"):
 
 
 def metrics(tmp_path, name="run"):
-    return [json.loads(line) for line in (tmp_path / name / "metrics.jsonl").read_text().splitlines()]
+    return [
+        json.loads(line) for line in (tmp_path / name / "metrics.jsonl").read_text().splitlines()
+    ]
 
 
 def column(tmp_path, key, name="run"):
@@ -56,8 +61,8 @@ def column(tmp_path, key, name="run"):
 
 
 def watch_steps(monkeypatch, ranks, first, last):
-    """Return what the ranks do in the steps from `first` to `last`, filled in as they run: CUDA's calls, waits for events as
-    (thread, activity), and the computing threads.
+    """Return what the ranks do in the steps from `first` to `last`, filled in as they run: CUDA's
+    calls, waits for events as (thread, activity), and the computing threads.
     """
     calls = []
     waits = []
@@ -95,7 +100,11 @@ def watch_steps(monkeypatch, ranks, first, last):
 
 BUSY = {
     "one rank": (1, 1, f"{MLP} --clip-norm 0.1 --class-weights balanced"),
-    "one rank, f16 and pruning": (1, 1, f"{MLP} --dtype f16 --prune 0.5 --prune-end 0 --prune-every 100"),
+    "one rank, f16 and pruning": (
+        1,
+        1,
+        f"{MLP} --dtype f16 --prune 0.5 --prune-end 0 --prune-every 100",
+    ),
     "one rank, augmented": (1, 1, f"{MLP} --augment flip"),
     "one node": (2, 2, f"{MLP} --bucket-bytes 300"),
     "one node, ZeRO-3": (2, 2, f"{MLP} --zero 3"),
@@ -108,7 +117,9 @@ BUSY = {
 
 @device.only_standin
 @pytest.mark.parametrize("name", BUSY)
-def test_the_computing_thread_waits_once_for_the_step_before_and_nothing_is_allocated(tmp_path, monkeypatch, name):
+def test_the_computing_thread_waits_once_for_the_step_before_and_nothing_is_allocated(
+    tmp_path, monkeypatch, name
+):
     ranks, on_node, flags = BUSY[name]
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(on_node))
     calls, waits, computing = watch_steps(monkeypatch, ranks, first=4, last=5)
@@ -117,7 +128,11 @@ def test_the_computing_thread_waits_once_for_the_step_before_and_nothing_is_allo
         assert [activity for waiter, activity in waits if waiter == thread] == ["step 3", "step 4"]
     if ranks == on_node:
         assert {waiter for waiter, _ in waits} == computing
-    assert not [call for call in calls if call.kind == "wait" or (call.kind, call.name) == ("poll", "stream")]
+    assert not [
+        call
+        for call in calls
+        if call.kind == "wait" or (call.kind, call.name) == ("poll", "stream")
+    ]
     allocations = [call for call in calls if call.kind == "allocation"]
     if ranks == on_node:  # else threads share a GPU's pool, in an order that varies
         assert not allocations
@@ -132,18 +147,28 @@ def test_processes_on_two_nodes_wait_once_and_allocate_nothing(tmp_path, aware):
     mpi = {"HPCAI_GPU_MPI": "1", "STANDIN_FAULTS": "aware"} if aware else {"HPCAI_GPU_MPI": "0"}
     arguments = [*f"{flags} {CUDA}".split(), "--run-dir", tmp_path / "run"]
     program = ("-m", "tests.train.counted_steps")
-    code, _, errors = command.run(4, *arguments, program=program, HPCAI_RANKS_PER_NODE="2", PYTHONPATH=str(ROOT), **mpi)
+    code, _, errors = command.run(
+        4, *arguments, program=program, HPCAI_RANKS_PER_NODE="2", PYTHONPATH=str(ROOT), **mpi
+    )
     assert code == 0, errors
     for rank in range(4):
         counts = json.loads((tmp_path / "run" / f"calls.{rank}.json").read_text())
         assert counts["own_waits"] == [["step 3"], ["step 4"]]
-        assert not [(kind, name) for kind, name, _ in counts["calls"] if kind in ("wait", "allocation") or name == "stream"]
-        assert not aware or [nbytes for kind, _, nbytes in counts["calls"] if kind == "to host"] == [24, 24]
+        assert not [
+            (kind, name)
+            for kind, name, _ in counts["calls"]
+            if kind in ("wait", "allocation") or name == "stream"
+        ]
+        assert not aware or [
+            nbytes for kind, _, nbytes in counts["calls"] if kind == "to host"
+        ] == [24, 24]
     train(1, chosen(tmp_path, flags, "cpu"))
     np.testing.assert_allclose(column(tmp_path, "loss"), column(tmp_path, "loss", "cpu"), rtol=1e-5)
 
 
-def test_full_buckets_are_reduced_on_another_stream_during_backward_on_one_node(tmp_path, monkeypatch, cupy):
+def test_full_buckets_are_reduced_on_another_stream_during_backward_on_one_node(
+    tmp_path, monkeypatch, cupy
+):
     reduce_bucket = steps.reduce_bucket
     compute = steps.forward_and_backward
     streams_of = {"backward": set(), "buckets": set()}
@@ -168,7 +193,9 @@ def test_full_buckets_are_reduced_on_another_stream_during_backward_on_one_node(
 
 
 @device.only_standin
-def test_batches_from_the_host_are_copied_a_step_early_and_give_the_same_losses(tmp_path, monkeypatch):
+def test_batches_from_the_host_are_copied_a_step_early_and_give_the_same_losses(
+    tmp_path, monkeypatch
+):
     train(1, chosen(tmp_path, f"{MLP} {CUDA} --steps 6", "resident"))
     monkeypatch.setattr(placement, "FREE_TO_DATA_RATIO", 10**12)
     order = []
@@ -213,9 +240,13 @@ def test_the_times_of_a_step_are_those_between_its_events(tmp_path, monkeypatch,
         return read(self, step)
 
     monkeypatch.setattr(queued.QueuedSteps, "_read", reading)
-    monkeypatch.setattr(cupy.cuda, "get_elapsed_time", lambda start, end: moments[id(end)] - moments[id(start)])
+    monkeypatch.setattr(
+        cupy.cuda, "get_elapsed_time", lambda start, end: moments[id(end)] - moments[id(start)]
+    )
     train(1, chosen(tmp_path, f"{MLP} {CUDA} --steps 2"))
-    assert [(line["step_ms"], line["comm_ms"]) for line in metrics(tmp_path)] == [pytest.approx((6, 3))] * 2
+    assert [(line["step_ms"], line["comm_ms"]) for line in metrics(tmp_path)] == [
+        pytest.approx((6, 3))
+    ] * 2
 
 
 # Results.
@@ -225,9 +256,18 @@ SAME = {
     "nesterov in f64, over two epochs": (1, f"{MLP} --optimizer nesterov --dtype f64 --batch 500"),
     "lamb, clipped": (1, f"{MLP} --optimizer lamb --clip-norm 0.1"),
     "muon, clipped": (2, "--hidden 8,8 --batch 16 --optimizer muon --clip-norm 0.1 --zero 1"),
-    "class weights, clipped": (2, f"{MLP} --class-weights balanced --clip-norm 0.1 --optimizer sgd --micro-batches 2"),
-    "sample weights": (1, "--data csv:t.csv --label label --weight-column w --model mlp --hidden 8 --batch 8"),
-    "pruned by movement": (1, f"{MLP} --prune 0.5 --prune-importance movement --prune-begin 1 --prune-end 2"),
+    "class weights, clipped": (
+        2,
+        f"{MLP} --class-weights balanced --clip-norm 0.1 --optimizer sgd --micro-batches 2",
+    ),
+    "sample weights": (
+        1,
+        "--data csv:t.csv --label label --weight-column w --model mlp --hidden 8 --batch 8",
+    ),
+    "pruned by movement": (
+        1,
+        f"{MLP} --prune 0.5 --prune-importance movement --prune-begin 1 --prune-end 2",
+    ),
     "ZeRO-2, clipped": (2, f"{MLP} --zero 2 --redundancy 1 --clip-norm 0.1 --optimizer momentum"),
     "tied stages, clipped": (2, f"{GPT} --mesh pp=2 --tied --clip-norm 0.1 --optimizer sgd"),
 }
@@ -242,11 +282,17 @@ def test_steps_epochs_and_parameters_are_those_of_the_cpu(tmp_path, name):
         np.testing.assert_allclose(column(tmp_path, key), column(tmp_path, key, "cpu"), rtol=1e-4)
     np.testing.assert_allclose(on_gpu["epoch_losses"], here["epoch_losses"], rtol=1e-5)
     for key, array in final(tmp_path, "cpu").items():
-        np.testing.assert_allclose(final(tmp_path)[key], array, atol=1e-4 * max(1, np.abs(array).max()))
+        np.testing.assert_allclose(
+            final(tmp_path)[key], array, atol=1e-4 * max(1, np.abs(array).max())
+        )
 
 
-@pytest.mark.parametrize("ranks, flags", [(1, "--optimizer adam"), (2, "--optimizer momentum --zero 1")])
-def test_overflows_of_f16_are_skipped_as_on_the_cpu_also_across_a_resume(tmp_path, monkeypatch, ranks, flags):
+@pytest.mark.parametrize(
+    "ranks, flags", [(1, "--optimizer adam"), (2, "--optimizer momentum --zero 1")]
+)
+def test_overflows_of_f16_are_skipped_as_on_the_cpu_also_across_a_resume(
+    tmp_path, monkeypatch, ranks, flags
+):
     monkeypatch.setattr(mixed, "FIRST_SCALE", 2.0**21)
     monkeypatch.setattr(mixed, "GROW_AFTER", 2)
     flags = f"{MLP} {flags} --dtype f16 --resume auto"
@@ -258,7 +304,9 @@ def test_overflows_of_f16_are_skipped_as_on_the_cpu_also_across_a_resume(tmp_pat
     assert skipped[0]
     assert (skipped[1:9] & ~skipped[:8]).any(), "the scale grows, and overflows again"
     np.testing.assert_allclose(column(tmp_path, "grad_norm"), expected, rtol=5e-3)
-    np.testing.assert_allclose(final(tmp_path)["params"], final(tmp_path, "cpu")["params"], atol=2e-3)
+    np.testing.assert_allclose(
+        final(tmp_path)["params"], final(tmp_path, "cpu")["params"], atol=2e-3
+    )
 
 
 def test_a_signal_leaves_after_its_own_step_with_all_losses(tmp_path, monkeypatch):
@@ -296,14 +344,20 @@ def test_the_step_before_a_broken_batch_is_reported(tmp_path, monkeypatch):
 
 
 def fail_in_step_3(tmp_path, monkeypatch, ranks, flags, spoiled, name):
-    """Spoil the last rank's loss or gradient in step 3. Return each rank's error, and its state before that step and in the end."""
+    """Spoil the last rank's loss or gradient in step 3.
+
+    Return each rank's error, and its state before that step and in the end.
+    """
     before = {}
     replicas = {}
     current = threading.local()
 
     def state(replica):
         buffers = replica.buffers
-        return [device.off(array).tobytes() for array in (buffers.params, buffers.stored, *buffers.optimizer.values())]
+        return [
+            device.off(array).tobytes()
+            for array in (buffers.params, buffers.stored, *buffers.optimizer.values())
+        ]
 
     def computing(replica, batch, scale, waiting):
         rank = replica.mesh.world.rank
@@ -314,7 +368,9 @@ def fail_in_step_3(tmp_path, monkeypatch, ranks, flags, spoiled, name):
         return compute(replica, batch, scale, waiting)
 
     def in_training(self, dy, y, x, target, scale):
-        loss, correct = self.evaluate(dy, y, target, np.nan if current.is_spoiled and spoiled == "gradient" else scale)
+        loss, correct = self.evaluate(
+            dy, y, target, np.nan if current.is_spoiled and spoiled == "gradient" else scale
+        )
         return loss + (np.inf if current.is_spoiled and spoiled == "loss" else 0.0), correct
 
     def failing(comm):
@@ -345,10 +401,14 @@ FAILING = [
 
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize("ranks, spoiled, flags", FAILING)
-def test_a_step_that_is_not_finite_changes_nothing_and_raises_the_error_of_the_cpu(tmp_path, monkeypatch, ranks, spoiled, flags):
+def test_a_step_that_is_not_finite_changes_nothing_and_raises_the_error_of_the_cpu(
+    tmp_path, monkeypatch, ranks, spoiled, flags
+):
     flags = f"{MLP} --steps 6 {flags}"
     expected, _, _ = fail_in_step_3(tmp_path, monkeypatch, ranks, flags, spoiled, "cpu")
-    errors, before, after = fail_in_step_3(tmp_path, monkeypatch, ranks, f"{flags} {CUDA}", spoiled, "run")
+    errors, before, after = fail_in_step_3(
+        tmp_path, monkeypatch, ranks, f"{flags} {CUDA}", spoiled, "run"
+    )
     assert errors == expected
     assert f"the {spoiled}" in errors[0]
     assert "in step 3" in errors[0]

@@ -1,4 +1,6 @@
-"""--robust in whole runs: ranks with wrong samples, the rule's state in checkpoints, and other options."""
+"""--robust in whole runs: ranks with wrong samples, the rule's state in checkpoints, and other
+options.
+"""
 
 import numpy as np
 import pytest
@@ -29,10 +31,14 @@ def spoil(monkeypatch, ranks, factor):
     monkeypatch.setattr(step_functions, "batch_of", spoiled)
 
 
-@pytest.mark.parametrize("options", [{}, {"class_weights": "balanced"}, {"loss_reduction": "sum", "lr": 0.01}], ids=str)
+@pytest.mark.parametrize(
+    "options", [{}, {"class_weights": "balanced"}, {"loss_reduction": "sum", "lr": 0.01}], ids=str
+)
 @pytest.mark.parametrize("rule", ["clip:1e9", "centered:1e9"])
 def test_a_rule_that_clips_nothing_gives_the_mean(rule, options):
-    assert distance(train(3, robust=rule, **options).parameters, train(3, **options).parameters) < 1e-6
+    assert (
+        distance(train(3, robust=rule, **options).parameters, train(3, **options).parameters) < 1e-6
+    )
 
 
 @pytest.mark.parametrize("factor", [1e6, np.nan])
@@ -53,7 +59,12 @@ def test_too_many_wrong_ranks_end_the_run(monkeypatch, rule, ranks):
 
 @pytest.mark.parametrize(
     "options",
-    [{"zero": 1}, {"zero": 1, "redundancy": 1}, {"micro_batches": 2}, {"overlap": "always", "bucket_bytes": 64}],
+    [
+        {"zero": 1},
+        {"zero": 1, "redundancy": 1},
+        {"micro_batches": 2},
+        {"overlap": "always", "bucket_bytes": 64},
+    ],
     ids=str,
 )
 @pytest.mark.parametrize("rule", ["centered", "median"])
@@ -69,7 +80,9 @@ def test_a_resumed_run_has_the_same_bits(tmp_path, zero):
     assert distance(resumed.parameters, train(**STATEFUL, zero=zero).parameters) == 0
 
 
-@pytest.mark.parametrize("before, ranks, after", [({}, 4, STATEFUL), (STATEFUL, 4, {}), (STATEFUL, 3, STATEFUL)])
+@pytest.mark.parametrize(
+    "before, ranks, after", [({}, 4, STATEFUL), (STATEFUL, 4, {}), (STATEFUL, 3, STATEFUL)]
+)
 def test_a_run_resumes_with_another_rule_or_other_ranks(tmp_path, before, ranks, after):
     first = train(**before, steps=20, run_dir=str(tmp_path)).summary
     second = train(ranks, **after, steps=60, resume="auto", run_dir=str(tmp_path)).summary
@@ -88,7 +101,11 @@ def test_a_run_resumes_with_another_rule_or_other_ranks(tmp_path, before, ranks,
         (3, {"mesh": "pp=3"}, "needs --mesh pp=1"),
         (3, {"dtype": "bf16"}, "needs --dtype f32 or f64"),
         (3, {"balance": "auto"}, "needs --balance equal"),
-        (3, {"private": "epsilon=8,delta=1e-5", "guard_every": None}, "--private .* does not work with --robust"),
+        (
+            3,
+            {"private": "epsilon=8,delta=1e-5", "guard_every": None},
+            "--private .* does not work with --robust",
+        ),
         (3, {"robust_momentum": 1}, "robust_momentum"),
     ],
 )

@@ -1,4 +1,6 @@
-"""A script with its own model and data, under a launcher: killed and resumed, on any number of ranks, and given by name."""
+"""A script with its own model and data, under a launcher: killed and resumed, on any number of
+ranks, and given by name.
+"""
 
 import os
 import signal
@@ -95,8 +97,26 @@ def test_ranks_that_are_started_later_build_the_model_too(tmp_path):
     """By the functions' names."""
     launcher = ["--with-ft", "ulfm", "--prtemca", RECOVERABLE, "1"]
     stderr = tmp_path / "stderr"
-    own = ["--model", f"{SCRIPT}:model", "--data", f"{SCRIPT}:data", "--run-dir", str(tmp_path / "run")]
-    process = start(3, *own, "--epochs", "100000", "--lr", "0.01", "--elastic", "grow", launcher=launcher, errors=stderr)
+    own = [
+        "--model",
+        f"{SCRIPT}:model",
+        "--data",
+        f"{SCRIPT}:data",
+        "--run-dir",
+        str(tmp_path / "run"),
+    ]
+    process = start(
+        3,
+        *own,
+        "--epochs",
+        "100000",
+        "--lr",
+        "0.01",
+        "--elastic",
+        "grow",
+        launcher=launcher,
+        errors=stderr,
+    )
     try:
         wait_for(lambda: trains(tmp_path / "run"))
         ranks = children(process)
@@ -154,7 +174,12 @@ def elastic_script(tmp_path, ranks, *words, grow, text=ELASTIC, victims=(1,)):
     stderr = tmp_path / "stderr"
     words = [*words, f"run_dir={tmp_path / 'run'}", f"elastic={'grow' if grow else 'shrink'}"]
     process = start(
-        ranks, *words, program=(tmp_path / "mine.py",), launcher=launcher, errors=stderr, PYTHONPATH=str(SCRIPT.parents[1])
+        ranks,
+        *words,
+        program=(tmp_path / "mine.py",),
+        launcher=launcher,
+        errors=stderr,
+        PYTHONPATH=str(SCRIPT.parents[1]),
     )
     try:
         wait_for(lambda: trains(tmp_path / "run"))
@@ -162,7 +187,11 @@ def elastic_script(tmp_path, ranks, *words, grow, text=ELASTIC, victims=(1,)):
         for done, victim in enumerate(victims, 1):
             os.kill(original[victim], signal.SIGKILL)
             left = ranks if grow else ranks - done
-            wait_for(lambda: stderr.read_text().count(f"{left} go on after step") >= (done if grow else 1))  # noqa: B023
+            wait_for(
+                lambda: (
+                    stderr.read_text().count(f"{left} go on after step") >= (done if grow else 1)  # noqa: B023
+                )
+            )
         (tmp_path / "struck").touch()
         return process, stderr
     except BaseException:
@@ -182,7 +211,9 @@ def test_a_script_survives_a_rank_and_code_after_fit_runs_on_the_original_ranks(
     loss = hpcai.load(tmp_path / "run").history[-1]["test_loss"]
     code, _, err = script(2, tmp_path / "undisturbed", epochs=100, dtype="f64")
     assert code == 0, err
-    assert loss == pytest.approx(hpcai.load(tmp_path / "undisturbed").history[-1]["test_loss"], rel=1e-6)
+    assert loss == pytest.approx(
+        hpcai.load(tmp_path / "undisturbed").history[-1]["test_loss"], rel=1e-6
+    )
 
 
 @ulfm
@@ -215,7 +246,11 @@ def test_the_communicator_from_before_a_failure_names_its_successor(tmp_path):
 
 @ulfm
 def test_a_failure_after_fit_is_an_error_even_after_a_recovery(tmp_path):
-    text = f"{ELASTIC}    if trained.comm.rank == 1:\n        os.kill(os.getpid(), 9)\n    trained.comm.allgather_object(1)\n"
+    text = (
+        f"{ELASTIC}    if trained.comm.rank == 1:\n"
+        "        os.kill(os.getpid(), 9)\n"
+        "    trained.comm.allgather_object(1)\n"
+    )
     code, err = ended(*elastic_script(tmp_path, 3, "epochs=60", grow=False, text=text))
     assert "behind fit" in err
     assert code == 1

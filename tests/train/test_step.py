@@ -1,4 +1,6 @@
-"""One step, looked at directly: how far parameters go when gradients are clipped, and which samples its parts say they are."""
+"""One step, looked at directly: how far parameters go when gradients are clipped, and which samples
+its parts say they are.
+"""
 
 import numpy as np
 import pytest
@@ -23,45 +25,74 @@ LR = 0.5
 
 def norm(replica, gradients, shards):
     """Of the whole gradient, from the pieces that this rank updates."""
-    squares = replica.mesh.world.allgather_object(sum(float(np.square(piece).sum()) for piece in gradients))
+    squares = replica.mesh.world.allgather_object(
+        sum(float(np.square(piece).sum()) for piece in gradients)
+    )
     return np.sqrt(sum(squares) if shards else squares[0])
 
 
 def steps(comm, chosen):
-    """For each step of a fresh replica: the norms of gradient and change, the norm that is reported, and whether every element
-    of the change is the same multiple of its gradient.
+    """For each step of a fresh replica: the norms of gradient and change, the norm that is
+    reported, and whether every element of the change is the same multiple of its gradient.
     """
     dataset = broadcast_dataset(comm, lambda: sources.load("digits", None, None, ()))
     replica = new_replica(chosen, dataset, comm)
     seen = []
     for step in range(STEPS):
-        index = sharding.shard(sharding.global_batch(dataset.train_samples, BATCH, 0, step), comm.rank, comm.size)
-        x, target = take(dataset, index, np.empty((len(index), dataset.x_train.shape[-1]), replica.params.dtype))
+        index = sharding.shard(
+            sharding.global_batch(dataset.train_samples, BATCH, 0, step), comm.rank, comm.size
+        )
+        x, target = take(
+            dataset, index, np.empty((len(index), dataset.x_train.shape[-1]), replica.params.dtype)
+        )
         before = replica.params.copy()
         scale = getattr(find_state(replica.state, Mixed), "scale", 1.0)
         reported = train_step(replica, x, target, BATCH, step, LR).grad_norm
         places = replica.buffers.segments
         shards = chosen.zero > 0
-        gradients = [replica.buffers.grads[place.grads].astype(np.float64) / scale for place in places]
-        changes = [(before[place.params].astype(np.float64) - replica.params[place.params]) / LR for place in places]
+        gradients = [
+            replica.buffers.grads[place.grads].astype(np.float64) / scale for place in places
+        ]
+        changes = [
+            (before[place.params].astype(np.float64) - replica.params[place.params]) / LR
+            for place in places
+        ]
         length = norm(replica, gradients, shards)
         moved = norm(replica, changes, shards)
-        parallel = all(np.allclose(c, g * (moved / length), atol=1e-5) for c, g in zip(changes, gradients, strict=True))
+        parallel = all(
+            np.allclose(c, g * (moved / length), atol=1e-5)
+            for c, g in zip(changes, gradients, strict=True)
+        )
         seen.append((length, moved, reported, parallel))
     return seen
 
 
 @pytest.mark.parametrize(
     "ranks, flags",
-    [(1, "--dtype f64"), (2, "--dtype f64"), (3, "--dtype f64 --zero 1"), (2, "--dtype f64 --zero 2"), (2, "--dtype f16")],
+    [
+        (1, "--dtype f64"),
+        (2, "--dtype f64"),
+        (3, "--dtype f64 --zero 1"),
+        (2, "--dtype f64 --zero 2"),
+        (2, "--dtype f16"),
+    ],
 )
 @pytest.mark.parametrize("share_of_the_norm", [0.01, 0.6, 0.999, 1.001, None])
-def test_every_step_goes_as_far_as_the_gradient_or_the_limit(tmp_path, ranks, flags, share_of_the_norm):
-    """The limit is a share of the first step's norm; None: there is no limit. Seen from outside: parameters before and after."""
+def test_every_step_goes_as_far_as_the_gradient_or_the_limit(
+    tmp_path, ranks, flags, share_of_the_norm
+):
+    """The limit is a share of the first step's norm; None: there is no limit.
+
+    Seen from outside: parameters before and after.
+    """
     common = ["--model", "softmax", "--optimizer", "sgd", *flags.split()]
     first = threads.run(ranks, steps, options(tmp_path, *common))[0][0][0]
     limit = share_of_the_norm and share_of_the_norm * first
-    seen = threads.run(ranks, steps, options(tmp_path, *common, *(["--clip-norm", repr(float(limit))] if limit else [])))
+    seen = threads.run(
+        ranks,
+        steps,
+        options(tmp_path, *common, *(["--clip-norm", repr(float(limit))] if limit else [])),
+    )
     rel = 1e-3 if "f16" in flags else 1e-9
     for length, moved, reported, parallel in seen[0]:
         assert reported == pytest.approx(length, rel=rel)
@@ -74,7 +105,14 @@ def test_every_step_goes_as_far_as_the_gradient_or_the_limit(tmp_path, ranks, fl
 @pytest.mark.parametrize("first", [0, 40])
 @pytest.mark.parametrize(
     "n, count, begins",
-    [(6, 1, [0]), (6, 3, [0, 2, 4]), (7, 3, [0, 2, 4]), (8, 3, [0, 2, 5]), (2, 4, [0, 0, 1, 1]), (0, 2, [0, 0])],
+    [
+        (6, 1, [0]),
+        (6, 3, [0, 2, 4]),
+        (7, 3, [0, 2, 4]),
+        (8, 3, [0, 2, 5]),
+        (2, 4, [0, 0, 1, 1]),
+        (0, 2, [0, 0]),
+    ],
 )
 def test_a_micro_batch_knows_the_number_of_its_first_sample(first, n, count, begins):
     x = np.arange(first, first + n)
@@ -100,8 +138,12 @@ def test_a_micro_batch_knows_the_number_of_its_first_sample(first, n, count, beg
         (7, "--compress reproducible --fixed-micro-batch 8"),
     ],
 )
-def test_every_forward_gets_the_number_of_its_first_sample_and_the_step(tmp_path, ranks, flags, monkeypatch):
-    """Each sample's first feature is its number in the global batch; 30 in grains of 4 or 8 leave a short one."""
+def test_every_forward_gets_the_number_of_its_first_sample_and_the_step(
+    tmp_path, ranks, flags, monkeypatch
+):
+    """Each sample's first feature is its number in the global batch; 30 in grains of 4 or 8 leave a
+    short one.
+    """
     chosen = options(tmp_path, "--batch", str(BATCH), "--model", "softmax", *flags.split())
     seen = []
     inner = models.forward

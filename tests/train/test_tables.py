@@ -52,7 +52,10 @@ def homes():
 
 def fit(data, **options):
     return hpcai.fit(
-        "mlp", data, threads.alone(), **{"epochs": 2, "hidden": (8,), "run_dir": "run", "checkpoint_steps": 0} | options
+        "mlp",
+        data,
+        threads.alone(),
+        **{"epochs": 2, "hidden": (8,), "run_dir": "run", "checkpoint_steps": 0} | options,
     )
 
 
@@ -65,10 +68,16 @@ WRITERS = {
     "german.csv": lambda frame, path: frame.to_csv(
         path, sep=";", decimal=",", encoding="cp1252", date_format="%d.%m.%Y", index=False
     ),
-    "t.xlsx": lambda frame, path: frame.to_excel(path, index=False, startrow=2, startcol=1, engine="xlsxwriter"),
-    "t.parquet": lambda frame, path: frame.sample(frac=1, random_state=0).sort_values("id").to_parquet(path, row_group_size=50),
+    "t.xlsx": lambda frame, path: frame.to_excel(
+        path, index=False, startrow=2, startcol=1, engine="xlsxwriter"
+    ),
+    "t.parquet": lambda frame, path: (
+        frame.sample(frac=1, random_state=0).sort_values("id").to_parquet(path, row_group_size=50)
+    ),
     "t.feather": lambda frame, path: frame.to_feather(path),
-    "t.jsonl.gz": lambda frame, path: frame.to_json(path, orient="records", lines=True, date_format="iso"),
+    "t.jsonl.gz": lambda frame, path: frame.to_json(
+        path, orient="records", lines=True, date_format="iso"
+    ),
     "t.json": lambda frame, path: frame.to_json(path, date_format="iso"),
     "t.dta": lambda frame, path: frame.fillna({"city": ""}).to_stata(path, version=118),
 }
@@ -86,7 +95,9 @@ def test_every_format_gives_the_model_and_the_predictions_of_the_frame(homes, na
     for key, array in expected.parameters.items():
         np.testing.assert_array_equal(trained.parameters[key], array)
     for run, data in (("run", name), ("file", homes), ("file", name)):
-        np.testing.assert_allclose(predict(data, run).columns["prediction"], expected.predict(homes), rtol=1e-6)
+        np.testing.assert_allclose(
+            predict(data, run).columns["prediction"], expected.predict(homes), rtol=1e-6
+        )
 
 
 def test_a_frame_may_come_beside_its_labels_and_with_its_own_test_rows(homes):
@@ -94,21 +105,30 @@ def test_a_frame_may_come_beside_its_labels_and_with_its_own_test_rows(homes):
     y = homes["price"]
     expected = fit((homes, "price"), **READING).parameters
     for data, more in (((x, y), {}), ((x, y.to_numpy()), {}), (homes, {"label_column": "price"})):
-        assert all((array == expected[key]).all() for key, array in fit(data, **READING, **more).parameters.items())
+        assert all(
+            (array == expected[key]).all()
+            for key, array in fit(data, **READING, **more).parameters.items()
+        )
     trained = fit((x[:100], y[:100], x[100:][x.columns[::-1]], y[100:]), **READING)
-    assert trained.summary["test_mae"] == pytest.approx(np.abs(trained.predict(x[100:]) - y[100:]).mean(), rel=1e-4)
+    assert trained.summary["test_mae"] == pytest.approx(
+        np.abs(trained.predict(x[100:]) - y[100:]).mean(), rel=1e-4
+    )
     with pytest.raises(UsageError, match="--impute is for tables"):
         fit((np.eye(20), np.arange(20) % 2), impute="mean")
 
 
 def test_a_table_that_a_program_saved_again_predicts_the_same(tmp_path):
     rows = [
-        f'{i % 3:03};{["TRUE", "FALSE", "maybe"][i % 3]};{["NA", "x"][i % 2]};{i},5%;"1.{100 + i},25 €";{i % 2}'
+        f'{i % 3:03};{["TRUE", "FALSE", "maybe"][i % 3]};{["NA", "x"][i % 2]};{i},5%;"1.{100 + i},25 '
+        f'€";{i % 2}'
         for i in range(40)
     ]
     (tmp_path / "t.csv").write_text("\n".join(["code;flag;mark;share;cost;y", *rows]))
     fit("t.csv", label_column="y", categorical_columns="code")
-    again = [f"{i % 3}.0,{['True', 'False', 'maybe'][i % 3]},{['', 'x'][i % 2]},{10 * i + 5}e-3,{1100 + i}.25" for i in range(40)]
+    again = [
+        f"{i % 3}.0,{['True', 'False', 'maybe'][i % 3]},{['', 'x'][i % 2]},{10 * i + 5}e-3,{1100 + i}.25"
+        for i in range(40)
+    ]
     (tmp_path / "again.csv").write_text("\n".join(["code,flag,mark,share,cost", *again]))
     first, second = (predict(name, top=1) for name in ("t.csv", "again.csv"))
     assert second.unseen == {}
@@ -127,9 +147,13 @@ def test_a_table_that_a_program_saved_again_predicts_the_same(tmp_path):
         ("a,y\n{}%,{}", {}, "a,b\n46,1", "expected a percentage, got 46; write 46% or 0.46"),
     ],
 )
-def test_a_number_that_may_be_off_by_a_factor_is_not_predicted(tmp_path, trained, options, again, words):
+def test_a_number_that_may_be_off_by_a_factor_is_not_predicted(
+    tmp_path, trained, options, again, words
+):
     header, row = trained.split("\n")
-    (tmp_path / "t.csv").write_text("\n".join([header, *(row.format(1 + i % 9, i % 2) for i in range(30))]))
+    (tmp_path / "t.csv").write_text(
+        "\n".join([header, *(row.format(1 + i % 9, i % 2) for i in range(30))])
+    )
     fit("t.csv", label_column="y", **options)
     assert predict("t.csv").rows == 30
     (tmp_path / "again.csv").write_text(again)
@@ -151,7 +175,13 @@ def test_every_last_row_that_can_be_predicted_is(homes):
 def test_fine_tuning_keeps_the_scales_and_the_marks_of_the_checkpoint(homes, capsys):
     homes["area"] = homes["area"].fillna(-200)
     first = fit((homes, "price"), **READING, missing_values=[-200], group_column="id")
-    tuned = fit((homes[homes["price"] > 9e5], "price"), impute="mean", weights="run", run_dir="tuned", lr=1e-12)
+    tuned = fit(
+        (homes[homes["price"] > 9e5], "price"),
+        impute="mean",
+        weights="run",
+        run_dir="tuned",
+        lr=1e-12,
+    )
     np.testing.assert_allclose(tuned.predict(homes), first.predict(homes), rtol=1e-6)
     assert "the checkpoint's run had --group-column id" in capsys.readouterr().err
 
@@ -179,10 +209,14 @@ def test_columns_of_pandas_own_types_are_those_of_their_csv_file(homes):
         "wait": homes["sold"] - homes["sold"].min(),
         "month": homes["sold"].dt.to_period("M"),
     }
-    homes = homes.assign(**more, quarter=homes["sold"].dt.to_period("Q"), day=homes["sold"].astype("category"))
+    homes = homes.assign(
+        **more, quarter=homes["sold"].dt.to_period("Q"), day=homes["sold"].astype("category")
+    )
     trained = fit((homes, "price"), **READING)
     homes.to_csv("t.csv")
-    np.testing.assert_allclose(predict("t.csv").columns["prediction"], trained.predict(homes), rtol=1e-6)
+    np.testing.assert_allclose(
+        predict("t.csv").columns["prediction"], trained.predict(homes), rtol=1e-6
+    )
 
 
 def test_the_server_and_onnx_read_cells_as_a_file_does(homes):
@@ -196,7 +230,9 @@ def test_the_server_and_onnx_read_cells_as_a_file_does(homes):
     request["sold"] = homes["sold"].dt.strftime("%b %d, %Y").to_numpy(object)
     request["city"] = homes["city"].fillna("NA").replace("Genève", " Gene\u0300ve").to_numpy(object)
     assert columns.unseen_categories(restored.encoding, request) == {}
-    np.testing.assert_allclose(scores.scores(restored, read(request)), trained.scores(homes), atol=1e-6)
+    np.testing.assert_allclose(
+        scores.scores(restored, read(request)), trained.scores(homes), atol=1e-6
+    )
     with pytest.raises(DataError, match="column 'sold', row 1: expected a date"):
         read(request | {"sold": np.full(ROWS, "01/02/2020", object)})
 
@@ -208,9 +244,14 @@ def test_new_encodings_are_exported(homes, kind):
     from hpcai.export.__main__ import main as export
 
     x = homes[["zip", "id"]].to_numpy(float)
-    data = {"dates": (homes, "price"), "targets": (homes[["zip", "new", "price"]], ["price", "zip"]), "arrays": (x, x[:, 1] > 50)}
+    data = {
+        "dates": (homes, "price"),
+        "targets": (homes[["zip", "new", "price"]], ["price", "zip"]),
+        "arrays": (x, x[:, 1] > 50),
+    }
     fit(data[kind], **(READING if kind == "dates" else {}))
-    assert export(["run", "--to", "onnx", "--output", "m.onnx"]) == 0  # which compares the file's outputs with hpcai's
+    # which compares the file's outputs with hpcai's
+    assert export(["run", "--to", "onnx", "--output", "m.onnx"]) == 0
 
 
 READERS = {".csv": "read_csv", ".parquet": "read_parquet", ".feather": "read_feather"}
@@ -238,9 +279,14 @@ def test_kept_columns_keep_the_style_of_their_file_and_stay_text(homes, tmp_path
     WRITERS["german.csv"](homes, "t.csv")
     fit("t.csv", label_column="price", ignore_columns="prediction", **READING)
     predict("t.csv", output="out.csv", keep_columns="*")
-    lines, written = ((tmp_path / name).read_text("cp1252").splitlines() for name in ("t.csv", "out.csv"))
+    lines, written = (
+        (tmp_path / name).read_text("cp1252").splitlines() for name in ("t.csv", "out.csv")
+    )
     assert written[0] == f"{lines[0]};prediction.1"
-    assert [line.rpartition(";")[0] for line in written[1:]] == [lines[1].replace("=H", "'=H"), *lines[2:]]
+    assert [line.rpartition(";")[0] for line in written[1:]] == [
+        lines[1].replace("=H", "'=H"),
+        *lines[2:],
+    ]
     assert "," in written[1].rpartition(";")[2]
     predict("t.csv", output="out.xlsx", keep_columns="prediction")
     assert pd.read_excel("out.xlsx", engine="calamine")["prediction"][0] == "=HYPERLINK(1)"
@@ -256,16 +302,25 @@ def test_the_test_rows_of_training_are_found_again(homes, split):
     homes.loc[::10, "price"] = np.nan
     homes.to_csv("t.csv", index=False)
     trained = fit("t.csv", label_column="price", **READING, **split)
-    assert predict("t.csv", rows="test").summary["test_mae"] == pytest.approx(trained.summary["test_mae"], rel=1e-5)
+    assert predict("t.csv", rows="test").summary["test_mae"] == pytest.approx(
+        trained.summary["test_mae"], rel=1e-5
+    )
 
 
 def test_several_targets_are_learnt_and_predicted_in_their_units(homes):
     homes = homes.dropna().assign(tax=lambda frame: frame["area"] / 1000 - 5)
     trained = fit((homes[["area", "city", "price", "tax"]], ["price", "tax"]), epochs=60, lr=0.02)
     assert all(output["test_r2"] > 0.95 for output in trained.summary["outputs"])
-    assert trained.summary["outputs"][0]["test_mae"] > 1000 > 0.1 > trained.summary["outputs"][1]["test_mae"]
+    assert (
+        trained.summary["outputs"][0]["test_mae"]
+        > 1000
+        > 0.1
+        > trained.summary["outputs"][1]["test_mae"]
+    )
     predicted = predict(homes)
-    np.testing.assert_allclose(predicted.columns["prediction_tax"], trained.predict(homes)[:, 1], rtol=1e-5)
+    np.testing.assert_allclose(
+        predicted.columns["prediction_tax"], trained.predict(homes)[:, 1], rtol=1e-5
+    )
     assert predicted.summary["outputs"][1]["test_mae"] == pytest.approx(
         np.abs(predicted.columns["prediction_tax"] - homes["tax"]).mean()
     )
@@ -277,11 +332,16 @@ def test_sample_weights_count_as_repeated_rows(tmp_path, task, ranks, more):
     """The best constant is the weighted mean of the labels, or their weighted frequency."""
     rows = "".join(f"1,{i % 2},{[1, 3][i % 2]}\n" for i in range(200))
     (tmp_path / "t.csv").write_text(f"x,y,w\n{rows}")
-    options = f"--data t.csv --label-column y --weight-column w --task {task} --hidden 2 --batch 160 --steps 120 --lr 0.03 --run-dir run"
+    options = (
+        f"--data t.csv --label-column y --weight-column w --task {task} --hidden 2 --batch 160 "
+        "--steps 120 --lr 0.03 --run-dir run"
+    )
     train(ranks, parser.parse([*options.split(), *more.split(), "--checkpoint-steps", "0"]))
     y = hpcai.data.dataset.hold_out(200)[0] % 2
     predicted = predict("t.csv", top=1 * (task == "classification")).columns
-    assert predicted.get("probability_1", predicted["prediction"])[0] == pytest.approx(np.average(y, weights=1 + 2 * y), abs=0.01)
+    assert predicted.get("probability_1", predicted["prediction"])[0] == pytest.approx(
+        np.average(y, weights=1 + 2 * y), abs=0.01
+    )
 
 
 def test_arrays_far_from_1_are_standardised_in_training_and_in_predictions():
@@ -304,16 +364,33 @@ def test_a_small_table_gets_other_defaults_and_resumes_with_them(homes, capsys):
     chosen = "--hidden 128 --weight-decay 0.052 --validation 0.1 --patience 60 --epochs 500"
     assert f"the defaults are {chosen}" in capsys.readouterr().err
     assert "stopped_early" in first
-    more = train(1, parser.parse([*command.split(), "--resume", "auto", "--epochs", str(len(first["epoch_losses"]) + 2)]))
+    more = train(
+        1,
+        parser.parse(
+            [*command.split(), "--resume", "auto", "--epochs", str(len(first["epoch_losses"]) + 2)]
+        ),
+    )
     assert (more["steps"], more["options"]["hidden"]) == (first["steps"] + 2, [128])
-    assert train(1, parser.parse([*command.split(), "--weights", "run", "--run-dir", "tuned", "--steps", "1"]))["options"][
-        "hidden"
-    ] == [128]
-    best = train(1, parser.parse([*command.split(), "--keep-best", "validation_loss"]))  # as the line on overfitting advises
+    assert train(
+        1,
+        parser.parse([*command.split(), "--weights", "run", "--run-dir", "tuned", "--steps", "1"]),
+    )["options"]["hidden"] == [128]
+    # as the line on overfitting advises
+    best = train(1, parser.parse([*command.split(), "--keep-best", "validation_loss"]))
     assert (best["steps"], best["best"]["step"]) == (first["steps"], first["best"]["step"])
-    for given, hidden in (("--hidden 512,256", [512, 256]), ("--auto-options ''", [512, 256]), ("", [128])):
-        options = train(1, parser.parse([*command.split(), *shlex.split(given), "--steps", "1"]))["options"]
-        assert (options["hidden"], options["validation"], options["weight_decay"]) == (hidden, None, None)
+    for given, hidden in (
+        ("--hidden 512,256", [512, 256]),
+        ("--auto-options ''", [512, 256]),
+        ("", [128]),
+    ):
+        options = train(1, parser.parse([*command.split(), *shlex.split(given), "--steps", "1"]))[
+            "options"
+        ]
+        assert (options["hidden"], options["validation"], options["weight_decay"]) == (
+            hidden,
+            None,
+            None,
+        )
 
 
 def test_a_run_says_when_an_earlier_epoch_was_better():
@@ -322,7 +399,9 @@ def test_a_run_says_when_an_earlier_epoch_was_better():
     assert early_stopping.better_epoch(history, options).startswith(
         "epoch 2 was better: test loss 0.4000, now 0.6000; --validation"
     )
-    assert early_stopping.better_epoch(history, options, first_epoch=101).startswith("epoch 102 was better")
+    assert early_stopping.better_epoch(history, options, first_epoch=101).startswith(
+        "epoch 102 was better"
+    )
     assert early_stopping.better_epoch(history[:3], options) == ""
 
 
@@ -334,5 +413,7 @@ def test_a_run_goes_on_with_the_columns_of_its_checkpoint(homes):
     resumed = fit("t.csv", label_column="price", resume="auto", epochs=3)
     assert resumed.data.encoding["columns"] == first.data.encoding["columns"]
     assert first.data.encoding["columns"][2]["values"] == ["", "Bern", "NA"]
-    x = next(Table(homes, json.loads(json.dumps(first.data.encoding))).parts())().take(np.arange(3))[0]
+    x = next(Table(homes, json.loads(json.dumps(first.data.encoding))).parts())().take(
+        np.arange(3)
+    )[0]
     assert x[:, 2:].tolist() == [[0, 0, 1], [1, 0, 0], [0, 1, 0]]

@@ -1,4 +1,6 @@
-"""--dtype bf16, f16 and --tf32 on GPUs: the CPU's losses, the types that cuBLAS gets, and the kernels of a step."""
+"""--dtype bf16, f16 and --tf32 on GPUs: the CPU's losses, the types that cuBLAS gets, and the
+kernels of a step.
+"""
 
 import collections
 
@@ -17,7 +19,10 @@ from tests.train.test_loop import final
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
 LLAMA = f"{GPT} --model llama"
-GEMMA = f'{LLAMA} --architecture {{"norm_offset":1,"post_norms":true,"embedding_scale":4,"logit_cap":30,"head_norm":true}}'
+GEMMA = (
+    f"{LLAMA} --architecture "
+    '{"norm_offset":1,"post_norms":true,"embedding_scale":4,"logit_cap":30,"head_norm":true}'
+)
 RUNS = {
     "mlp": (1, f"{MLP} --activation gelu --class-weights balanced"),
     "cnn": (1, "--model cnn --channels 2 --batch 16"),
@@ -37,7 +42,9 @@ def cupy():
     return device.library("cupy")
 
 
-@pytest.mark.parametrize(("name", "dtype"), [*((name, "bf16") for name in RUNS), ("mlp", "f16"), ("gpt", "f16")])
+@pytest.mark.parametrize(
+    ("name", "dtype"), [*((name, "bf16") for name in RUNS), ("mlp", "f16"), ("gpt", "f16")]
+)
 def test_losses_follow_those_of_the_cpu(tmp_path, name, dtype):
     ranks, flags = RUNS[name]
     on_cpu = np.array(run(tmp_path, flags, ranks, "cpu", "--dtype", dtype))
@@ -50,7 +57,9 @@ def test_losses_follow_those_of_the_cpu(tmp_path, name, dtype):
 @pytest.mark.parametrize("flags", [GPT, MLP])
 def test_losses_in_bf16_still_follow_after_100_steps(tmp_path, flags):
     flags = f"{flags} --dtype bf16 --steps 100"
-    on_cpu, on_gpu = (np.array(run(tmp_path, flags, 1, where, "--device", where)) for where in ("cpu", "cuda"))
+    on_cpu, on_gpu = (
+        np.array(run(tmp_path, flags, 1, where, "--device", where)) for where in ("cpu", "cuda")
+    )
     np.testing.assert_allclose(on_gpu[:, 0], on_cpu[:, 0], rtol=2e-3)
     np.testing.assert_allclose(on_gpu[:, 1], on_cpu[:, 1], rtol=3e-2)
 
@@ -62,7 +71,9 @@ def test_a_run_in_bf16_resumes_on_a_gpu_and_back_on_the_cpu(tmp_path):
         run(tmp_path, flags, 1, "parts", "--steps", steps, *more)
     for key, array in final(tmp_path, "whole").items():
         assert final(tmp_path, "parts")[key].dtype == array.dtype
-        np.testing.assert_allclose(final(tmp_path, "parts")[key], array, atol=2e-2 * np.abs(array).max())
+        np.testing.assert_allclose(
+            final(tmp_path, "parts")[key], array, atol=2e-2 * np.abs(array).max()
+        )
 
 
 def test_own_layers_and_losses_get_f32_between_layers_of_16_bits(tmp_path):
@@ -88,16 +99,32 @@ def test_own_layers_and_losses_get_f32_between_layers_of_16_bits(tmp_path):
         note(dy, y)
         return ops.softmax_cross_entropy_into(dy, y, target, scale)
 
-    gain = nn.Layer("gain", {"gain": nn.Parameter((8,), 1.5, "constant")}, forward, backward, gradients)
+    gain = nn.Layer(
+        "gain", {"gain": nn.Parameter((8,), 1.5, "constant")}, forward, backward, gradients
+    )
     fork, *rest = nn.residual("block", nn.linear("inner", 8, 8), gain)
-    wrapped_fork = fork._replace(forward=lambda params, cache, x: note(x) or fork.forward(params, cache, x))
+    wrapped_fork = fork._replace(
+        forward=lambda params, cache, x: note(x) or fork.forward(params, cache, x)
+    )
     parts = nn.linear("first", 4, 8), wrapped_fork, *rest, nn.linear("last", 8, 2)
     model = nn.sequential("own", *parts, loss=nn.Loss("own", evaluate))
     x = np.random.default_rng(0).random((40, 4), np.float32)
 
     def parameters(where):
-        options = {"device": where, "dtype": "bf16", "optimizer": "sgd", "lr": 0.1, "steps": 3, "batch": 8}
-        (trained,) = threads.run(1, lambda comm: hpcai.fit(model, (x, x[:, 0] > 0.5), comm, run_dir=tmp_path / where, **options))
+        options = {
+            "device": where,
+            "dtype": "bf16",
+            "optimizer": "sgd",
+            "lr": 0.1,
+            "steps": 3,
+            "batch": 8,
+        }
+        (trained,) = threads.run(
+            1,
+            lambda comm: hpcai.fit(
+                model, (x, x[:, 0] > 0.5), comm, run_dir=tmp_path / where, **options
+            ),
+        )
         return trained.parameters
 
     on_cpu = parameters("cpu")
@@ -162,7 +189,13 @@ def test_tf32_does_not_reach_the_program_that_calls_fit(tmp_path, cupy):
             cupy.matmul(x, x)
         products.extend(call.name for call in calls if call.kind == "gemm")
 
-    options = {"device": "cuda", "tf32": True, "steps": 1, "run_dir": tmp_path, "after_step": multiply}
+    options = {
+        "device": "cuda",
+        "tf32": True,
+        "steps": 1,
+        "run_dir": tmp_path,
+        "after_step": multiply,
+    }
     threads.run(1, lambda comm: hpcai.fit("softmax", "digits", comm, **options))
     assert products == [F32, F32]
 
@@ -171,6 +204,15 @@ def test_tf32_does_not_reach_the_program_that_calls_fit(tmp_path, cupy):
 def test_a_gpt_has_no_more_kernels_in_bf16_than_in_f32(tmp_path, steps):
     kernels = {}
     for dtype in ("f32", "bf16"):
-        run(tmp_path, f"{GPT} --layers 2 --dropout 0.1", 1, dtype, "--device", "cuda", "--dtype", dtype)
+        run(
+            tmp_path,
+            f"{GPT} --layers 2 --dropout 0.1",
+            1,
+            dtype,
+            "--device",
+            "cuda",
+            "--dtype",
+            dtype,
+        )
         kernels[dtype] = counts(steps[-2], "kernel")
     assert kernels["bf16"].total() <= kernels["f32"].total()

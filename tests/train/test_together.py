@@ -1,4 +1,6 @@
-"""No option is ignored in combination with another: leaving out either of the two gives clearly different parameters."""
+"""No option is ignored in combination with another: leaving out either of the two gives clearly
+different parameters.
+"""
 
 import itertools
 
@@ -10,8 +12,24 @@ from hpcai.errors import UsageError
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
-MLP = {"model": "mlp", "data": "digits", "hidden": (12, 8), "steps": 9, "batch": 200, "optimizer": "momentum"}
-GPT = {"model": "gpt", "layers": 1, "width": 16, "heads": 2, "context": 8, "steps": 5, "batch": 16, "lr": 0.05}
+MLP = {
+    "model": "mlp",
+    "data": "digits",
+    "hidden": (12, 8),
+    "steps": 9,
+    "batch": 200,
+    "optimizer": "momentum",
+}
+GPT = {
+    "model": "gpt",
+    "layers": 1,
+    "width": 16,
+    "heads": 2,
+    "context": 8,
+    "steps": 5,
+    "batch": 16,
+    "lr": 0.05,
+}
 
 TOGETHER = {
     "training": (
@@ -88,7 +106,9 @@ def trained(tmp_path_factory):
             options = common | {key: value for name in names for key, value in each[name].items()}
             options |= {"data": f"text:{folder / 'text'}"} if world == "gpt" else {}
             run_dir = str(folder / "-".join((world, *names)))
-            run = hpcai.run_threads(2, lambda comm: hpcai.fit(comm=comm, run_dir=run_dir, checkpoint_steps=0, **options))[0]
+            run = hpcai.run_threads(
+                2, lambda comm: hpcai.fit(comm=comm, run_dir=run_dir, checkpoint_steps=0, **options)
+            )[0]
             known[(world, *names)] = run.parameters
         return known[(world, *names)]
 
@@ -113,4 +133,6 @@ def test_two_options_have_the_effect_of_both(trained, world, names):
         single = trained(world, name)
         if single.keys() == both.keys():
             off = sum(np.linalg.norm(both[key] - single[key]) for key in single)
-            assert off > 1e-5 * sum(np.linalg.norm(array) for array in single.values()), f"only {name} counts"
+            assert off > 1e-5 * sum(np.linalg.norm(array) for array in single.values()), (
+                f"only {name} counts"
+            )

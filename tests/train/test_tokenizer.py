@@ -1,4 +1,6 @@
-"""Training on the tokens of a tokenizer.json: its copy goes with the run, and all that reads checkpoints finds it."""
+"""Training on the tokens of a tokenizer.json: its copy goes with the run, and all that reads
+checkpoints finds it.
+"""
 
 import math
 from pathlib import Path
@@ -12,7 +14,16 @@ from hpcai.inference.tokens import load_tokenizer
 from hpcai.train.setup import data
 
 tokenizers = pytest.importorskip("tokenizers")
-SMALL = {"model": "gpt", "layers": 1, "width": 16, "heads": 2, "context": 16, "batch": 8, "steps": 12, "checkpoint_steps": 0}
+SMALL = {
+    "model": "gpt",
+    "layers": 1,
+    "width": 16,
+    "heads": 2,
+    "context": 16,
+    "batch": 8,
+    "steps": 12,
+    "checkpoint_steps": 0,
+}
 
 
 @pytest.fixture
@@ -24,7 +35,10 @@ def words(tmp_path):
     tokenizer.decoder = tokenizers.decoders.ByteLevel()
     alphabet = tokenizers.pre_tokenizers.ByteLevel.alphabet()
     tokenizer.train(
-        [str(tmp_path / "t.txt")], tokenizers.trainers.BpeTrainer(initial_alphabet=alphabet, vocab_size=280, show_progress=False)
+        [str(tmp_path / "t.txt")],
+        tokenizers.trainers.BpeTrainer(
+            initial_alphabet=alphabet, vocab_size=280, show_progress=False
+        ),
     )
     (tmp_path / "words").mkdir()
     tokenizer.save(str(tmp_path / "words" / tokens.FILE))
@@ -36,7 +50,9 @@ def test_a_run_on_tokens_is_scored_by_bytes_and_resumes(words, tmp_path, capsys)
     run = str(tmp_path / "run")
     first = hpcai.fit(data=text, tokenizer=folder, run_dir=run, sample_bytes=5, **SMALL)
     assert first.data.classes == 280
-    assert first.summary["bits_per_byte"] == pytest.approx(first.summary["test_loss"] / math.log(2) / first.data.bytes_a_token)
+    assert first.summary["bits_per_byte"] == pytest.approx(
+        first.summary["test_loss"] / math.log(2) / first.data.bytes_a_token
+    )
     assert first.data.bytes_a_token > 2
     assert "tokens/s" in capsys.readouterr().out
     summary = hpcai.predictions(run, text, rows="test").summary
@@ -51,13 +67,17 @@ def test_a_run_on_tokens_is_scored_by_bytes_and_resumes(words, tmp_path, capsys)
     assert (tmp_path / "tuned" / tokens.FILE).is_file()
 
 
-def test_a_run_of_an_earlier_version_goes_on_with_the_special_tokens_in_its_text(words, tmp_path, monkeypatch):
+def test_a_run_of_an_earlier_version_goes_on_with_the_special_tokens_in_its_text(
+    words, tmp_path, monkeypatch
+):
     text, folder = words
     path = Path(folder) / tokens.FILE
     run = str(tmp_path / "run")
     tokenizer = tokenizers.Tokenizer.from_file(str(path))
     tokenizer.add_special_tokens(["<s>"])
-    tokenizer.post_processor = tokenizers.processors.TemplateProcessing(single="<s> $A", special_tokens=[("<s>", 280)])
+    tokenizer.post_processor = tokenizers.processors.TemplateProcessing(
+        single="<s> $A", special_tokens=[("<s>", 280)]
+    )
     tokenizer.save(str(path))
     with monkeypatch.context() as earlier:
         earlier.setattr(data, "of_file", lambda path, *_: tokens.of_file(path, with_settings=True))
@@ -83,5 +103,7 @@ def test_a_run_without_the_tokenizer_is_another_run(words, tmp_path):
 
 
 def test_an_invalid_tokenizer_is_refused(words, tmp_path):
-    with pytest.raises(UsageError, match=r"--tokenizer nowhere is no file, nor a folder with a tokenizer\.json"):
+    with pytest.raises(
+        UsageError, match=r"--tokenizer nowhere is no file, nor a folder with a tokenizer\.json"
+    ):
         hpcai.fit(data=words[0], tokenizer="nowhere", run_dir=str(tmp_path / "run"), **SMALL)

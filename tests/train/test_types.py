@@ -43,8 +43,16 @@ def test_mypy_knows_the_public_names(tmp_path):
     for name, text in (("right.py", RIGHT), ("wrong.py", WRONG)):
         (tmp_path / name).write_text(text)
     command = [sys.executable, "-m", "mypy", "--strict", "--no-incremental", "right.py", "wrong.py"]
-    here = str(Path(hpcai.__file__).parents[1])  # which mypy does not find by itself where the install is editable
-    done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env={**os.environ, "MYPYPATH": here})
+    # which mypy does not find by itself where the install is editable
+    here = str(Path(hpcai.__file__).parents[1])
+    done = subprocess.run(
+        command, capture_output=True, text=True, cwd=tmp_path, env={**os.environ, "MYPYPATH": here}
+    )
     lines = [line for line in done.stdout.splitlines() if ": error:" in line]
     assert not [line for line in lines if line.startswith("right.py")], done.stdout
-    assert [int(line.split(":")[1]) for line in lines if line.startswith("wrong.py")] == [3, 4, 5, 6], done.stdout
+    assert [int(line.split(":")[1]) for line in lines if line.startswith("wrong.py")] == [
+        3,
+        4,
+        5,
+        6,
+    ], done.stdout

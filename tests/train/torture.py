@@ -1,8 +1,10 @@
-"""All ranks are killed while they write checkpoints, over and over: python -m tests.train.torture FOLDER KILLS SEED.
+"""All ranks are killed while they write checkpoints, over and over: python -m tests.train.torture
+FOLDER KILLS SEED.
 
-A child's ranks are threads that save as fast as they can; after each checkpoint of which they know that it is complete, rank 0
-says its step. After a random time the child is killed, so that no rank does anything any more. Then every checkpoint must be
-whole and hold what belongs to its step, and none that was announced may be missing. The next child goes on from the newest.
+A child's ranks are threads that save as fast as they can; after each checkpoint of which they know
+that it is complete, rank 0 says its step. After a random time the child is killed, so that no rank
+does anything any more. Then every checkpoint must be whole and hold what belongs to its step, and
+none that was announced may be missing. The next child goes on from the newest.
 """
 
 import os
@@ -41,7 +43,9 @@ def value(step, array):
 
 
 def chosen():
-    """Options of each kind of run, parsed before the children are made, and everything loaded that they use."""
+    """Options of each kind of run, parsed before the children are made, and everything loaded that
+    they use.
+    """
     flags = ["--hidden", "96", "--optimizer", "adam", "--compress-smallest", "1"]
     options = [parser.parse([*flags, *split]) for split in SPLITS]
     for chosen in options:
@@ -78,7 +82,9 @@ def child(folder, options, seed, pipe):
 
 
 def check(folder, announced):
-    """Raise AssertionError unless every checkpoint is whole and none that was announced is missing; returns the newest's step."""
+    """Raise AssertionError unless every checkpoint is whole and none that was announced is missing;
+    returns the newest's step.
+    """
     paths = format.all_in(Path(folder))
     steps = []
     for path in paths:
@@ -119,7 +125,10 @@ def main(folder, kills, seed):
         announced = check(folder, announced)
         if (i + 1) % 100 == 0:
             print(f"{i + 1} kills", file=sys.stderr, flush=True)
-    print(f"{kills} kills, {writing} of them while a checkpoint was half-written; {commits} checkpoints, none lost or broken")
+    print(
+        f"{kills} kills, {writing} of them while a checkpoint was half-written; {commits} "
+        "checkpoints, none lost or broken"
+    )
 
 
 if __name__ == "__main__":

@@ -1,4 +1,5 @@
-"""The JSON files of a pretrained model, and the description into which gpt2.py and llama.py translate them.
+"""The JSON files of a pretrained model, and the description into which gpt2.py and llama.py
+translate them.
 
 "Ours" is a parameter's name in hpcai, "theirs" a tensor's name in transformers.
 """
@@ -36,11 +37,16 @@ IGNORED_SETTINGS = {
     "sequence_bias": None,
     "suppress_tokens": None,
 }
-"""Settings of generation_config.json that transformers applies and hpcai does not, each with its neutral value."""
+"""Settings of generation_config.json that transformers applies and hpcai does not, each with its
+neutral value.
+"""
 
 
 class TensorRows(NamedTuple):
-    """The rows of a tensor that are a box of a parameter. shape: of the tensor. transposed: the box has rows^T."""
+    """The rows of a tensor that are a box of a parameter.
+
+    shape: of the tensor. transposed: the box has rows^T.
+    """
 
     ours: str
     box: Box
@@ -54,7 +60,8 @@ class Translation(NamedTuple):
     """A model of transformers in hpcai's terms.
 
     transformer: the model.
-    options: the options of hpcai.train that build it. Runs store them and compare them when they resume, so their spelling stays.
+    options: the options of hpcai.train that build it. Runs store them and compare them when they
+    resume, so their spelling stays.
     pieces: fill all parameters.
     prefix: begins the tensors' names, except in some older files.
     unused: tensors that do not affect the scores.
@@ -80,11 +87,16 @@ class ModelConfig(NamedTuple):
     fields: dict[str, Any]
     path: str
 
-    def whole(self, key: str, default: int | None = None, least: int = 1, most: int = (1 << 31) - 1) -> int:
+    def whole(
+        self, key: str, default: int | None = None, least: int = 1, most: int = (1 << 31) - 1
+    ) -> int:
         """Return an integer; `default` for null or a missing field."""
         value = default if self.fields.get(key) is None else self.fields[key]
         if type(value) is not int or not least <= value <= most:
-            raise self.refused(key, f"an integer from {least}" + f" to {most}" * (type(value) is int and value > most))
+            raise self.refused(
+                key,
+                f"an integer from {least}" + f" to {most}" * (type(value) is int and value > most),
+            )
         return value
 
     def number(self, key: str, default: float = 0.0) -> float:
@@ -104,7 +116,10 @@ class ModelConfig(NamedTuple):
     def choice(self, key: str, allowed: Iterable[Any]) -> Any:
         """Return one of the values that hpcai supports."""
         if self.fields.get(key) not in [*allowed]:  # a list, since the value may be unhashable
-            raise self.refused(key, f"{' or '.join(filter(None, allowed)) or 'none'}, since hpcai supports no other")
+            raise self.refused(
+                key,
+                f"{' or '.join(filter(None, allowed)) or 'none'}, since hpcai supports no other",
+            )
         return self.fields.get(key)
 
     def refused(self, key: str, expected: str) -> CheckpointError:
@@ -124,34 +139,54 @@ def read_object(path: Path) -> dict[str, Any]:
         with path.open("rb") as file:
             fields = json.loads(file.read(LARGEST_BYTES))
     except (OSError, ValueError, RecursionError) as error:
-        raise CheckpointError(f"{path} cannot be read: {error}; repair the file, or download it again") from None
+        raise CheckpointError(
+            f"{path} cannot be read: {error}; repair the file, or download it again"
+        ) from None
     if not isinstance(fields, dict):
-        raise CheckpointError(f"{path} cannot be read: expected a JSON object, got {describe_json(fields)}")
+        raise CheckpointError(
+            f"{path} cannot be read: expected a JSON object, got {describe_json(fields)}"
+        )
     return fields
 
 
 def generation(folder: Path) -> dict[str, Any] | None:
-    """Return the fields of a folder's generation_config.json; None if there is none. Raises: CheckpointError."""
+    """Return the fields of a folder's generation_config.json; None if there is none.
+
+    Raises: CheckpointError.
+    """
     path = folder / "generation_config.json"
     return read_object(path) if path.is_file() else None
 
 
 def not_applied(folder: Path) -> list[str]:
-    """Return the settings of generation_config.json that transformers applies and hpcai does not. Raises: CheckpointError."""
+    """Return the settings of generation_config.json that transformers applies and hpcai does not.
+
+    Raises: CheckpointError.
+    """
     settings = generation(folder) or {}
     return [
-        f"{name} {settings[name]}" for name, neutral in IGNORED_SETTINGS.items() if settings.get(name) not in (None, neutral, [])
+        f"{name} {settings[name]}"
+        for name, neutral in IGNORED_SETTINGS.items()
+        if settings.get(name) not in (None, neutral, [])
     ]
 
 
 def eos_tokens(folder: Path, config: dict[str, Any], model: Translation) -> list[int]:
-    """Return the end-of-text tokens. As in transformers, generation_config.json takes precedence if the folder has one.
+    """Return the end-of-text tokens.
+
+    As in transformers, generation_config.json takes precedence if the folder has one.
 
     Raises: CheckpointError.
     """
     settings = generation(folder)
-    eos = config.get("eos_token_id", model.eos) if settings is None else settings.get("eos_token_id")
+    eos = (
+        config.get("eos_token_id", model.eos) if settings is None else settings.get("eos_token_id")
+    )
     ends = eos if isinstance(eos, list) else [] if eos is None else [eos]
     if wrong := [token for token in ends if type(token) is not int]:
-        raise CheckpointError(f"{folder} has eos_token_id {wrong[0]!r}; expected the number of a token, or a list of them")
-    return [token for token in ends if 0 <= token < model.transformer.tokens]  # the model cannot generate other tokens
+        raise CheckpointError(
+            f"{folder} has eos_token_id {wrong[0]!r}; expected the number of a token, or a list "
+            "of them"
+        )
+    # the model cannot generate other tokens
+    return [token for token in ends if 0 <= token < model.transformer.tokens]

@@ -1,4 +1,5 @@
-"""Converts between the config.json of a GPT-2 and a Transformer, and maps its tensors to parameters.
+"""Converts between the config.json of a GPT-2 and a Transformer, and maps its tensors to
+parameters.
 
 All matrices of transformers' GPT-2 are (inputs, outputs); hpcai stores two of them transposed.
 """
@@ -10,7 +11,13 @@ from collections.abc import Sequence
 from math import prod
 from typing import Any
 
-from hpcai.checkpoint.pretrained.config import MOST_LAYERS, ModelConfig, TensorRows, Translation, entire
+from hpcai.checkpoint.pretrained.config import (
+    MOST_LAYERS,
+    ModelConfig,
+    TensorRows,
+    Translation,
+    entire,
+)
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn.transformer import Transformer
 
@@ -34,13 +41,18 @@ BLOCK = {
     "hidden/down.weight": "mlp.c_proj.weight",
     "hidden/down.bias": "mlp.c_proj.bias",
 }
-"""Parameter names, hpcai's to transformers': outside the blocks, and in block N (`blockN/` in hpcai, `h.M.` with M = N - 1)."""
+"""Parameter names, hpcai's to transformers': outside the blocks, and in block N (`blockN/` in
+hpcai, `h.M.` with M = N - 1).
+"""
 
 TRANSPOSED = ("attention/qkv.weight", "hidden/up.weight")
 """Matrices that have a row for each output in hpcai, and a column in transformers."""
 
 GELUS = {"gelu": "exact", "gelu_new": "tanh", "gelu_pytorch_tanh": "tanh", "gelu_fast": "tanh"}
-"""transformers' names of GELU, with the value of --gelu. An export writes the first name of each value."""
+"""transformers' names of GELU, with the value of --gelu.
+
+An export writes the first name of each value.
+"""
 
 ALIASES = {
     "hidden_size": "n_embd",
@@ -56,7 +68,13 @@ DEFAULT_EOS = 50257 - 1
 WITHOUT_EFFECT = re.compile(r"h\.\d+\.(cross)?attn\.(masked_)?bias|multiple_choice_head\..*")
 """Arrays that do not affect the next token's scores: masks of older versions, and a second head."""
 
-DEFAULT_SIZES = {"n_embd": 768, "n_layer": 12, "n_head": 12, "n_positions": 1024, "vocab_size": 50257}
+DEFAULT_SIZES = {
+    "n_embd": 768,
+    "n_layer": 12,
+    "n_head": 12,
+    "n_positions": 1024,
+    "vocab_size": 50257,
+}
 """The defaults for sizes that a config leaves out."""
 
 FIXED_SETTINGS = {
@@ -66,19 +84,26 @@ FIXED_SETTINGS = {
     "scale_attn_by_inverse_layer_idx": False,
     "add_cross_attention": False,
 }
-"""Settings that a config must have with these values or leave out, since hpcai's gpt supports no others."""
+"""Settings that a config must have with these values or leave out, since hpcai's gpt supports no
+others.
+"""
 
 
 def names(layers: int, tied: bool) -> dict[str, str]:
     """Return a mapping from hpcai's parameter names to those of transformers."""
     mapping = {ours: f"transformer.{theirs}" for ours, theirs in OUTSIDE_BLOCKS.items()}
     for i in range(layers):
-        mapping |= {f"block{i + 1}/{ours}": f"transformer.h.{i}.{theirs}" for ours, theirs in BLOCK.items()}
+        mapping |= {
+            f"block{i + 1}/{ours}": f"transformer.h.{i}.{theirs}" for ours, theirs in BLOCK.items()
+        }
     return mapping if tied else mapping | {"head.token": "lm_head.weight"}
 
 
 def hf_shape(ours: str, shape: tuple[int, ...]) -> tuple[int, ...]:
-    """Return a parameter's shape in transformers, given its shape in hpcai. Matrices have two dims there, all else one."""
+    """Return a parameter's shape in transformers, given its shape in hpcai.
+
+    Matrices have two dims there, all else one.
+    """
     if len(shape) == 1 or ours.endswith(".bias"):
         return (prod(shape),)
     matrix = prod(shape[:-1]), shape[-1]
@@ -86,7 +111,10 @@ def hf_shape(ours: str, shape: tuple[int, ...]) -> tuple[int, ...]:
 
 
 def translate(source: ModelConfig) -> Translation:
-    """Return the model that a config describes. Raises: CheckpointError, which names the field that hpcai does not support."""
+    """Return the model that a config describes.
+
+    Raises: CheckpointError, which names the field that hpcai does not support.
+    """
     config = {ALIASES.get(key) or key: value for key, value in source.fields.items()}
     sizes = {key: config.get(key, default) for key, default in DEFAULT_SIZES.items()}
     if config.get("n_inner") is not None:
@@ -101,12 +129,18 @@ def translate(source: ModelConfig) -> Translation:
             f"{source.path} has resid_pdrop {dropout!r} and tie_word_embeddings {tied!r}; "
             "expected a number from 0 and below 1, and true or false"
         )
-    wrong = [f"{key} {config[key]!r}" for key, value in FIXED_SETTINGS.items() if config.get(key, value) != value]
+    wrong = [
+        f"{key} {config[key]!r}"
+        for key, value in FIXED_SETTINGS.items()
+        if config.get(key, value) != value
+    ]
     activation = config.get("activation_function", "gelu_new")
     if activation not in [*GELUS]:  # a list, since the value may be unhashable
         wrong.append(f"activation_function {activation!r}")
     if wrong:
-        raise CheckpointError(f"{source.path} has a model with {', '.join(wrong)}, which hpcai's gpt does not support")
+        raise CheckpointError(
+            f"{source.path} has a model with {', '.join(wrong)}, which hpcai's gpt does not support"
+        )
     options: dict[str, Any] = {
         "model": "gpt",
         "layers": sizes["n_layer"],
@@ -122,15 +156,19 @@ def translate(source: ModelConfig) -> Translation:
     }
     if options["width"] % options["heads"] or options["layers"] > MOST_LAYERS:
         raise CheckpointError(
-            f"{source.path} has n_embd {options['width']}, n_head {options['heads']} and n_layer {options['layers']}; expected "
-            f"n_embd divisible by n_head, and at most {MOST_LAYERS} layers"
+            f"{source.path} has n_embd {options['width']}, n_head {options['heads']} and n_layer "
+            f"{options['layers']}; expected n_embd divisible by n_head, and at most {MOST_LAYERS} "
+            "layers"
         )
     model = Transformer.from_settings("gpt", options, sizes["vocab_size"])
     return Translation(model, options, _pieces(model), "transformer.", WITHOUT_EFFECT, DEFAULT_EOS)
 
 
 def config_of(model: Transformer, eos: Sequence[int], path: str) -> dict[str, Any]:
-    """Return the config of a GPT2LMHeadModel. path: the model's, for messages. Raises: UsageError if GPT-2 cannot hold it."""
+    """Return the config of a GPT2LMHeadModel. path: the model's, for messages.
+
+    Raises: UsageError if GPT-2 cannot hold it.
+    """
     require_representable(model, path)
     return FIXED_SETTINGS | {
         "architectures": ["GPT2LMHeadModel"],
@@ -156,11 +194,13 @@ def require_representable(model: Transformer, path: str) -> None:
     if model.family == "llama":
         raise UsageError(f"{path} has model llama, which is no GPT-2; take --to hf")
     if model.norm != "layer":
-        raise UsageError(f"{path} has --norm {model.norm}, which GPT-2 does not know; take --to safetensors")
+        raise UsageError(
+            f"{path} has --norm {model.norm}, which GPT-2 does not know; take --to safetensors"
+        )
     if model.heads * model.head_width != model.width:
         raise UsageError(
-            f"{path} has {model.heads} heads of width {model.head_width}, but those of GPT-2 are together as "
-            f"wide as its activations, here {model.width}; take --to safetensors"
+            f"{path} has {model.heads} heads of width {model.head_width}, but those of GPT-2 are "
+            f"together as wide as its activations, here {model.width}; take --to safetensors"
         )
 
 
@@ -180,5 +220,13 @@ def _pieces(model: Transformer) -> list[TensorRows]:
     pieces = []
     for ours, theirs in names(model.layers, model.tied).items():
         shape = next((shape for end, shape in shapes.items() if ours.endswith(end)), (width,))
-        pieces.append(TensorRows(ours, entire(shape), theirs, hf_shape(ours, shape), transposed=ours.endswith(TRANSPOSED)))
+        pieces.append(
+            TensorRows(
+                ours,
+                entire(shape),
+                theirs,
+                hf_shape(ours, shape),
+                transposed=ours.endswith(TRANSPOSED),
+            )
+        )
     return pieces

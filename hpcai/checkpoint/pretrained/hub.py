@@ -1,4 +1,7 @@
-"""Finds the folder of a pretrained model. A name such as openai-community/gpt2 is downloaded with huggingface_hub."""
+"""Finds the folder of a pretrained model.
+
+A name such as openai-community/gpt2 is downloaded with huggingface_hub.
+"""
 
 from __future__ import annotations
 
@@ -26,16 +29,23 @@ BESIDE_WEIGHTS = (
 """The files that go with a language model into a run's folder, and from there into an export."""
 
 FOLDED_IN = ("added_tokens.json", "additional_chat_templates/tool_use.jinja")
-"""Further files of a tokenizer. A run's folder has their contents in the files above (see data/tokenizer/folder.py)."""
+"""Further files of a tokenizer.
 
-NAME = re.compile(r"(?P<owner>[A-Za-z0-9][\w.-]*)/(?P<model>\w[\w.-]*)(@(?P<revision>\w[\w.-]*))?", re.ASCII)
+A run's folder has their contents in the files above (see data/tokenizer/folder.py).
+"""
+
+NAME = re.compile(
+    r"(?P<owner>[A-Za-z0-9][\w.-]*)/(?P<model>\w[\w.-]*)(@(?P<revision>\w[\w.-]*))?", re.ASCII
+)
 
 OWN_FOLDERS = ("runs", "run", "checkpoints")
 """A path with one of these parts is a mistyped path of a run, and is not sent to the hub."""
 
 
 def is_name(path: str) -> bool:
-    """Return whether a path means a model on the hub: OWNER/MODEL or OWNER/MODEL@REVISION, where OWNER is no local folder."""
+    """Return whether a path means a model on the hub: OWNER/MODEL or OWNER/MODEL@REVISION, where
+    OWNER is no local folder.
+    """
     match = NAME.fullmatch(path)
     if not match or os.path.lexists(match["owner"]) or naming.NAMED.fullmatch(match["model"]):
         return False
@@ -50,18 +60,30 @@ def folder_of(path: str) -> Path | None:
     if is_name(path):
         return _small_files(path)
     folder = storage.local(path)
-    if folder is None or not os.path.isfile(folder / CONFIG) or os.path.exists(folder / naming.MANIFEST):
+    if (
+        folder is None
+        or not os.path.isfile(folder / CONFIG)
+        or os.path.exists(folder / naming.MANIFEST)
+    ):
         return None
-    return None if storage.open_store(folder / "checkpoints").names() or storage.open_store(folder).names() else folder
+    return (
+        None
+        if storage.open_store(folder / "checkpoints").names() or storage.open_store(folder).names()
+        else folder
+    )
 
 
 @functools.cache
 def _small_files(name: str) -> Path:
-    """Return the model's folder in the hub's cache. A process asks the hub once, so all files are of one commit."""
+    """Return the model's folder in the hub's cache.
+
+    A process asks the hub once, so all files are of one commit.
+    """
     config = download(name, CONFIG, name.partition("@")[2] or None)
     if config is None:
         raise CheckpointError(
-            f"{name} has no {CONFIG} on the hub; expected a model of transformers, not GGUF files or an adapter"
+            f"{name} has no {CONFIG} on the hub; expected a model of transformers, not GGUF files "
+            "or an adapter"
         )
     folder = config.parent
     for file in (INDEX, *BESIDE_WEIGHTS, ADAPTER, *FOLDED_IN):
@@ -83,28 +105,39 @@ def download(name: str, file: str, revision: str | None) -> Path | None:
         from huggingface_hub import errors, hf_hub_download
     except ImportError:
         raise CheckpointError(
-            f"{name} does not exist as a folder; to download a model of that name: pip install huggingface_hub"
+            f"{name} does not exist as a folder; to download a model of that name: pip install "
+            "huggingface_hub"
         ) from None
     repository = name.partition("@")[0]
     try:
         return Path(hf_hub_download(repository, file, revision=revision))
     except Exception as error:  # the package raises the errors of its HTTP client too
-        if isinstance(error, errors.EntryNotFoundError) and not isinstance(error, errors.LocalEntryNotFoundError):
+        if isinstance(error, errors.EntryNotFoundError) and not isinstance(
+            error, errors.LocalEntryNotFoundError
+        ):
             return None
         causes = [error, error.__cause__]
-        status = next((cause.response.status_code for cause in causes if isinstance(cause, errors.HfHubHTTPError)), None)
-        if status == 404 and file != CONFIG:  # a mirror of the hub may lack the header that says what is missing
+        status = next(
+            (
+                cause.response.status_code
+                for cause in causes
+                if isinstance(cause, errors.HfHubHTTPError)
+            ),
+            None,
+        )
+        if status == 404 and file != CONFIG:
+            # a mirror of the hub may lack the header that says what is missing
             return None
         if any(isinstance(cause, errors.RevisionNotFoundError) for cause in causes):
             problem = f"the hub has no revision {revision} of {repository}"
         elif status in (401, 403, 404):
             problem = (
-                f"the hub gives no access to a model of that name (HTTP {status}); check the name, and for a gated or private "
-                "model accept its license and set HF_TOKEN"
+                f"the hub gives no access to a model of that name (HTTP {status}); check the "
+                "name, and for a gated or private model accept its license and set HF_TOKEN"
             )
         else:
             problem = (
-                f"the download failed ({one_line(error)[:160]}); on a machine with a network run `hf download {repository}`, "
-                "with an HF_HOME that all nodes see"
+                f"the download failed ({one_line(error)[:160]}); on a machine with a network run "
+                f"`hf download {repository}`, with an HF_HOME that all nodes see"
             )
         raise CheckpointError(f"{name} does not exist as a folder, and {problem}") from None

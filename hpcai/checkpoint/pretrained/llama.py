@@ -1,4 +1,6 @@
-"""Converts between the config.json of a Llama-type model and a Transformer, and maps its tensors to parameters."""
+"""Converts between the config.json of a Llama-type model and a Transformer, and maps its tensors to
+parameters.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +10,20 @@ from collections.abc import Sequence
 from math import sqrt
 from typing import Any, NamedTuple
 
-from hpcai.checkpoint.pretrained.config import MOST_LAYERS, ModelConfig, TensorRows, Translation, entire
+from hpcai.checkpoint.pretrained.config import (
+    MOST_LAYERS,
+    ModelConfig,
+    TensorRows,
+    Translation,
+    entire,
+)
 from hpcai.errors import UsageError
 from hpcai.nn.transformer import Transformer
 
 CONTEXT = 1024
-"""The length of the windows of a text in training and evaluation, unless the model has fewer positions."""
+"""The length of the windows of a text in training and evaluation, unless the model has fewer
+positions.
+"""
 
 GELU = {"silu": False, "swish": False, "gelu_pytorch_tanh": True, "gelu_new": True}
 """The supported activations, and whether each is GELU's approximation by tanh."""
@@ -24,8 +34,9 @@ UNUSED = re.compile(r".*rotary_emb\.inv_freq")
 class ModelFamily(NamedTuple):
     """One `model_type` of transformers.
 
-    name: of its class. defaults: for fields that a config.json leaves out. fixed: settings of an Architecture that all its
-    models have. bias_flags: the fields that turn biases on. fused: q, k and v are one tensor, and so are gate and up.
+    name: of its class. defaults: for fields that a config.json leaves out. fixed: settings of an
+    Architecture that all its models have. bias_flags: the fields that turn biases on. fused: q, k
+    and v are one tensor, and so are gate and up.
     """
 
     name: str
@@ -35,21 +46,46 @@ class ModelFamily(NamedTuple):
     fused: bool = False
 
 
-_QWEN = {"max_position_embeddings": 32768, "num_key_value_heads": 32, "sliding_window": 4096, "max_window_layers": 28}
-_GEMMA = {"max_position_embeddings": 8192, "head_dim": 256, "tie_word_embeddings": True, "eos_token_id": 1}
+_QWEN = {
+    "max_position_embeddings": 32768,
+    "num_key_value_heads": 32,
+    "sliding_window": 4096,
+    "max_window_layers": 28,
+}
+_GEMMA = {
+    "max_position_embeddings": 8192,
+    "head_dim": 256,
+    "tie_word_embeddings": True,
+    "eos_token_id": 1,
+}
 _GEMMA2 = _GEMMA | {"num_key_value_heads": 4, "sliding_window": 4096, "query_pre_attn_scalar": 256}
 
 FAMILIES = {
     "llama": ModelFamily(
-        "LlamaForCausalLM", {"max_position_embeddings": 2048, "eos_token_id": 2}, {}, ("attention_bias", "mlp_bias")
+        "LlamaForCausalLM",
+        {"max_position_embeddings": 2048, "eos_token_id": 2},
+        {},
+        ("attention_bias", "mlp_bias"),
     ),
     "mistral": ModelFamily(
         "MistralForCausalLM",
-        {"max_position_embeddings": 131072, "num_key_value_heads": 8, "sliding_window": 4096, "eos_token_id": 2},
+        {
+            "max_position_embeddings": 131072,
+            "num_key_value_heads": 8,
+            "sliding_window": 4096,
+            "eos_token_id": 2,
+        },
     ),
     "qwen2": ModelFamily("Qwen2ForCausalLM", _QWEN, {"biases": ["qkv"]}),
-    "qwen3": ModelFamily("Qwen3ForCausalLM", _QWEN | {"head_dim": 128}, {"head_norm": True}, ("attention_bias",)),
-    "gemma": ModelFamily("GemmaForCausalLM", _GEMMA | {"num_key_value_heads": 16}, {"norm_offset": 1.0}, ("attention_bias",)),
+    "qwen3": ModelFamily(
+        "Qwen3ForCausalLM", _QWEN | {"head_dim": 128}, {"head_norm": True}, ("attention_bias",)
+    ),
+    "gemma": ModelFamily(
+        "GemmaForCausalLM",
+        _GEMMA | {"num_key_value_heads": 16},
+        {"norm_offset": 1.0},
+        ("attention_bias",),
+    ),
     "gemma2": ModelFamily(
         "Gemma2ForCausalLM",
         _GEMMA2 | {"final_logit_softcapping": 30.0, "attn_logit_softcapping": 50.0},
@@ -64,7 +100,12 @@ FAMILIES = {
     ),
     "phi3": ModelFamily(
         "Phi3ForCausalLM",
-        {"max_position_embeddings": 4096, "original_max_position_embeddings": 4096, "rms_norm_eps": 1e-5, "eos_token_id": 32000},
+        {
+            "max_position_embeddings": 4096,
+            "original_max_position_embeddings": 4096,
+            "rms_norm_eps": 1e-5,
+            "eos_token_id": 32000,
+        },
         fused=True,
     ),
 }
@@ -74,7 +115,10 @@ BIASES = {"attention_bias": ["qkv", "out"], "mlp_bias": ["up", "down"]}
 
 
 def translate(config: ModelConfig) -> Translation:
-    """Return the model that a config describes. Raises: CheckpointError, which names the field that hpcai does not support."""
+    """Return the model that a config describes.
+
+    Raises: CheckpointError, which names the field that hpcai does not support.
+    """
     family = FAMILIES[config.fields["model_type"]]
     config = config._replace(fields=family.defaults | config.fields)
     for key in ("use_bidirectional_attention", "rope_interleaved", "per_layer_config"):
@@ -97,13 +141,26 @@ def translate(config: ModelConfig) -> Translation:
         raise config.refused("num_key_value_heads", f"a divisor of num_attention_heads {heads}")
     settings = _architecture(config, family, options)
     tokens = config.whole("vocab_size")
-    options |= {"context": min(CONTEXT, settings["positions"]), "architecture": json.dumps(settings, sort_keys=True)}
+    options |= {
+        "context": min(CONTEXT, settings["positions"]),
+        "architecture": json.dumps(settings, sort_keys=True),
+    }
     model = Transformer.from_settings("llama", options, tokens)
-    return Translation(model, options, pieces(model, family.fused), "model.", UNUSED, config.fields.get("eos_token_id"))
+    return Translation(
+        model,
+        options,
+        pieces(model, family.fused),
+        "model.",
+        UNUSED,
+        config.fields.get("eos_token_id"),
+    )
 
 
 def config_of(model: Transformer, eos: Sequence[int], path: str) -> dict[str, Any]:
-    """Return the config of a LlamaForCausalLM. path: the model's, for messages. Raises: UsageError if a Llama cannot hold it."""
+    """Return the config of a LlamaForCausalLM. path: the model's, for messages.
+
+    Raises: UsageError if a Llama cannot hold it.
+    """
     style = model.architecture
     flags = {key: names[0] in style.biases for key, names in BIASES.items()}
     supported = {"positions", "epsilon", "rope", "gelu"}
@@ -115,7 +172,10 @@ def config_of(model: Transformer, eos: Sequence[int], path: str) -> dict[str, An
     if style.rope.get("rope_type") == "longrope":
         lacking.append("longrope")
     if lacking:
-        raise UsageError(f"{path} has {lacking[0]} in its --architecture, which a Llama lacks; take --to safetensors")
+        raise UsageError(
+            f"{path} has {lacking[0]} in its --architecture, which a Llama lacks; take --to "
+            "safetensors"
+        )
     rope = {"rope_type": "default", "rope_theta": 10000.0, **style.rope}
     return flags | {
         "architectures": [FAMILIES["llama"].name],
@@ -139,7 +199,9 @@ def config_of(model: Transformer, eos: Sequence[int], path: str) -> dict[str, An
     }
 
 
-def _architecture(config: ModelConfig, family: ModelFamily, options: dict[str, Any]) -> dict[str, Any]:
+def _architecture(
+    config: ModelConfig, family: ModelFamily, options: dict[str, Any]
+) -> dict[str, Any]:
     """Return the settings of an Architecture, without those that are off."""
     kind = config.fields["model_type"]
     settings = {
@@ -153,21 +215,29 @@ def _architecture(config: ModelConfig, family: ModelFamily, options: dict[str, A
     if kind.startswith("gemma"):
         settings["embedding_scale"] = sqrt(options["width"])
     if "query_pre_attn_scalar" in family.defaults:
-        settings["score_scale"] = sqrt(options["head_width"] / (config.number("query_pre_attn_scalar") or 256))
+        settings["score_scale"] = sqrt(
+            options["head_width"] / (config.number("query_pre_attn_scalar") or 256)
+        )
         settings["logit_cap"] = config.number("final_logit_softcapping")
     if kind == "gemma2":
         settings["score_cap"] = config.number("attn_logit_softcapping")
     if kind == "gemma3_text":
         settings["window_rope"] = _rope(config, "sliding_attention")
-    if settings["rope"]["rope_type"] == "longrope":  # a longer sequence has other angles, for its earlier keys too
-        settings["positions"] = min(settings["positions"], settings["rope"]["original_max_position_embeddings"])
-    return {name: value for name, value in settings.items() if value} | {"epsilon": config.number("rms_norm_eps", 1e-6)}
+    if settings["rope"]["rope_type"] == "longrope":
+        # a longer sequence has other angles, for its earlier keys too
+        settings["positions"] = min(
+            settings["positions"], settings["rope"]["original_max_position_embeddings"]
+        )
+    return {name: value for name, value in settings.items() if value} | {
+        "epsilon": config.number("rms_norm_eps", 1e-6)
+    }
 
 
 def _has_gelu(config: ModelConfig) -> bool:
     kind = config.fields["model_type"]
     key = "hidden_activation" if kind in ("gemma2", "gemma3_text") else "hidden_act"
-    if config.fields.get(key) is None or (kind, config.fields[key]) == ("gemma", "gelu"):  # the first Gemmas mean tanh by "gelu"
+    if config.fields.get(key) is None or (kind, config.fields[key]) == ("gemma", "gelu"):
+        # the first Gemmas mean tanh by "gelu"
         return bool(kind.startswith("gemma"))
     return GELU[config.choice(key, GELU)]
 
@@ -176,25 +246,39 @@ def _windows(config: ModelConfig, layers: int) -> dict[str, Any]:
     """Return the settings `window` and `full_blocks`."""
     kind = config.fields["model_type"]
     blocks = range(1, layers + 1)
-    if kind in ("llama", "gemma") or (kind.startswith("qwen") and not config.flag("use_sliding_window")):
+    if kind in ("llama", "gemma") or (
+        kind.startswith("qwen") and not config.flag("use_sliding_window")
+    ):
         return {}
     if kind in ("mistral", "phi3"):
         if "layer_types" in config.fields:
             raise config.refused("layer_types", f"none for model_type {kind}")
         full = []
     elif (types := config.fields.get("layer_types")) is not None:
-        if not isinstance(types, list) or types.count("full_attention") + types.count("sliding_attention") != layers:
-            raise config.refused("layer_types", f"full_attention or sliding_attention for each layer, {layers} in all")
+        if (
+            not isinstance(types, list)
+            or types.count("full_attention") + types.count("sliding_attention") != layers
+        ):
+            raise config.refused(
+                "layer_types",
+                f"full_attention or sliding_attention for each layer, {layers} in all",
+            )
         full = [i for i in blocks if types[i - 1] == "full_attention"]
     elif kind.startswith("qwen"):
         full = [*blocks[: config.whole("max_window_layers", least=0)]]
     else:
-        full = [i for i in blocks if i % (2 if kind == "gemma2" else config.whole("sliding_window_pattern", 6)) == 0]
+        full = [
+            i
+            for i in blocks
+            if i % (2 if kind == "gemma2" else config.whole("sliding_window_pattern", 6)) == 0
+        ]
     return {"window": config.whole("sliding_window", 0, least=0), "full_blocks": full}
 
 
 def _rope(config: ModelConfig, layer_type: str) -> dict[str, Any]:
-    """Return the settings of nn/rotary.py, from a config of transformers 4 (rope_theta, rope_scaling) or 5 (rope_parameters)."""
+    """Return the settings of nn/rotary.py, from a config of transformers 4 (rope_theta,
+    rope_scaling) or 5 (rope_parameters).
+    """
     fields = config.fields
     local = layer_type == "sliding_attention"
     stored = _rope_settings(config, "rope_parameters", layer_type)
@@ -204,7 +288,11 @@ def _rope(config: ModelConfig, layer_type: str) -> dict[str, Any]:
     rope = {"rope_type": stored.get("type", "default")}
     rope["rope_theta"] = config.number("rope_local_base_freq" if local else "rope_theta", 1e4)
     rope["partial_rotary_factor"] = config.number("partial_rotary_factor", 1.0)
-    rope |= {name: value for name, value in stored.items() if name not in ("type", "long_factor") and value is not None}
+    rope |= {
+        name: value
+        for name, value in stored.items()
+        if name not in ("type", "long_factor") and value is not None
+    }
     if fields["model_type"] != "phi3":
         del rope["partial_rotary_factor"]  # the other classes turn whole heads
     elif rope["rope_type"] in ("su", "yarn"):
@@ -212,13 +300,18 @@ def _rope(config: ModelConfig, layer_type: str) -> dict[str, Any]:
     if rope["rope_type"] in ("llama3", "yarn", "longrope"):
         longest = config.whole("max_position_embeddings")
         original = "original_max_position_embeddings"
-        rope[original] = config.whole(original, config._replace(fields=rope).whole(original, longest))
+        rope[original] = config.whole(
+            original, config._replace(fields=rope).whole(original, longest)
+        )
         rope.setdefault("factor", longest / rope[original])
     return rope
 
 
 def _rope_settings(config: ModelConfig, key: str, layer_type: str) -> dict[str, Any]:
-    """Return the object in a field. Only Gemma 3's rope_parameters have an object for each type of layer."""
+    """Return the object in a field.
+
+    Only Gemma 3's rope_parameters have an object for each type of layer.
+    """
     stored = config.fields.get(key) or {}
     types = {"full_attention", "sliding_attention"}
     by_type = (config.fields["model_type"], key) == ("gemma3_text", "rope_parameters")
@@ -226,7 +319,10 @@ def _rope_settings(config: ModelConfig, key: str, layer_type: str) -> dict[str, 
         stored = stored.get(layer_type) or {} if stored.keys() <= types else None
     if not isinstance(stored, dict) or stored.keys() & types:
         raise config.refused(
-            key, "an object for full_attention and for sliding_attention" if by_type else "one object of settings"
+            key,
+            "an object for full_attention and for sliding_attention"
+            if by_type
+            else "one object of settings",
         )
     return stored
 
@@ -242,7 +338,15 @@ def pieces(model: Transformer, fused: bool = False) -> list[TensorRows]:
     found: list[TensorRows] = []
 
     def same(ours: str, theirs: str, *shape: int, transposed: bool = False) -> None:
-        found.append(TensorRows(ours, entire(shape), theirs, shape[::-1] if transposed else shape, transposed=transposed))
+        found.append(
+            TensorRows(
+                ours,
+                entire(shape),
+                theirs,
+                shape[::-1] if transposed else shape,
+                transposed=transposed,
+            )
+        )
 
     def arrays_of(product: str) -> list[tuple[str, tuple[int, ...]]]:
         return [("weight", (width,)), ("bias", ())][: 1 + (product in style.biases)]
@@ -261,14 +365,22 @@ def pieces(model: Transformer, fused: bool = False) -> list[TensorRows]:
                 shape = (kv_heads * (group + 2 if fused else count) * d, *columns)
                 box = ((at, at + count * d), *entire(columns))
                 rows = slice(first, first + count * d)
-                found.append(TensorRows(f"{ours}.{array}", box, f"{theirs}.{name}_proj.{array}", shape, rows))
+                found.append(
+                    TensorRows(f"{ours}.{array}", box, f"{theirs}.{name}_proj.{array}", shape, rows)
+                )
 
     def gate_up(ours: str, theirs: str, array: str, columns: tuple[int, ...]) -> None:
         for i, name in enumerate(("gate_up", "gate_up") if fused else ("gate", "up")):
             box = ((i, i + 1), *entire((hidden, *columns)))
             rows = slice(fused * i * hidden, (fused * i + 1) * hidden)
             found.append(
-                TensorRows(f"{ours}.{array}", box, f"{theirs}.{name}_proj.{array}", ((1 + fused) * hidden, *columns), rows)
+                TensorRows(
+                    f"{ours}.{array}",
+                    box,
+                    f"{theirs}.{name}_proj.{array}",
+                    ((1 + fused) * hidden, *columns),
+                    rows,
+                )
             )
 
     same("embedding.token", "model.embed_tokens.weight", model.tokens, width)
@@ -289,7 +401,11 @@ def pieces(model: Transformer, fused: bool = False) -> list[TensorRows]:
             gate_up(f"{ours}/hidden/up", f"{theirs}.mlp", *array)
         last_product(f"{ours}/hidden/down", f"{theirs}.mlp.down_proj", hidden)
         if style.post_norms:
-            same(f"{ours}/hidden/post_norm.weight", f"{theirs}.post_feedforward_layernorm.weight", width)
+            same(
+                f"{ours}/hidden/post_norm.weight",
+                f"{theirs}.post_feedforward_layernorm.weight",
+                width,
+            )
     same("head/norm.weight", "model.norm.weight", width)
     if not model.tied:
         same("head.token", "lm_head.weight", model.tokens, width)

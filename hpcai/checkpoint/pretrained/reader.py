@@ -1,4 +1,7 @@
-"""Opens a pretrained model as a checkpoint of step 0. Parameters are converted while they are read; nothing is written."""
+"""Opens a pretrained model as a checkpoint of step 0.
+
+Parameters are converted while they are read; nothing is written.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,13 @@ from hpcai.checkpoint.contents import FlatLayout, Manifest
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.pretrained import gpt2, hub, llama, safetensors
-from hpcai.checkpoint.pretrained.config import ModelConfig, TensorRows, Translation, eos_tokens, read_object
+from hpcai.checkpoint.pretrained.config import (
+    ModelConfig,
+    TensorRows,
+    Translation,
+    eos_tokens,
+    read_object,
+)
 from hpcai.checkpoint.pretrained.safetensors import StoredTensor
 from hpcai.checkpoint.shards import checksum
 from hpcai.core import arena
@@ -26,43 +35,74 @@ from hpcai.errors import CheckpointError
 HEAD = "lm_head.weight"
 
 SAMPLED = 1024
-"""The digests in checkpoints of earlier versions cover this many elements at each end of a tensor."""
+"""The digests in checkpoints of earlier versions cover this many elements at each end of a tensor.
+"""
 
-OF_NO_RUN = {"hidden": [], "channels": [], "activation": "relu", "batch": 1, "optimizer": "none", "reduction": "mean", "seed": 0}
+OF_NO_RUN = {
+    "hidden": [],
+    "channels": [],
+    "activation": "relu",
+    "batch": 1,
+    "optimizer": "none",
+    "reduction": "mean",
+    "seed": 0,
+}
 """The fields of an identity that only a run gives a meaning."""
 
 
 def translate(config: ModelConfig) -> Translation:
-    """Return the model that a config.json describes. Raises: CheckpointError, which names what hpcai does not support."""
-    kind = config.choice("model_type", ("gpt2", *llama.FAMILIES)) if "model_type" in config.fields else "gpt2"
+    """Return the model that a config.json describes.
+
+    Raises: CheckpointError, which names what hpcai does not support.
+    """
+    kind = (
+        config.choice("model_type", ("gpt2", *llama.FAMILIES))
+        if "model_type" in config.fields
+        else "gpt2"
+    )
     if config.fields.get("quantization_config"):
-        raise CheckpointError(f"{config.path} has a quantization_config; expected weights of bf16, f16 or f32: take the original")
+        raise CheckpointError(
+            f"{config.path} has a quantization_config; expected weights of bf16, f16 or f32: take "
+            "the original"
+        )
     if not config.flag("is_causal", True):
         raise config.refused("is_causal", "true, since in hpcai a token sees only earlier tokens")
     if config.fields.get("transformers_weights") not in (None, hub.WEIGHTS, hub.INDEX):
-        raise config.refused("transformers_weights", f"{hub.WEIGHTS} or {hub.INDEX}; rename the file, and remove the field")
+        raise config.refused(
+            "transformers_weights",
+            f"{hub.WEIGHTS} or {hub.INDEX}; rename the file, and remove the field",
+        )
     return gpt2.translate(config) if kind == "gpt2" else llama.translate(config)
 
 
 class PretrainedReader(CheckpointReader):
     """A folder of transformers. `described.inputs.config` keeps its config.json for exports.
 
-    The weights of a model on the hub are downloaded when they are first needed, so that a model can be refused before.
+    The weights of a model on the hub are downloaded when they are first needed, so that a model can
+    be refused before.
     """
 
     was_untied = False
-    """Whether config.json ties the head to the embedding, but the files have two different matrices."""
+    """Whether config.json ties the head to the embedding, but the files have two different
+    matrices.
+    """
 
     def __init__(self, path: str, folder: Path):
-        """Read the JSON files, and the headers of a local model. path: as the user gave it. Raises: CheckpointError."""
+        """Read the JSON files, and the headers of a local model. path: as the user gave it.
+
+        Raises: CheckpointError.
+        """
         self._path = path
         self.folder = folder
         self._tensors = dict[str, StoredTensor]()
-        self._config = ModelConfig(read_object(folder / hub.CONFIG), f"{path.rstrip('/')}/{hub.CONFIG}")
+        self._config = ModelConfig(
+            read_object(folder / hub.CONFIG), f"{path.rstrip('/')}/{hub.CONFIG}"
+        )
         self._describe(translate(self._config))
         if (folder / hub.ADAPTER).is_file():  # transformers would add the adapter's terms
             raise CheckpointError(
-                f"{path} has {hub.ADAPTER}, and hpcai reads no adapters of PEFT; merge them first, with PEFT's merge_and_unload"
+                f"{path} has {hub.ADAPTER}, and hpcai reads no adapters of PEFT; merge them "
+                "first, with PEFT's merge_and_unload"
             )
         if not hub.is_name(path):
             self.fetch()
@@ -78,13 +118,21 @@ class PretrainedReader(CheckpointReader):
             "shift": 0.0,
             "context": context,
         }
-        inputs |= {"features": 0, "class_weights": None, "own_model": False, "config": self._config.fields}
+        inputs |= {
+            "features": 0,
+            "class_weights": None,
+            "own_model": False,
+            "config": self._config.fields,
+        }
         meta = {
             "identity": model.options | OF_NO_RUN | {"dtype": "f32", "parameters": parameters},
-            "inputs": inputs | {"eos_token_ids": eos_tokens(self.folder, self._config.fields, model)},
+            "inputs": inputs
+            | {"eos_token_ids": eos_tokens(self.folder, self._config.fields, model)},
         }
         layout = format.whole_layout(arena.layout(shapes))
-        super().__init__(LocalStore(self.folder.parent), self.folder.name, Manifest("model", 0, meta, [layout]))
+        super().__init__(
+            LocalStore(self.folder.parent), self.folder.name, Manifest("model", 0, meta, [layout])
+        )
         self.model = model
         self.dtypes = {"params": np.dtype(np.float32)}
 
@@ -95,7 +143,10 @@ class PretrainedReader(CheckpointReader):
 
     @property
     def digest(self) -> str:
-        """A checksum of the config and of every element. It reads the whole model, so ask on one rank."""
+        """A checksum of the config and of every element.
+
+        It reads the whole model, so ask on one rank.
+        """
         tensors = self.fetch()._tensors
         described = {name: [tensor.dtype, tensor.checksum()] for name, tensor in tensors.items()}
         return checksum(json.dumps([self._config.fields, described], sort_keys=True).encode())
@@ -104,7 +155,9 @@ class PretrainedReader(CheckpointReader):
         """Return whether a digest that some version has stored is that of this model."""
         ends = (tensor.mapped().reshape(-1) for tensor in self.fetch()._tensors.values())
         config = json.dumps(self._config.fields, sort_keys=True).encode()
-        sampled = checksum(b"".join([config, *(x[:SAMPLED].tobytes() + x[-SAMPLED:].tobytes() for x in ends)]))
+        sampled = checksum(
+            b"".join([config, *(x[:SAMPLED].tobytes() + x[-SAMPLED:].tobytes() for x in ends)])
+        )
         return digest == sampled or digest == self.digest
 
     @property
@@ -113,7 +166,11 @@ class PretrainedReader(CheckpointReader):
         return sum(tensor.mapped().nbytes for tensor in self.fetch()._tensors.values())
 
     def fetch(self) -> PretrainedReader:
-        """Download the weights if necessary, and compare their headers with the config. Returns self. Raises: CheckpointError."""
+        """Download the weights if necessary, and compare their headers with the config.
+
+        Returns self.
+        Raises: CheckpointError.
+        """
         if self._tensors:
             return self
         folder = self.folder
@@ -121,43 +178,82 @@ class PretrainedReader(CheckpointReader):
         if hub.is_name(self.path):
             for file in safetensors.indexed_files(folder) or [hub.WEIGHTS]:
                 hub.download(self.path, file, folder.name)
-        stored = {name.removeprefix(prefix): tensor for name, tensor in safetensors.stored_tensors(folder).items()}
+        stored = {
+            name.removeprefix(prefix): tensor
+            for name, tensor in safetensors.stored_tensors(folder).items()
+        }
         if self.model.transformer.tied and HEAD in stored:
-            embedding = stored.setdefault(self.model.pieces[0].theirs.removeprefix(prefix), stored[HEAD])  # either twin will do
+            # either twin will do
+            embedding = stored.setdefault(
+                self.model.pieces[0].theirs.removeprefix(prefix), stored[HEAD]
+            )
             if _differ(stored[HEAD], embedding):  # transformers keep both too
                 self.was_untied = True
-                self._config = self._config._replace(fields=self._config.fields | {"tie_word_embeddings": False})
+                self._config = self._config._replace(
+                    fields=self._config.fields | {"tie_word_embeddings": False}
+                )
                 self._describe(translate(self._config))
         self._check(stored)
-        self._tensors = {piece.theirs: stored[piece.theirs.removeprefix(prefix)] for piece in self.model.pieces}
+        self._tensors = {
+            piece.theirs: stored[piece.theirs.removeprefix(prefix)] for piece in self.model.pieces
+        }
         return self
 
     def _check(self, stored: dict[str, StoredTensor]) -> None:
         model = self.model
         is_gpt = model.transformer.family == "gpt"
-        blocks = len({name.split(".")[1] for name in stored if name.startswith("h." if is_gpt else "layers.")})
+        blocks = len(
+            {
+                name.split(".")[1]
+                for name in stored
+                if name.startswith("h." if is_gpt else "layers.")
+            }
+        )
         if blocks != model.transformer.layers:
             field = f"{'n_layer' if is_gpt else 'num_hidden_layers'} {model.transformer.layers}"
-            raise CheckpointError(f"{self.path} has {counted(blocks, 'block')} where config.json says {field}")
-        expected = {piece.theirs.removeprefix(model.prefix): piece.shape for piece in model.pieces}
-        if unknown := {name for name in stored.keys() - expected.keys() - {HEAD} if not model.unused.fullmatch(name)}:
-            kind = "GPT2LMHeadModel" if is_gpt else llama.FAMILIES[self._config.fields["model_type"]].name
             raise CheckpointError(
-                f"{self.path} has {min(unknown)}, which hpcai's {model.transformer.family} lacks; give a folder of a {kind}"
+                f"{self.path} has {counted(blocks, 'block')} where config.json says {field}"
+            )
+        expected = {piece.theirs.removeprefix(model.prefix): piece.shape for piece in model.pieces}
+        if unknown := {
+            name
+            for name in stored.keys() - expected.keys() - {HEAD}
+            if not model.unused.fullmatch(name)
+        }:
+            kind = (
+                "GPT2LMHeadModel"
+                if is_gpt
+                else llama.FAMILIES[self._config.fields["model_type"]].name
+            )
+            raise CheckpointError(
+                f"{self.path} has {min(unknown)}, which hpcai's {model.transformer.family} lacks; "
+                f"give a folder of a {kind}"
             )
         for name, shape in expected.items():
             if name not in stored or stored[name].shape != shape:
                 problem = f"has shape {stored[name].shape}" if name in stored else "is missing"
-                raise CheckpointError(f"{self.path}: {name} {problem}, where config.json promises {shape}")
+                raise CheckpointError(
+                    f"{self.path}: {name} {problem}, where config.json promises {shape}"
+                )
             if stored[name].dtype not in safetensors.FLOATS:
                 raise CheckpointError(
-                    f"{self.path}: expected {name} in {', '.join(safetensors.FLOATS)}, got {stored[name].dtype}"
+                    f"{self.path}: expected {name} in {', '.join(safetensors.FLOATS)}, got "
+                    f"{stored[name].dtype}"
                 )
 
     def fill(
-        self, into: Array, array: str, target: FlatLayout, slices: Sequence[slice], partial: bool = False, like: int = 0
+        self,
+        into: Array,
+        array: str,
+        target: FlatLayout,
+        slices: Sequence[slice],
+        partial: bool = False,
+        like: int = 0,
     ) -> None:
-        """Fill these slices of flat parameters with the layout `target`. Raises: CheckpointError."""
+        """Fill these slices of flat parameters with the layout `target`.
+
+        Raises: CheckpointError.
+        """
         by_name = dict[str, list[TensorRows]]()
         for piece in self.fetch().model.pieces:
             by_name.setdefault(piece.ours, []).append(piece)
@@ -166,14 +262,23 @@ class PretrainedReader(CheckpointReader):
                 source = ArrayPart(part.name, part.shape, piece.box, 0)
                 for common in boxes.intersections([source], [part], slices):
                     rows = self._tensors[piece.theirs].mapped()[piece.rows]
-                    cuts = tuple(slice(a - at, b - at) for (a, b), (at, _) in zip(common.box, piece.box, strict=True))
+                    cuts = tuple(
+                        slice(a - at, b - at)
+                        for (a, b), (at, _) in zip(common.box, piece.box, strict=True)
+                    )
                     values = part.view(into, common.box)
                     with np.errstate(over="ignore"):
-                        values[...] = (rows.T if piece.transposed else rows).reshape(source.extent)[cuts]
+                        values[...] = (rows.T if piece.transposed else rows).reshape(source.extent)[
+                            cuts
+                        ]
                     if not np.isfinite(values).all():
                         name = piece.theirs.removeprefix(self.model.prefix)
                         raise CheckpointError(f"{self.path}: {name} has values that are not finite")
 
 
 def _differ(a: StoredTensor, b: StoredTensor) -> bool:
-    return a != b and {a.dtype, b.dtype} <= {*safetensors.FLOATS} and not np.array_equal(a.mapped(), b.mapped())
+    return (
+        a != b
+        and {a.dtype, b.dtype} <= {*safetensors.FLOATS}
+        and not np.array_equal(a.mapped(), b.mapped())
+    )

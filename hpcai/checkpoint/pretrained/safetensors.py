@@ -1,6 +1,8 @@
-"""The tensors of a folder's safetensors files, mapped into memory, so that a rank reads only the pages of its own part.
+"""The tensors of a folder's safetensors files, mapped into memory, so that a rank reads only the
+pages of its own part.
 
-The format is that of a checkpoint's shards (shards.py): the length of a JSON header, the header, and the bytes of the tensors.
+The format is that of a checkpoint's shards (shards.py): the length of a JSON header, the header,
+and the bytes of the tensors.
 """
 
 from __future__ import annotations
@@ -21,7 +23,12 @@ from hpcai.checkpoint.pretrained.hub import INDEX, WEIGHTS
 from hpcai.core.xp import Array, bfloat16
 from hpcai.errors import CheckpointError
 
-FLOATS = {"F64": np.dtype(np.float64), "F32": np.dtype(np.float32), "F16": np.dtype(np.float16), "BF16": bfloat16}
+FLOATS = {
+    "F64": np.dtype(np.float64),
+    "F32": np.dtype(np.float32),
+    "F16": np.dtype(np.float16),
+    "BF16": bfloat16,
+}
 
 FILE_NAME = re.compile(r"\w[\w.-]*\.safetensors")
 
@@ -42,19 +49,26 @@ class StoredTensor(NamedTuple):
         try:
             return np.asarray(np.memmap(self.path, FLOATS[self.dtype], "r", self.at, self.shape))
         except FileNotFoundError:
-            raise CheckpointError(f"{self.path} is missing; all nodes must see the model's folder, or HF_HOME") from None
+            raise CheckpointError(
+                f"{self.path} is missing; all nodes must see the model's folder, or HF_HOME"
+            ) from None
         except (OSError, ValueError) as error:
             raise CheckpointError(f"{self.path} cannot be read: {error}") from None
 
     def checksum(self) -> str:
-        """Return a checksum of all bytes. A process reads them once while the file stays unchanged. Raises: CheckpointError."""
+        """Return a checksum of all bytes. A process reads them once while the file stays unchanged.
+
+        Raises: CheckpointError.
+        """
         try:
             status = self.path.stat()
         except OSError as error:
             raise CheckpointError(f"{self.path} cannot be read: {error}") from None
         if time.time() - status.st_ctime < SETTLED_S:
             return _checksum(self)
-        return _cached_checksum(self, (status.st_dev, status.st_ino, status.st_mtime_ns, status.st_ctime_ns))
+        return _cached_checksum(
+            self, (status.st_dev, status.st_ino, status.st_mtime_ns, status.st_ctime_ns)
+        )
 
 
 def _checksum(tensor: StoredTensor) -> str:
@@ -67,12 +81,20 @@ def _cached_checksum(tensor: StoredTensor, file_version: tuple[int, ...]) -> str
 
 
 def indexed_files(folder: Path) -> list[str]:
-    """Return the names of the files in a folder's index; empty if there is no index. Raises: CheckpointError."""
+    """Return the names of the files in a folder's index; empty if there is no index.
+
+    Raises: CheckpointError.
+    """
     if not (folder / INDEX).is_file():
         return []
     files = read_object(folder / INDEX).get("weight_map")
-    if not isinstance(files, dict) or not all(isinstance(file, str) and FILE_NAME.fullmatch(file) for file in files.values()):
-        raise CheckpointError(f"{folder / INDEX} is damaged: expected a weight_map with names of safetensors files in its folder")
+    if not isinstance(files, dict) or not all(
+        isinstance(file, str) and FILE_NAME.fullmatch(file) for file in files.values()
+    ):
+        raise CheckpointError(
+            f"{folder / INDEX} is damaged: expected a weight_map with names of safetensors files "
+            "in its folder"
+        )
     return sorted({*files.values()})
 
 
@@ -80,15 +102,23 @@ def stored_tensors(folder: Path) -> dict[str, StoredTensor]:
     """Return a folder's tensors by name, from the headers of its files. Raises: CheckpointError."""
     files = [WEIGHTS] if (folder / WEIGHTS).is_file() else indexed_files(folder)
     if missing := [file for file in files if not (folder / file).is_file()]:
-        raise CheckpointError(f"{folder} lacks {missing[0]}, which {INDEX} lists; download the file again")
-    paths = [folder / file for file in files] or sorted(path for path in folder.glob("*.safetensors") if path.is_file())
+        raise CheckpointError(
+            f"{folder} lacks {missing[0]}, which {INDEX} lists; download the file again"
+        )
+    paths = [folder / file for file in files] or sorted(
+        path for path in folder.glob("*.safetensors") if path.is_file()
+    )
     if not paths:
-        raise CheckpointError(f"{folder} has no safetensors file; transformers write one: model.save_pretrained(folder)")
+        raise CheckpointError(
+            f"{folder} has no safetensors file; transformers write one: "
+            "model.save_pretrained(folder)"
+        )
     tensors = dict[str, StoredTensor]()
     for name, tensor in (entry for path in paths for entry in _header(path).items()):
         if (first := tensors.setdefault(name, tensor)) is not tensor:
             raise CheckpointError(
-                f"{folder} has {name} in both {first.path.name} and {tensor.path.name}; expected it in one file"
+                f"{folder} has {name} in both {first.path.name} and {tensor.path.name}; expected "
+                "it in one file"
             )
     return tensors
 
@@ -104,8 +134,15 @@ def _header(path: Path) -> dict[str, StoredTensor]:
         for name, entry in header.items():
             if name == "__metadata__":
                 continue
-            (start, stop), shape, dtype = entry["data_offsets"], tuple(entry["shape"]), entry["dtype"]
-            if not all(type(n) is int and n >= 0 for n in (start, stop, *shape)) or 8 + length + stop > size:
+            (start, stop), shape, dtype = (
+                entry["data_offsets"],
+                tuple(entry["shape"]),
+                entry["dtype"],
+            )
+            if (
+                not all(type(n) is int and n >= 0 for n in (start, stop, *shape))
+                or 8 + length + stop > size
+            ):
                 raise ValueError(f"{name} lies outside its {size:,} bytes")
             if dtype in FLOATS and stop - start != prod(shape) * FLOATS[dtype].itemsize:
                 raise ValueError(f"{name} has {stop - start:,} bytes for the shape {shape}")

@@ -1,4 +1,5 @@
-"""Counting what schedules would do, without running them: bytes that leave a node, chains of messages, and work.
+"""Counting what schedules would do, without running them: bytes that leave a node, chains of
+messages, and work.
 
 So layouts of a thousand nodes can be examined on one core.
 """
@@ -10,7 +11,18 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
-from hpcai.comm.algorithms.schedule import Await, Check, Copy, Fetch, Fold, OnNode, Pack, Receive, Schedule, Send
+from hpcai.comm.algorithms.schedule import (
+    Await,
+    Check,
+    Copy,
+    Fetch,
+    Fold,
+    OnNode,
+    Pack,
+    Receive,
+    Schedule,
+    Send,
+)
 from hpcai.comm.layout import NodeLayout
 
 
@@ -19,8 +31,10 @@ class Work(NamedTuple):
 
     rounds: its longest chain of messages, if all other ranks do as it does.
     sent_bytes, folded_bytes: the latter includes copies.
-    node_calls, node_bytes: its collectives on the node, and the bytes that they pass (see `bytes_on_node`).
-    opening_bytes: the part of `sent_bytes` that belongs to the opening, which only a node's first rank sends.
+    node_calls, node_bytes: its collectives on the node, and the bytes that they pass (see
+    `bytes_on_node`).
+    opening_bytes: the part of `sent_bytes` that belongs to the opening, which only a node's first
+    rank sends.
     """
 
     rounds: int
@@ -42,18 +56,24 @@ def work_of(schedule: Schedule) -> Work:
         sent_bytes=sum(step.span.nbytes for step in steps if isinstance(step, Send)),
         folded_bytes=sum(step.nbytes for step in steps if isinstance(step, Fold | Copy | Pack)),
         node_calls=len(on_node) + len(fetches),
-        node_bytes=sum(bytes_on_node(step.kind, step.span.nbytes) for step in on_node) + sum(step.nbytes for step in fetches),
+        node_bytes=sum(bytes_on_node(step.kind, step.span.nbytes) for step in on_node)
+        + sum(step.nbytes for step in fetches),
         opening_bytes=sum(step.span.nbytes for step in opening if isinstance(step, Send)),
     )
 
 
 def bytes_on_node(kind: str, nbytes: int) -> int:
-    """Return the bytes that a collective on a node passes. An all-reduce is a reduce-scatter and an all-gather."""
+    """Return the bytes that a collective on a node passes.
+
+    An all-reduce is a reduce-scatter and an all-gather.
+    """
     return 2 * nbytes if kind == "allreduce" else nbytes
 
 
 def _own_rounds(schedule: Schedule) -> int:
-    """Take each message that arrives to have left when this rank started the send that follows the receive."""
+    """Take each message that arrives to have left when this rank started the send that follows the
+    receive.
+    """
     chain = 0
     chain_when_sent: dict[int, int] = {}
     unpaired = None
@@ -70,22 +90,33 @@ def _own_rounds(schedule: Schedule) -> int:
 
 
 def bytes_leaving(layout: NodeLayout, node: int, schedule_of: Callable[[int], Schedule]) -> int:
-    """Return the bytes that the ranks of a node send to other nodes. schedule_of: gives a rank's schedule."""
+    """Return the bytes that the ranks of a node send to other nodes.
+
+    schedule_of: gives a rank's schedule.
+    """
     steps = (step for rank in layout.nodes[node] for step in schedule_of(rank).steps)
-    return sum(step.span.nbytes for step in steps if isinstance(step, Send) and layout.node_of(step.peer) != node)
+    return sum(
+        step.span.nbytes
+        for step in steps
+        if isinstance(step, Send) and layout.node_of(step.peer) != node
+    )
 
 
 def longest_chain(schedules: Mapping[int, Schedule]) -> int:
-    """Return the length of the longest chain of messages, each of which is sent after the one before has arrived.
+    """Return the length of the longest chain of messages, each of which is sent after the one
+    before has arrived.
 
-    schedules: by rank, of all ranks that exchange messages with each other, such as those of one rail.
+    schedules: by rank, of all ranks that exchange messages with each other, such as those of one
+    rail.
     Raises: ValueError if they wait for a message that none of them sends.
     """
     sent: dict[tuple[int, int], list[int]] = defaultdict(list)
     chains = dict.fromkeys(schedules, 0)
 
     def replay(rank: int) -> Iterator[tuple[int, int]]:
-        """Go through a rank's steps, and yield the pair of ranks whenever its next message has not been sent."""
+        """Go through a rank's steps, and yield the pair of ranks whenever its next message has not
+        been sent.
+        """
         started: dict[int, int] = defaultdict(int)
         awaited: dict[int, tuple[int, int]] = {}
         for step in schedules[rank].steps:
@@ -110,5 +141,8 @@ def longest_chain(schedules: Mapping[int, Schedule]) -> int:
             blocked[pair] = running
     if blocked:
         source, rank = next(iter(blocked))
-        raise ValueError(f"expected the schedules of all peers, got none in which rank {source} sends what rank {rank} awaits")
+        raise ValueError(
+            f"expected the schedules of all peers, got none in which rank {source} sends what "
+            f"rank {rank} awaits"
+        )
     return max(chains.values())

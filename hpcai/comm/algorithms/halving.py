@@ -1,8 +1,10 @@
-"""Recursive halving and doubling along a rail, for any number of nodes: the ring's bytes in ceil(log2 N) rounds a lap.
+"""Recursive halving and doubling along a rail, for any number of nodes: the ring's bytes in
+ceil(log2 N) rounds a lap.
 
-A rank holds the chunks from its own position on, around the ring. In each round it sends the farther half of them to the rank at
-which that half begins, and folds what it receives into the nearer half, until only its own chunk is left. The same rounds
-backwards are the all-gather. Every rank sends N - 1 chunks a lap, also if N is no power of two.
+A rank holds the chunks from its own position on, around the ring. In each round it sends the
+farther half of them to the rank at which that half begins, and folds what it receives into the
+nearer half, until only its own chunk is left. The same rounds backwards are the all-gather. Every
+rank sends N - 1 chunks a lap, also if N is no power of two.
 
 Source: Träff, "Optimal, Non-pipelined Reduce-scatter and Allreduce Algorithms", arXiv:2410.14234.
 """
@@ -46,7 +48,9 @@ def allgather(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span]) 
     _doubling(builder, rail, chunks, call.itemsize, None)
 
 
-def allreduce(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span], results: Sequence[Span]) -> None:
+def allreduce(
+    builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span], results: Sequence[Span]
+) -> None:
     """As ring.allreduce."""
     reduce_scatter(builder, rail, call, chunks)
     builder.copy(results[rail.position], chunks[rail.position])
@@ -54,7 +58,9 @@ def allreduce(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span], 
 
 
 def broadcast(builder: Builder, rail: Rail, span: Span, root: int) -> None:
-    """Copy the span from position `root` to all: scatter its chunks down a binary tree, then gather them."""
+    """Copy the span from position `root` to all: scatter its chunks down a binary tree, then gather
+    them.
+    """
     chunks = span.cut(rail.size, 1)
     first = root
     held = rail.size
@@ -74,7 +80,9 @@ def broadcast(builder: Builder, rail: Rail, span: Span, root: int) -> None:
     _doubling(builder, rail, chunks, 1, root)
 
 
-def _doubling(builder: Builder, rail: Rail, chunks: Sequence[Span], itemsize: int, complete: int | None) -> None:
+def _doubling(
+    builder: Builder, rail: Rail, chunks: Sequence[Span], itemsize: int, complete: int | None
+) -> None:
     """Add the all-gather. complete: a position that has all chunks already, and gets none."""
     cut = partial(builder.copies, itemsize=itemsize)  # the lossless codec needs whole elements
     for held, sent in reversed(rounds(rail.size)):
@@ -86,13 +94,20 @@ def _doubling(builder: Builder, rail: Rail, chunks: Sequence[Span], itemsize: in
             incoming = []
         arrivals = [Arrival(segment) for segment in incoming]
         stream(builder, rail.peer(-held), outgoing, rail.peer(held), arrivals, builder.pacing.depth)
-        builder.wait_for_all()  # else parts of later, longer rounds take the link from the messages that others wait for
+        # else parts of later, longer rounds take the link from the messages that others wait for
+        builder.wait_for_all()
 
 
-def _messages(chunks: Sequence[Span], first: int, count: int, cut: Callable[[Span], list[Span]]) -> list[Span]:
+def _messages(
+    chunks: Sequence[Span], first: int, count: int, cut: Callable[[Span], list[Span]]
+) -> list[Span]:
     """Return the messages for `count` chunks from `first` on, around the ring."""
     first %= len(chunks)
     last = first + count - 1
-    runs = [(first, last)] if last < len(chunks) else [(first, len(chunks) - 1), (0, last - len(chunks))]
+    runs = (
+        [(first, last)]
+        if last < len(chunks)
+        else [(first, len(chunks) - 1), (0, last - len(chunks))]
+    )
     spans = [chunks[begin]._replace(stop=chunks[end].stop) for begin, end in runs]
     return [segment for span in spans for segment in cut(span)]

@@ -1,10 +1,14 @@
-"""Long collectives in two levels: shared memory on each node, messages along *rails* between the nodes.
+"""Long collectives in two levels: shared memory on each node, messages along *rails* between the
+nodes.
 
-Rail j consists of local rank j of every node. Each of R rails handles 1/R of the data, so an element crosses a node's link about
-twice in an all-reduce and once in the other collectives, whatever the number of ranks on a node. There are at most as many rails
-as the smallest node has ranks, and fewer if their messages would be short. With one rank on every node only the rail is left.
+Rail j consists of local rank j of every node. Each of R rails handles 1/R of the data, so an
+element crosses a node's link about twice in an all-reduce and once in the other collectives,
+whatever the number of ranks on a node. There are at most as many rails as the smallest node has
+ranks, and fewer if their messages would be short. With one rank on every node only the rail is
+left.
 
-Source: the two-level scheme of Jia et al., arXiv:1807.11205, with reduce-scatter and all-gather in place of its master rank.
+Source: the two-level scheme of Jia et al., arXiv:1807.11205, with reduce-scatter and all-gather in
+    place of its master rank.
 """
 
 from __future__ import annotations
@@ -13,37 +17,65 @@ import itertools
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
-from hpcai.comm.algorithms.schedule import Builder, Call, ChunkPieces, Fetch, Rail, Slots, Span, ceil_div, split
+from hpcai.comm.algorithms.schedule import (
+    Builder,
+    Call,
+    ChunkPieces,
+    Fetch,
+    Rail,
+    Slots,
+    Span,
+    ceil_div,
+    split,
+)
 from hpcai.comm.layout import NodeLayout
 from hpcai.core.xp import Array
 
 BYTES_PER_PEER = 1 << 20
-"""An all-reduce runs in blocks whose chunks have at most so many bytes, which are still in the cache for the second lap."""
+"""An all-reduce runs in blocks whose chunks have at most so many bytes, which are still in the
+cache for the second lap.
+"""
 
 BLOCK_BYTES = 32 << 20
 """The longest block that passes through scratch memory."""
 
 SLOT_MULTIPLE = 8
-"""The slots of joined blocks have a multiple of so many elements, which aligns them for a GPU's loads."""
+"""The slots of joined blocks have a multiple of so many elements, which aligns them for a GPU's
+loads.
+"""
 
 RANKS_PER_OWNER = 8
-"""A rail's rank folds for at most so many ranks of its node. With fewer rails all ranks share the folds, by an all-reduce."""
+"""A rail's rank folds for at most so many ranks of its node.
+
+With fewer rails all ranks share the folds, by an all-reduce.
+"""
 
 SHORT_PIECE_BYTES = 32 << 10
 SHORT_OFFER_BYTES = 8 << 20
-"""Up to both sizes, two copies through shared segments are faster than a system call for each piece of a `Fetch`."""
+"""Up to both sizes, two copies through shared segments are faster than a system call for each piece
+of a `Fetch`.
+"""
 
 
 class RailAlgorithm(Protocol):
     """The collectives along one rail, as ring.py and halving.py have them."""
 
-    def reduce_scatter(self, builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span]) -> None:
+    def reduce_scatter(
+        self, builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span]
+    ) -> None:
         """Leave position c with the fold of chunk c."""
 
     def allgather(self, builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span]) -> None:
         """Copy chunk c from position c to all."""
 
-    def allreduce(self, builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span], results: Sequence[Span]) -> None:
+    def allreduce(
+        self,
+        builder: Builder,
+        rail: Rail,
+        call: Call,
+        chunks: Sequence[Span],
+        results: Sequence[Span],
+    ) -> None:
         """Fold the chunks, and leave all ranks with the results."""
 
     def broadcast(self, builder: Builder, rail: Rail, span: Span, root: int) -> None:
@@ -51,7 +83,9 @@ class RailAlgorithm(Protocol):
 
 
 def short_offer_bytes(parts: int) -> int:
-    """Return up to how many bytes an offer passes through shared segments, if it is cut into so many pieces."""
+    """Return up to how many bytes an offer passes through shared segments, if it is cut into so
+    many pieces.
+    """
     return min(SHORT_PIECE_BYTES * parts, SHORT_OFFER_BYTES)
 
 
@@ -72,13 +106,26 @@ class Place:
             return None
         return Rail([ranks[self.local_rank] for ranks in self.layout.nodes], self.node)
 
-    def on_node(self, builder: Builder, kind: str, span: Span, itemsize: int = 1, owners: int = 0, root: int = 0) -> None:
+    def on_node(
+        self,
+        builder: Builder,
+        kind: str,
+        span: Span,
+        itemsize: int = 1,
+        owners: int = 0,
+        root: int = 0,
+    ) -> None:
         """Add a collective among the ranks of the node, if it has several. owners: by default all."""
         if self.local_size > 1:
             builder.on_node(kind, span, itemsize, owners or self.local_size, root)
 
-    def fetch(self, builder: Builder, offer: Span, pieces: Array, longest: int, parts: int = 1) -> None:
-        """Add a `Fetch`, or its copies if the rank is alone on its node. parts: into how many pieces an offer is cut."""
+    def fetch(
+        self, builder: Builder, offer: Span, pieces: Array, longest: int, parts: int = 1
+    ) -> None:
+        """Add a `Fetch`, or its copies if the rank is alone on its node.
+
+        parts: into how many pieces an offer is cut.
+        """
         if self.local_size > 1:
             builder.fetch(Fetch(offer, pieces, longest, longest <= short_offer_bytes(parts)))
             return
@@ -102,24 +149,32 @@ class Place:
 
 
 def allreduce(builder: Builder, place: Place, call: Call, along: RailAlgorithm) -> None:
-    """Reduce on the node, all-reduce along the rails, spread on the node. 16-bit floats are rounded once, between the laps."""
+    """Reduce on the node, all-reduce along the rails, spread on the node. 16-bit floats are rounded
+    once, between the laps.
+    """
     block_bytes = BYTES_PER_PEER * len(place.layout.nodes) * place.rails
     if call.widens:
         block_bytes = min(block_bytes, BLOCK_BYTES)
     blocks = ceil_div(call.length * call.fold_itemsize, block_bytes)
     together = min(blocks, builder.pacing.block_bytes // block_bytes)
     if together > 1:
-        _allreduce_joined(builder, place, call, along, call.array.cut(blocks, call.itemsize), together)
+        _allreduce_joined(
+            builder, place, call, along, call.array.cut(blocks, call.itemsize), together
+        )
         return
     for block in call.array.cut(blocks, call.itemsize):
         sums = block
         if call.widens:
-            sums = builder.scratch("block", ceil_div(call.length, blocks) * 4).at(0, 2 * block.nbytes)
+            sums = builder.scratch("block", ceil_div(call.length, blocks) * 4).at(
+                0, 2 * block.nbytes
+            )
             builder.copy(sums, block)
         _allreduce_block(builder, place, call, along, sums, block)
 
 
-def _allreduce_block(builder: Builder, place: Place, call: Call, along: RailAlgorithm, sums: Span, block: Span) -> None:
+def _allreduce_block(
+    builder: Builder, place: Place, call: Call, along: RailAlgorithm, sums: Span, block: Span
+) -> None:
     """Fold `sums`, and leave the result in `block`: the same span, or one of 16-bit floats."""
     nodes = len(place.layout.nodes)
     rail = place.rail
@@ -132,12 +187,18 @@ def _allreduce_block(builder: Builder, place: Place, call: Call, along: RailAlgo
 
 
 def _allreduce_joined(
-    builder: Builder, place: Place, call: Call, along: RailAlgorithm, blocks: Sequence[Span], together: int
+    builder: Builder,
+    place: Place,
+    call: Call,
+    along: RailAlgorithm,
+    blocks: Sequence[Span],
+    together: int,
 ) -> None:
     """Reduce so many blocks together, in longer messages and with the same bits.
 
-    An element's order of folds depends on the node that owns its chunk. So the chunks are sorted by rail and node into a table,
-    each in a slot of equal length, and the table is reduced as one block.
+    An element's order of folds depends on the node that owns its chunk. So the chunks are sorted by
+    rail and node into a table, each in a slot of equal length, and the table is reduced as one
+    block.
     """
     nodes = len(place.layout.nodes)
     longest = ceil_div(ceil_div(call.length, len(blocks)), place.rails * nodes)
@@ -149,7 +210,11 @@ def _allreduce_joined(
                 part = block.cut(place.rails, call.itemsize)[rail]
                 from_slot = row._replace(start=row.start + number * slot_length * itemsize)
                 slots = Slots(from_slot, itemsize, slot_length, pitch=len(group) * slot_length)
-                builder.pack(ChunkPieces(part, call.itemsize, nodes, range(nodes), 0, slot_length), slots, unpacks)
+                builder.pack(
+                    ChunkPieces(part, call.itemsize, nodes, range(nodes), 0, slot_length),
+                    slots,
+                    unpacks,
+                )
 
     for first in range(0, len(blocks), together):
         group = blocks[first : first + together]
@@ -168,7 +233,9 @@ def broadcast(builder: Builder, place: Place, call: Call, along: RailAlgorithm) 
     """
     root_node, local_root = place.layout.locate(call.root)
     rail = place.rail
-    block_bytes = max(BYTES_PER_PEER * len(place.layout.nodes) * place.rails, builder.pacing.block_bytes)
+    block_bytes = max(
+        BYTES_PER_PEER * len(place.layout.nodes) * place.rails, builder.pacing.block_bytes
+    )
     blocks = ceil_div(call.array.nbytes, block_bytes) if place.layout.largest > 1 else 1
     for block in call.array.cut(blocks, 1):
         if place.node == root_node:
@@ -180,7 +247,9 @@ def broadcast(builder: Builder, place: Place, call: Call, along: RailAlgorithm) 
 
 
 def reduce_scatter(builder: Builder, place: Place, call: Call, along: RailAlgorithm) -> None:
-    """Sort the chunks by rail, reduce on the node, reduce-scatter along the rails, and hand each rank its chunk."""
+    """Sort the chunks by rail, reduce on the node, reduce-scatter along the rails, and hand each
+    rank its chunk.
+    """
     rail = place.rail
     if rail is not None and place.layout.largest == 1 and not call.widens:
         along.reduce_scatter(builder, rail, call, call.array.cut(rail.size, call.itemsize))
@@ -195,7 +264,9 @@ def reduce_scatter(builder: Builder, place: Place, call: Call, along: RailAlgori
             slot = table.row()[place.node]
         else:
             if rail is not None:
-                builder.copy(place.rail_part(table.of_node, call.fold_itemsize), table.row()[place.node])
+                builder.copy(
+                    place.rail_part(table.of_node, call.fold_itemsize), table.row()[place.node]
+                )
             place.spread(builder, table.of_node, call.fold_itemsize)
             slot = table.own_slot()
         own = table.own_piece()
@@ -203,7 +274,9 @@ def reduce_scatter(builder: Builder, place: Place, call: Call, along: RailAlgori
 
 
 def allgather(builder: Builder, place: Place, call: Call, along: RailAlgorithm) -> None:
-    """Hand the node's chunks to the rails, all-gather along them, spread on the node, and sort the chunks by rank."""
+    """Hand the node's chunks to the rails, all-gather along them, spread on the node, and sort the
+    chunks by rank.
+    """
     rail = place.rail
     if rail is not None and place.layout.largest == 1:
         along.allgather(builder, rail, call, call.array.cut(rail.size, call.itemsize))
@@ -214,7 +287,9 @@ def allgather(builder: Builder, place: Place, call: Call, along: RailAlgorithm) 
             builder.copy(table.row()[place.node].at(0, own.nbytes), own)
         else:
             builder.copy(table.own_slot().at(0, own.nbytes), own)
-            place.on_node(builder, "allgather", table.of_node.at(0, place.local_size * table.slot_bytes))
+            place.on_node(
+                builder, "allgather", table.of_node.at(0, place.local_size * table.slot_bytes)
+            )
             if rail is not None:
                 builder.copy(table.row()[place.node], place.rail_part(table.of_node, call.itemsize))
         if rail is not None:
@@ -229,9 +304,11 @@ def allgather(builder: Builder, place: Place, call: Call, along: RailAlgorithm) 
 
 
 class ChunkTable:
-    """A piece of every rank's chunk in scratch memory, with a row for each rail and a column for each node.
+    """A piece of every rank's chunk in scratch memory, with a row for each rail and a column for
+    each node.
 
-    Every rank has a slot of equal length. The slots of a node, one after the other, are cut into one cell for each rail.
+    Every rank has a slot of equal length. The slots of a node, one after the other, are cut into
+    one cell for each rail.
 
     whole: the table.
     of_node: other scratch memory, for the cells of this node in a row.
@@ -242,16 +319,23 @@ class ChunkTable:
         self.pieces = pieces
         self._place = place
         self._itemsize = itemsize
-        self._cell_lengths = [ceil_div(len(ranks) * pieces.length, place.rails) for ranks in place.layout.nodes]
+        self._cell_lengths = [
+            ceil_div(len(ranks) * pieces.length, place.rails) for ranks in place.layout.nodes
+        ]
         self._columns = [0, *itertools.accumulate(self._cell_lengths)]
         self.slot_bytes = pieces.length * itemsize
         self.whole = builder.scratch("table", place.rails * self._columns[-1] * itemsize)
-        self.of_node = builder.scratch("node", place.rails * self._cell_lengths[place.node] * itemsize)
+        self.of_node = builder.scratch(
+            "node", place.rails * self._cell_lengths[place.node] * itemsize
+        )
 
     def row(self) -> list[Span]:
         """Return the cells of this rank's rail."""
         row = self._place.rail_part(self.whole, self._itemsize)
-        return [row.elements(slice(start, stop), self._itemsize) for start, stop in itertools.pairwise(self._columns)]
+        return [
+            row.elements(slice(start, stop), self._itemsize)
+            for start, stop in itertools.pairwise(self._columns)
+        ]
 
     def own_slot(self) -> Span:
         """Return this rank's slot in `of_node`."""
@@ -276,5 +360,7 @@ def _tables(builder: Builder, place: Place, call: Call) -> Iterator[ChunkTable]:
     longest_chunk = ceil_div(call.length, size)
     step = max(1, (builder.pacing.block_bytes or BLOCK_BYTES) // call.fold_itemsize // size)
     for offset in range(0, longest_chunk, step):
-        pieces = ChunkPieces(call.array, call.itemsize, size, range(size), offset, min(step, longest_chunk - offset))
+        pieces = ChunkPieces(
+            call.array, call.itemsize, size, range(size), offset, min(step, longest_chunk - offset)
+        )
         yield ChunkTable(builder, place, pieces, call.fold_itemsize)

@@ -1,8 +1,10 @@
-"""The lossless codec between nodes: long arrays of f32 and bf16 cross a slow link in fewer bytes, and arrive with the same bits.
+"""The lossless codec between nodes: long arrays of f32 and bf16 cross a slow link in fewer bytes,
+and arrive with the same bits.
 
-The codec lies below the schedules. The Python executor runs the same steps as without it, so every bit of the result is the same.
-A send is encoded into one *frame*: a header, and a payload of variable length. A receive has room for the longest frame, and is
-decoded when it is waited for. lossless_choice.py decides which calls are coded.
+The codec lies below the schedules. The Python executor runs the same steps as without it, so every
+bit of the result is the same. A send is encoded into one *frame*: a header, and a payload of
+variable length. A receive has room for the longest frame, and is decoded when it is waited for.
+lossless_choice.py decides which calls are coded.
 """
 
 from __future__ import annotations
@@ -49,7 +51,9 @@ class CodedReceive(NamedTuple):
 
 
 class LinkCoder:
-    """Sends and receives the messages of schedules as frames. It keeps the memory of one frame for each slot.
+    """Sends and receives the messages of schedules as frames.
+
+    It keeps the memory of one frame for each slot.
 
     plain_bytes, coded_bytes: what this rank has sent, before and after encoding.
     hidden_bytes: the plain bytes that it has sent while the program computed on the same core.
@@ -61,12 +65,17 @@ class LinkCoder:
         self._frames: dict[int, Array] = {}
 
     def send(self, slot: int, raw: Array, to: int, lane: int, itemsize: int) -> Pending:
-        """Encode bytes and start to send them. itemsize: 2 or 4; a wrong guess only makes the frame longer."""
+        """Encode bytes and start to send them.
+
+        itemsize: 2 or 4; a wrong guess only makes the frame longer.
+        """
         if raw.size % itemsize:
             itemsize = 2
         values = raw.view(_DTYPE_OF_ITEMSIZE[itemsize])
         frame = self._frame(slot, raw.size)
-        length = _encode_into(frame[HEADER_BYTES:], values if values.flags.aligned else values.copy())
+        length = _encode_into(
+            frame[HEADER_BYTES:], values if values.flags.aligned else values.copy()
+        )
         frame[:HEADER_BYTES].view(np.int64)[:] = length, itemsize
         self.plain_bytes += raw.size
         self.coded_bytes += HEADER_BYTES + length

@@ -1,7 +1,10 @@
-"""Which calls use the lossless codec (lossless.py). All ranks make the same choice, and no result depends on it.
+"""Which calls use the lossless codec (lossless.py).
 
-A trial shows whether the link is slow enough. Later, counts of bytes show whether the program's arrays become short enough, and
-whether the program waits for them. A choice belongs to a communicator, so ranks that regroup choose again.
+All ranks make the same choice, and no result depends on it.
+
+A trial shows whether the link is slow enough. Later, counts of bytes show whether the program's
+arrays become short enough, and whether the program waits for them. A choice belongs to a
+communicator, so ranks that regroup choose again.
 """
 
 from __future__ import annotations
@@ -18,8 +21,10 @@ from hpcai.comm.protocols import Transport
 from hpcai.core.xp import Array
 
 TRIAL_EVERY, SECOND_TRIALS = 8192, (256, 2048)
-"""The trial runs every so many calls, since the load of links and cores changes. Ranks that have declined the codec also run it
-before the calls of SECOND_TRIALS, since the start of a program may have disturbed the first.
+"""The trial runs every so many calls, since the load of links and cores changes.
+
+Ranks that have declined the codec also run it before the calls of SECOND_TRIALS, since the start of
+a program may have disturbed the first.
 """
 
 CHOSEN_BELOW = 0.95
@@ -29,20 +34,25 @@ LEAST_OVERHEAD = 0.05
 """Coding counts as at least this fraction of the time of the plain transfer."""
 
 HIDDEN_COST = 0.15
-"""While the program computes on the same core, coding gains nothing and costs this fraction of the plain transfer's time: it
-takes the core, and each round waits for the scheduler.
+"""While the program computes on the same core, coding gains nothing and costs this fraction of the
+plain transfer's time: it takes the core, and each round waits for the scheduler.
 """
 
 CODED_CALLS, SHORT_PAUSE, LONG_PAUSE = 128, 61, 2039
-"""The ranks code one call, and go on if it became short enough; else they pause for SHORT_PAUSE calls and try again. After every
-CODED_CALLS calls they pause for LONG_PAUSE calls if coding has not paid. Primes let the tries fall on different buckets.
+"""The ranks code one call, and go on if it became short enough; else they pause for SHORT_PAUSE
+calls and try again.
+
+After every CODED_CALLS calls they pause for LONG_PAUSE calls if coding has not paid. Primes let the
+tries fall on different buckets.
 """
 
 _this_thread = threading.local()
 
 
 class Trial(NamedTuple):
-    """The seconds in which a node sent so many bytes of normally distributed values, without and with the codec."""
+    """The seconds in which a node sent so many bytes of normally distributed values, without and
+    with the codec.
+    """
 
     nbytes: int
     plain_s: float
@@ -54,7 +64,8 @@ class CodingChoice:
 
     is_automatic: whether trials and counts decide.
     chosen: whether the codec is used at all.
-    trial: the last trial's time with the codec, as a fraction of the time without; None without a trial.
+    trial: the last trial's time with the codec, as a fraction of the time without; None without a
+    trial.
     least_bytes: the shortest array that is coded.
     """
 
@@ -78,12 +89,16 @@ class CodingChoice:
 
     @property
     def _is_trial_due(self) -> bool:
-        return self.is_automatic and (self._calls % TRIAL_EVERY == 0 or (not self.chosen and self._calls in SECOND_TRIALS))
+        return self.is_automatic and (
+            self._calls % TRIAL_EVERY == 0 or (not self.chosen and self._calls in SECOND_TRIALS)
+        )
 
     def update(self, transport: Transport, run_trial: Callable[[], Trial]) -> None:
         """Begin the next phase, and run the trial, if they are due. Collective."""
         if not self._calls_left:
-            self._phase, self._calls_left = ("trying", 1) if self._phase == "paused" else self._next_phase(transport)
+            self._phase, self._calls_left = (
+                ("trying", 1) if self._phase == "paused" else self._next_phase(transport)
+            )
         if self._is_trial_due:
             before = self._counts()
             trial = run_trial()
@@ -103,26 +118,41 @@ class CodingChoice:
             self._calls_left -= 1
 
     def _takes(self, nbytes: int) -> bool:
-        return self.chosen and nbytes >= self.least_bytes and not getattr(_this_thread, "is_off", False)
+        return (
+            self.chosen
+            and nbytes >= self.least_bytes
+            and not getattr(_this_thread, "is_off", False)
+        )
 
     def _judge(self, trial: Trial, sent_fraction: float) -> None:
         self.trial = trial.coded_s / trial.plain_s
         self.chosen = self.trial < CHOSEN_BELOW
         self._overhead = max(LEAST_OVERHEAD, self.trial - sent_fraction)
-        if self.chosen:  # even if the overhead is as long for a shorter array, the saved bytes must outweigh it
-            self.least_bytes = max(self.shortest_bytes, int(trial.nbytes * self._overhead / (1 - sent_fraction)))
+        if self.chosen:
+            # even if the overhead is as long for a shorter array, the saved bytes must outweigh it
+            self.least_bytes = max(
+                self.shortest_bytes, int(trial.nbytes * self._overhead / (1 - sent_fraction))
+            )
 
     def _counts(self) -> Array:
         return np.array([self.coder.plain_bytes, self.coder.coded_bytes, self.coder.hidden_bytes])
 
     def _next_phase(self, transport: Transport) -> tuple[str, int]:
-        """Add up all ranks' bytes of the phase that has ended, and return the next phase with its number of calls."""
-        plain, coded, hidden = transport.allreduce_object(self._counts() - self._counted, np.add).tolist()
+        """Add up all ranks' bytes of the phase that has ended, and return the next phase with its
+        number of calls.
+        """
+        plain, coded, hidden = transport.allreduce_object(
+            self._counts() - self._counted, np.add
+        ).tolist()
         self._counted = self._counts()
         gain = 1 - coded / plain - self._overhead
         if self._phase == "trying":  # one call does not show how much is hidden
             return ("coding", CODED_CALLS) if gain > 0 else ("paused", SHORT_PAUSE)
-        return ("coding", CODED_CALLS) if gain * (plain - hidden) > HIDDEN_COST * hidden else ("paused", LONG_PAUSE)
+        return (
+            ("coding", CODED_CALLS)
+            if gain * (plain - hidden) > HIDDEN_COST * hidden
+            else ("paused", LONG_PAUSE)
+        )
 
     def __str__(self) -> str:
         if self.trial is None:
@@ -132,7 +162,10 @@ class CodingChoice:
 
 @contextlib.contextmanager
 def switched_off() -> Iterator[None]:
-    """Do not code this thread's calls within the context, as while they measure a link. All ranks must enter it."""
+    """Do not code this thread's calls within the context, as while they measure a link.
+
+    All ranks must enter it.
+    """
     before = getattr(_this_thread, "is_off", False)
     _this_thread.is_off = True
     try:

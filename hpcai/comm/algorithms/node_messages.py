@@ -1,14 +1,29 @@
-"""The collectives of a node as messages, for GPUs that cannot address each other's memory. They fold in the order of ranks."""
+"""The collectives of a node as messages, for GPUs that cannot address each other's memory.
+
+They fold in the order of ranks.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from hpcai.comm.algorithms.schedule import Builder, Call, OnNode, Rail, Schedule, Span, Step, ceil_div
+from hpcai.comm.algorithms.schedule import (
+    Builder,
+    Call,
+    OnNode,
+    Rail,
+    Schedule,
+    Span,
+    Step,
+    ceil_div,
+)
 
 
 def replace_steps(schedule: Schedule, node: Rail, builder: Builder) -> Schedule:
-    """Return the schedule with messages in the place of each `OnNode`. node: its ranks. builder: a new one."""
+    """Return the schedule with messages in the place of each `OnNode`.
+
+    node: its ranks. builder: a new one.
+    """
     builder.scratch("of the schedule", schedule.scratch_bytes)
     steps: list[Step] = []
     for step in schedule.steps:
@@ -22,7 +37,13 @@ def replace_steps(schedule: Schedule, node: Rail, builder: Builder) -> Schedule:
 
 def build(node: Rail, call: Call, builder: Builder) -> Schedule:
     """Return the schedule of a whole call of ranks that are all on one node. builder: a new one."""
-    _add(builder, node, OnNode(call.kind, call.array, call.itemsize, node.size, call.root), call.widens, call.divisor)
+    _add(
+        builder,
+        node,
+        OnNode(call.kind, call.array, call.itemsize, node.size, call.root),
+        call.widens,
+        call.divisor,
+    )
     return builder.finish(call.widens)
 
 
@@ -41,7 +62,10 @@ def _add(builder: Builder, node: Rail, step: OnNode, widens: bool, divisor: int)
             _exchange(builder, node, _with([own] * node.size, step.root, nothing[0]), gathered)
             continue
         if step.kind != "allgather":
-            rows = [builder.scratch(("row", rank), longest // count + step.itemsize) for rank in range(node.size)]
+            rows = [
+                builder.scratch(("row", rank), longest // count + step.itemsize)
+                for rank in range(node.size)
+            ]
             arrived = _with([row.at(0, own.nbytes) for row in rows], node.position, own)
             _exchange(builder, node, segments, arrived)
             if step.kind == "alltoall":
@@ -58,14 +82,18 @@ def _with(spans: Sequence[Span], position: int, span: Span) -> list[Span]:
     return [*spans[:position], span, *spans[position + 1 :]]
 
 
-def _exchange(builder: Builder, node: Rail, outgoing: Sequence[Span], incoming: Sequence[Span]) -> None:
+def _exchange(
+    builder: Builder, node: Rail, outgoing: Sequence[Span], incoming: Sequence[Span]
+) -> None:
     """Send a span to each other rank, and receive one from it."""
     for distance in range(1, node.size):
         builder.receive(node.peer(-distance), incoming[(node.position - distance) % node.size])
         builder.send(node.peer(distance), outgoing[(node.position + distance) % node.size])
 
 
-def _fold(builder: Builder, out: Span, operands: Sequence[Span], widens: bool, divisor: int) -> None:
+def _fold(
+    builder: Builder, out: Span, operands: Sequence[Span], widens: bool, divisor: int
+) -> None:
     """Fold the operands in their order. `out` is one of them, and the first may be overwritten."""
     total = builder.scratch("total", 2 * out.nbytes) if widens else operands[0]
     builder.copy(total, operands[0])

@@ -1,9 +1,9 @@
 """The opening of every call: the ranks compare their calls, and a short array travels along.
 
-The ranks of a node compare first. Then the nodes' first ranks, the *leaders*, exchange digests by recursive doubling, and tell
-their nodes the verdict. Peers, tag and the size of the receives depend on the layout alone. So ranks that make different calls
-still meet, and no message is too long. If the number of nodes is no power of two, the first nodes form pairs, in which one acts
-for both.
+The ranks of a node compare first. Then the nodes' first ranks, the *leaders*, exchange digests by
+recursive doubling, and tell their nodes the verdict. Peers, tag and the size of the receives depend
+on the layout alone. So ranks that make different calls still meet, and no message is too long. If
+the number of nodes is no power of two, the first nodes form pairs, in which one acts for both.
 """
 
 from __future__ import annotations
@@ -14,14 +14,27 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from hpcai.comm.algorithms.hierarchical import Place
-from hpcai.comm.algorithms.schedule import CACHE_LINE, DIGEST, Builder, Call, ChunkPieces, Slots, Span, ceil_div, split
+from hpcai.comm.algorithms.schedule import (
+    CACHE_LINE,
+    DIGEST,
+    Builder,
+    Call,
+    ChunkPieces,
+    Slots,
+    Span,
+    ceil_div,
+    split,
+)
 
 SHORT_BYTES = 256 << 10
 """The most bytes that a message of the opening has besides the digest."""
 
 
 class Round(NamedTuple):
-    """An exchange with another node's leader. sent, received: the nodes whose data each message has; empty: no message."""
+    """An exchange with another node's leader.
+
+    sent, received: the nodes whose data each message has; empty: no message.
+    """
 
     node: int
     sent: range
@@ -33,7 +46,8 @@ class Payload(NamedTuple):
 
     whole: where they collect it, right after DIGEST.
     part(nodes): the part of it to which these nodes contribute.
-    divisor: None if parts that arrive are copied; else they are folded, and the last fold divides by it.
+    divisor: None if parts that arrive are copied; else they are folded, and the last fold divides
+    by it.
     """
 
     whole: Span
@@ -53,7 +67,10 @@ def rounds(nodes: int, node: int) -> list[Round]:
     everything = range(nodes)
     is_paired = node < 2 * pairs
     if is_paired and node % 2:
-        return [Round(node - 1, range(node, node + 1), nothing), Round(node - 1, nothing, everything)]
+        return [
+            Round(node - 1, range(node, node + 1), nothing),
+            Round(node - 1, nothing, everything),
+        ]
 
     def node_of(actor: int) -> int:
         return actor + min(actor, pairs)
@@ -64,9 +81,16 @@ def rounds(nodes: int, node: int) -> list[Round]:
 
     actor = node // 2 if is_paired else node - pairs
     widths = [1 << bit for bit in range(power.bit_length() - 1)]
-    found = [Round(node_of(actor ^ width), group(actor, width), group(actor ^ width, width)) for width in widths]
+    found = [
+        Round(node_of(actor ^ width), group(actor, width), group(actor ^ width, width))
+        for width in widths
+    ]
     if is_paired:
-        return [Round(node + 1, nothing, range(node + 1, node + 2)), *found, Round(node + 1, everything, nothing)]
+        return [
+            Round(node + 1, nothing, range(node + 1, node + 2)),
+            *found,
+            Round(node + 1, everything, nothing),
+        ]
     return found
 
 
@@ -90,7 +114,10 @@ def agree(builder: Builder, place: Place) -> None:
 
 @contextlib.contextmanager
 def compared(builder: Builder, place: Place) -> Iterator[None]:
-    """Compare the calls for the steps of the body. On one node those must all be steps on the node, which compare themselves."""
+    """Compare the calls for the steps of the body.
+
+    On one node those must all be steps on the node, which compare themselves.
+    """
     is_one_node = len(place.layout.nodes) == 1
     if not is_one_node:
         agree(builder, place)
@@ -105,8 +132,14 @@ def reduce(builder: Builder, place: Place, call: Call) -> None:
     builder.copy(sums, call.array)
     place.on_node(builder, "allreduce", sums, call.fold_itemsize)
     _exchange(builder, place, Payload(sums, lambda nodes: sums, call.divisor))
-    wanted = slice(0, call.length) if call.kind == "allreduce" else split(call.length, place.layout.size, place.rank)
-    builder.copy(call.array.elements(wanted, call.itemsize), sums.elements(wanted, call.fold_itemsize))
+    wanted = (
+        slice(0, call.length)
+        if call.kind == "allreduce"
+        else split(call.length, place.layout.size, place.rank)
+    )
+    builder.copy(
+        call.array.elements(wanted, call.itemsize), sums.elements(wanted, call.fold_itemsize)
+    )
 
 
 def broadcast(builder: Builder, place: Place, call: Call) -> None:
@@ -119,7 +152,9 @@ def broadcast(builder: Builder, place: Place, call: Call) -> None:
         place.on_node(builder, "broadcast", data, root=local_root)
     elif builder.opens:
         place.on_node(builder, "agree", data.at(0, 0))
-    _exchange(builder, place, Payload(data, lambda nodes: data if root_node in nodes else data.at(0, 0)))
+    _exchange(
+        builder, place, Payload(data, lambda nodes: data if root_node in nodes else data.at(0, 0))
+    )
     if place.rank != call.root:
         builder.copy(call.array, data)
 
@@ -130,8 +165,12 @@ def allgather(builder: Builder, place: Place, call: Call) -> None:
     longest = ceil_div(call.length, size)
     own = call.array.elements(split(call.length, size, place.rank), call.itemsize)
     chunks = ChunkPieces(call.array, call.itemsize, size, range(size), 0, longest)
-    for ranks, gathered in zip(place.layout.nodes, _gather(builder, place, own, longest * call.itemsize), strict=True):
-        builder.pack_ranks(ranks, chunks, Slots(gathered, call.itemsize, longest, longest), unpacks=True)
+    for ranks, gathered in zip(
+        place.layout.nodes, _gather(builder, place, own, longest * call.itemsize), strict=True
+    ):
+        builder.pack_ranks(
+            ranks, chunks, Slots(gathered, call.itemsize, longest, longest), unpacks=True
+        )
 
 
 def alltoall(builder: Builder, place: Place, call: Call) -> None:
@@ -139,13 +178,20 @@ def alltoall(builder: Builder, place: Place, call: Call) -> None:
     size = place.layout.size
     row_bytes = call.array.nbytes // size
     rows = ChunkPieces(call.array, 1, size, range(size), 0, row_bytes)
-    for ranks, gathered in zip(place.layout.nodes, _gather(builder, place, call.array, call.array.nbytes), strict=True):
+    for ranks, gathered in zip(
+        place.layout.nodes, _gather(builder, place, call.array, call.array.nbytes), strict=True
+    ):
         from_own_row = gathered._replace(start=gathered.start + place.rank * row_bytes)
-        builder.pack_ranks(ranks, rows, Slots(from_own_row, 1, row_bytes, pitch=call.array.nbytes), unpacks=True)
+        builder.pack_ranks(
+            ranks, rows, Slots(from_own_row, 1, row_bytes, pitch=call.array.nbytes), unpacks=True
+        )
 
 
 def _gather(builder: Builder, place: Place, own: Span, slot_bytes: int) -> list[Span]:
-    """Give all ranks every rank's span, in a slot of its own. Return for each node the slots of its ranks."""
+    """Give all ranks every rank's span, in a slot of its own.
+
+    Return for each node the slots of its ranks.
+    """
     layout = place.layout
     whole = builder.scratch("payload", layout.size * slot_bytes)
     first_slots = [0, *itertools.accumulate(map(len, layout.nodes))]
@@ -177,7 +223,14 @@ def _exchange(builder: Builder, place: Place, payload: Payload) -> None:
             if received:
                 builder.compare(inbox.at(0, DIGEST.nbytes))
                 own = payload.part(received)
-                _take(builder, payload, own, inbox.at(DIGEST.nbytes, own.nbytes), Round(node, sent, received), nodes)
+                _take(
+                    builder,
+                    payload,
+                    own,
+                    inbox.at(DIGEST.nbytes, own.nbytes),
+                    Round(node, sent, received),
+                    nodes,
+                )
     if nodes > 1:
         place.on_node(builder, "broadcast", DIGEST._replace(stop=payload.whole.stop))
     builder.check()
@@ -200,8 +253,13 @@ def _exchange_data(builder: Builder, place: Place, payload: Payload) -> None:
     place.on_node(builder, "broadcast", payload.whole)
 
 
-def _take(builder: Builder, payload: Payload, own: Span, arrived: Span, exchange: Round, nodes: int) -> None:
-    """Copy or fold the data of a message. Both leaders take the lower nodes as the left operand, and so get the same bytes."""
+def _take(
+    builder: Builder, payload: Payload, own: Span, arrived: Span, exchange: Round, nodes: int
+) -> None:
+    """Copy or fold the data of a message.
+
+    Both leaders take the lower nodes as the left operand, and so get the same bytes.
+    """
     _, sent, received = exchange
     if payload.divisor is None or len(received) == nodes:
         builder.copy(own, arrived)
@@ -214,7 +272,10 @@ def _take(builder: Builder, payload: Payload, own: Span, arrived: Span, exchange
 
 
 def _with_digest(builder: Builder, data: Span) -> Span:
-    """Return a span with DIGEST and then the data. That takes a copy unless the data follows DIGEST."""
+    """Return a span with DIGEST and then the data.
+
+    That takes a copy unless the data follows DIGEST.
+    """
     if data.start == DIGEST.stop:
         return DIGEST._replace(stop=data.stop)
     outbox = _message_buffer(builder, "outbox", data.nbytes)

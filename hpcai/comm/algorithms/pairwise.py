@@ -1,8 +1,9 @@
 """All-to-all in two levels.
 
-An all-to-all on the node gives each local rank what the whole node sends to the ranks that it *serves*: those with its local rank
-on every node, modulo the size of this node. So a rank gets one message from each node, not one from each rank. Short messages
-take log2 N rounds instead, in which they travel in bundles.
+An all-to-all on the node gives each local rank what the whole node sends to the ranks that it
+*serves*: those with its local rank on every node, modulo the size of this node. So a rank gets one
+message from each node, not one from each rank. Short messages take log2 N rounds instead, in which
+they travel in bundles.
 
 Source of these rounds: Bruck et al., IEEE TPDS 8(11), 1997, doi:10.1109/71.642949.
 """
@@ -14,7 +15,15 @@ from collections.abc import Sequence
 
 from hpcai.comm.algorithms.hierarchical import BLOCK_BYTES, Place
 from hpcai.comm.algorithms.ring import Arrival, stream
-from hpcai.comm.algorithms.schedule import MAX_IN_FLIGHT, Builder, Call, ChunkPieces, Rail, Slots, Span
+from hpcai.comm.algorithms.schedule import (
+    MAX_IN_FLIGHT,
+    Builder,
+    Call,
+    ChunkPieces,
+    Rail,
+    Slots,
+    Span,
+)
 
 
 def alltoall(builder: Builder, place: Place, call: Call, bundled: bool) -> None:
@@ -28,14 +37,18 @@ def alltoall(builder: Builder, place: Place, call: Call, bundled: bool) -> None:
         return
     row_bytes = call.array.nbytes // size
     block_bytes = builder.pacing.block_bytes or BLOCK_BYTES
-    width = min(row_bytes, max(1, block_bytes // 4 // size))  # a block lies in scratch memory three times
+    # a block lies in scratch memory three times
+    width = min(row_bytes, max(1, block_bytes // 4 // size))
     for start in range(0, row_bytes, width):
         rows = ChunkPieces(call.array, 1, size, range(size), start, min(width, row_bytes - start))
         _by_node(builder, place, rows, bundled)
 
 
 def _send_from_copy(builder: Builder, rail: Rail, array: Span) -> None:
-    """Send the rows from a copy of the array, and receive them in place. A GPU then copies once, and its host waits once."""
+    """Send the rows from a copy of the array, and receive them in place.
+
+    A GPU then copies once, and its host waits once.
+    """
     copy = builder.scratch("outgoing", array.nbytes)
     builder.copy(copy, array)
     outgoing = copy.cut(rail.size, 1)
@@ -43,17 +56,27 @@ def _send_from_copy(builder: Builder, rail: Rail, array: Span) -> None:
     for distance in range(1, rail.size):
         source = rail.peer(-distance)
         to = rail.peer(distance)
-        for received, sent in zip(builder.copies(incoming[source]), builder.copies(outgoing[to]), strict=True):
+        for received, sent in zip(
+            builder.copies(incoming[source]), builder.copies(outgoing[to]), strict=True
+        ):
             builder.receive(source, received)
             builder.send(to, sent)
 
 
 def _swap_in_place(builder: Builder, rank: int, rows: Sequence[Span]) -> None:
-    """Swap a row with each other rank, as in a tournament. A segment arrives in scratch memory, while its place is being sent."""
+    """Swap a row with each other rank, as in a tournament.
+
+    A segment arrives in scratch memory, while its place is being sent.
+    """
     longest = min(rows[0].nbytes, builder.pacing.segment_bytes)
     window = min(MAX_IN_FLIGHT // 2, builder.pacing.depth * builder.pacing.segment_bytes // longest)
     peers = [(step - rank) % len(rows) for step in range(len(rows))]
-    swaps = [(peer, segment) for peer in peers if peer != rank for segment in builder.segments(rows[peer])]
+    swaps = [
+        (peer, segment)
+        for peer in peers
+        if peer != rank
+        for segment in builder.segments(rows[peer])
+    ]
 
     def landing(turn: int) -> Span:
         return builder.scratch(("segment", turn % window), longest).at(0, swaps[turn][1].nbytes)
@@ -85,17 +108,21 @@ def _by_node(builder: Builder, place: Place, rows: ChunkPieces, bundled: bool) -
 
 
 def _collect(builder: Builder, place: Place, rows: ChunkPieces) -> tuple[Span, dict[int, Span]]:
-    """Make the message for each rank that this rank serves: the rows for it from all ranks of this node.
+    """Make the message for each rank that this rank serves: the rows for it from all ranks of this
+    node.
 
-    The ranks of each node form groups, in which local rank i serves member i. The table has a row for each local rank and a
-    column for each group.
+    The ranks of each node form groups, in which local rank i serves member i. The table has a row
+    for each local rank and a column for each group.
 
-    Returns: all messages, from that for this node on, around the ring; and each of them by its rank.
+    Returns: all messages, from that for this node on, around the ring; and each of them by its
+        rank.
     """
     size = place.local_size
     width = rows.length
     nodes = [*place.layout.nodes[place.node :], *place.layout.nodes[: place.node]]
-    groups = [ranks[start : start + size] for ranks in nodes for start in range(0, len(ranks), size)]
+    groups = [
+        ranks[start : start + size] for ranks in nodes for start in range(0, len(ranks), size)
+    ]
     table = builder.scratch("table", size * len(groups) * width)
     for column, group in enumerate(groups):
         from_column = table._replace(start=table.start + column * width)
@@ -103,15 +130,24 @@ def _collect(builder: Builder, place: Place, rows: ChunkPieces) -> tuple[Span, d
     place.on_node(builder, "alltoall", table)
     messages = builder.scratch("outgoing", table.nbytes)
     outgoing = {}
-    for column, (group, message) in enumerate(zip(groups, messages.cut(len(groups), 1), strict=True)):
+    for column, (group, message) in enumerate(
+        zip(groups, messages.cut(len(groups), 1), strict=True)
+    ):
         if place.local_rank < len(group):
-            builder.pack(ChunkPieces(table, 1, size, range(size), column * width, width), Slots(message, 1, width, width))
+            builder.pack(
+                ChunkPieces(table, 1, size, range(size), column * width, width),
+                Slots(message, 1, width, width),
+            )
             outgoing[group[place.local_rank]] = message
     return messages, outgoing
 
 
-def _direct(builder: Builder, place: Place, outgoing: dict[int, Span], incoming: Sequence[Span]) -> None:
-    """At step s, send to the node s places to the right and receive from the node s places to the left."""
+def _direct(
+    builder: Builder, place: Place, outgoing: dict[int, Span], incoming: Sequence[Span]
+) -> None:
+    """At step s, send to the node s places to the right and receive from the node s places to the
+    left.
+    """
     nodes = place.layout.nodes
     for step in range(1, len(nodes)):
         left = (place.node - step) % len(nodes)
@@ -121,16 +157,34 @@ def _direct(builder: Builder, place: Place, outgoing: dict[int, Span], incoming:
 
 
 def _bundled(builder: Builder, rail: Rail, by_distance: Span) -> list[Span]:
-    """Move each message by the powers of two of its distance. Return where the message from each position lies."""
+    """Move each message by the powers of two of its distance.
+
+    Return where the message from each position lies.
+    """
     width = by_distance.nbytes // rail.size
     for hop in (1 << bit for bit in range((rail.size - 1).bit_length())):
         periods, rest = divmod(rail.size, 2 * hop)
         count = periods * hop + max(0, rest - hop)  # of the distances that have this bit
-        moving = Slots(by_distance._replace(start=by_distance.start + hop * width), width, cell_length=hop, pitch=2 * hop)
+        moving = Slots(
+            by_distance._replace(start=by_distance.start + hop * width),
+            width,
+            cell_length=hop,
+            pitch=2 * hop,
+        )
         sent = builder.scratch("sent", by_distance.nbytes).at(0, count * width)
         received = builder.scratch("received", by_distance.nbytes).at(0, sent.nbytes)
         builder.pack(ChunkPieces(sent, width, 1, range(1), 0, count), moving, unpacks=True)
         arrivals = [Arrival(segment) for segment in builder.segments(received)]
-        stream(builder, rail.peer(hop), builder.segments(sent), rail.peer(-hop), arrivals, builder.pacing.depth)
+        stream(
+            builder,
+            rail.peer(hop),
+            builder.segments(sent),
+            rail.peer(-hop),
+            arrivals,
+            builder.pacing.depth,
+        )
         builder.pack(ChunkPieces(received, width, 1, range(1), 0, count), moving)
-    return [by_distance.at((rail.position - position) % rail.size * width, width) for position in range(rail.size)]
+    return [
+        by_distance.at((rail.position - position) % rail.size * width, width)
+        for position in range(rail.size)
+    ]

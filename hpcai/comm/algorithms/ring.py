@@ -1,9 +1,10 @@
 """The ring along a rail of N nodes.
 
-The data is cut into N chunks; chunk c belongs to position c. In the reduce-scatter lap chunk c starts at position c + 1 and goes
-right; every rank folds its own values into it, so after N - 1 steps position c holds the whole sum. In the all-gather lap the
-chunks go round once more and are copied, so all ranks get the same bytes. Chunks travel in segments: a rank folds and forwards
-one while the next are in flight.
+The data is cut into N chunks; chunk c belongs to position c. In the reduce-scatter lap chunk c
+starts at position c + 1 and goes right; every rank folds its own values into it, so after N - 1
+steps position c holds the whole sum. In the all-gather lap the chunks go round once more and are
+copied, so all ranks get the same bytes. Chunks travel in segments: a rank folds and forwards one
+while the next are in flight.
 
 Source: Patarasuk & Yuan, JPDC 69(2), 2009, doi:10.1016/j.jpdc.2008.09.002.
 """
@@ -31,8 +32,16 @@ class Arrival(NamedTuple):
     result: Span | None = None
 
 
-def stream(builder: Builder, to: int, outgoing: Sequence[Span], source: int, arrivals: Sequence[Arrival], window: int) -> None:
-    """Send segments to one rank while segments arrive from another, `window` of each ahead of the segment that is folded.
+def stream(
+    builder: Builder,
+    to: int,
+    outgoing: Sequence[Span],
+    source: int,
+    arrivals: Sequence[Arrival],
+    window: int,
+) -> None:
+    """Send segments to one rank while segments arrive from another, `window` of each ahead of the
+    segment that is folded.
 
     Outgoing segment i may depend on the arrivals up to i - window.
     """
@@ -65,16 +74,31 @@ def allgather(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span]) 
     _laps(builder, rail, call, None, chunks)
 
 
-def allreduce(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span], results: Sequence[Span]) -> None:
-    """Fold the chunks, and leave all ranks with the results: the same spans, or spans of 16-bit floats."""
+def allreduce(
+    builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span], results: Sequence[Span]
+) -> None:
+    """Fold the chunks, and leave all ranks with the results: the same spans, or spans of 16-bit
+    floats.
+    """
     _laps(builder, rail, call, chunks, results)
 
 
-def _laps(builder: Builder, rail: Rail, call: Call, folded: Sequence[Span] | None, copied: Sequence[Span] | None) -> None:
+def _laps(
+    builder: Builder,
+    rail: Rail,
+    call: Call,
+    folded: Sequence[Span] | None,
+    copied: Sequence[Span] | None,
+) -> None:
     """Add one lap, or both as one stream without a pause between them."""
     longest = max(chunk.nbytes for chunk in folded or copied or ())
     is_only_stored = folded is None and rail.size == 2
-    count = max(1, ceil_div(longest, builder.pacing.longest_copy if is_only_stored else builder.pacing.segment_bytes))
+    count = max(
+        1,
+        ceil_div(
+            longest, builder.pacing.longest_copy if is_only_stored else builder.pacing.segment_bytes
+        ),
+    )
 
     def segments(chunks: Sequence[Span], behind: int) -> list[Span]:
         itemsize = call.fold_itemsize if chunks is folded else call.itemsize
@@ -93,11 +117,15 @@ def _laps(builder: Builder, rail: Rail, call: Call, folded: Sequence[Span] | Non
         for step in range(1, rail.size):
             outgoing += segments(copied, step - 1)
             arrivals += map(Arrival, segments(copied, step))
-    stream(builder, rail.peer(1), outgoing, rail.peer(-1), arrivals, min(count, builder.pacing.depth))
+    stream(
+        builder, rail.peer(1), outgoing, rail.peer(-1), arrivals, min(count, builder.pacing.depth)
+    )
 
 
 def broadcast(builder: Builder, rail: Rail, span: Span, root: int) -> None:
-    """Copy the span from position `root` to all along a chain: a rank passes a segment on while the next ones arrive."""
+    """Copy the span from position `root` to all along a chain: a rank passes a segment on while the
+    next ones arrive.
+    """
     distance = (rail.position - root) % rail.size
     segments = builder.segments(span) if rail.size > 2 else builder.copies(span)
     depth = builder.pacing.depth

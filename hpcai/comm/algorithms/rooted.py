@@ -1,8 +1,9 @@
 """Collectives with a root, in two levels. They read SOURCE, and write their result to ARRAY.
 
-In a gather or a scatter one rank of each node, its *leader*, sends and receives for the whole node. Nodes with little data form
-groups that pass it along a binomial tree, so the root's messages are few or long. A reduction is folded on each node, and then
-runs up a binary tree along each rail, segment by segment.
+In a gather or a scatter one rank of each node, its *leader*, sends and receives for the whole node.
+Nodes with little data form groups that pass it along a binomial tree, so the root's messages are
+few or long. A reduction is folded on each node, and then runs up a binary tree along each rail,
+segment by segment.
 """
 
 from __future__ import annotations
@@ -33,10 +34,15 @@ from hpcai.comm.layout import NodeLayout
 from hpcai.comm.transport import tree
 
 GROUP_BYTES = 256 << 10
-"""Nodes form groups with at most so many bytes. For longer messages, passing them on costs more than the root saves."""
+"""Nodes form groups with at most so many bytes.
+
+For longer messages, passing them on costs more than the root saves.
+"""
 
 WINDOW_BYTES = 8 << 20
-"""The longest message of a gather or a scatter, and so the most that a leader holds for other ranks."""
+"""The longest message of a gather or a scatter, and so the most that a leader holds for other
+ranks.
+"""
 
 RAIL_BYTES = 4 << 10
 """A reduction has so few rails that each has at least so many bytes."""
@@ -56,7 +62,10 @@ class LeaderRoute(NamedTuple):
 
 
 class NodeTable:
-    """The ranks' parts, node by node. If ranks fill the nodes in blocks, that is their order in the root's array."""
+    """The ranks' parts, node by node.
+
+    If ranks fill the nodes in blocks, that is their order in the root's array.
+    """
 
     def __init__(self, layout: NodeLayout, part_bytes: int):
         self.layout = layout
@@ -82,7 +91,11 @@ class NodeTable:
         parent, children = tree.relatives(node - group.start, len(group))
         subtrees = [group[child : 2 * child - (node - group.start)] for child in children]
         stop = subtrees[-1].stop if subtrees else node + 1
-        return LeaderRoute(root if parent is None else self.layout.nodes[group[parent]][0], range(node, stop), subtrees)
+        return LeaderRoute(
+            root if parent is None else self.layout.nodes[group[parent]][0],
+            range(node, stop),
+            subtrees,
+        )
 
     def _groups(self, nodes: range, root_node: int) -> Iterator[range]:
         if root_node not in nodes and (len(nodes) == 1 or self.nbytes(nodes) <= GROUP_BYTES):
@@ -92,17 +105,23 @@ class NodeTable:
             yield from self._groups(nodes[len(nodes) // 2 :], root_node)
 
     def of_root(self, builder: Builder, whole: Span) -> Span:
-        """Return where the root has the table: in its array `whole` if the order is the same, else in scratch memory."""
+        """Return where the root has the table: in its array `whole` if the order is the same, else
+        in scratch memory.
+        """
         return whole if self.layout.is_in_blocks else builder.scratch("table", whole.nbytes)
 
-    def sort(self, builder: Builder, whole: Span, held: Span, root_node: int, unpacks: bool) -> None:
+    def sort(
+        self, builder: Builder, whole: Span, held: Span, root_node: int, unpacks: bool
+    ) -> None:
         """Copy the other nodes' parts from the root's array to its table, or back, if those differ."""
         if held == whole:
             return
         parts = ChunkPieces(whole, 1, self.layout.size, range(self.layout.size), 0, self.part_bytes)
         for node, ranks in enumerate(self.layout.nodes):
             if node != root_node:
-                slots = Slots(self.within(held, 0, range(node, node + 1)), 1, self.part_bytes, self.part_bytes)
+                slots = Slots(
+                    self.within(held, 0, range(node, node + 1)), 1, self.part_bytes, self.part_bytes
+                )
                 builder.pack_ranks(ranks, parts, slots, unpacks)
 
 
@@ -125,7 +144,12 @@ def _gather_on_root(builder: Builder, place: Place, table: NodeTable) -> None:
     part = Span(SOURCE, 0, table.part_bytes)
     whole = Span(ARRAY, 0, layout.size * part.nbytes)
     starts = rank_lists.as_array(layout.nodes[place.node]).astype(np.int64) * part.nbytes
-    place.fetch(builder, part, piece_table(np.arange(place.local_size), 0, ARRAY, starts, part.nbytes), part.nbytes)
+    place.fetch(
+        builder,
+        part,
+        piece_table(np.arange(place.local_size), 0, ARRAY, starts, part.nbytes),
+        part.nbytes,
+    )
     held = table.of_root(builder, whole)
     _receive_from_children(builder, table, table.route(place.node, place.rank), held)
     table.sort(builder, whole, held, place.node, unpacks=True)
@@ -140,19 +164,24 @@ def _gather_on_other_node(builder: Builder, place: Place, table: NodeTable, root
             builder.send(route.parent, window)
         return
     is_leader = place.local_rank == 0
-    for window in _windows(Span(ARRAY, 0, table.nbytes(route.nodes))):  # with children there is only one
+    # with children there is only one
+    for window in _windows(Span(ARRAY, 0, table.nbytes(route.nodes))):
         held = builder.scratch("held", window.nbytes if is_leader else 0)
         overlaps = _overlaps(window, place.local_size, part.nbytes)
         starts = held.start + overlaps.in_window
         pieces = piece_table(np.arange(place.local_size), 0, held.buffer, starts, overlaps.nbytes)
         offer = overlaps.of_part(part, place.local_rank)
-        place.fetch(builder, offer, pieces if is_leader else NO_PIECES, min(part.nbytes, window.nbytes))
+        place.fetch(
+            builder, offer, pieces if is_leader else NO_PIECES, min(part.nbytes, window.nbytes)
+        )
         if is_leader:
             _receive_from_children(builder, table, route, held)
             builder.send(route.parent, held)
 
 
-def _receive_from_children(builder: Builder, table: NodeTable, route: LeaderRoute, held: Span) -> None:
+def _receive_from_children(
+    builder: Builder, table: NodeTable, route: LeaderRoute, held: Span
+) -> None:
     for nodes in route.children:
         for window in _windows(table.within(held, route.nodes.start, nodes)):
             builder.receive(table.layout.nodes[nodes.start][0], window)
@@ -187,14 +216,17 @@ def _scatter_on_other_node(builder: Builder, place: Place, table: NodeTable, roo
             builder.receive(route.parent, window)
         return
     is_leader = place.local_rank == 0
-    for window in _windows(Span(ARRAY, 0, table.nbytes(route.nodes))):  # with children there is only one
+    # with children there is only one
+    for window in _windows(Span(ARRAY, 0, table.nbytes(route.nodes))):
         held = builder.scratch("held", window.nbytes if is_leader else 0)
         if is_leader:
             builder.receive(route.parent, held)
             _send_to_children(builder, table, route, held)
         overlaps = _overlaps(window, place.local_size, part.nbytes)
         target = overlaps.of_part(part, place.local_rank)
-        own = piece_table(0, overlaps.in_window[place.local_rank], ARRAY, target.start, target.nbytes)
+        own = piece_table(
+            0, overlaps.in_window[place.local_rank], ARRAY, target.start, target.nbytes
+        )
         offer_bytes = int(overlaps.nbytes.sum())
         place.fetch(builder, held.at(0, offer_bytes if is_leader else 0), own, offer_bytes)
 
@@ -206,7 +238,9 @@ def _send_to_children(builder: Builder, table: NodeTable, route: LeaderRoute, he
 
 
 class _Overlaps(NamedTuple):
-    """For each rank of a node, the bytes of its part that lie in a window: where they begin in both, and how many they are."""
+    """For each rank of a node, the bytes of its part that lie in a window: where they begin in
+    both, and how many they are.
+    """
 
     in_part: np.ndarray
     in_window: np.ndarray
@@ -229,8 +263,12 @@ def _windows(span: Span) -> list[Span]:
 
 
 def reduce(builder: Builder, layout: NodeLayout, rank: int, call: Call) -> None:
-    """Fold all ranks' sources into the root's array. On one node the order of the folds is that of an all-reduce."""
-    rails = 1 if layout.size == 2 else layout.smallest  # fetching a folded half costs as much as folding it
+    """Fold all ranks' sources into the root's array.
+
+    On one node the order of the folds is that of an all-reduce.
+    """
+    # fetching a folded half costs as much as folding it
+    rails = 1 if layout.size == 2 else layout.smallest
     if len(layout.nodes) > 1:
         rails = max(1, min(rails, call.array.nbytes // RAIL_BYTES))
     place = Place(layout, rank, rails)
@@ -241,7 +279,10 @@ def reduce(builder: Builder, layout: NodeLayout, rank: int, call: Call) -> None:
 
 
 def _reduce_block(builder: Builder, place: Place, call: Call, block: Span, turn: int) -> None:
-    """Reduce a block of the array. turn: which of two scratch spans takes the sums, while the other is being sent."""
+    """Reduce a block of the array.
+
+    turn: which of two scratch spans takes the sums, while the other is being sent.
+    """
     root_node, local_root = place.layout.locate(call.root)
     rail = place.rail
     part = block.at(0, 0) if rail is None else place.rail_part(block, call.itemsize)
@@ -259,11 +300,20 @@ def _reduce_block(builder: Builder, place: Place, call: Call, block: Span, turn:
     length = block.nbytes // call.itemsize
     others = [owner for owner in range(place.rails) if is_root and owner != local_root]
     parts = [block.elements(split(length, place.rails, owner), call.itemsize) for owner in others]
-    pieces = piece_table(others, 0, ARRAY, [span.start for span in parts], [span.nbytes for span in parts])
-    place.fetch(builder, sums.at(0, 0) if is_root else sums, pieces, ceil_div(length, place.rails) * call.itemsize)
+    pieces = piece_table(
+        others, 0, ARRAY, [span.start for span in parts], [span.nbytes for span in parts]
+    )
+    place.fetch(
+        builder,
+        sums.at(0, 0) if is_root else sums,
+        pieces,
+        ceil_div(length, place.rails) * call.itemsize,
+    )
 
 
-def _fold_on_node(builder: Builder, place: Place, source: Span, itemsize: int, part_bytes: int) -> Span:
+def _fold_on_node(
+    builder: Builder, place: Place, source: Span, itemsize: int, part_bytes: int
+) -> Span:
     """Fold the node's sources, and return where this rank's rail has its part."""
     if place.local_size == 1:
         return source
@@ -277,16 +327,30 @@ def _fold_on_node(builder: Builder, place: Place, source: Span, itemsize: int, p
     return place.rail_part(copy, itemsize)
 
 
-def _fold_up_tree(builder: Builder, ranks: Sequence[int], node: int, root_node: int, call: Call, own: Span, sums: Span) -> None:
+def _fold_up_tree(
+    builder: Builder,
+    ranks: Sequence[int],
+    node: int,
+    root_node: int,
+    call: Call,
+    own: Span,
+    sums: Span,
+) -> None:
     """Fold the children's values and this node's into `sums`, and send those to the parent."""
     position = (node - root_node) % len(ranks)
-    children = [ranks[(root_node + child) % len(ranks)] for child in (2 * position + 1, 2 * position + 2) if child < len(ranks)]
+    children = [
+        ranks[(root_node + child) % len(ranks)]
+        for child in (2 * position + 1, 2 * position + 2)
+        if child < len(ranks)
+    ]
     parent = ranks[(root_node + (position - 1) // 2) % len(ranks)]
     landings = [sums, builder.scratch("inbox", sums.nbytes)][: len(children)]
     for child, landing in zip(children, landings, strict=True):
         for segment in builder.segments(landing, call.itemsize):
             builder.receive(child, segment)
-    for folded, *arrived in zip(*(builder.segments(span, call.itemsize) for span in (own, *landings)), strict=True):
+    for folded, *arrived in zip(
+        *(builder.segments(span, call.itemsize) for span in (own, *landings)), strict=True
+    ):
         for segment in arrived:
             is_last = position == 0 and segment is arrived[-1]
             builder.fold(arrived[0], folded, segment, call.divisor if is_last else 1)

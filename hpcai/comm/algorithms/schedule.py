@@ -1,8 +1,9 @@
 """Schedules: what one rank does in one collective, as a list of steps on ranges of buffers.
 
-A rank runs its steps in order. `Send` and `Receive` only start a message, and a later `Await` ends it, so folds overlap with
-transfers. Algorithms write no waits: the `Builder` puts one before each step that needs the bytes of a message in flight.
-The executors (comm/executors) run schedules, and counter.py counts them.
+A rank runs its steps in order. `Send` and `Receive` only start a message, and a later `Await` ends
+it, so folds overlap with transfers. Algorithms write no waits: the `Builder` puts one before each
+step that needs the bytes of a message in flight. The executors (comm/executors) run schedules, and
+counter.py counts them.
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ from hpcai.comm import rank_lists
 from hpcai.core.xp import Array
 
 ARRAY, SCRATCH, SOURCE = 0, 1, 2
-"""The buffers: the caller's array, memory that the executor keeps, and the input of a call that does not work in place."""
+"""The buffers: the caller's array, memory that the executor keeps, and the input of a call that
+does not work in place.
+"""
 
 MAX_IN_FLIGHT = 64
 """The number of slots for messages in flight."""
@@ -42,7 +45,9 @@ class Span(NamedTuple):
 
     def elements(self, where: slice, itemsize: int) -> Span:
         """Return a slice of the span's elements."""
-        return Span(self.buffer, self.start + where.start * itemsize, self.start + where.stop * itemsize)
+        return Span(
+            self.buffer, self.start + where.start * itemsize, self.start + where.stop * itemsize
+        )
 
     def cut(self, parts: int, itemsize: int) -> list[Span]:
         """Cut the span's elements into parts, as `split` does."""
@@ -55,7 +60,10 @@ class Span(NamedTuple):
 
 
 DIGEST = Span(SCRATCH, CACHE_LINE - 8, CACHE_LINE)
-"""Holds the digest of the call when a schedule starts, and 0 once ranks are known to differ. A short array follows it."""
+"""Holds the digest of the call when a schedule starts, and 0 once ranks are known to differ.
+
+A short array follows it.
+"""
 
 
 class Send(NamedTuple):
@@ -67,7 +75,10 @@ class Send(NamedTuple):
 
 
 class Receive(NamedTuple):
-    """Start to receive. Before the `Check` the message may be shorter than the span; afterwards it is as long."""
+    """Start to receive.
+
+    Before the `Check` the message may be shorter than the span; afterwards it is as long.
+    """
 
     slot: int
     peer: int
@@ -95,7 +106,10 @@ class Fold(NamedTuple):
 
 
 class Copy(NamedTuple):
-    """out = source. If the lengths differ, 16-bit floats are widened to f32, or f32 is rounded to them."""
+    """out = source.
+
+    If the lengths differ, 16-bit floats are widened to f32, or f32 is rounded to them.
+    """
 
     out: Span
     source: Span
@@ -107,10 +121,13 @@ class Copy(NamedTuple):
 
 
 class ChunkPieces(NamedTuple):
-    """A piece of each of several chunks, by rule. The elements of `whole` are cut into `parts` chunks, as by `split`.
+    """A piece of each of several chunks, by rule.
+
+    The elements of `whole` are cut into `parts` chunks, as by `split`.
 
     chunks: the numbers of those that have a piece.
-    offset, length: of the piece in its chunk, in elements. A piece ends with its chunk at the latest.
+    offset, length: of the piece in its chunk, in elements. A piece ends with its chunk at the
+    latest.
     """
 
     whole: Span
@@ -122,7 +139,9 @@ class ChunkPieces(NamedTuple):
 
 
 class Slots(NamedTuple):
-    """Room for `ChunkPieces`: a slot for each, as long as a whole piece. The slots, one after the other, are cut into cells.
+    """Room for `ChunkPieces`: a slot for each, as long as a whole piece.
+
+    The slots, one after the other, are cut into cells.
 
     span: begins with the first cell, and includes the last.
     itemsize: of the pieces, or 4 if their 16-bit floats are widened.
@@ -138,7 +157,10 @@ class Slots(NamedTuple):
 
 
 class Pack(NamedTuple):
-    """Copy pieces into their slots, or back if `unpacks`. One step serves all ranks of a node, however many they are."""
+    """Copy pieces into their slots, or back if `unpacks`.
+
+    One step serves all ranks of a node, however many they are.
+    """
 
     pieces: ChunkPieces
     slots: Slots
@@ -150,7 +172,9 @@ class Pack(NamedTuple):
         return len(self.pieces.chunks) * self.pieces.length * self.slots.itemsize
 
     def copies(self) -> Iterator[Copy]:
-        """Yield the copies of which it consists: a piece that spans several cells takes one for each."""
+        """Yield the copies of which it consists: a piece that spans several cells takes one for
+        each.
+        """
         pieces = self.pieces
         slots = self.slots
         for slot, number in enumerate(pieces.chunks, slots.first):
@@ -162,7 +186,9 @@ class Pack(NamedTuple):
                 cell, in_cell = divmod(position, slots.cell_length)
                 length = min(stop - start, slots.cell_length - in_cell)
                 piece = pieces.whole.at(start * pieces.itemsize, length * pieces.itemsize)
-                room = slots.span.at((cell * slots.pitch + in_cell) * slots.itemsize, length * slots.itemsize)
+                room = slots.span.at(
+                    (cell * slots.pitch + in_cell) * slots.itemsize, length * slots.itemsize
+                )
                 yield Copy(piece, room) if self.unpacks else Copy(room, piece)
                 start += length
                 position += length
@@ -174,9 +200,11 @@ class OnNode(NamedTuple):
     kind: one of checks.NATIVE_KINDS.
     owners: the first so many local ranks own the chunks of a reduce-scatter or an all-gather.
     root: a local rank.
-    out, divisor: a reduce-scatter with `out` only reads the span, and writes this rank's chunk there, divided by `divisor`.
+    out, divisor: a reduce-scatter with `out` only reads the span, and writes this rank's chunk
+    there, divided by `divisor`.
 
-    If the ranks of the node turn out to make different calls, DIGEST becomes 0 and later such steps do nothing.
+    If the ranks of the node turn out to make different calls, DIGEST becomes 0 and later such steps
+    do nothing.
     """
 
     kind: str
@@ -193,7 +221,10 @@ PIECE_FIELDS = ("rank", "offset", "buffer", "start", "nbytes")
 
 
 def piece_table(rank: Any, offset: Any, buffer: Any, start: Any, nbytes: Any) -> Array:
-    """Return a row for each piece that is not empty. The arguments are integers or arrays, which are broadcast."""
+    """Return a row for each piece that is not empty.
+
+    The arguments are integers or arrays, which are broadcast.
+    """
     columns = (rank, offset, buffer, start, nbytes)
     table = np.empty((*np.broadcast(*columns).shape, len(columns)), np.int64)
     for index, column in enumerate(columns):
@@ -206,12 +237,14 @@ NO_PIECES = np.empty((0, len(PIECE_FIELDS)), np.int64)
 
 
 class Fetch(NamedTuple):
-    """A collective on the node, in which every rank offers a span and copies pieces of any offers. It compares as `OnNode` does.
+    """A collective on the node, in which every rank offers a span and copies pieces of any offers.
+
+    It compares as `OnNode` does.
 
     pieces: from `piece_table`.
     longest: no offer has more bytes.
-    is_short: whether the offers pass through shared segments, since the pieces are too short for a system call each.
-    The last two are equal on all ranks.
+    is_short: whether the offers pass through shared segments, since the pieces are too short for a
+    system call each. The last two are equal on all ranks.
     """
 
     offer: Span
@@ -232,14 +265,20 @@ class Compare(NamedTuple):
 
 
 class Check(NamedTuple):
-    """End the call with a mismatch if DIGEST is 0. No earlier step writes the array, unless it has compared all ranks' calls."""
+    """End the call with a mismatch if DIGEST is 0.
+
+    No earlier step writes the array, unless it has compared all ranks' calls.
+    """
 
 
 Step = Send | Receive | Await | Fold | Copy | Pack | OnNode | Fetch | Compare | Check
 
 
 class Schedule(NamedTuple):
-    """One rank's part of a collective. widens: whether folds work on f32 in place of the array's 16-bit floats."""
+    """One rank's part of a collective.
+
+    widens: whether folds work on f32 in place of the array's 16-bit floats.
+    """
 
     steps: Sequence[Step]
     scratch_bytes: int
@@ -274,12 +313,15 @@ class Call(NamedTuple):
 
 
 class Pacing(NamedTuple):
-    """How long transfers are cut for a transport. It changes no bit of a result, and must be equal on all ranks.
+    """How long transfers are cut for a transport.
+
+    It changes no bit of a result, and must be equal on all ranks.
 
     segment_bytes: the longest message that is folded or forwarded.
     depth: how many segments a rank sends, and receives, ahead of the one that it folds.
     copy_bytes: the longest message that is only stored, if that is more.
-    block_bytes: the longest block that passes through scratch memory; 0 for blocks that suit a CPU's cache.
+    block_bytes: the longest block that passes through scratch memory; 0 for blocks that suit a
+    CPU's cache.
     """
 
     segment_bytes: int
@@ -317,7 +359,9 @@ class Builder:
     """Collects the steps of a schedule, and derives their waits. Steps on empty spans are left out."""
 
     def __init__(self, pacing: Pacing, opens: bool = True):
-        """opens: whether the schedule compares the ranks' calls; else they have been compared before it runs."""
+        """opens: whether the schedule compares the ranks' calls; else they have been compared
+        before it runs.
+        """
         self.pacing = pacing
         self.opens = opens
         self._steps: list[Step] = []
@@ -327,10 +371,15 @@ class Builder:
         self._scratch_bytes = DIGEST.stop
 
     def scratch(self, name: object, nbytes: int) -> Span:
-        """Return scratch memory. Requests of one name share it, if it is long enough; the first one follows DIGEST."""
+        """Return scratch memory.
+
+        Requests of one name share it, if it is long enough; the first one follows DIGEST.
+        """
         region = self._regions.get(name)
         if region is None or region.nbytes < nbytes:
-            region = self._regions[name] = Span(SCRATCH, self._scratch_bytes, self._scratch_bytes + nbytes)
+            region = self._regions[name] = Span(
+                SCRATCH, self._scratch_bytes, self._scratch_bytes + nbytes
+            )
             self._scratch_bytes += ceil_div(nbytes, CACHE_LINE) * CACHE_LINE
         return region.at(0, nbytes)
 
@@ -368,13 +417,24 @@ class Builder:
             self._before_writing(pieces.whole if unpacks else slots.span)
             self._steps.append(Pack(pieces, slots, unpacks))
 
-    def pack_ranks(self, ranks: Sequence[int], pieces: ChunkPieces, slots: Slots, unpacks: bool = False) -> None:
+    def pack_ranks(
+        self, ranks: Sequence[int], pieces: ChunkPieces, slots: Slots, unpacks: bool = False
+    ) -> None:
         """Add the `Pack`s for the chunks of a list of ranks, which replaces `pieces.chunks`."""
         for index, run in rank_lists.runs(ranks):
-            self.pack(pieces._replace(chunks=run), slots._replace(first=slots.first + index), unpacks)
+            self.pack(
+                pieces._replace(chunks=run), slots._replace(first=slots.first + index), unpacks
+            )
 
     def on_node(
-        self, kind: str, span: Span, itemsize: int, owners: int, root: int, out: Span | None = None, divisor: int = 1
+        self,
+        kind: str,
+        span: Span,
+        itemsize: int,
+        owners: int,
+        root: int,
+        out: Span | None = None,
+        divisor: int = 1,
     ) -> None:
         """Add an `OnNode`, after all messages have ended: MPI moves none while the rank is in it."""
         self.wait_for_all()
@@ -387,7 +447,8 @@ class Builder:
 
     def compare(self, digest: Span) -> None:
         """Add a `Compare`."""
-        self._before_writing(DIGEST)  # first, since the send ends while the other message is still on its way
+        # first, since the send ends while the other message is still on its way
+        self._before_writing(DIGEST)
         self._before_reading(digest)
         self._steps.append(Compare(digest))
 
@@ -414,7 +475,9 @@ class Builder:
         return Schedule(self._steps, self._scratch_bytes, widens)
 
     def segments(self, span: Span, itemsize: int = 1) -> list[Span]:
-        """Cut a span into messages of about equal length, each of which is folded or forwarded when it arrives."""
+        """Cut a span into messages of about equal length, each of which is folded or forwarded when
+        it arrives.
+        """
         return span.cut(ceil_div(span.nbytes, self.pacing.segment_bytes), itemsize)
 
     def copies(self, span: Span, itemsize: int = 1) -> list[Span]:
@@ -429,7 +492,11 @@ class Builder:
         self._steps.append(message)
 
     def _before_reading(self, span: Span) -> None:
-        for message in [other for other in self._in_flight if type(other) is Receive and span.overlaps(other.span)]:
+        for message in [
+            other
+            for other in self._in_flight
+            if type(other) is Receive and span.overlaps(other.span)
+        ]:
             self._wait(message)
 
     def _before_writing(self, span: Span) -> None:
@@ -448,7 +515,8 @@ def ceil_div(dividend: int, divisor: int) -> int:
 
 
 def split(n: int, parts: int, index: int) -> slice:
-    """Return part `index` of `range(n)`, cut into `parts` contiguous pieces whose lengths differ by at most one.
+    """Return part `index` of `range(n)`, cut into `parts` contiguous pieces whose lengths differ by
+    at most one.
 
     >>> [split(10, 4, i) for i in range(4)]
     [slice(0, 2, None), slice(2, 5, None), slice(5, 7, None), slice(7, 10, None)]
@@ -457,10 +525,11 @@ def split(n: int, parts: int, index: int) -> slice:
 
 
 def pieces(n: int, parts: int, max_elements: int) -> Iterator[list[slice]]:
-    """Cut `range(n)` into pieces with an equal slice of every part: at most `max_elements` elements, but at least one per part.
+    """Cut `range(n)` into pieces with an equal slice of every part: at most `max_elements`
+    elements, but at least one per part.
 
-    Concatenated, the slices of a piece form an array whose own parts are these slices. So a collective that gives each rank its
-    part can run piece by piece.
+    Concatenated, the slices of a piece form an array whose own parts are these slices. So a
+    collective that gives each rank its part can run piece by piece.
 
     >>> list(pieces(10, 2, 6))
     [[slice(0, 3, None), slice(5, 8, None)], [slice(3, 5, None), slice(8, 10, None)]]
@@ -468,4 +537,7 @@ def pieces(n: int, parts: int, max_elements: int) -> Iterator[list[slice]]:
     step = max(1, max_elements // parts)
     chunks = [split(n, parts, i) for i in range(parts)]
     for at in range(0, ceil_div(n, parts), step):
-        yield [slice(min(part.start + at, part.stop), min(part.start + at + step, part.stop)) for part in chunks]
+        yield [
+            slice(min(part.start + at, part.stop), min(part.start + at + step, part.stop))
+            for part in chunks
+        ]

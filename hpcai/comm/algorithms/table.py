@@ -14,11 +14,15 @@ SHORT = "short"
 """The algorithm whose opening carries the whole array. Only the cost model chooses it."""
 
 RING_MESSAGE_BYTES, HALVING_RAIL_BYTES = 16 << 10, 64 << 10
-"""There are so few rails that a message of the ring, and a rail's part in halving and doubling, have at least so many bytes."""
+"""There are so few rails that a message of the ring, and a rail's part in halving and doubling,
+have at least so many bytes.
+"""
 
 
 class WorldShape(NamedTuple):
-    """The number of nodes, of ranks on each node (0: nodes differ), of all ranks and, if nodes differ, of the smallest node."""
+    """The number of nodes, of ranks on each node (0: nodes differ), of all ranks and, if nodes
+    differ, of the smallest node.
+    """
 
     nodes: int
     per_node: int
@@ -38,10 +42,14 @@ class WorldShape(NamedTuple):
         return self.per_node or self.smallest
 
     def layout(self) -> NodeLayout:
-        """Return a layout of this shape: the smallest node last, and the other nodes as even as possible."""
+        """Return a layout of this shape: the smallest node last, and the other nodes as even as
+        possible.
+        """
         others = self.nodes - 1
         rest = self.ranks - self.rails
-        return NodeLayout.of_sizes([*(rest // others + (node < rest % others) for node in range(others)), self.rails])
+        return NodeLayout.of_sizes(
+            [*(rest // others + (node < rest % others) for node in range(others)), self.rails]
+        )
 
 
 class Algorithm(NamedTuple):
@@ -62,7 +70,10 @@ def _in_two_levels(builder: Builder, place: Place, call: Call, along: RailAlgori
 
 def rails(layout: NodeLayout, call: Call, algorithm: str) -> int:
     """Return how many ranks of each node send to other nodes."""
-    least_bytes = {"hierarchical": RING_MESSAGE_BYTES * len(layout.nodes), "halving_doubling": HALVING_RAIL_BYTES}
+    least_bytes = {
+        "hierarchical": RING_MESSAGE_BYTES * len(layout.nodes),
+        "halving_doubling": HALVING_RAIL_BYTES,
+    }
     if algorithm not in least_bytes:
         return 1
     return max(1, min(layout.smallest, call.length * call.fold_itemsize // least_bytes[algorithm]))
@@ -77,7 +88,9 @@ def _hierarchical(builder: Builder, layout: NodeLayout, rank: int, call: Call) -
 
 
 def _halving(builder: Builder, layout: NodeLayout, rank: int, call: Call) -> None:
-    _in_two_levels(builder, Place(layout, rank, rails(layout, call, "halving_doubling")), call, halving)
+    _in_two_levels(
+        builder, Place(layout, rank, rails(layout, call, "halving_doubling")), call, halving
+    )
 
 
 def _nothing(builder: Builder, layout: NodeLayout, rank: int, call: Call) -> None:
@@ -85,12 +98,20 @@ def _nothing(builder: Builder, layout: NodeLayout, rank: int, call: Call) -> Non
 
 
 ALGORITHMS = {
-    "ring": Algorithm("one ring of messages through all ranks", _ring, "Patarasuk & Yuan, doi:10.1016/j.jpdc.2008.09.002"),
+    "ring": Algorithm(
+        "one ring of messages through all ranks",
+        _ring,
+        "Patarasuk & Yuan, doi:10.1016/j.jpdc.2008.09.002",
+    ),
     "halving_doubling": Algorithm(
-        "shared memory on each node, log2 N rounds along each rail", _halving, "Träff, arXiv:2410.14234"
+        "shared memory on each node, log2 N rounds along each rail",
+        _halving,
+        "Träff, arXiv:2410.14234",
     ),
     "hierarchical": Algorithm(
-        "shared memory on each node, a ring along each rail", _hierarchical, "Jia et al., arXiv:1807.11205"
+        "shared memory on each node, a ring along each rail",
+        _hierarchical,
+        "Jia et al., arXiv:1807.11205",
     ),
     "mpi": Algorithm("the library's own MPI_Allreduce", _nothing),
 }
@@ -105,8 +126,17 @@ _CARRIED = {
 }
 
 
-def build(layout: NodeLayout, rank: int, call: Call, algorithm: str, pacing: Pacing = FABRIC, opens: bool = True) -> Schedule:
-    """Return a rank's schedule. On a single node the named algorithms take each rank for a node of its own.
+def build(
+    layout: NodeLayout,
+    rank: int,
+    call: Call,
+    algorithm: str,
+    pacing: Pacing = FABRIC,
+    opens: bool = True,
+) -> Schedule:
+    """Return a rank's schedule.
+
+    On a single node the named algorithms take each rank for a node of its own.
 
     opens: as for `Builder`.
 
@@ -124,5 +154,7 @@ def build(layout: NodeLayout, rank: int, call: Call, algorithm: str, pacing: Pac
         _CARRIED[call.kind](builder, place, call)
     else:
         opening.agree(builder, place)
-        ALGORITHMS[algorithm].add(builder, layout if len(layout.nodes) > 1 else layout.flat, rank, call)
+        ALGORITHMS[algorithm].add(
+            builder, layout if len(layout.nodes) > 1 else layout.flat, rank, call
+        )
     return builder.finish(call.widens)

@@ -1,8 +1,11 @@
-"""Collectives on parts of different lengths, in two levels. They read SOURCE, and write their result to ARRAY.
+"""Collectives on parts of different lengths, in two levels.
 
-In an all-gather the nodes' first ranks collect their nodes' parts, exchange them, and broadcast the whole. In an all-to-all a
-rank *serves* the ranks with its local rank on every node, as in pairwise.py: it collects what its node sends to each of them. So
-a rank gets at most one message from each node. Empty parts are never sent. Ranks on one node need none of this.
+They read SOURCE, and write their result to ARRAY.
+
+In an all-gather the nodes' first ranks collect their nodes' parts, exchange them, and broadcast the
+whole. In an all-to-all a rank *serves* the ranks with its local rank on every node, as in
+pairwise.py: it collects what its node sends to each of them. So a rank gets at most one message
+from each node. Empty parts are never sent. Ranks on one node need none of this.
 """
 
 from __future__ import annotations
@@ -17,12 +20,23 @@ import numpy as np
 from hpcai.comm import rank_lists
 from hpcai.comm.algorithms import halving, opening, ring
 from hpcai.comm.algorithms.hierarchical import Place
-from hpcai.comm.algorithms.schedule import ARRAY, NO_PIECES, SCRATCH, SOURCE, Builder, Call, Span, piece_table
+from hpcai.comm.algorithms.schedule import (
+    ARRAY,
+    NO_PIECES,
+    SCRATCH,
+    SOURCE,
+    Builder,
+    Call,
+    Span,
+    piece_table,
+)
 from hpcai.comm.layout import NodeLayout
 from hpcai.core.xp import Array
 
 RING_NODE_BYTES = 160 << 10
-"""From so many bytes on the average node, an all-gather takes the ring: each step then outlasts its latency."""
+"""From so many bytes on the average node, an all-gather takes the ring: each step then outlasts its
+latency.
+"""
 
 NOBODY = -1
 """Fills the table of served ranks where a node has too few."""
@@ -34,7 +48,10 @@ def bounds_of(lengths: Array | Sequence[int]) -> list[int]:
     >>> bounds_of([2, 0, 3])
     [0, 2, 2, 5]
     """
-    return [0, *itertools.accumulate(lengths.tolist() if isinstance(lengths, np.ndarray) else lengths)]
+    return [
+        0,
+        *itertools.accumulate(lengths.tolist() if isinstance(lengths, np.ndarray) else lengths),
+    ]
 
 
 def allgatherv(builder: Builder, layout: NodeLayout, rank: int, lengths: Array) -> None:
@@ -53,7 +70,9 @@ def allgatherv(builder: Builder, layout: NodeLayout, rank: int, lengths: Array) 
             place.on_node(builder, "broadcast", whole)
 
 
-def _allgather_by_leaders(builder: Builder, place: Place, lengths: Array, bounds: list[int]) -> None:
+def _allgather_by_leaders(
+    builder: Builder, place: Place, lengths: Array, bounds: list[int]
+) -> None:
     layout = place.layout
     own = Span(SOURCE, 0, int(lengths[place.rank]))
     on_node = lengths[rank_lists.as_array(layout.nodes[place.node])]
@@ -63,9 +82,16 @@ def _allgather_by_leaders(builder: Builder, place: Place, lengths: Array, bounds
         return
     whole = Span(ARRAY, 0, bounds[-1])
     table = whole if layout.is_in_blocks else builder.scratch("table", whole.nbytes)
-    chunks = _adjacent(table, [int(lengths[rank_lists.as_array(ranks)].sum()) for ranks in layout.nodes])
+    chunks = _adjacent(
+        table, [int(lengths[rank_lists.as_array(ranks)].sum()) for ranks in layout.nodes]
+    )
     starts = chunks[place.node].start + on_node.cumsum() - on_node
-    place.fetch(builder, own, piece_table(np.arange(place.local_size), 0, table.buffer, starts, on_node), int(on_node.max()))
+    place.fetch(
+        builder,
+        own,
+        piece_table(np.arange(place.local_size), 0, table.buffer, starts, on_node),
+        int(on_node.max()),
+    )
     along = ring if whole.nbytes >= RING_NODE_BYTES * rail.size else halving
     along.allgather(builder, rail, Call("allgather", whole.nbytes), chunks)
     if table != whole:
@@ -77,7 +103,8 @@ class Counts(NamedTuple):
     """What a rank knows of an all-to-all when the counts have been exchanged, in bytes.
 
     received: from each rank.
-    offsets, lengths: of the part that each local rank (row) has for each rank that this rank serves (column).
+    offsets, lengths: of the part that each local rank (row) has for each rank that this rank serves
+    (column).
     longest: the longest source on this node.
     """
 
@@ -95,11 +122,17 @@ def served_ranks(layout: NodeLayout, local_size: int) -> Array:
     [[0, 2, 4], [1, 3, -1]]
     """
     padding = np.full(local_size, NOBODY, np.intc)
-    padded = [part for ranks in layout.nodes for part in (rank_lists.as_array(ranks), padding[: -len(ranks) % local_size])]
+    padded = [
+        part
+        for ranks in layout.nodes
+        for part in (rank_lists.as_array(ranks), padding[: -len(ranks) % local_size])
+    ]
     return np.concatenate(padded).reshape(-1, local_size).T
 
 
-def alltoallv(builder: Builder, layout: NodeLayout, rank: int, source_bytes: int, counts: Counts) -> None:
+def alltoallv(
+    builder: Builder, layout: NodeLayout, rank: int, source_bytes: int, counts: Counts
+) -> None:
     """Give each rank the parts that all ranks have for it, in the order of the ranks."""
     place = Place(layout, rank)
     source = Span(SOURCE, 0, source_bytes)
@@ -111,13 +144,19 @@ def alltoallv(builder: Builder, layout: NodeLayout, rank: int, source_bytes: int
             messages = list(map(source.at, counts.offsets[0].tolist(), counts.lengths[0].tolist()))
         else:
             messages = _collect(builder, place, source, counts, own_column, bounds)
-        _exchange_with_nodes(builder, place, dict(zip(served, messages, strict=True)), counts.received, bounds)
+        _exchange_with_nodes(
+            builder, place, dict(zip(served, messages, strict=True)), counts.received, bounds
+        )
         if place.local_size == 1:
             builder.copy(Span(ARRAY, bounds[rank], bounds[rank + 1]), messages[own_column])
 
 
-def _collect(builder: Builder, place: Place, source: Span, counts: Counts, own_column: int, bounds: list[int]) -> list[Span]:
-    """Fetch this rank's parts from its node, and make the message for each other rank that it serves."""
+def _collect(
+    builder: Builder, place: Place, source: Span, counts: Counts, own_column: int, bounds: list[int]
+) -> list[Span]:
+    """Fetch this rank's parts from its node, and make the message for each other rank that it
+    serves.
+    """
     forwarded = counts.lengths.copy()
     forwarded[:, own_column] = 0
     outbox = builder.scratch("outgoing", int(forwarded.sum()))
@@ -126,13 +165,25 @@ def _collect(builder: Builder, place: Place, source: Span, counts: Counts, own_c
     starts[:, own_column] = [bounds[rank] for rank in place.layout.nodes[place.node]]
     buffers = np.full(forwarded.shape[1], SCRATCH)
     buffers[own_column] = ARRAY
-    pieces = piece_table(np.arange(place.local_size)[:, None], counts.offsets, buffers, starts, counts.lengths)
-    place.fetch(builder, source, _from_own_on(pieces, place.local_rank), counts.longest, parts=place.layout.size)
+    pieces = piece_table(
+        np.arange(place.local_size)[:, None], counts.offsets, buffers, starts, counts.lengths
+    )
+    place.fetch(
+        builder,
+        source,
+        _from_own_on(pieces, place.local_rank),
+        counts.longest,
+        parts=place.layout.size,
+    )
     return _adjacent(outbox, forwarded.sum(0).tolist())
 
 
-def _exchange_with_nodes(builder: Builder, place: Place, messages: dict[int, Span], received: Array, bounds: list[int]) -> None:
-    """At step s, send to the node s places to the right and receive from the node s places to the left."""
+def _exchange_with_nodes(
+    builder: Builder, place: Place, messages: dict[int, Span], received: Array, bounds: list[int]
+) -> None:
+    """At step s, send to the node s places to the right and receive from the node s places to the
+    left.
+    """
     layout = place.layout
     nodes = layout.nodes
     if layout.is_in_blocks:
@@ -153,7 +204,10 @@ def _exchange_with_nodes(builder: Builder, place: Place, messages: dict[int, Spa
 
 
 def _exchange(builder: Builder, incoming: dict[int, Span], outgoing: dict[int, Span]) -> None:
-    """Start messages with these peers. Their segments take turns, or receives could use up all slots on both sides."""
+    """Start messages with these peers.
+
+    Their segments take turns, or receives could use up all slots on both sides.
+    """
     turns = [
         (number, is_sent, peer, segment)
         for is_sent, spans in enumerate((incoming, outgoing))
@@ -170,16 +224,22 @@ def _exchange(builder: Builder, incoming: dict[int, Span], outgoing: dict[int, S
 def _sort_by_rank(builder: Builder, of_node: Span, ranks: Sequence[int], bounds: list[int]) -> None:
     """Copy the adjacent parts of a node's ranks to their places in the array."""
     targets = [Span(ARRAY, bounds[rank], bounds[rank + 1]) for rank in ranks]
-    for target, part in zip(targets, _adjacent(of_node, [target.nbytes for target in targets]), strict=True):
+    for target, part in zip(
+        targets, _adjacent(of_node, [target.nbytes for target in targets]), strict=True
+    ):
         builder.copy(target, part)
 
 
 def _adjacent(span: Span, lengths: Sequence[int]) -> list[Span]:
     """Cut a span into parts of these lengths."""
-    return [span.at(start, length) for start, length in zip(bounds_of(lengths), lengths, strict=False)]
+    return [
+        span.at(start, length) for start, length in zip(bounds_of(lengths), lengths, strict=False)
+    ]
 
 
 def _from_own_on(pieces: Array, local_rank: int) -> Array:
-    """Reorder pieces that are sorted by rank, so that the ranks of a node do not all read from the same rank at once."""
+    """Reorder pieces that are sorted by rank, so that the ranks of a node do not all read from the
+    same rank at once.
+    """
     first = pieces[:, 0].searchsorted(local_rank)
     return np.concatenate((pieces[first:], pieces[:first]))

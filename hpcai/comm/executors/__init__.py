@@ -1,1 +1,3 @@
-"""Executors run schedules (algorithms/schedule.py): native.py over MPI without Python between the steps, python.py anywhere."""
+"""Executors run schedules (algorithms/schedule.py): native.py over MPI without Python between the
+steps, python.py anywhere.
+"""

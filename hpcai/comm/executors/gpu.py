@@ -1,7 +1,9 @@
-"""The GPU executor: folds and copies are kernels on the current stream, and messages leave from GPU memory.
+"""The GPU executor: folds and copies are kernels on the current stream, and messages leave from GPU
+memory.
 
-A CUDA-aware MPI gets device addresses. Any other transport gets pinned memory, segment by segment. The ranks have compared their
-calls in host memory before, so these schedules have no opening. They fold in the CPU's order, and give the same bytes.
+A CUDA-aware MPI gets device addresses. Any other transport gets pinned memory, segment by segment.
+The ranks have compared their calls in host memory before, so these schedules have no opening. They
+fold in the CPU's order, and give the same bytes.
 """
 
 from __future__ import annotations
@@ -12,7 +14,17 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm.algorithms.schedule import Await, Copy, Fold, OnNode, Pacing, Receive, Schedule, Send, Span
+from hpcai.comm.algorithms.schedule import (
+    Await,
+    Copy,
+    Fold,
+    OnNode,
+    Pacing,
+    Receive,
+    Schedule,
+    Send,
+    Span,
+)
 from hpcai.comm.executors import gpu_plan
 from hpcai.comm.executors.gpu_plan import Action, AwaitGpu, Copies, Record, Upload
 from hpcai.comm.executors.python import LANE, LONG_ROUTINES, MAX_ROUTINES, MAX_STEPS
@@ -44,10 +56,18 @@ class GpuExecutor:
     pacing: that of the schedules which it expects.
     """
 
-    def __init__(self, transport: Transport, xp: Any, node: NodeGpus | None, takes_gpus: bool, last_event: Any):
+    def __init__(
+        self,
+        transport: Transport,
+        xp: Any,
+        node: NodeGpus | None,
+        takes_gpus: bool,
+        last_event: Any,
+    ):
         """node: runs the `OnNode` steps. takes_gpus: whether the transport gets device addresses.
 
-        last_event: the caller records it after each call, and makes the stream of the next call wait for it.
+        last_event: the caller records it after each call, and makes the stream of the next call
+        wait for it.
         """
         self._transport = transport
         self._xp = xp
@@ -61,11 +81,16 @@ class GpuExecutor:
         streams.keep_after(self, last_event, (self._programs, self._scratch))
 
     def program(self, key: Hashable, build: Callable[[], Schedule]) -> GpuProgram:
-        """Return the program of this key. At its first use, build its schedule, and see that the scratch memory suffices."""
+        """Return the program of this key.
+
+        At its first use, build its schedule, and see that the scratch memory suffices.
+        """
         if key in self._programs:
             return self._programs[key]
         lengths = [len(kept.actions) for kept in self._programs.values()]
-        if len(lengths) >= MAX_ROUTINES or sum(lengths) > max(MAX_STEPS, LONG_ROUTINES * max(lengths, default=0)):
+        if len(lengths) >= MAX_ROUTINES or sum(lengths) > max(
+            MAX_STEPS, LONG_ROUTINES * max(lengths, default=0)
+        ):
             streams.keep_until(self._last_event, list(self._programs.values()))
             self._programs.clear()
         schedule = build()
@@ -74,13 +99,16 @@ class GpuExecutor:
             if isinstance(action, Copies):
                 actions[i] = action._replace(spans=self._xp.asarray(action.spans))
         if not self._scratch or self._scratch[0].size < schedule.scratch_bytes:
-            streams.keep_until(self._last_event, self._scratch[:])  # its pool may be that of another stream
+            # its pool may be that of another stream
+            streams.keep_until(self._last_event, self._scratch[:])
             self._scratch[:] = [self._xp.empty(schedule.scratch_bytes, np.uint8)]
         program = self._programs[key] = GpuProgram(actions, schedule.widens)
         return program
 
     def run(self, program: GpuProgram, x: Array, dtype: np.dtype, op: str, activity: str) -> None:
-        """Run a program on the flat array x. When it returns, all messages have ended, and the rest is queued on the stream.
+        """Run a program on the flat array x.
+
+        When it returns, all messages have ended, and the rest is queued on the stream.
 
         dtype, op: of the values that are folded.
         activity: names the call in errors.
@@ -105,7 +133,11 @@ class GpuExecutor:
         for action in program.actions:
             match action:
                 case Send(slot, peer, span):
-                    sent = on_device(span) if staging is None else staging.download(at(span), span.nbytes, activity)
+                    sent = (
+                        on_device(span)
+                        if staging is None
+                        else staging.download(at(span), span.nbytes, activity)
+                    )
                     in_flight[slot] = transport.send(sent, peer, LANE)
                 case Receive(slot, peer, span):
                     room = on_device(span) if staging is None else staging.room(slot, span.nbytes)
@@ -113,22 +145,37 @@ class GpuExecutor:
                 case Await(slot):
                     in_flight.pop(slot).wait()
                 case Record():
-                    events.append(self._idle_events.pop() if self._idle_events else xp.cuda.Event(disable_timing=True))
+                    events.append(
+                        self._idle_events.pop()
+                        if self._idle_events
+                        else xp.cuda.Event(disable_timing=True)
+                    )
                     events[-1].record()
                 case AwaitGpu():
                     streams.synchronize(events[0], transport, activity)
                     self._idle_events.append(events.popleft())
                 case Fold(out, left, right, divisor):
-                    kernels.fold_pair(x, at(out), at(left), at(right), out.nbytes, fold_dtype, op, divisor)
+                    kernels.fold_pair(
+                        x, at(out), at(left), at(right), out.nbytes, fold_dtype, op, divisor
+                    )
                 case Upload(slot, span):
                     assert staging is not None
                     staging.upload(slot, at(span), activity)
                 case Copy(out, source) if out.nbytes == source.nbytes:
                     memory.copy(xp, at(out), at(source), out.nbytes)
                 case Copy(out, source):
-                    kernels.cast(x, at(out), at(source), min(out.nbytes, source.nbytes) // 2, gpu_plan.cast_of(action), dtype)
+                    kernels.cast(
+                        x,
+                        at(out),
+                        at(source),
+                        min(out.nbytes, source.nbytes) // 2,
+                        gpu_plan.cast_of(action),
+                        dtype,
+                    )
                 case Copies(out, source, spans, longest, cast):
-                    kernels.copy_spans(spans, bases[out.buffer], bases[source.buffer], longest, cast, dtype)
+                    kernels.copy_spans(
+                        spans, bases[out.buffer], bases[source.buffer], longest, cast, dtype
+                    )
                 case OnNode(kind, span, itemsize, owners, root):
                     assert self._node is not None
                     call = NodeCall(kind, owners, root, fold_dtype, op)

@@ -1,7 +1,9 @@
-"""Turns a schedule into what the GPU executor does: it joins `Pack`s, and derives the host's waits for the GPU.
+"""Turns a schedule into what the GPU executor does: it joins `Pack`s, and derives the host's waits
+for the GPU.
 
-Folds, copies and the collectives of a node are queued on one stream, in order. MPI knows nothing of streams. So before a message
-starts, the host waits for the last queued step that touches its bytes, and for nothing later.
+Folds, copies and the collectives of a node are queued on one stream, in order. MPI knows nothing of
+streams. So before a message starts, the host waits for the last queued step that touches its bytes,
+and for nothing later.
 """
 
 from __future__ import annotations
@@ -11,14 +13,27 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm.algorithms.schedule import ARRAY, SCRATCH, Await, Copy, Fold, OnNode, Pack, Receive, Send, Span, Step
+from hpcai.comm.algorithms.schedule import (
+    ARRAY,
+    SCRATCH,
+    Await,
+    Copy,
+    Fold,
+    OnNode,
+    Pack,
+    Receive,
+    Send,
+    Span,
+    Step,
+)
 
 
 class Copies(NamedTuple):
     """Copies from one buffer to one buffer that do not depend on each other, for one kernel.
 
     out, source: include all that they write and read.
-    spans: (count, 3) int64: a copy's offset in the buffer of `out`, its offset in that of `source`, and its bytes there.
+    spans: (count, 3) int64: a copy's offset in the buffer of `out`, its offset in that of `source`,
+    and its bytes there.
     longest: the most bytes of a copy.
     cast: as `cast_of` returns it.
     """
@@ -61,7 +76,9 @@ EVERYTHING = (Span(ARRAY, 0, 1 << 62), Span(SCRATCH, 0, 1 << 62))
 
 
 def plan(steps: Iterable[Step], is_staged: bool) -> list[Action]:
-    """Return the actions for the steps of a schedule without an opening. is_staged: messages pass through pinned memory.
+    """Return the actions for the steps of a schedule without an opening.
+
+    is_staged: messages pass through pinned memory.
 
     >>> first, second = Span(ARRAY, 0, 8), Span(ARRAY, 8, 16)
     >>> steps = [Fold(first, first, first, 1), Fold(second, second, second, 1), Send(0, 1, first), Await(0)]
@@ -73,14 +90,19 @@ def plan(steps: Iterable[Step], is_staged: bool) -> list[Action]:
 
 
 def cast_of(copy: Copy) -> str:
-    """Return "widen" or "narrow" if a copy converts between 16-bit floats and f32; else an empty string."""
+    """Return "widen" or "narrow" if a copy converts between 16-bit floats and f32; else an empty
+    string.
+    """
     if copy.out.nbytes == copy.source.nbytes:
         return ""
     return "widen" if copy.out.nbytes > copy.source.nbytes else "narrow"
 
 
 class _Batch:
-    """The copies of consecutive `Pack`s. No two of these write the same bytes unless a step between them reads those."""
+    """The copies of consecutive `Pack`s.
+
+    No two of these write the same bytes unless a step between them reads those.
+    """
 
     def __init__(self, copies: list[Copy]):
         self.copies = copies
@@ -90,7 +112,11 @@ class _Batch:
 
     def absorb(self, later: _Batch) -> bool:
         """Add the copies of a later batch if one kernel can do both. Return whether it can."""
-        is_alike = (self.out.buffer, self.source.buffer, self.cast) == (later.out.buffer, later.source.buffer, later.cast)
+        is_alike = (self.out.buffer, self.source.buffer, self.cast) == (
+            later.out.buffer,
+            later.source.buffer,
+            later.cast,
+        )
         if not is_alike or later.source.overlaps(self.out) or later.out.overlaps(self.source):
             return False
         self.copies += later.copies
@@ -102,16 +128,23 @@ class _Batch:
         """Return the action that does all copies."""
         if len(self.copies) == 1:
             return self.copies[0]
-        spans = np.array([(out.start, source.start, source.nbytes) for out, source in self.copies], np.int64)
+        spans = np.array(
+            [(out.start, source.start, source.nbytes) for out, source in self.copies], np.int64
+        )
         return Copies(self.out, self.source, spans, int(spans[:, 2].max()), self.cast)
 
 
 def _hull(spans: Sequence[Span]) -> Span:
-    return Span(spans[0].buffer, min(span.start for span in spans), max(span.stop for span in spans))
+    return Span(
+        spans[0].buffer, min(span.start for span in spans), max(span.stop for span in spans)
+    )
 
 
 def _join_packs(steps: Iterable[Step]) -> Iterator[Action]:
-    """Join consecutive `Pack`s, of which a schedule has one for each node. `Await`s among them move to the front."""
+    """Join consecutive `Pack`s, of which a schedule has one for each node.
+
+    `Await`s among them move to the front.
+    """
     batch = None
     for step in steps:
         if isinstance(step, Pack):

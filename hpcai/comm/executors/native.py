@@ -1,6 +1,8 @@
-"""The native executor (kernels/cpu/network), which calls MPI's point-to-point functions itself and runs without the GIL.
+"""The native executor (kernels/cpu/network), which calls MPI's point-to-point functions itself and
+runs without the GIL.
 
-Its waits advance the program's own messages, run signal handlers, keep the timeout, and leave the core to a thread that computes.
+Its waits advance the program's own messages, run signal handlers, keep the timeout, and leave the
+core to a thread that computes.
 """
 
 from __future__ import annotations
@@ -15,7 +17,20 @@ from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple, NoReturn
 
 from hpcai.comm import checks
-from hpcai.comm.algorithms.schedule import SOURCE, Await, Check, Compare, Copy, Fetch, Fold, OnNode, Pack, Receive, Send, Span
+from hpcai.comm.algorithms.schedule import (
+    SOURCE,
+    Await,
+    Check,
+    Compare,
+    Copy,
+    Fetch,
+    Fold,
+    OnNode,
+    Pack,
+    Receive,
+    Send,
+    Span,
+)
 from hpcai.comm.executors.python import LANE, Routine
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
@@ -25,21 +40,45 @@ from hpcai.comm.transport.mpi import abi
 from hpcai.comm.transport.mpi.requests import AGREEMENT
 from hpcai.comm.transport.mpi.transport import MpiTransport
 from hpcai.comm.transport.shared_memory import node as shared_memory
-from hpcai.comm.transport.shared_memory.node import DONE, LINK_FAILED, MISMATCH, NESTED, NOT_HERE, STALLED, Node
+from hpcai.comm.transport.shared_memory.node import (
+    DONE,
+    LINK_FAILED,
+    MISMATCH,
+    NESTED,
+    NOT_HERE,
+    STALLED,
+    Node,
+)
 from hpcai.comm.watchdog import timeouts
 from hpcai.core.xp import FOLD_CODES, Array
 from hpcai.errors import RankFailed
 from hpcai.ops import native
 
-ACTIONS = ("SEND", "RECEIVE", "WAIT", "FOLD", "COPY", "WIDEN", "NARROW", "ON_NODE", "COMPARE", "CHECK", "PACK", "FETCH")
-SEND, RECEIVE, WAIT, FOLD, COPY, WIDEN, NARROW, ON_NODE, COMPARE, CHECK, PACK, FETCH = range(len(ACTIONS))
+ACTIONS = (
+    "SEND",
+    "RECEIVE",
+    "WAIT",
+    "FOLD",
+    "COPY",
+    "WIDEN",
+    "NARROW",
+    "ON_NODE",
+    "COMPARE",
+    "CHECK",
+    "PACK",
+    "FETCH",
+)
+SEND, RECEIVE, WAIT, FOLD, COPY, WIDEN, NARROW, ON_NODE, COMPARE, CHECK, PACK, FETCH = range(
+    len(ACTIONS)
+)
 
 
 class Row(NamedTuple):
     """A step for the kernels (kernels/cpu/network/executor.hpp).
 
     ON_NODE: `peer` is the root. If `slot` is 1, `left` is the place of `out`.
-    FETCH: it has `owners` of the routine's pieces, from `slot` on. `right` is the longest offer, and `kind` is 1 if it is short.
+    FETCH: it has `owners` of the routine's pieces, from `slot` on. `right` is the longest offer,
+    and `kind` is 1 if it is short.
     """
 
     action: int
@@ -110,7 +149,9 @@ class NativeExecutor:
             host.has_spare_core(),
         )
         self.native.timeout_s = transport.timeout_s
-        self.native.serve_python(threading.main_thread().ident, transport.expected, _progress_of(transport))
+        self.native.serve_python(
+            threading.main_thread().ident, transport.expected, _progress_of(transport)
+        )
 
     @property
     def waiting_since(self) -> float:
@@ -125,7 +166,9 @@ class NativeExecutor:
     def add(self, digest: int, routine: Routine) -> None:
         """Keep the routine of the call with this digest."""
         rows, rules, _ = _tables(routine)
-        self.native.add(digest, rows, rules, *_numbers(routine), routine.has_fast_path, int(routine.link))
+        self.native.add(
+            digest, rows, rules, *_numbers(routine), routine.has_fast_path, int(routine.link)
+        )
 
     def compile(self, routine: Routine) -> Any:
         """Return what `run_compiled` takes. The caller keeps it."""
@@ -147,7 +190,10 @@ class NativeExecutor:
             self.native.disconnect()
 
     def run(self, digest: int, x: Array, name: str) -> int:
-        """Run a kept routine on the flat array x. Return DONE, MISMATCH, NESTED, or NOT_HERE if there is no such routine."""
+        """Run a kept routine on the flat array x.
+
+        Return DONE, MISMATCH, NESTED, or NOT_HERE if there is no such routine.
+        """
         status: int = self.native.run(digest, native.address(x), x)
         if status not in (DONE, MISMATCH, NESTED, NOT_HERE):
             self.raise_failure(status, name)
@@ -167,12 +213,18 @@ class NativeExecutor:
         if status == LINK_FAILED and self.native.is_on_connections:
             time.sleep(tcp_ring.ENDING_S)
             reason = os.strerror(self.native.link_error)
-            raise RankFailed(f"another rank failed while rank {rank} waited in {name}, on a connection to a neighbor: {reason}")
+            raise RankFailed(
+                f"another rank failed while rank {rank} waited in {name}, on a connection to a "
+                f"neighbor: {reason}"
+            )
         if status == LINK_FAILED:
             with transport.failing(AGREEMENT):
                 raise transport.MPI.Exception(self.native.link_error)
         assert status == shared_memory.ABANDONED
-        raise RankFailed(f"rank {rank} cannot call {name}: another rank failed in an earlier call{transport.advice}")
+        raise RankFailed(
+            f"rank {rank} cannot call {name}: another rank failed in an earlier "
+            f"call{transport.advice}"
+        )
 
 
 def _progress_of(transport: Transport) -> Callable[[], None]:
@@ -197,7 +249,13 @@ def _tables(routine: Routine) -> tuple[bytes, bytes, bytes]:
             rows.append(Row(PACK, slot=len(rules)))
             rules.append(_rule(step))
         elif isinstance(step, Fetch):
-            offer = Row(FETCH, _place(step.offer), right=step.longest, nbytes=step.offer.nbytes, kind=step.is_short)
+            offer = Row(
+                FETCH,
+                _place(step.offer),
+                right=step.longest,
+                nbytes=step.offer.nbytes,
+                kind=step.is_short,
+            )
             rows.append(offer._replace(slot=piece_count, owners=len(step.pieces)))
             pieces.append(step.pieces.tobytes())
             piece_count += len(step.pieces)
@@ -253,12 +311,26 @@ def _row(step: Send | Receive | Await | Fold | Copy | OnNode | Compare | Check) 
         case Fold(out, left, right, divisor):
             return Row(FOLD, _place(out), _place(left), _place(right), out.nbytes, divisor=divisor)
         case Copy(out, source):
-            action = {source.nbytes: COPY, 2 * source.nbytes: WIDEN, source.nbytes / 2: NARROW}[out.nbytes]
+            action = {source.nbytes: COPY, 2 * source.nbytes: WIDEN, source.nbytes / 2: NARROW}[
+                out.nbytes
+            ]
             return Row(action, _place(out), _place(source), nbytes=out.nbytes)
         case OnNode(kind, span, itemsize, owners, root, written, divisor):
             number = checks.NATIVE_KINDS.index(kind)
-            row = Row(ON_NODE, _place(span), nbytes=span.nbytes, peer=root, kind=number, itemsize=itemsize, owners=owners)
-            return row if written is None else row._replace(slot=1, left=_place(written), divisor=divisor)
+            row = Row(
+                ON_NODE,
+                _place(span),
+                nbytes=span.nbytes,
+                peer=root,
+                kind=number,
+                itemsize=itemsize,
+                owners=owners,
+            )
+            return (
+                row
+                if written is None
+                else row._replace(slot=1, left=_place(written), divisor=divisor)
+            )
         case Compare(span):
             return Row(COMPARE, _place(span))
         case Check():

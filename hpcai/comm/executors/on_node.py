@@ -1,4 +1,6 @@
-"""The Python executor's steps among the ranks of a node: in shared memory, or by messages with equal bytes."""
+"""The Python executor's steps among the ranks of a node: in shared memory, or by messages with
+equal bytes.
+"""
 
 from __future__ import annotations
 
@@ -19,15 +21,23 @@ MESSAGE_BYTES = 1 << 30
 """The longest message that a transport takes."""
 
 
-def in_memory(node: Node, step: OnNode | Fetch, x: Array, op: str, digest: int, buffers: Sequence[Array]) -> bool:
+def in_memory(
+    node: Node, step: OnNode | Fetch, x: Array, op: str, digest: int, buffers: Sequence[Array]
+) -> bool:
     """Run the step in the node's shared memory. Return False if the ranks make different calls."""
     key = [digest - (digest >> 63 << 64)]  # as a signed integer
     if isinstance(step, Fetch):
         pieces = native.address(step.pieces), len(step.pieces)
         addresses = [native.address(buffer) for buffer in buffers]
-        status = node.native.fetch(native.address(x), x.nbytes, step.longest, step.is_short, *pieces, addresses, key)
+        status = node.native.fetch(
+            native.address(x), x.nbytes, step.longest, step.is_short, *pieces, addresses, key
+        )
     else:
-        codes = checks.NATIVE_KINDS.index(step.kind), FOLD_CODES.get(x.dtype, checks.BYTES), checks.FOLD_NUMBERS[op]
+        codes = (
+            checks.NATIVE_KINDS.index(step.kind),
+            FOLD_CODES.get(x.dtype, checks.BYTES),
+            checks.FOLD_NUMBERS[op],
+        )
         out = 0 if step.out is None else native.address(buffers[step.out.buffer]) + step.out.start
         status = node.native.collective(*codes, step.divisor, step.root, x, key, step.owners, out)
     if status not in (DONE, MISMATCH):
@@ -35,7 +45,9 @@ def in_memory(node: Node, step: OnNode | Fetch, x: Array, op: str, digest: int, 
     return bool(status == DONE)
 
 
-def by_messages(node: Transport, step: OnNode | Fetch, x: Array, op: str, digest: int, buffers: Sequence[Array]) -> bool:
+def by_messages(
+    node: Transport, step: OnNode | Fetch, x: Array, op: str, digest: int, buffers: Sequence[Array]
+) -> bool:
     """Run the step by messages between the node's ranks. Return False if they make different calls."""
     if not node.agree(divmod(digest, 1 << 32)):
         return False
@@ -59,7 +71,11 @@ def by_messages(node: Transport, step: OnNode | Fetch, x: Array, op: str, digest
     elif step.kind == "broadcast":
         _transfer(node, {}, {step.root: x})
     elif step.kind == "alltoall":
-        _transfer(node, {rank: chunks[rank].copy() for rank in others}, {rank: chunks[rank] for rank in others})
+        _transfer(
+            node,
+            {rank: chunks[rank].copy() for rank in others},
+            {rank: chunks[rank] for rank in others},
+        )
     return True
 
 
@@ -96,6 +112,9 @@ def _transfer(node: Transport, outgoing: dict[int, Array], incoming: dict[int, A
     for start, arrays in ((node.receive, incoming), (node.send, outgoing)):
         for peer, x in arrays.items():
             raw = x.view(np.uint8)
-            messages += [start(raw[at : at + MESSAGE_BYTES], peer, LANE) for at in range(0, raw.size, MESSAGE_BYTES)]
+            messages += [
+                start(raw[at : at + MESSAGE_BYTES], peer, LANE)
+                for at in range(0, raw.size, MESSAGE_BYTES)
+            ]
     for message in messages:
         message.wait()

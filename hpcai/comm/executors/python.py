@@ -1,4 +1,5 @@
-"""The Python executor: the reference, and the executor of thread ranks, TLS, unknown MPIs and installations without kernels.
+"""The Python executor: the reference, and the executor of thread ranks, TLS, unknown MPIs and
+installations without kernels.
 
 It sends the same messages as the native executor, and gives the same bytes.
 """
@@ -43,20 +44,27 @@ MAX_ROUTINES, MAX_STEPS = 1024, 1 << 16
 """Beyond so many routines or steps, the kept routines are dropped."""
 
 LONG_ROUTINES = 64
-"""So many are kept however long they are: on many nodes a training step would otherwise build its schedules again each time."""
+"""So many are kept however long they are: on many nodes a training step would otherwise build its
+schedules again each time.
+"""
 
 BITWISE_UFUNCS = {"band": np.bitwise_and, "bor": np.bitwise_or, "bxor": np.bitwise_xor}
 
 NO_BYTES = np.empty(0, np.uint8)
 
 NodeCollective = Callable[[OnNode | Fetch, Array, str, int, Sequence[Array]], bool]
-"""Runs a step on its elements or its offer, with an operation, the call's digest, and the bytes of all buffers. Returns False if
-the node's ranks differ.
+"""Runs a step on its elements or its offer, with an operation, the call's digest, and the bytes of
+all buffers.
+
+Returns False if the node's ranks differ.
 """
 
 
 class LinkKind(IntEnum):
-    """What carries a schedule's messages after its `Check` (see links.py). Openings always travel in plain messages."""
+    """What carries a schedule's messages after its `Check` (see links.py).
+
+    Openings always travel in plain messages.
+    """
 
     MESSAGES = 0
     CONNECTIONS = 1  # for the native executor, like the next
@@ -84,13 +92,21 @@ class Routine(NamedTuple):
 
 
 class PythonExecutor:
-    """Runs one rank's schedules on a transport. waited_s: the seconds that it has waited in openings."""
+    """Runs one rank's schedules on a transport.
+
+    waited_s: the seconds that it has waited in openings.
+    """
 
     native = None
     waiting_since = 0.0  # the transport records its own waits
 
-    def __init__(self, transport: Transport, on_node: NodeCollective | None, coder: LinkCoder | None = None):
-        """on_node: None if the rank is alone on its node. coder: encodes all messages after the `Check`."""
+    def __init__(
+        self, transport: Transport, on_node: NodeCollective | None, coder: LinkCoder | None = None
+    ):
+        """on_node: None if the rank is alone on its node.
+
+        coder: encodes all messages after the `Check`.
+        """
         self.transport = transport
         self.on_node = on_node
         self.coder = coder
@@ -102,7 +118,9 @@ class PythonExecutor:
 
     def add(self, digest: int, routine: Routine) -> None:
         """Keep the routine of the call with this digest."""
-        if len(self._routines) >= MAX_ROUTINES or self._kept_steps > max(MAX_STEPS, LONG_ROUTINES * self._longest):
+        if len(self._routines) >= MAX_ROUTINES or self._kept_steps > max(
+            MAX_STEPS, LONG_ROUTINES * self._longest
+        ):
             self._routines.clear()
             self._kept_steps = 0
             self._longest = 0
@@ -115,7 +133,9 @@ class PythonExecutor:
         """Return what `run_compiled` takes. The caller keeps it."""
         return routine
 
-    def run_compiled(self, routine: Routine, digest: int, x: Array, source: Array, name: str) -> int:
+    def run_compiled(
+        self, routine: Routine, digest: int, x: Array, source: Array, name: str
+    ) -> int:
         """Run a routine on two arrays in C order. Return DONE or MISMATCH."""
         self._reserve(routine)
         return self._run(routine, digest, _bytes_of(x), _bytes_of(source))
@@ -125,12 +145,17 @@ class PythonExecutor:
             self._scratch = np.zeros(routine.schedule.scratch_bytes, np.uint8)
 
     def run(self, digest: int, x: Array, name: str) -> int:
-        """Run a kept routine on the flat array x. Return DONE, MISMATCH, or NOT_HERE if there is no such routine."""
+        """Run a kept routine on the flat array x.
+
+        Return DONE, MISMATCH, or NOT_HERE if there is no such routine.
+        """
         if (routine := self._routines.get(digest)) is None:
             return NOT_HERE
         return self._run(routine, digest, x.view(np.uint8) if x.nbytes else x)
 
-    def _run(self, routine: Routine, digest: int, array: Array, source_bytes: Array = NO_BYTES) -> int:
+    def _run(
+        self, routine: Routine, digest: int, array: Array, source_bytes: Array = NO_BYTES
+    ) -> int:
         buffers = (array, self._scratch, source_bytes)
 
         def memory(span: Span) -> Array:
@@ -146,7 +171,9 @@ class PythonExecutor:
             match step:
                 case Send(slot, peer, span) if is_checked and self.coder is not None:
                     dtype = routine.dtype if span.buffer == ARRAY else routine.fold_dtype
-                    in_flight[slot] = self.coder.send(slot, memory(span), peer, LANE, dtype.itemsize)
+                    in_flight[slot] = self.coder.send(
+                        slot, memory(span), peer, LANE, dtype.itemsize
+                    )
                 case Receive(slot, peer, span) if is_checked and self.coder is not None:
                     in_flight[slot] = self.coder.receive(slot, memory(span), peer, LANE)
                 case Send(slot, peer, span):
@@ -156,7 +183,9 @@ class PythonExecutor:
                 case Await(slot):
                     in_flight.pop(slot).wait()
                 case Fold(out, left, right, divisor):
-                    result, first, second = (memory(span).view(routine.fold_dtype) for span in (out, left, right))
+                    result, first, second = (
+                        memory(span).view(routine.fold_dtype) for span in (out, left, right)
+                    )
                     fold(result, first, second, routine.op, divisor)
                 case Copy(out, source):
                     _copy(memory(out), memory(source), routine.dtype)
@@ -165,8 +194,14 @@ class PythonExecutor:
                         _copy(memory(out), memory(source), routine.dtype)
                 case OnNode(kind, span, itemsize) if node_agrees:
                     assert self.on_node is not None
-                    dtype = routine.fold_dtype if kind in ("allreduce", "reduce_scatter") else np.dtype(f"V{itemsize}")
-                    node_agrees = self.on_node(step, memory(span).view(dtype), routine.op, digest, buffers)
+                    dtype = (
+                        routine.fold_dtype
+                        if kind in ("allreduce", "reduce_scatter")
+                        else np.dtype(f"V{itemsize}")
+                    )
+                    node_agrees = self.on_node(
+                        step, memory(span).view(dtype), routine.op, digest, buffers
+                    )
                     if not node_agrees:
                         own_digest[0] = 0
                 case Fetch(offer) if node_agrees:

@@ -1,1 +1,3 @@
-"""Collectives on GPU arrays: peer access, CUDA-aware MPI, NCCL and staging through pinned host memory."""
+"""Collectives on GPU arrays: peer access, CUDA-aware MPI, NCCL and staging through pinned host
+memory.
+"""

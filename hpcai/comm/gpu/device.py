@@ -1,7 +1,10 @@
-"""Collectives on GPU arrays. A communicator makes its `Device` in its first collective on such an array, on all ranks.
+"""Collectives on GPU arrays.
 
-The ranks compare their calls in host memory. Then the ranks of one node work in each other's GPU memory (node.py), and ranks on
-several nodes run the CPU's schedules on the GPU executor (executors/gpu.py).
+A communicator makes its `Device` in its first collective on such an array, on all ranks.
+
+The ranks compare their calls in host memory. Then the ranks of one node work in each other's GPU
+memory (node.py), and ranks on several nodes run the CPU's schedules on the GPU executor
+(executors/gpu.py).
 """
 
 from __future__ import annotations
@@ -50,7 +53,15 @@ class DeviceComm(SplittableComm, Protocol):
     def _collective(self, kind: str, x: Array, op: str, root: int, algorithm: str) -> Array:
         """Run a collective on a host array."""
 
-    def _agree(self, kind: str, x: Array, op: str = ..., choice: int = ..., problem: None = ..., algorithm: str = ...) -> None:
+    def _agree(
+        self,
+        kind: str,
+        x: Array,
+        op: str = ...,
+        choice: int = ...,
+        problem: None = ...,
+        algorithm: str = ...,
+    ) -> None:
         """Compare this call with the other ranks'."""
 
     def symmetric_empty(self, shape: int | Sequence[int], dtype: Any = ...) -> Array:
@@ -60,7 +71,8 @@ class DeviceComm(SplittableComm, Protocol):
 class Device:
     """Exchanges GPU arrays between the ranks of one communicator.
 
-    peers: the GPUs of this rank's node; None if it is alone there or cannot address them, and then `why` has the reason.
+    peers: the GPUs of this rank's node; None if it is alone there or cannot address them, and then
+    `why` has the reason.
     mpi_takes_gpus: whether messages leave from GPU memory; equal on all ranks.
     """
 
@@ -69,12 +81,16 @@ class Device:
         self.comm = comm
         self.xp = xp
         self.peers, self.why = self._attach()
-        refusal = votes.first(comm.transport, None if self.why in (TURNED_OFF, NOT_SHARED) else self.why)
+        refusal = votes.first(
+            comm.transport, None if self.why in (TURNED_OFF, NOT_SHARED) else self.why
+        )
         self.mpi_takes_gpus = mpi_aware.takes_gpus(comm.transport, ipc_has_failed=bool(refusal))
         self._warn_no_peer_access(refusal or "")
         self._node = None if self.peers is None else NodeGpus(self.peers, comm._meet)
         self._last = streams.WatchedWork(comm.transport, xp.cuda.Event(disable_timing=True))
-        self._executor = GpuExecutor(comm.transport, xp, self._node, self.mpi_takes_gpus, self._last.event)
+        self._executor = GpuExecutor(
+            comm.transport, xp, self._node, self.mpi_takes_gpus, self._last.event
+        )
         self._bounce: pinned.BounceBuffer | None = None
         self._nccl: nccl.Nccl | None = None
 
@@ -88,22 +104,29 @@ class Device:
         if ulfm.enabled():  # nothing ends a stream's wait for an event whose process has died
             return None, "under ULFM a GPU might wait forever for a failed rank"
         node_peers, why = peers.attach(node, self.xp)
-        if node_peers is not None and not comm.shares_memory and node_peers.segments() is None:  # schedules need them
+        if node_peers is not None and not comm.shares_memory and node_peers.segments() is None:
+            # schedules need them
             return None, node_peers.refusal
         return node_peers, why
 
     def _warn_no_peer_access(self, why: str) -> None:
         if why and self.comm.rank == 0:
             way = "MPI" if self.mpi_takes_gpus else "the hosts"
-            _warn_once(f"GPUs of a node do not reach each other's memory ({why}): arrays go through {way}, more slowly")
+            _warn_once(
+                f"GPUs of a node do not reach each other's memory ({why}): arrays go through "
+                f"{way}, more slowly"
+            )
 
     def begin(self, x: Array) -> None:
         """Begin a collective on `x`, before the ranks compare their calls."""
-        self.xp.cuda.get_current_stream().wait_event(self._last.event)  # the last call may have used another stream
+        # the last call may have used another stream
+        self.xp.cuda.get_current_stream().wait_event(self._last.event)
         if self.peers is not None and self.comm.shares_memory:
             self.peers.publish(x)
 
-    def carry(self, kind: str, flat: Array, op: str, root: int, algorithm: str, is_published: bool = False) -> None:
+    def carry(
+        self, kind: str, flat: Array, op: str, root: int, algorithm: str, is_published: bool = False
+    ) -> None:
         """Run the collective on a contiguous 1-d array, after all ranks have compared their calls.
 
         is_published: whether `begin` got this array with these values; equal on all ranks.
@@ -118,17 +141,24 @@ class Device:
         else:
             call = call_of(kind, flat, op, root, self.comm.size)
             name = "node" if is_on_node else algorithm
-            program = self._executor.program((call, name), functools.partial(self._schedule, call, name))
+            program = self._executor.program(
+                (call, name), functools.partial(self._schedule, call, name)
+            )
             self._executor.run(program, flat, _real_dtype(flat.dtype), _fold_op(op), kind)
         self._last.watch(kind)
 
     def _run_on_node(self, kind: str, flat: Array, op: str, root: int, is_published: bool) -> bool:
-        """Let the ranks work on each other's arrays. Return False, with nothing done, if they cannot."""
+        """Let the ranks work on each other's arrays.
+
+        Return False, with nothing done, if they cannot.
+        """
         if self._node is None:
             return False
         node_peers = self._node.peers
         size = self.comm.size
-        call = NodeCall(kind, size, root, _real_dtype(flat.dtype), _fold_op(op), size if op == "mean" else 1)
+        call = NodeCall(
+            kind, size, root, _real_dtype(flat.dtype), _fold_op(op), size if op == "mean" else 1
+        )
         if is_published and (location := node_peers.common_location()) is not None:
             self._node.in_place(*location, flat.size, flat.itemsize, call)
         elif node_peers.segments() is not None:
@@ -151,18 +181,24 @@ class Device:
         if self._node is not None:
             return built
         node, local_rank = runner.layout.locate(rank)
-        return node_messages.replace_steps(built, Rail(runner.layout.nodes[node], local_rank), Builder(pacing))
+        return node_messages.replace_steps(
+            built, Rail(runner.layout.nodes[node], local_rank), Builder(pacing)
+        )
 
     def _by_nccl(self, flat: Array, op: str) -> None:
         if self._nccl is None:
             try:
                 self._nccl = nccl.Nccl(self.comm.transport, self.xp)
             except peers.GpuSetupError as error:
-                raise UsageError(f'algorithm="nccl" is not possible here: {error}; use "auto"') from None
+                raise UsageError(
+                    f'algorithm="nccl" is not possible here: {error}; use "auto"'
+                ) from None
         self._nccl.allreduce(flat.view(_real_dtype(flat.dtype)), op)
 
     def _by_hosts(self, kind: str, flat: Array, op: str, root: int, algorithm: str) -> None:
-        """Run the collective for host arrays on pieces in pinned memory: in a node's shared memory, or by MPI_Allreduce."""
+        """Run the collective for host arrays on pieces in pinned memory: in a node's shared memory,
+        or by MPI_Allreduce.
+        """
         if self._bounce is None:
             halves = [self.comm.symmetric_empty(pinned.HALF_BYTES, np.uint8) for _ in range(2)]
             self._bounce = pinned.BounceBuffer(self.comm.transport, self.xp, halves)
@@ -172,7 +208,12 @@ class Device:
             self.comm._collective(kind, x.reshape(rows), op, root, algorithm)
 
         parts = 1 if kind in ELEMENTWISE else self.comm.size
-        self._bounce.carry(flat, list(schedule.pieces(flat.size, parts, pinned.HALF_BYTES // flat.itemsize)), work, kind)
+        self._bounce.carry(
+            flat,
+            list(schedule.pieces(flat.size, parts, pinned.HALF_BYTES // flat.itemsize)),
+            work,
+            kind,
+        )
 
 
 def _fold_op(op: str) -> str:
@@ -192,11 +233,16 @@ def device_of(comm: DeviceComm, xp: Any) -> Device:
     return comm._device
 
 
-def collective(comm: DeviceComm, xp: Any, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
-    """Compare a call, whose arguments are valid on this rank, with the other ranks' calls, and run it."""
+def collective(
+    comm: DeviceComm, xp: Any, kind: str, x: Array, op: str, root: int, algorithm: str
+) -> None:
+    """Compare a call, whose arguments are valid on this rank, with the other ranks' calls, and run
+    it.
+    """
     if comm.size == 1:
         return
-    if op in checks.BIT_OPERATIONS or (x.dtype.kind == "c" and op == "prod"):  # no kernel has these folds
+    if op in checks.BIT_OPERATIONS or (x.dtype.kind == "c" and op == "prod"):
+        # no kernel has these folds
         _on_host_copy(comm, xp, kind, x, op, root, "auto" if algorithm == "nccl" else algorithm)
         return
     if comm._device is None and not comm._mixed:
@@ -229,14 +275,22 @@ def _aligned(xp: Any, flat: Array) -> Array:
     return aligned
 
 
-def _reduce_integers(device: Device, kind: str, flat: Array, op: str, algorithm: str, is_published: bool = True) -> None:
-    """Reduce integers or bools as int32 or int64, for which there are kernels. Sums and products wrap alike in all of them."""
+def _reduce_integers(
+    device: Device, kind: str, flat: Array, op: str, algorithm: str, is_published: bool = True
+) -> None:
+    """Reduce integers or bools as int32 or int64, for which there are kernels.
+
+    Sums and products wrap alike in all of them.
+    """
     if flat.itemsize < 4:
-        wide = flat.astype(np.int64 if op == "mean" else np.int32)  # so that a mean's sum does not overflow
+        # so that a mean's sum does not overflow
+        wide = flat.astype(np.int64 if op == "mean" else np.int32)
         device.carry(kind, wide, op, 0, algorithm)
         flat[...] = wide
     elif op == "mean":
-        sum_up = functools.partial(_reduce_integers, device, kind, op="sum", algorithm=algorithm, is_published=False)
+        sum_up = functools.partial(
+            _reduce_integers, device, kind, op="sum", algorithm=algorithm, is_published=False
+        )
         checks.integer_mean_into(flat, device.comm.size, sum_up)
     elif flat.dtype.kind == "u" and op in ("max", "min"):
         signed = flat.view(f"i{flat.itemsize}")
@@ -248,8 +302,12 @@ def _reduce_integers(device: Device, kind: str, flat: Array, op: str, algorithm:
         device.carry(kind, flat.view(f"i{flat.itemsize}"), op, 0, algorithm, is_published)
 
 
-def _on_host_copy(comm: DeviceComm, xp: Any, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
-    """Run the collective on a pinned copy: for a fold without a kernel, or if only some ranks' arrays are on GPUs."""
+def _on_host_copy(
+    comm: DeviceComm, xp: Any, kind: str, x: Array, op: str, root: int, algorithm: str
+) -> None:
+    """Run the collective on a pinned copy: for a fold without a kernel, or if only some ranks'
+    arrays are on GPUs.
+    """
     raw = pinned.empty(xp, x.nbytes)
     host_copy = np.ndarray(x.shape, x.dtype, raw, order="F" if checks.is_fortran(x) else "C")
 
@@ -264,7 +322,8 @@ def _on_host_copy(comm: DeviceComm, xp: Any, kind: str, x: Array, op: str, root:
 
 
 def symmetric_empty(comm: DeviceComm, xp: Any, shape: tuple[int, ...], dtype: Any) -> Array | None:
-    """Return a symmetric GPU array, or an ordinary GPU array unless all ranks can address each other's GPUs.
+    """Return a symmetric GPU array, or an ordinary GPU array unless all ranks can address each
+    other's GPUs.
 
     Return None, with nothing done, if other ranks ask for a host array.
     """
@@ -272,11 +331,14 @@ def symmetric_empty(comm: DeviceComm, xp: Any, shape: tuple[int, ...], dtype: An
         return None
     if comm.size > 1:
         element = xp.empty(1, dtype)
-        comm._agree("symmetric_empty", xp.ndarray(shape, dtype, element.data, (0,) * len(shape)))  # without the memory
+        # without the memory
+        comm._agree("symmetric_empty", xp.ndarray(shape, dtype, element.data, (0,) * len(shape)))
         if comm._mixed:
             return None
     node_peers = None if comm.size == 1 else device_of(comm, xp).peers
-    symmetric = node_peers.empty(shape, dtype) if node_peers is not None and comm.shares_memory else None
+    symmetric = (
+        node_peers.empty(shape, dtype) if node_peers is not None and comm.shares_memory else None
+    )
     return xp.empty(shape, dtype) if symmetric is None else symmetric
 
 

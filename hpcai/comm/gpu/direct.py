@@ -1,7 +1,10 @@
-"""Collectives of arrays in memory that every rank addresses, as on GPUs with peer access. A rank launches one kernel.
+"""Collectives of arrays in memory that every rank addresses, as on GPUs with peer access.
 
-Chunks are folded in the order of the ranks, so the result has the same bytes as on CPUs. All other ranks' arrays must be written
-before a rank begins, and all ranks must have finished before any rank reads its array.
+A rank launches one kernel.
+
+Chunks are folded in the order of the ranks, so the result has the same bytes as on CPUs. All other
+ranks' arrays must be written before a rank begins, and all ranks must have finished before any rank
+reads its array.
 """
 
 from __future__ import annotations
@@ -55,17 +58,25 @@ class NodeCall(NamedTuple):
 
 
 def allreduce(arrays: PeerArrays, call: NodeCall) -> None:
-    """Fold this rank's chunk from all arrays, and write it to all. Cost: P reads and P writes of every element, in all."""
+    """Fold this rank's chunk from all arrays, and write it to all.
+
+    Cost: P reads and P writes of every element, in all.
+    """
     _reduce(arrays, call, range(arrays.bases.size))
 
 
 def reduce_scatter(arrays: PeerArrays, call: NodeCall) -> None:
-    """Fold this rank's chunk from all arrays into its own. Cost: P reads and one write of every element."""
+    """Fold this rank's chunk from all arrays into its own.
+
+    Cost: P reads and one write of every element.
+    """
     _reduce(arrays, call, range(arrays.rank, arrays.rank + 1))
 
 
 def _reduce(arrays: PeerArrays, call: NodeCall, targets: range) -> None:
-    kernels.fold_ranks(arrays.bases, targets, *arrays.chunk(call.owners), call.dtype, call.op, call.divisor)
+    kernels.fold_ranks(
+        arrays.bases, targets, *arrays.chunk(call.owners), call.dtype, call.op, call.divisor
+    )
 
 
 def allgather(arrays: PeerArrays, call: NodeCall) -> None:
@@ -74,7 +85,9 @@ def allgather(arrays: PeerArrays, call: NodeCall) -> None:
 
 
 def broadcast(arrays: PeerArrays, call: NodeCall) -> None:
-    """Fetch this rank's chunk from the root and write it to the others, so that the root sends the array about once only."""
+    """Fetch this rank's chunk from the root and write it to the others, so that the root sends the
+    array about once only.
+    """
     others = arrays.bases.size - 1
     if arrays.rank != call.root:
         among_others = arrays._replace(rank=arrays.rank - (arrays.rank > call.root))
@@ -82,10 +95,16 @@ def broadcast(arrays: PeerArrays, call: NodeCall) -> None:
 
 
 def alltoall(arrays: PeerArrays, call: NodeCall) -> None:
-    """Swap rows with all others in place: of the two rows that a pair of ranks swaps, each rank swaps one half."""
-    kernels.swap_rows(arrays.bases, arrays.rank, arrays.offset, arrays.n * arrays.itemsize // arrays.bases.size)
+    """Swap rows with all others in place: of the two rows that a pair of ranks swaps, each rank
+    swaps one half.
+    """
+    kernels.swap_rows(
+        arrays.bases, arrays.rank, arrays.offset, arrays.n * arrays.itemsize // arrays.bases.size
+    )
 
 
 Collective = Callable[[PeerArrays, NodeCall], None]
-COLLECTIVES: dict[str, Collective] = {run.__name__: run for run in (allreduce, reduce_scatter, allgather, broadcast, alltoall)}
+COLLECTIVES: dict[str, Collective] = {
+    run.__name__: run for run in (allreduce, reduce_scatter, allgather, broadcast, alltoall)
+}
 """The collectives by name."""

@@ -9,7 +9,10 @@ from hpcai.ops.gpu import device
 
 
 class DeviceBytes:
-    """GPU memory with the interface of a host array that transports expect. Only for a CUDA-aware MPI."""
+    """GPU memory with the interface of a host array that transports expect.
+
+    Only for a CUDA-aware MPI.
+    """
 
     def __init__(self, address: int, nbytes: int, owner: object):
         """owner: keeps the memory alive, for as long as the transport keeps this object."""
@@ -24,11 +27,15 @@ class DeviceBytes:
 
 
 def allocate(xp: Any, nbytes: int) -> int:
-    """Return the address of an allocation outside cupy's pool, which other processes can map. Raises: CUDARuntimeError."""
+    """Return the address of an allocation outside cupy's pool, which other processes can map.
+
+    Raises: CUDARuntimeError.
+    """
     runtime = xp.cuda.runtime
     try:
         return int(runtime.malloc(nbytes))
-    except runtime.CUDARuntimeError:  # the pool gives up its unused memory only for its own allocations
+    except runtime.CUDARuntimeError:
+        # the pool gives up its unused memory only for its own allocations
         xp.get_default_memory_pool().free_all_blocks()
         return int(runtime.malloc(nbytes))
 
@@ -37,4 +44,6 @@ def copy(xp: Any, to: int, source: int, nbytes: int, stream: Any = None) -> None
     """Queue a copy between addresses of GPUs or of pinned memory, by default on the current stream."""
     if nbytes:
         runtime = xp.cuda.runtime
-        runtime.memcpyAsync(to, source, nbytes, runtime.memcpyDefault, (stream or xp.cuda.get_current_stream()).ptr)
+        runtime.memcpyAsync(
+            to, source, nbytes, runtime.memcpyDefault, (stream or xp.cuda.get_current_stream()).ptr
+        )

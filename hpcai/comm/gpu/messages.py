@@ -1,12 +1,15 @@
-"""How the bytes of a message leave and reach a GPU. message.py makes the header, and the sender adds a ticket that names the way.
+"""How the bytes of a message leave and reach a GPU.
+
+message.py makes the header, and the sender adds a ticket that names the way.
 
     way      between               the bytes
     LENT     threads of a process  wait in a slot (slots.py), from which the receiver copies them
     OFFERED  processes of a node   likewise, by CUDA IPC. The receiver answers with an event, or refuses and then gets PIECES
     PIECES   all others            go by the transport: from the GPU's address if MPI is CUDA-aware, else through pinned memory
 
-Only the two ranks take part. Each side decides alone whether its MPI gets a GPU's address, so either array may be on the host.
-With slots, only streams wait for events. MPI knows nothing of streams, so there the host waits for an event.
+Only the two ranks take part. Each side decides alone whether its MPI gets a GPU's address, so
+either array may be on the host. With slots, only streams wait for events. MPI knows nothing of
+streams, so there the host waits for an event.
 """
 
 from __future__ import annotations
@@ -40,7 +43,8 @@ LENT, OFFERED, PIECES = range(3)
 """The ways of a message."""
 
 PIECE_LANES, ANSWER_LANES, REFUSED_LANES = 10, 12, 14
-"""The first of the transport's lanes for pieces, for answers to offers, and for the pieces of refused offers.
+"""The first of the transport's lanes for pieces, for answers to offers, and for the pieces of
+refused offers.
 
 Each kind is in order by itself, but may be sent later than the messages that follow it.
 """
@@ -50,7 +54,10 @@ _TICKET = struct.Struct("<qq")
 
 
 class GpuMessages:
-    """What a communicator keeps for its messages of GPU arrays. refusing: the ranks that cannot open this rank's slots."""
+    """What a communicator keeps for its messages of GPU arrays.
+
+    refusing: the ranks that cannot open this rank's slots.
+    """
 
     def __init__(self, transport: Transport, layout: NodeLayout):
         self.transport = transport
@@ -62,21 +69,30 @@ class GpuMessages:
         """Return the way of the next message to a rank."""
         if peer == self.transport.rank:
             return LENT
-        if not self._is_on_node(peer) or peer in self.refusing or os.environ.get("HPCAI_REACH") == "0":
+        if (
+            not self._is_on_node(peer)
+            or peer in self.refusing
+            or os.environ.get("HPCAI_REACH") == "0"
+        ):
             return PIECES
         if ulfm.enabled():  # nothing ends a stream's wait for an event whose process has died
             return PIECES
         return LENT if isinstance(self.transport, ThreadTransport) else OFFERED
 
     def takes_addresses(self, peer: int) -> bool:
-        """Return whether MPI gets GPU addresses in messages with a rank. On a node it would need CUDA IPC, as slots do."""
+        """Return whether MPI gets GPU addresses in messages with a rank.
+
+        On a node it would need CUDA IPC, as slots do.
+        """
         return not self._is_on_node(peer) and self._is_cuda_aware
 
     def stream(self, xp: Any, lane: int, receives: bool) -> CopyStream:
         """Return the current GPU's stream for the copies of a lane and direction."""
         key = (xp.cuda.get_device_id(), lane, receives)
         if key not in self._streams:
-            self._streams[key] = CopyStream(self.transport, xp, "a receive" if receives else "a send")
+            self._streams[key] = CopyStream(
+                self.transport, xp, "a receive" if receives else "a send"
+            )
         return self._streams[key]
 
     def _is_on_node(self, peer: int) -> bool:
@@ -88,7 +104,9 @@ class GpuMessages:
 
 
 class CopyStream:
-    """A stream for copies, so that the program's stream waits for a message only when it needs the message."""
+    """A stream for copies, so that the program's stream waits for a message only when it needs the
+    message.
+    """
 
     def __init__(self, transport: Transport, xp: Any, activity: str):
         self.stream = xp.cuda.Stream(non_blocking=True)
@@ -98,7 +116,10 @@ class CopyStream:
         self._watched = streams.WatchedWork(transport, xp.cuda.Event(disable_timing=True))
 
     def copy(self, to: int, source: int, nbytes: int, after: Sequence[Any]) -> Any:
-        """Copy between addresses after some events, and return the copy's event. Any thread may call it."""
+        """Copy between addresses after some events, and return the copy's event.
+
+        Any thread may call it.
+        """
         with self._device, self._watched.giving(self._activity, self.stream):
             for event in after:
                 self._xp.cuda.runtime.streamWaitEvent(self.stream.ptr, event.ptr)
@@ -107,7 +128,10 @@ class CopyStream:
 
 
 class _AfterEvent:
-    """The GPU's work up to an event, as a pending message. A wait for it keeps other messages moving."""
+    """The GPU's work up to an event, as a pending message.
+
+    A wait for it keeps other messages moving.
+    """
 
     def __init__(self, event: Any, transport: Transport, activity: str):
         self._event = event
@@ -116,21 +140,32 @@ class _AfterEvent:
         self._is_done = False
 
     def done(self) -> bool:
-        """Return whether the GPU has reached the event. Raises: CUDARuntimeError if it has failed."""
+        """Return whether the GPU has reached the event.
+
+        Raises: CUDARuntimeError if it has failed.
+        """
         self._is_done = self._is_done or streams.is_done(self._event)
         return self._is_done
 
     def wait(self) -> None:
-        """Wait on the host until the GPU has reached the event. Raises: StallError at the timeout; CUDARuntimeError."""
+        """Wait on the host until the GPU has reached the event.
+
+        Raises: StallError at the timeout; CUDARuntimeError.
+        """
         if not self.done():
             streams.synchronize(self._event, self._transport, self._activity)
 
 
 class _InOrder:
-    """Pending messages in order. Each may have an action, which runs once when the message has ended."""
+    """Pending messages in order.
+
+    Each may have an action, which runs once when the message has ended.
+    """
 
     def __init__(self, *parts: Pending):
-        self._parts: deque[tuple[Pending, Callable[[], object] | None]] = deque((part, None) for part in parts)
+        self._parts: deque[tuple[Pending, Callable[[], object] | None]] = deque(
+            (part, None) for part in parts
+        )
 
     def append(self, part: Pending, action: Callable[[], object] | None = None) -> None:
         """Add a message at the end."""
@@ -151,11 +186,15 @@ class _InOrder:
 
 
 class _Step:
-    """An action that another rank may be waiting for. So it lies in `transport.expected`, where every wait of this rank runs it
-    as soon as it is due, after the earlier steps of its queue.
+    """An action that another rank may be waiting for.
+
+    So it lies in `transport.expected`, where every wait of this rank runs it as soon as it is due,
+    after the earlier steps of its queue.
     """
 
-    def __init__(self, transport: Transport, queue: Hashable, due: Pending, action: Callable[[], object]):
+    def __init__(
+        self, transport: Transport, queue: Hashable, due: Pending, action: Callable[[], object]
+    ):
         self.header_here = due
         self._transport = transport
         self._queue = (id(transport), queue)
@@ -189,9 +228,12 @@ class _Step:
 
 
 class GpuTransfer:
-    """A GPU array on its way to a rank. It is sent as it is after the work that is on the current stream now.
+    """A GPU array on its way to a rank.
 
-    ticket: tells the receiver the way. way: may be PIECES where `way_to` said otherwise, if there is no slot.
+    It is sent as it is after the work that is on the current stream now.
+
+    ticket: tells the receiver the way. way: may be PIECES where `way_to` said otherwise, if there
+    is no slot.
     """
 
     def __init__(self, messages: GpuMessages, x: Any, to: int, lane: int, copies: bool):
@@ -216,12 +258,17 @@ class GpuTransfer:
         self.ticket: bytes = ticket
 
     def flush(self) -> None:
-        """Wait until the transport has all pieces, so that the message needs no more calls of this rank."""
+        """Wait until the transport has all pieces, so that the message needs no more calls of this
+        rank.
+        """
         if self.way == PIECES:
             self._steps.wait()
 
     def move(self) -> None:
-        """Have a thread move the pieces in host memory. That thread has no GPU, so it is not given a GPU's addresses."""
+        """Have a thread move the pieces in host memory.
+
+        That thread has no GPU, so it is not given a GPU's addresses.
+        """
         if self._last_from_host is not None and not self.done():
             progress_in_background(self._last_from_host)
 
@@ -235,7 +282,9 @@ class GpuTransfer:
         self._requests.wait()
 
     def _by_slot(self, x: Any) -> bytes | None:
-        """Copy `x` into a slot, on the current stream, and return the ticket; None if the driver refuses."""
+        """Copy `x` into a slot, on the current stream, and return the ticket; None if the driver
+        refuses.
+        """
         cuda = self._xp.cuda.runtime
         stream = self._xp.cuda.get_current_stream()
         try:
@@ -270,7 +319,8 @@ class GpuTransfer:
                 return
             try:
                 slot.release(slots.open_event(self._xp, answer[1:].tobytes()))
-            except self._xp.cuda.runtime.CUDARuntimeError as error:  # nothing tells when this slot is free, so it stays taken
+            except self._xp.cuda.runtime.CUDARuntimeError as error:
+                # nothing tells when this slot is free, so it stays taken
                 _warn_through_host(error)
                 self._messages.refusing.add(self._to)
 
@@ -285,7 +335,9 @@ class GpuTransfer:
         return _TICKET.pack(PIECES, self._nbytes)
 
     def _download(self, address: int, written: Any, lanes: int, owner: object = None) -> Any:
-        """Copy the bytes to pinned memory after an event, and send each piece when it is there. Return the last copy's event.
+        """Copy the bytes to pinned memory after an event, and send each piece when it is there.
+
+        Return the last copy's event.
 
         owner: of the memory at `address`, which is kept until the copies have ended.
         """
@@ -294,7 +346,11 @@ class GpuTransfer:
         for part in _pieces(self._nbytes, PIECE_BYTES):
             piece = staged[part]
             copied = stream.copy(piece.ctypes.data, address + part.start, piece.size, [written])
-            self._when(_AfterEvent(copied, self._transport, "a send"), lanes, partial(self._send, piece, lanes, owner))
+            self._when(
+                _AfterEvent(copied, self._transport, "a send"),
+                lanes,
+                partial(self._send, piece, lanes, owner),
+            )
         streams.keep_until(copied, staged)
         return copied
 
@@ -310,7 +366,10 @@ class GpuTransfer:
 
 
 class GpuDestination:
-    """A GPU array that receives a message. It is written after the work that is on the current stream now."""
+    """A GPU array that receives a message.
+
+    It is written after the work that is on the current stream now.
+    """
 
     def __init__(self, messages: GpuMessages, x: Any, source: int, lane: int):
         self.xp = namespace(x)
@@ -330,14 +389,18 @@ class GpuDestination:
         return memory.DeviceBytes(x.data.ptr + part.start, part.stop - part.start, x)
 
     def ready(self, header: Pending) -> Pending:
-        """Return what must have ended before the array's receive starts: the header, and for MPI the GPU's earlier work."""
+        """Return what must have ended before the array's receive starts: the header, and for MPI
+        the GPU's earlier work.
+        """
         if self.is_given_to_mpi:
             return _Both(header, _AfterEvent(self._unused, self._transport, "a receive"))
         return header
 
     def write(self, offset: int, source: int, nbytes: int, after: Sequence[Any] = ()) -> Any:
         """Copy from an address into the array after some events, and return the copy's event."""
-        self._written = self._stream.copy(self._held[0].data.ptr + offset, source, nbytes, [self._unused, *after])
+        self._written = self._stream.copy(
+            self._held[0].data.ptr + offset, source, nbytes, [self._unused, *after]
+        )
         streams.keep_until(self._written, self._held)
         return self._written
 
@@ -353,7 +416,9 @@ class GpuDestination:
             self.upload(0, staged)
 
     def join(self) -> None:
-        """Make the current stream wait for the copies into the array, whose memory that stream may then reuse."""
+        """Make the current stream wait for the copies into the array, whose memory that stream may
+        then reuse.
+        """
         if self._written is not None:
             with self.device:
                 self.xp.cuda.get_current_stream().wait_event(self._written)
@@ -380,8 +445,13 @@ Target = GpuDestination | np.ndarray
 """Where a message's bytes go: into a GPU array, or into the flat bytes of a host array."""
 
 
-def receive(messages: GpuMessages, target: Target, ticket: bytes, source: int, lane: int) -> Pending:
-    """Start to receive what a `GpuTransfer` with this ticket sends. When the result has ended, join a GpuDestination."""
+def receive(
+    messages: GpuMessages, target: Target, ticket: bytes, source: int, lane: int
+) -> Pending:
+    """Start to receive what a `GpuTransfer` with this ticket sends.
+
+    When the result has ended, join a GpuDestination.
+    """
     transport = messages.transport
     way, number = _TICKET.unpack_from(ticket)
     if way == PIECES:
@@ -404,17 +474,27 @@ def receive(messages: GpuMessages, target: Target, ticket: bytes, source: int, l
     return pending
 
 
-def receive_pieces(transport: Transport, target: Target, piece_bytes: int, source: int, lane: int) -> _InOrder:
-    """Start to receive pieces on a lane of the transport. Those for a GPU are copied there as they arrive, unless MPI does so."""
+def receive_pieces(
+    transport: Transport, target: Target, piece_bytes: int, source: int, lane: int
+) -> _InOrder:
+    """Start to receive pieces on a lane of the transport.
+
+    Those for a GPU are copied there as they arrive, unless MPI does so.
+    """
     parts = _pieces(target.size, piece_bytes)
     if not isinstance(target, GpuDestination):
         return _InOrder(*(transport.receive(target[part], source, lane) for part in parts))
     if target.is_given_to_mpi:
-        return _InOrder(*(transport.receive(target.bytes_for_mpi(part), source, lane) for part in parts))
+        return _InOrder(
+            *(transport.receive(target.bytes_for_mpi(part), source, lane) for part in parts)
+        )
     staged = _pinned_bytes(target.xp, target.size)
     pending = _InOrder()
     for part in parts:
-        pending.append(transport.receive(staged[part], source, lane), partial(target.upload, part.start, staged[part]))
+        pending.append(
+            transport.receive(staged[part], source, lane),
+            partial(target.upload, part.start, staged[part]),
+        )
     return pending
 
 
@@ -432,29 +512,46 @@ def _open(target: Target, offer: bytes) -> slots.OpenedSlot | None:
 
 
 def _device_of(target: Target) -> Any:
-    """Return a context in which the target's GPU is current. A header may arrive in a wait of any thread."""
+    """Return a context in which the target's GPU is current.
+
+    A header may arrive in a wait of any thread.
+    """
     return target.device if isinstance(target, GpuDestination) else contextlib.nullcontext()
 
 
-def _read(messages: GpuMessages, target: Target, address: int, filled: Any, lane: int) -> tuple[Any, _InOrder]:
-    """Copy a slot into the target after the event `filled`. Return the copy's event, and what the host must wait for."""
+def _read(
+    messages: GpuMessages, target: Target, address: int, filled: Any, lane: int
+) -> tuple[Any, _InOrder]:
+    """Copy a slot into the target after the event `filled`.
+
+    Return the copy's event, and what the host must wait for.
+    """
     pending = _InOrder()
     if isinstance(target, GpuDestination):
         return target.write(0, address, target.size, [filled]), pending
     xp = sys.modules["cupy"]
     staged = _pinned_bytes(xp, target.size)
-    copied = messages.stream(xp, lane, receives=True).copy(staged.ctypes.data, address, staged.size, [filled])
+    copied = messages.stream(xp, lane, receives=True).copy(
+        staged.ctypes.data, address, staged.size, [filled]
+    )
     streams.keep_until(copied, staged)
-    pending.append(_AfterEvent(copied, messages.transport, "a receive"), partial(np.copyto, target, staged))
+    pending.append(
+        _AfterEvent(copied, messages.transport, "a receive"), partial(np.copyto, target, staged)
+    )
     return copied, pending
 
 
 def _pieces(nbytes: int, piece_bytes: int) -> list[slice]:
-    return [slice(start, min(start + piece_bytes, nbytes)) for start in range(0, nbytes, piece_bytes)]
+    return [
+        slice(start, min(start + piece_bytes, nbytes)) for start in range(0, nbytes, piece_bytes)
+    ]
 
 
 def _pinned_bytes(xp: Any, nbytes: int) -> Array:
-    """Return host memory from cupy's pool of pinned memory. If the system refuses, return ordinary memory, whose copies block."""
+    """Return host memory from cupy's pool of pinned memory.
+
+    If the system refuses, return ordinary memory, whose copies block.
+    """
     streams.run_cleanups()  # returns the memory of finished copies to the pool
     try:
         return pinned.empty(xp, nbytes)
@@ -469,5 +566,8 @@ def _warn_through_host(error: Exception) -> None:
     """Print once per process why messages on a node go through the host."""
     if not _has_warned.is_set():
         _has_warned.set()
-        text = f"messages between GPUs of this node go through the hosts, more slowly ({one_line(error)})"
+        text = (
+            "messages between GPUs of this node go through the hosts, more slowly "
+            f"({one_line(error)})"
+        )
         log.notice(text)

@@ -1,8 +1,9 @@
 """Whether the MPI library accepts GPU addresses (CUDA-aware MPI).
 
-Libraries answer this question wrongly in both directions, and a wrong yes is a crash. So MPI gets GPU addresses only if
-HPCAI_GPU_MPI=1, or if a trial between two nodes has succeeded (see doctor/gpus.py). Its result is cached for the library's build,
-its settings and the kind of node, so that it holds on all nodes of that kind.
+Libraries answer this question wrongly in both directions, and a wrong yes is a crash. So MPI gets
+GPU addresses only if HPCAI_GPU_MPI=1, or if a trial between two nodes has succeeded (see
+doctor/gpus.py). Its result is cached for the library's build, its settings and the kind of node, so
+that it holds on all nodes of that kind.
 """
 
 from __future__ import annotations
@@ -21,17 +22,39 @@ FILE = "gpu_mpi"
 """The name of the cache file with the results."""
 
 SETTINGS = (
-    *("MPICH_GPU_SUPPORT_ENABLED", "MPIR_CVAR_ENABLE_GPU", "MPIR_CVAR_CH4_NETMOD", "MV2_USE_CUDA", "MVP_USE_CUDA"),
-    *("I_MPI_OFFLOAD", "I_MPI_OFFLOAD_MODE", "I_MPI_OFI_PROVIDER", "PSP_CUDA", "PSM2_CUDA", "PSM3_CUDA"),
-    *("OMPI_MCA_pml", "OMPI_MCA_btl", "OMPI_MCA_mtl", "OMPI_MCA_accelerator", "OMPI_MCA_opal_cuda_support"),
+    *(
+        "MPICH_GPU_SUPPORT_ENABLED",
+        "MPIR_CVAR_ENABLE_GPU",
+        "MPIR_CVAR_CH4_NETMOD",
+        "MV2_USE_CUDA",
+        "MVP_USE_CUDA",
+    ),
+    *(
+        "I_MPI_OFFLOAD",
+        "I_MPI_OFFLOAD_MODE",
+        "I_MPI_OFI_PROVIDER",
+        "PSP_CUDA",
+        "PSM2_CUDA",
+        "PSM3_CUDA",
+    ),
+    *(
+        "OMPI_MCA_pml",
+        "OMPI_MCA_btl",
+        "OMPI_MCA_mtl",
+        "OMPI_MCA_accelerator",
+        "OMPI_MCA_opal_cuda_support",
+    ),
     *("UCX_TLS", "FI_PROVIDER", "FI_HMEM"),
 )
-"""The variables that switch a library's support of GPUs, or choose the transports that may lack it."""
+"""The variables that switch a library's support of GPUs, or choose the transports that may lack it.
+"""
 
 
 class Support(NamedTuple):
-    """Which calls take GPU addresses. messages: point-to-point calls, which are all that hpcai needs. collectives: the library's
-    own, with which the benchmark compares; they may crash where messages work.
+    """Which calls take GPU addresses.
+
+    messages: point-to-point calls, which are all that hpcai needs. collectives: the library's own,
+    with which the benchmark compares; they may crash where messages work.
     """
 
     messages: bool = False
@@ -41,7 +64,8 @@ class Support(NamedTuple):
 def takes_gpus(transport: Transport, ipc_has_failed: bool = False) -> bool:
     """Return whether `is_allowed` on all ranks. Collective.
 
-    ipc_has_failed: whether CUDA IPC has failed on a node. MPI would try it too, and the trial between nodes says nothing of that.
+    ipc_has_failed: whether CUDA IPC has failed on a node. MPI would try it too, and the trial
+    between nodes says nothing of that.
     """
     is_trusted = not ipc_has_failed or os.environ.get("HPCAI_GPU_MPI") == "1"
     return votes.all_true(transport, is_trusted and is_allowed(transport))
@@ -53,7 +77,11 @@ def is_allowed(transport: Transport) -> bool:
 
 
 def collectives_take_gpus(transport: Transport, nodes: int) -> bool:
-    """Return whether the library's own collectives may get GPU addresses, on all ranks of this many nodes. Collective."""
+    """Return whether the library's own collectives may get GPU addresses, on all ranks of this many
+    nodes.
+
+    Collective.
+    """
     return votes.all_true(transport, _support(transport, between_nodes=nodes > 1).collectives)
 
 
@@ -67,7 +95,9 @@ def _support(transport: Transport, between_nodes: bool) -> Support:
 
 
 def known(library: str, between_nodes: bool = True) -> Support | None:
-    """Return the cached result for the MPI library of this process, given its name; None if it has not been tried."""
+    """Return the cached result for the MPI library of this process, given its name; None if it has
+    not been tried.
+    """
     return tuning_cache.read(FILE, _parse).get(_key(library, between_nodes))
 
 
@@ -83,11 +113,16 @@ def _parse(entry: Mapping[str, Any]) -> Support:
 def _key(library: str, between_nodes: bool) -> str:
     settings = [f"{name}={os.environ[name]}" for name in SETTINGS if name in os.environ]
     where = "between nodes" if between_nodes else "on one node"
-    return ", ".join([library, *_library_files(), *settings, f"{where} of {tuning_cache.machine()}"])
+    return ", ".join(
+        [library, *_library_files(), *settings, f"{where} of {tuning_cache.machine()}"]
+    )
 
 
 def _library_files() -> list[str]:
-    """Return names and sizes of MPI's libraries. Sites build one version with and without CUDA; paths change with staging."""
+    """Return names and sizes of MPI's libraries.
+
+    Sites build one version with and without CUDA; paths change with staging.
+    """
     files = []
     for path in map(Path, host.mapped_files()):
         if path.name.startswith("libmpi"):

@@ -25,15 +25,26 @@ class Nccl:
         self._xp = xp
         self._size = transport.size
         library = run_on_all(transport, lambda: _library(xp))
-        name = transport.broadcast_object(run_on_all(transport, lambda: library.get_unique_id() if transport.rank == 0 else None))
-        self._comm = run_on_all(transport, lambda: library.NcclCommunicator(transport.size, name, transport.rank))
+        name = transport.broadcast_object(
+            run_on_all(transport, lambda: library.get_unique_id() if transport.rank == 0 else None)
+        )
+        self._comm = run_on_all(
+            transport, lambda: library.NcclCommunicator(transport.size, name, transport.rank)
+        )
 
     def allreduce(self, x: Array, op: str) -> None:
         """Reduce a flat array in place. The library decides in which order it sums."""
         stream = self._xp.cuda.get_current_stream().ptr
 
         def reduce(sent: Any) -> None:
-            self._comm.allReduce(sent.data.ptr, sent.data.ptr, sent.size, TYPES[sent.dtype.name], OPERATIONS[op], stream)
+            self._comm.allReduce(
+                sent.data.ptr,
+                sent.data.ptr,
+                sent.size,
+                TYPES[sent.dtype.name],
+                OPERATIONS[op],
+                stream,
+            )
 
         reductions.reduce_by(reduce, x, op, self._size)
 

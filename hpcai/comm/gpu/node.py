@@ -1,6 +1,7 @@
 """Collectives among the GPUs of one node. The hosts meet and queue work; they never wait for a GPU.
 
-Symmetric arrays are worked on in place. Other memory passes through a segment of each rank, piece by piece.
+Symmetric arrays are worked on in place. Other memory passes through a segment of each rank, piece
+by piece.
 """
 
 from __future__ import annotations
@@ -26,7 +27,9 @@ class ByteRange(NamedTuple):
 
 
 class SegmentPiece(NamedTuple):
-    """What passes through the segments at once: its elements, what a rank copies in before, and what it copies out after."""
+    """What passes through the segments at once: its elements, what a rank copies in before, and
+    what it copies out after.
+    """
 
     n: int
     inputs: Sequence[ByteRange]
@@ -42,10 +45,17 @@ class NodeGpus:
         self._meet = meet
         self._rank = node_peers.transport.rank
 
-    def in_place(self, block: peers.GpuBlock, offset: int, n: int, itemsize: int, call: NodeCall) -> None:
-        """Run a collective at this offset of a block. All ranks have recorded `ready`, and the hosts have met since."""
+    def in_place(
+        self, block: peers.GpuBlock, offset: int, n: int, itemsize: int, call: NodeCall
+    ) -> None:
+        """Run a collective at this offset of a block.
+
+        All ranks have recorded `ready`, and the hosts have met since.
+        """
         self.peers.ready.wait_on_stream()
-        direct.COLLECTIVES[call.kind](PeerArrays(block.bases, offset, n, itemsize, self._rank), call)
+        direct.COLLECTIVES[call.kind](
+            PeerArrays(block.bases, offset, n, itemsize, self._rank), call
+        )
         self.peers.finished.record()
         self._meet(call.kind)
         self.peers.finished.wait_on_stream()
@@ -67,10 +77,17 @@ class NodeGpus:
 
 
 @functools.lru_cache(maxsize=1024)
-def _pieces(call: NodeCall, rank: int, n: int, itemsize: int, segment_bytes: int) -> list[SegmentPiece]:
-    """Cut a collective into pieces. A rank copies in only what others read, and out only what it gets."""
+def _pieces(
+    call: NodeCall, rank: int, n: int, itemsize: int, segment_bytes: int
+) -> list[SegmentPiece]:
+    """Cut a collective into pieces.
+
+    A rank copies in only what others read, and out only what it gets.
+    """
     pieces = []
-    for slices in schedule.pieces(n, 1 if call.kind in ELEMENTWISE else call.owners, segment_bytes // itemsize):
+    for slices in schedule.pieces(
+        n, 1 if call.kind in ELEMENTWISE else call.owners, segment_bytes // itemsize
+    ):
         chunks = _byte_ranges(slices, itemsize)
         inputs = results = _joined(chunks)
         if call.kind == "reduce_scatter":

@@ -1,8 +1,10 @@
-"""GPU memory that all ranks of a node address: symmetric arrays, and one segment per rank for all other arrays.
+"""GPU memory that all ranks of a node address: symmetric arrays, and one segment per rank for all
+other arrays.
 
-Each rank allocates its part by a plain cudaMalloc, since an IPC handle names a whole allocation, and cupy's pool cuts several
-arrays out of one. The other ranks map it; ranks that are threads of one process know its address already, and enable peer
-access between their GPUs. `attach` tests that data and events arrive; if they do not, arrays go through host memory.
+Each rank allocates its part by a plain cudaMalloc, since an IPC handle names a whole allocation,
+and cupy's pool cuts several arrays out of one. The other ranks map it; ranks that are threads of
+one process know its address already, and enable peer access between their GPUs. `attach` tests that
+data and events arrive; if they do not, arrays go through host memory.
 """
 
 from __future__ import annotations
@@ -30,7 +32,9 @@ SEGMENT_BYTES = 32 << 20
 """The size of each rank's segment, through which arrays pass that are not symmetric."""
 
 OFFSET_BITS = 40
-"""A location is a block's number followed by an offset of this many bits; location 0 means not symmetric."""
+"""A location is a block's number followed by an offset of this many bits; location 0 means not
+symmetric.
+"""
 
 PROOF_S = 10.0
 """The timeout of the first events between ranks, for which a driver may have to start."""
@@ -46,7 +50,8 @@ class GpuSetupError(Exception):
 def run_on_all(transport: Transport, work: Callable[[], T]) -> T:
     """Run `work`, which may fail on some ranks, and return its result. Collective.
 
-    Raises: GpuSetupError on all ranks if `work` failed on any, with the reason of the lowest failed rank.
+    Raises: GpuSetupError on all ranks if `work` failed on any, with the reason of the lowest failed
+        rank.
     """
     returned = None
     reason = ""
@@ -54,9 +59,12 @@ def run_on_all(transport: Transport, work: Callable[[], T]) -> T:
         returned = work()
     except (RankMismatch, RankFailed, IntegrityError):
         raise
-    except (RuntimeError, MemoryError, OSError) as error:  # cupy's errors and StallError are RuntimeErrors
+    except (RuntimeError, MemoryError, OSError) as error:
+        # cupy's errors and StallError are RuntimeErrors
         reason = " ".join(str(error).split()) or type(error).__name__
-    if first_reason := votes.first(transport, reason and f"rank {transport.ranks[transport.rank]}: {reason}"):
+    if first_reason := votes.first(
+        transport, reason and f"rank {transport.ranks[transport.rank]}: {reason}"
+    ):
         raise GpuSetupError(first_reason)
     return returned  # type: ignore[return-value]
 
@@ -70,12 +78,18 @@ class _Query:
 
     @property
     def done(self) -> bool:
-        """Whether the GPU has reached the event. Raises: CUDARuntimeError if the event is invalid or the GPU has failed."""
+        """Whether the GPU has reached the event.
+
+        Raises: CUDARuntimeError if the event is invalid or the GPU has failed.
+        """
         return streams.completed(self._cuda, self._cuda.eventQuery(self._event))
 
 
 class GpuBlock(NamedTuple):
-    """One allocation of `stride` bytes per rank, with each part's address in this process. bases: the same, for kernels."""
+    """One allocation of `stride` bytes per rank, with each part's address in this process.
+
+    bases: the same, for kernels.
+    """
 
     addresses: Sequence[int]
     stride: int
@@ -83,22 +97,31 @@ class GpuBlock(NamedTuple):
 
 
 class RankEvents:
-    """One event per rank, by which streams wait for all ranks: each rank calls `record`, the hosts meet, each calls
-    `wait_on_stream`.
+    """One event per rank, by which streams wait for all ranks: each rank calls `record`, the hosts
+    meet, each calls `wait_on_stream`.
 
-    A new record replaces the previous one. So the hosts must also meet between a `wait_on_stream` and the next `record`.
+    A new record replaces the previous one. So the hosts must also meet between a `wait_on_stream`
+    and the next `record`.
     """
 
     def __init__(self, transport: Transport, xp: Any, one_process: bool):
         self._cuda = xp.cuda.runtime
         self._xp = xp
-        self.own = run_on_all(transport, lambda: xp.cuda.Event(disable_timing=True, interprocess=not one_process))
+        self.own = run_on_all(
+            transport, lambda: xp.cuda.Event(disable_timing=True, interprocess=not one_process)
+        )
         names = transport.exchange(
-            self.own.ptr if one_process else run_on_all(transport, lambda: self._cuda.ipcGetEventHandle(self.own.ptr))
+            self.own.ptr
+            if one_process
+            else run_on_all(transport, lambda: self._cuda.ipcGetEventHandle(self.own.ptr))
         )
         others = [name for rank, name in enumerate(names) if rank != transport.rank]
         self.others = (
-            others if one_process else run_on_all(transport, lambda: [self._cuda.ipcOpenEventHandle(name) for name in others])
+            others
+            if one_process
+            else run_on_all(
+                transport, lambda: [self._cuda.ipcOpenEventHandle(name) for name in others]
+            )
         )
 
     def record(self) -> None:
@@ -108,7 +131,9 @@ class RankEvents:
     def wait_on_host(self, transport: Transport) -> None:
         """Wait on the host for the other ranks' events. Raises: StallError after PROOF_S."""
         for event in self.others:
-            streams.synchronize(_Query(self._cuda, event), transport, "a proof of events between ranks", PROOF_S)
+            streams.synchronize(
+                _Query(self._cuda, event), transport, "a proof of events between ranks", PROOF_S
+            )
 
     def wait_on_stream(self) -> None:
         """Make the current stream wait for the other ranks' events."""
@@ -121,15 +146,21 @@ class Peers:
     """The GPUs' memory of the ranks of one node."""
 
     def __init__(self, transport: Transport, xp: Any, board: Array):
-        """board: shared host memory with a column per rank: the location of its array, and whether the rank has released its
-        peers.
+        """board: shared host memory with a column per rank: the location of its array, and whether
+        the rank has released its peers.
         """
         self.transport = transport
         self.xp = xp
         self.cuda = xp.cuda.runtime
         self.one_process = len(set(transport.exchange(_process))) == 1
         if self.one_process:  # between processes, opening an IPC handle enables peer access
-            run_on_all(transport, partial(self._enable_access, transport.exchange(run_on_all(transport, xp.cuda.get_device_id))))
+            run_on_all(
+                transport,
+                partial(
+                    self._enable_access,
+                    transport.exchange(run_on_all(transport, xp.cuda.get_device_id)),
+                ),
+            )
         self._locations = board[0]
         self._board = board
         self.ready, self.finished = (RankEvents(transport, xp, self.one_process) for _ in range(2))
@@ -140,18 +171,37 @@ class Peers:
         self._asked_segments = False
         events = [] if self.one_process else [*self.ready.others, *self.finished.others]
         kept = self.pool.blocks, self.ready.own
-        leave = partial(_release, self.cuda, board, transport.rank, events, self._mapped, self._own, self.finished.own, kept)
+        leave = partial(
+            _release,
+            self.cuda,
+            board,
+            transport.rank,
+            events,
+            self._mapped,
+            self._own,
+            self.finished.own,
+            kept,
+        )
         weakref.finalize(self, streams.defer_cleanup, leave).atexit = False
         self.refusal = ""
 
     def _enable_access(self, devices: Sequence[int]) -> None:
-        """Let this rank's kernels address all ranks' GPUs. Copies work without peer access, so `prove` would not notice."""
+        """Let this rank's kernels address all ranks' GPUs.
+
+        Copies work without peer access, so `prove` would not notice.
+        """
         for peer in sorted(set(devices)):
             if not enable_peer_access(self.xp, peer):
-                raise RuntimeError(f"GPU {devices[self.transport.rank]} has no peer access to GPU {peer}")
+                raise RuntimeError(
+                    f"GPU {devices[self.transport.rank]} has no peer access to GPU {peer}"
+                )
 
     def segments(self) -> GpuBlock | None:
-        """Return the block of all ranks' segments; None if the GPUs lack memory, with the reason in `refusal`. Collective."""
+        """Return the block of all ranks' segments; None if the GPUs lack memory, with the reason in
+        `refusal`.
+
+        Collective.
+        """
         if not self._asked_segments:
             taken = self.pool.take(SEGMENT_BYTES)
             self._segments = None if taken is None else taken[1]
@@ -159,7 +209,10 @@ class Peers:
         return self._segments
 
     def prove(self) -> None:
-        """Test that each rank reads the other ranks' writes after their events. Collective. Raises: GpuSetupError."""
+        """Test that each rank reads the other ranks' writes after their events. Collective.
+
+        Raises: GpuSetupError.
+        """
         taken = self.pool.take(1)
         if taken is None:
             raise GpuSetupError(self.refusal)
@@ -168,7 +221,12 @@ class Peers:
         seen = np.zeros(self.transport.size, np.uint8)
 
         def write(events: RankEvents) -> None:
-            self.cuda.memsetAsync(block.addresses[own_rank], own_rank % 251 + 1, 1, self.xp.cuda.get_current_stream().ptr)
+            self.cuda.memsetAsync(
+                block.addresses[own_rank],
+                own_rank % 251 + 1,
+                1,
+                self.xp.cuda.get_current_stream().ptr,
+            )
             events.record()
 
         def read(events: RankEvents) -> None:
@@ -202,14 +260,16 @@ class Peers:
         return array
 
     def publish(self, x: Array) -> None:
-        """Before the hosts meet, publish the location of this rank's array, and record the event after which its values are
-        valid.
+        """Before the hosts meet, publish the location of this rank's array, and record the event
+        after which its values are valid.
         """
         self._locations[self.transport.rank] = self._locate(x.data.ptr) if x.size else 0  # type: ignore[attr-defined]
         self.ready.record()
 
     def common_location(self) -> tuple[GpuBlock, int] | None:
-        """After the hosts have met, return the block and offset of the ranks' arrays; None unless they are the same on all."""
+        """After the hosts have met, return the block and offset of the ranks' arrays; None unless
+        they are the same on all.
+        """
         location, *others = self._locations.tolist()
         if location == 0 or any(other != location for other in others):
             return None
@@ -235,14 +295,19 @@ class Peers:
             for rank, name in enumerate(names):
                 if rank != own_rank and not self.one_process:
                     mapped.append(self.cuda.ipcOpenMemHandle(name))
-            addresses = names if self.one_process else [*mapped[:own_rank], own[0], *mapped[own_rank:]]
+            addresses = (
+                names if self.one_process else [*mapped[:own_rank], own[0], *mapped[own_rank:]]
+            )
             bases = self.xp.asarray(np.array(addresses, np.uint64))
             self.xp.cuda.get_current_stream().synchronize()  # collectives may use other streams
             return GpuBlock(addresses, stride, bases)
 
         try:
             block = run_on_all(
-                self.transport, partial(map_peers, self.transport.exchange(run_on_all(self.transport, allocate_own)))
+                self.transport,
+                partial(
+                    map_peers, self.transport.exchange(run_on_all(self.transport, allocate_own))
+                ),
             )
         except GpuSetupError as error:
             self.refusal = str(error)
@@ -253,8 +318,11 @@ class Peers:
         return block
 
     def _give_back(self, numbers: Sequence[int]) -> None:
-        streams.synchronize(self.finished.own, self.transport, "its last collective")  # which may still use these blocks
-        addresses = [address for number in numbers for address in self.pool.blocks[number].addresses]
+        # which may still use these blocks
+        streams.synchronize(self.finished.own, self.transport, "its last collective")
+        addresses = [
+            address for number in numbers for address in self.pool.blocks[number].addresses
+        ]
         self._free(
             [address for address in addresses if address in self._mapped],
             [address for address in addresses if address in self._own],
@@ -279,12 +347,22 @@ class _GpuArrayOwner:
 
 
 def _release(
-    cuda: Any, board: Array, rank: int, events: list[int], mapped: set[int], own: set[int], finished: Any, kept: object
+    cuda: Any,
+    board: Array,
+    rank: int,
+    events: list[int],
+    mapped: set[int],
+    own: set[int],
+    finished: Any,
+    kept: object,
 ) -> bool:
-    """Unmap the peers' memory of a collected communicator, and free its own. Return False while any rank may still use it.
+    """Unmap the peers' memory of a collected communicator, and free its own.
+
+    Return False while any rank may still use it.
 
     finished: the event after this rank's last kernel on the peers' memory.
-    kept: lives until then, as `finished` does. Kernels read the blocks' tables, and a wait for a destroyed event is undefined.
+    kept: lives until then, as `finished` does. Kernels read the blocks' tables, and a wait for a
+    destroyed event is undefined.
     """
     if not finished.done:
         return False
@@ -301,7 +379,11 @@ def _release(
 
 
 def attach(transport: Transport, xp: Any) -> tuple[Peers | None, str]:
-    """Return the Peers of this transport's ranks and "", or None and the reason why there is no peer access. Collective."""
+    """Return the Peers of this transport's ranks and "", or None and the reason why there is no
+    peer access.
+
+    Collective.
+    """
     streams.run_cleanups()
     shared = transport.shared(ALIGNMENT)
     if shared is None:

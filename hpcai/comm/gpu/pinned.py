@@ -1,4 +1,6 @@
-"""Pinned host memory, through which a GPU array passes in pieces: while one piece is in flight, the next is copied."""
+"""Pinned host memory, through which a GPU array passes in pieces: while one piece is in flight, the
+next is copied.
+"""
 
 from __future__ import annotations
 
@@ -17,21 +19,26 @@ from hpcai.comm.protocols import Transport
 from hpcai.core.xp import Array
 
 HALF_BYTES = 8 << 20
-"""The bytes of a piece. The buffer has two halves, for the piece in flight and for the next piece."""
+"""The bytes of a piece. The buffer has two halves, for the piece in flight and for the next piece.
+"""
 
 UPLOADS = 3
 """So many messages may be on their way from pinned memory to the GPU."""
 
 
 def empty(xp: Any, nbytes: int) -> Array:
-    """Return bytes from cupy's pool of pinned memory. Keep them until the copies that use them have ended."""
+    """Return bytes from cupy's pool of pinned memory.
+
+    Keep them until the copies that use them have ended.
+    """
     return np.frombuffer(xp.cuda.alloc_pinned_memory(max(1, nbytes)), np.uint8, nbytes)
 
 
 class Staging:
     """Pinned copies of a schedule's messages, for a transport that takes no GPU addresses.
 
-    Uploads are queued on the current stream. Downloads have a stream of their own, so that both directions run at once.
+    Uploads are queued on the current stream. Downloads have a stream of their own, so that both
+    directions run at once.
     """
 
     def __init__(self, transport: Transport, xp: Any):
@@ -84,7 +91,9 @@ class Pinned:
         """cuda: cupy's runtime."""
         with contextlib.suppress(cuda.CUDARuntimeError):
             cuda.hostRegister(_address(memory), memory.nbytes, 0)
-            weakref.finalize(self, streams.defer_cleanup, partial(_unpin, cuda, memory)).atexit = False
+            weakref.finalize(
+                self, streams.defer_cleanup, partial(_unpin, cuda, memory)
+            ).atexit = False
 
 
 class BounceBuffer:
@@ -97,12 +106,21 @@ class BounceBuffer:
         self._xp = xp
         self._halves = halves
         self._down, self._up = (xp.cuda.Stream(non_blocking=True) for _ in halves)
-        self._downloaded, self._uploaded = ([xp.cuda.Event(disable_timing=True) for _ in halves] for _ in range(2))
+        self._downloaded, self._uploaded = (
+            [xp.cuda.Event(disable_timing=True) for _ in halves] for _ in range(2)
+        )
         self._pinned = [Pinned(self._cuda, half) for half in halves]
 
-    def carry(self, flat: Array, pieces: Sequence[Sequence[slice]], work: Callable[[Array], object], activity: str) -> None:
-        """Replace each piece of `flat` by the result of `work` on its host copy, in place. The current stream waits for the
-        copies.
+    def carry(
+        self,
+        flat: Array,
+        pieces: Sequence[Sequence[slice]],
+        work: Callable[[Array], object],
+        activity: str,
+    ) -> None:
+        """Replace each piece of `flat` by the result of `work` on its host copy, in place.
+
+        The current stream waits for the copies.
         """
         current = self._xp.cuda.get_current_stream()
         self._down.wait_event(current.record())
@@ -129,7 +147,9 @@ class BounceBuffer:
         self._copy(flat, piece, half, self._up, to_host=False)
         self._uploaded[half].record(self._up)
 
-    def _copy(self, flat: Array, piece: Sequence[slice], half: int, stream: Any, to_host: bool) -> None:
+    def _copy(
+        self, flat: Array, piece: Sequence[slice], half: int, stream: Any, to_host: bool
+    ) -> None:
         host, begin = _address(self._halves[half]), flat.data.ptr  # type: ignore[attr-defined]
         for part in piece:
             gpu = begin + part.start * flat.itemsize

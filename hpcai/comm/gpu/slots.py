@@ -1,8 +1,9 @@
 """Slots: GPU memory in which a message waits for a receiver on the same node.
 
-A slot comes from cudaMalloc, since an IPC handle names a whole allocation, and cupy's pool may free its allocations while another
-process maps them. Slots and mappings belong to the process and are never freed: a receiver may open a slot after the sender has
-dropped the communicator, and no rank has to wait for another rank to unmap anything.
+A slot comes from cudaMalloc, since an IPC handle names a whole allocation, and cupy's pool may free
+its allocations while another process maps them. Slots and mappings belong to the process and are
+never freed: a receiver may open a slot after the sender has dropped the communicator, and no rank
+has to wait for another rank to unmap anything.
 """
 
 from __future__ import annotations
@@ -15,13 +16,18 @@ from typing import Any, NamedTuple
 from hpcai.comm.gpu import memory
 
 SMALLEST_BYTES, BLOCK_BYTES = 1 << 14, 2 << 20
-"""A slot's size is a power of two from SMALLEST_BYTES. Small slots share an allocation of BLOCK_BYTES, the driver's page."""
+"""A slot's size is a power of two from SMALLEST_BYTES.
+
+Small slots share an allocation of BLOCK_BYTES, the driver's page.
+"""
 
 HANDLE_BYTES = 64
 """The length of CUDA's IPC handles."""
 
 _OFFER = struct.Struct(f"<{HANDLE_BYTES}sq{HANDLE_BYTES}s")
-"""The handle of a slot's allocation, the slot's offset in it, and the handle of the event after which the slot is filled."""
+"""The handle of a slot's allocation, the slot's offset in it, and the handle of the event after
+which the slot is filled.
+"""
 
 
 class OpenedEvent(NamedTuple):
@@ -44,7 +50,10 @@ class SharedEvent:
 
 
 class MessageSlot:
-    """Memory for one message. last_use: the event after which no GPU reads or writes it; None if it is new."""
+    """Memory for one message.
+
+    last_use: the event after which no GPU reads or writes it; None if it is new.
+    """
 
     def __init__(self, allocation: int, offset: int, free_list: deque[MessageSlot]):
         self.address = allocation + offset
@@ -55,11 +64,16 @@ class MessageSlot:
         self._memory_handle = b""
 
     def offer(self, xp: Any, stream: Any) -> bytes:
-        """Return what another process needs to read the slot after the work on the stream. Raises: CUDARuntimeError."""
+        """Return what another process needs to read the slot after the work on the stream.
+
+        Raises: CUDARuntimeError.
+        """
         if self._filled is None:
             self._memory_handle = xp.cuda.runtime.ipcGetMemHandle(self._allocation)
             self._filled = SharedEvent(xp)
-        return _OFFER.pack(self._memory_handle, self.address - self._allocation, self._filled.record(stream))
+        return _OFFER.pack(
+            self._memory_handle, self.address - self._allocation, self._filled.record(stream)
+        )
 
     def release(self, last_use: Any) -> None:
         """Let a later message fill the slot after this event."""
@@ -68,7 +82,10 @@ class MessageSlot:
 
 
 class OpenedSlot(NamedTuple):
-    """Another process's slot. filled: the sender's event. emptied: this process's event, which it records after reading."""
+    """Another process's slot.
+
+    filled: the sender's event. emptied: this process's event, which it records after reading.
+    """
 
     address: int
     filled: OpenedEvent
@@ -84,7 +101,10 @@ _opened_events: dict[tuple[int, bytes], OpenedEvent] = {}
 
 
 def take(xp: Any, nbytes: int) -> MessageSlot:
-    """Return the slot of the current GPU that has been free the longest. Raises: CUDARuntimeError if the GPU has no memory."""
+    """Return the slot of the current GPU that has been free the longest.
+
+    Raises: CUDARuntimeError if the GPU has no memory.
+    """
     size = max(SMALLEST_BYTES, 1 << (nbytes - 1).bit_length())
     with _lock:
         free_list = _free[xp.cuda.get_device_id(), size]
@@ -103,14 +123,19 @@ def at(address: int) -> MessageSlot:
 
 
 def open_slot(xp: Any, offer: bytes) -> OpenedSlot:
-    """Map an offered slot for the current GPU, once. offer: may go on after the offer. Raises: CUDARuntimeError."""
+    """Map an offered slot for the current GPU, once. offer: may go on after the offer.
+
+    Raises: CUDARuntimeError.
+    """
     device = xp.cuda.get_device_id()
     key = (device, offer[: _OFFER.size])
     with _lock:
         if key not in _opened_slots:
             memory_handle, offset, event_handle = _OFFER.unpack_from(offer)
             if (device, memory_handle) not in _opened_memory:
-                _opened_memory[device, memory_handle] = xp.cuda.runtime.ipcOpenMemHandle(memory_handle)
+                _opened_memory[device, memory_handle] = xp.cuda.runtime.ipcOpenMemHandle(
+                    memory_handle
+                )
             address = _opened_memory[device, memory_handle] + offset
             _opened_slots[key] = OpenedSlot(address, open_event(xp, event_handle), SharedEvent(xp))
         return _opened_slots[key]

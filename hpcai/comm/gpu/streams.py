@@ -1,6 +1,9 @@
-"""Synchronization of hosts and GPUs. Streams wait for each other by events; a host waits for a GPU only in `synchronize`.
+"""Synchronization of hosts and GPUs.
 
-MPI and the CPU kernels know nothing of streams, so the host must wait for a GPU's writes before they read the memory.
+Streams wait for each other by events; a host waits for a GPU only in `synchronize`.
+
+MPI and the CPU kernels know nothing of streams, so the host must wait for a GPU's writes before
+they read the memory.
 """
 
 from __future__ import annotations
@@ -26,7 +29,9 @@ WATCH_INTERVAL_S = 1.0
 """The interval at which a thread checks the work that no host waits for."""
 
 HIGH_PRIORITY = -1
-"""Of a background thread's stream: other ranks wait for its short kernels, which should not queue behind long products."""
+"""Of a background thread's stream: other ranks wait for its short kernels, which should not queue
+behind long products.
+"""
 
 NOT_READY = 600
 """cudaErrorNotReady, the status of an event or a stream whose work is still pending."""
@@ -41,7 +46,9 @@ class Pollable(Protocol):
 
 
 def completed(cuda: Any, status: int) -> bool:
-    """Return whether the status of `eventQuery` or `streamQuery` means finished. cuda: cupy's runtime.
+    """Return whether the status of `eventQuery` or `streamQuery` means finished.
+
+    cuda: cupy's runtime.
 
     These two functions return CUDA's status; cupy's other runtime functions raise it.
     Raises: CUDARuntimeError if the status is an error.
@@ -53,7 +60,9 @@ def completed(cuda: Any, status: int) -> bool:
 
 
 def is_done(work: Pollable) -> bool:
-    """Return whether the GPU has finished the work. cupy's own `done` is False both for pending work and after an error.
+    """Return whether the GPU has finished the work.
+
+    cupy's own `done` is False both for pending work and after an error.
 
     Raises: CUDARuntimeError if the GPU has failed.
     """
@@ -70,7 +79,8 @@ def synchronize(work: Pollable, transport: Transport, activity: str, limit_s: fl
 
     Messages in flight move meanwhile.
 
-    Raises: StallError after `limit_s`, by default the transport's timeout; CUDARuntimeError at once if the GPU has failed.
+    Raises: StallError after `limit_s`, by default the transport's timeout; CUDARuntimeError at once
+        if the GPU has failed.
     """
     for _ in range(POLLS):
         if is_done(work):
@@ -92,8 +102,9 @@ def _move_messages(transport: Transport) -> None:
 def gpu_stalled(transport: Transport, activity: str, limit_s: float = 0.0) -> StallError:
     """Return the error for work that a GPU has not finished in time."""
     return StallError(
-        f"the GPU of rank {transport.ranks[transport.rank]} did not end {activity} within {limit_s or transport.timeout_s:g} s: "
-        "another rank's GPU may hang, or an event between processes was lost; with HPCAI_REACH=0 arrays go through the host"
+        f"the GPU of rank {transport.ranks[transport.rank]} did not end {activity} within "
+        f"{limit_s or transport.timeout_s:g} s: another rank's GPU may hang, or an event between "
+        "processes was lost; with HPCAI_REACH=0 arrays go through the host"
     )
 
 
@@ -115,7 +126,10 @@ def mark() -> Mark | None:
 
 
 class SideStream:
-    """The stream of a background thread. Its work overlaps on the GPU with the work of the calling thread."""
+    """The stream of a background thread.
+
+    Its work overlaps on the GPU with the work of the calling thread.
+    """
 
     def __init__(self) -> None:
         self._streams: dict[int, Any] = {}  # by device
@@ -126,8 +140,8 @@ class SideStream:
     def after(self, start: Mark | None, used: Any) -> Iterator[None]:
         """Make the GPU work that the body queues wait for the mark `start`.
 
-        used: arrays of the thread that made the mark. They are kept until `join`: that thread would reuse freed memory at once,
-        while this stream may still work on it.
+        used: arrays of the thread that made the mark. They are kept until `join`: that thread would
+        reuse freed memory at once, while this stream may still work on it.
         """
         if start is None:
             yield
@@ -135,7 +149,9 @@ class SideStream:
         start.device.use()
         number = start.device.id
         if number not in self._streams:
-            self._streams[number] = sys.modules["cupy"].cuda.Stream(non_blocking=True, priority=HIGH_PRIORITY)
+            self._streams[number] = sys.modules["cupy"].cuda.Stream(
+                non_blocking=True, priority=HIGH_PRIORITY
+            )
         self._streams[number].wait_event(start.event)
         self._unjoined[number] = start.device
         self._used.append(used)
@@ -147,7 +163,9 @@ class SideStream:
         while self._unjoined:
             number, device = self._unjoined.popitem()
             with device:
-                sys.modules["cupy"].cuda.get_current_stream().wait_event(self._streams[number].record())
+                sys.modules["cupy"].cuda.get_current_stream().wait_event(
+                    self._streams[number].record()
+                )
         self._used.clear()
 
 
@@ -155,7 +173,10 @@ _cleanups: deque[Callable[[], bool]] = deque()
 
 
 def defer_cleanup(call: Callable[[], bool]) -> None:
-    """Have `run_cleanups` call `call` until it returns True. Finalizers use it, since they may run in the middle of any call."""
+    """Have `run_cleanups` call `call` until it returns True.
+
+    Finalizers use it, since they may run in the middle of any call.
+    """
     _cleanups.append(call)
 
 
@@ -170,7 +191,8 @@ def run_cleanups() -> None:
 def keep_until(event: Any, used: object) -> None:
     """Keep memory that queued work uses until the GPU has reached the event.
 
-    cupy hands freed memory out again at once: pinned memory to anybody, and GPU memory to the stream that allocated it.
+    cupy hands freed memory out again at once: pinned memory to anybody, and GPU memory to the
+    stream that allocated it.
     """
     run_cleanups()
     defer_cleanup(partial(_is_unused, event, used))
@@ -186,7 +208,8 @@ def _is_unused(event: Any, used: object) -> bool:
 
 
 class WatchedWork:
-    """The latest GPU work of one kind, such as a communicator's collectives, for which a thread enforces the timeout.
+    """The latest GPU work of one kind, such as a communicator's collectives, for which a thread
+    enforces the timeout.
 
     The host itself may wait for the work in cupy, which has no timeout.
     """
@@ -205,8 +228,9 @@ class WatchedWork:
 
     @contextlib.contextmanager
     def giving(self, activity: str, stream: Any = None) -> Iterator[None]:
-        """Watch the work that the body queues on this stream, by default the current stream. activity: names the work in the
-        error.
+        """Watch the work that the body queues on this stream, by default the current stream.
+
+        activity: names the work in the error.
         """
         self.activity = activity
         self._since = time.monotonic()
@@ -228,9 +252,11 @@ class WatchedWork:
         self._since += seconds if self._since else 0.0
 
     def is_late(self) -> bool:
-        """Return whether the work has exceeded the timeout by WATCH_INTERVAL_S, which lets waiting hosts report the stall first.
+        """Return whether the work has exceeded the timeout by WATCH_INTERVAL_S, which lets waiting
+        hosts report the stall first.
 
-        Raises: CUDARuntimeError as soon as the GPU has failed, since other ranks' GPUs would wait for it until the limit.
+        Raises: CUDARuntimeError as soon as the GPU has failed, since other ranks' GPUs would wait
+            for it until the limit.
         """
         started = self._started
         if started == self._finished:
@@ -242,7 +268,8 @@ class WatchedWork:
 
     def _poll(self) -> bool:
         with contextlib.suppress(RuntimeError):  # the query reports a broken device
-            self._device.use()  # a thread starts on GPU 0, where a query could create a context for every rank
+            # a thread starts on GPU 0, where a query could create a context for every rank
+            self._device.use()
         return is_done(self.event)
 
 
@@ -254,17 +281,22 @@ _starting = threading.Lock()
 def _start_watcher() -> None:
     with _starting:
         if not _watcher or not _watcher[0].is_alive():
-            _watcher[:] = [threading.Thread(target=_watch_loop, daemon=True, name="hpcai watch GPU")]
+            _watcher[:] = [
+                threading.Thread(target=_watch_loop, daemon=True, name="hpcai watch GPU")
+            ]
             _watcher[0].start()
 
 
 def _watch_loop() -> None:
-    """Raise the error of work that fails or takes too long: an error on a thread ends the job (see job.py)."""
+    """Raise the error of work that fails or takes too long: an error on a thread ends the job (see
+    job.py).
+    """
     while True:
         before = time.monotonic()
         time.sleep(WATCH_INTERVAL_S)
         suspended_s = max(0.0, time.monotonic() - before - WATCH_INTERVAL_S - timeouts.SUSPENDED_S)
-        for work in sorted(_watched, key=lambda work: work._since):  # later work may only wait for the oldest
+        # later work may only wait for the oldest
+        for work in sorted(_watched, key=lambda work: work._since):
             work.forgive(suspended_s)
             if work.is_late():
                 raise gpu_stalled(work.transport, work.activity)

@@ -1,4 +1,6 @@
-"""The host of a process: its addresses, the process's state as the kernel reports it, and the number of cores per rank."""
+"""The host of a process: its addresses, the process's state as the kernel reports it, and the
+number of cores per rank.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,9 @@ _ROOT = Path("/")
 
 
 class Process(NamedTuple):
-    """How to reach a process. `pid` is valid on hosts with the same `boot` and `pids` (its pid namespace). port 0: it does not
+    """How to reach a process.
+
+    `pid` is valid on hosts with the same `boot` and `pids` (its pid namespace). port 0: it does not
     listen.
     """
 
@@ -37,7 +41,9 @@ class Process(NamedTuple):
     addresses: tuple[str, ...]
 
     def seen_from(self, other: Process) -> list[str]:
-        """Return the addresses at which `other` can try this process: loopback on the same host, then a common network first."""
+        """Return the addresses at which `other` can try this process: loopback on the same host,
+        then a common network first.
+        """
         nets = {address.rsplit(".", 2)[0] for address in other.addresses}
         likely = sorted(self.addresses, key=lambda address: address.rsplit(".", 2)[0] not in nets)
         return ["127.0.0.1", *likely] if self.boot == other.boot else likely
@@ -46,33 +52,50 @@ class Process(NamedTuple):
 def this_process(port: int) -> Process:
     """Return the record of this process, which listens on `port`."""
     return Process(
-        socket.gethostname(), boot_id(), namespace(), os.getpid(), _stat(os.getpid())[1], port, tuple(ipv4_addresses())
+        socket.gethostname(),
+        boot_id(),
+        namespace(),
+        os.getpid(),
+        _stat(os.getpid())[1],
+        port,
+        tuple(ipv4_addresses()),
     )
 
 
 def process_state(process: Process) -> str:
-    """Return the kernel's letter for a process's state (R, S, D, T, Z...), "gone", or "" if this process cannot see it."""
+    """Return the kernel's letter for a process's state (R, S, D, T, Z...), "gone", or "" if this
+    process cannot see it.
+    """
     if not process.pids or (process.boot, process.pids) != (boot_id(), namespace()):
         return ""
     state, started = _stat(process.pid)
-    if not state and os.path.exists(f"/proc/{process.pid}"):  # unreadable, as without a free descriptor
+    if not state and os.path.exists(f"/proc/{process.pid}"):
+        # unreadable, as without a free descriptor
         return ""
     return state if started == process.started else "gone"
 
 
 def started(pid: int) -> str:
-    """Return a process's start time, in clock ticks since boot as in /proc; empty if there is no such process."""
+    """Return a process's start time, in clock ticks since boot as in /proc; empty if there is no
+    such process.
+    """
     return _stat(pid)[1]
 
 
 def age_s() -> float | None:
     """Return the seconds since this process was created; None without /proc."""
     ticks = started(os.getpid())
-    return time.clock_gettime(time.CLOCK_BOOTTIME) - int(ticks) / os.sysconf("SC_CLK_TCK") if ticks else None
+    return (
+        time.clock_gettime(time.CLOCK_BOOTTIME) - int(ticks) / os.sysconf("SC_CLK_TCK")
+        if ticks
+        else None
+    )
 
 
 def ipv4_addresses() -> list[str]:
-    """Return the IPv4 addresses of this host's interfaces, the fastest first, without loopback; empty if they cannot be read."""
+    """Return the IPv4 addresses of this host's interfaces, the fastest first, without loopback;
+    empty if they cannot be read.
+    """
     return list(dict.fromkeys(ipv4_interfaces().values()))
 
 
@@ -83,15 +106,25 @@ def ipv4_interfaces() -> dict[str, str]:
         import fcntl
 
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-            for interface in sorted((entry[1] for entry in socket.if_nameindex()), key=_speed, reverse=True):
+            for interface in sorted(
+                (entry[1] for entry in socket.if_nameindex()), key=_speed, reverse=True
+            ):
                 with contextlib.suppress(OSError):  # an interface without an address
                     request = struct.pack("256s", interface.encode()[:15])
-                    addresses[interface] = socket.inet_ntoa(fcntl.ioctl(probe.fileno(), SIOCGIFADDR, request)[20:24])
-    return {interface: address for interface, address in addresses.items() if not address.startswith("127.")}
+                    addresses[interface] = socket.inet_ntoa(
+                        fcntl.ioctl(probe.fileno(), SIOCGIFADDR, request)[20:24]
+                    )
+    return {
+        interface: address
+        for interface, address in addresses.items()
+        if not address.startswith("127.")
+    }
 
 
 def _speed(interface: str) -> int:
-    """Return a network interface's speed in Mbit/s; 0 if it is unknown, and for bridges, which lead to this host's guests."""
+    """Return a network interface's speed in Mbit/s; 0 if it is unknown, and for bridges, which lead
+    to this host's guests.
+    """
     folder = _ROOT / "sys/class/net" / interface
     try:
         with open(f"{folder}/speed", encoding="ascii") as file:
@@ -101,10 +134,14 @@ def _speed(interface: str) -> int:
 
 
 def fastest_link() -> tuple[float, str]:
-    """Return the bits per second and the name of this host's fastest network interface or InfiniBand port; 0 if none tells."""
+    """Return the bits per second and the name of this host's fastest network interface or
+    InfiniBand port; 0 if none tells.
+    """
     links = [(1e6 * _speed(folder.name), folder.name) for folder in _ROOT.glob("sys/class/net/*")]
     for port in _ROOT.glob("sys/class/infiniband/*/ports/*"):
-        if "ACTIVE" in _read(port / "state") and (rate := re.match(r"([0-9]+(?:\.[0-9]+)?) Gb", _read(port / "rate"))):
+        if "ACTIVE" in _read(port / "state") and (
+            rate := re.match(r"([0-9]+(?:\.[0-9]+)?) Gb", _read(port / "rate"))
+        ):
             links.append((1e9 * float(rate[1]), port.parents[1].name))
     return max(links, default=(0.0, ""))
 
@@ -117,8 +154,12 @@ class FabricAdapter(NamedTuple):
 
 
 def fabrics() -> list[FabricAdapter]:
-    """Return this host's Slingshot adapters, then its other adapters with an active port; RoCE comes last."""
-    found = [FabricAdapter("Slingshot", folder.name) for folder in sorted(_ROOT.glob("sys/class/cxi/*"))]
+    """Return this host's Slingshot adapters, then its other adapters with an active port; RoCE
+    comes last.
+    """
+    found = [
+        FabricAdapter("Slingshot", folder.name) for folder in sorted(_ROOT.glob("sys/class/cxi/*"))
+    ]
     for port in sorted(_ROOT.glob("sys/class/infiniband/*/ports/*")):
         if "ACTIVE" in _read(port / "state"):
             found.append(FabricAdapter(_kind_of(port), port.parents[1].name))
@@ -136,7 +177,9 @@ def _kind_of(port: Path) -> str:
 
 
 def has_rdma() -> bool:
-    """Return whether this host has an active port of InfiniBand, RoCE, Omni-Path or EFA, or a Slingshot adapter."""
+    """Return whether this host has an active port of InfiniBand, RoCE, Omni-Path or EFA, or a
+    Slingshot adapter.
+    """
     return bool(fabrics())
 
 
@@ -181,7 +224,9 @@ def _stat(pid: int) -> tuple[str, str]:
 
 
 def cores_per_rank() -> int:
-    """Return this rank's equal share of `node_cores`: at least 1, and at most the cores that the rank is bound to."""
+    """Return this rank's equal share of `node_cores`: at least 1, and at most the cores that the
+    rank is bound to.
+    """
     bound = len(os.sched_getaffinity(0))
     # Without the number of ranks on the node, a binding is the only sign of this rank's share.
     ranks = launch().local_size if knows_local_size() or bound >= (os.cpu_count() or 1) else 1
@@ -189,15 +234,24 @@ def cores_per_rank() -> int:
 
 
 def node_cores() -> int:
-    """Return the cores that the ranks of this node can use together: the machine's, limited by cgroup cpuset and CPU quota."""
+    """Return the cores that the ranks of this node can use together: the machine's, limited by
+    cgroup cpuset and CPU quota.
+    """
     return max(1, min([os.cpu_count() or 1, *_cpusets(), *_quotas()]))
 
 
 def _quotas() -> Iterator[int]:
-    """Yield each CPU quota in cores. It is rounded down, since the kernel pauses all threads of a cgroup that exceeds it."""
+    """Yield each CPU quota in cores.
+
+    It is rounded down, since the kernel pauses all threads of a cgroup that exceeds it.
+    """
     for group in _cgroups("cpu"):
-        text = _read(group / "cpu.max") or f"{_read(group / 'cpu.cfs_quota_us')} {_read(group / 'cpu.cfs_period_us')}"
-        if match := re.fullmatch(r"([0-9]+) ([1-9][0-9]*)", text):  # no quota is "max" in version 2 and -1 in version 1
+        text = (
+            _read(group / "cpu.max")
+            or f"{_read(group / 'cpu.cfs_quota_us')} {_read(group / 'cpu.cfs_period_us')}"
+        )
+        if match := re.fullmatch(r"([0-9]+) ([1-9][0-9]*)", text):
+            # no quota is "max" in version 2 and -1 in version 1
             yield int(match[1]) // int(match[2])
 
 
@@ -212,9 +266,12 @@ def _cpusets() -> Iterator[int]:
 def _cgroups(controller: str) -> Iterator[Path]:
     """Yield the folders of this process's cgroup and its ancestors, in cgroup versions 1 and 2.
 
-    Some may not exist: a container can have its own cgroup mounted at the top while /proc shows the host's path.
+    Some may not exist: a container can have its own cgroup mounted at the top while /proc shows the
+    host's path.
     """
-    for controllers, path in re.findall(r"^[0-9]+:([^:\n]*):/+(.*)$", _read(_ROOT / "proc/self/cgroup"), re.MULTILINE):
+    for controllers, path in re.findall(
+        r"^[0-9]+:([^:\n]*):/+(.*)$", _read(_ROOT / "proc/self/cgroup"), re.MULTILINE
+    ):
         if not controllers or controller in controllers.split(","):
             top = _ROOT / "sys/fs/cgroup" / (controller if controllers else "")
             yield from (top / group for group in (Path(path), *Path(path).parents))

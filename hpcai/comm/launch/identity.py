@@ -1,9 +1,11 @@
-"""Encryption in transit: whether this process uses it, the job's key, and the process's certificate.
+"""Encryption in transit: whether this process uses it, the job's key, and the process's
+certificate.
 
-The job's key is a secret in a file that all ranks read. Each process derives the same certificate authority from it, draws a
-private key of its own, and issues itself a certificate for a random name. TLS 1.3 with certificates on both sides then proves
-that a peer has the job's key, and which process the peer is. The job's key encrypts nothing: each connection agrees on new keys,
-so neither a restart nor a renumbering of ranks repeats a nonce.
+The job's key is a secret in a file that all ranks read. Each process derives the same certificate
+authority from it, draws a private key of its own, and issues itself a certificate for a random
+name. TLS 1.3 with certificates on both sides then proves that a peer has the job's key, and which
+process the peer is. The job's key encrypts nothing: each connection agrees on new keys, so neither
+a restart nor a renumbering of ranks repeats a nonce.
 """
 
 from __future__ import annotations
@@ -35,7 +37,10 @@ KEYGEN = "(umask 077; openssl rand -hex 32 > FILE)"
 
 
 class _Choice:
-    """asked: whether the program has asked for encryption. plain: whether this process has a communicator without it."""
+    """asked: whether the program has asked for encryption.
+
+    plain: whether this process has a communicator without it.
+    """
 
     asked = plain = False
 
@@ -43,7 +48,10 @@ class _Choice:
 choice = _Choice()
 
 clear_channel_checks: list[Callable[[], None]] = []
-"""Functions that raise `refusal` if another library has a channel open that does not encrypt. `ask` calls them."""
+"""Functions that raise `refusal` if another library has a channel open that does not encrypt.
+
+`ask` calls them.
+"""
 
 
 def encrypts() -> bool:
@@ -57,11 +65,15 @@ def ask(encrypt: object = True) -> None:
     Raises: UsageError if ranks have already connected without encryption, by hpcai or by PyTorch.
     """
     if not isinstance(encrypt, bool):  # the value is not shown: it may be a key
-        raise UsageError(f"encrypt is {type(encrypt).__name__}; expected True or False. $HPCAI_JOB_KEY_FILE names the key's file")
+        raise UsageError(
+            f"encrypt is {type(encrypt).__name__}; expected True or False. $HPCAI_JOB_KEY_FILE "
+            "names the key's file"
+        )
     if choice.plain and (encrypt or environment.value_of("ENCRYPT") == "1"):
         raise UsageError(
-            "expected the request for encryption in the first call that starts hpcai, got it after the ranks had connected "
-            "without encryption; begin with hpcai.init(encrypt=True), or start the job with HPCAI_ENCRYPT=1"
+            "expected the request for encryption in the first call that starts hpcai, got it "
+            "after the ranks had connected without encryption; begin with "
+            "hpcai.init(encrypt=True), or start the job with HPCAI_ENCRYPT=1"
         )
     if encrypt:
         for check in clear_channel_checks:
@@ -71,22 +83,37 @@ def ask(encrypt: object = True) -> None:
 
 def refusal(subject: str, advice: str) -> UsageError:
     """Return the error for a feature that would send data without encryption."""
-    return UsageError(f"{subject} would send data unencrypted, and this job encrypts (--encrypt, HPCAI_ENCRYPT); {advice}")
+    return UsageError(
+        f"{subject} would send data unencrypted, and this job encrypts (--encrypt, "
+        f"HPCAI_ENCRYPT); {advice}"
+    )
 
 
 def key_file() -> Path:
-    """Return the path of the job's key: $HPCAI_JOB_KEY_FILE, else job.key in the user's configuration folder."""
+    """Return the path of the job's key: $HPCAI_JOB_KEY_FILE, else job.key in the user's
+    configuration folder.
+    """
     default = Path(os.environ.get("XDG_CONFIG_HOME") or "~/.config", "hpcai", "job.key")
     return Path(os.path.expanduser(environment.value_of("JOB_KEY_FILE") or default)).absolute()
 
 
 def passed_on(command: Sequence[str]) -> list[str]:
-    """Return a command that starts a new rank with this rank's setting. It holds the key's path, never the key."""
-    return ["env", "HPCAI_ENCRYPT=1", f"HPCAI_JOB_KEY_FILE={key_file()}", *command] if encrypts() else list(command)
+    """Return a command that starts a new rank with this rank's setting.
+
+    It holds the key's path, never the key.
+    """
+    return (
+        ["env", "HPCAI_ENCRYPT=1", f"HPCAI_JOB_KEY_FILE={key_file()}", *command]
+        if encrypts()
+        else list(command)
+    )
 
 
 def make_default_key() -> None:
-    """Write a new key into the default file, unless the file exists or the user names another. `read_key` reports failures."""
+    """Write a new key into the default file, unless the file exists or the user names another.
+
+    `read_key` reports failures.
+    """
     path = key_file()
     with contextlib.suppress(OSError):
         if environment.value_of("JOB_KEY_FILE") or path.exists():
@@ -100,28 +127,40 @@ def make_default_key() -> None:
 
 
 def read_key(path: Path) -> bytes:
-    """Return the key in a file. Raises: UsageError if the file is missing, open to other users, or holds no key."""
+    """Return the key in a file.
+
+    Raises: UsageError if the file is missing, open to other users, or holds no key.
+    """
     try:
         mode = path.stat().st_mode
         if not stat.S_ISREG(mode):
             raise UsageError(f"the job's key {path} is no regular file; make one: {KEYGEN}")
         if mode & 0o077:
-            raise UsageError(f"expected a job's key that only its owner can use, got mode {mode & 0o777:o}: chmod 600 {path}")
+            raise UsageError(
+                f"expected a job's key that only its owner can use, got mode {mode & 0o777:o}: "
+                f"chmod 600 {path}"
+            )
         with path.open("rb") as file:
             key = file.read(KEY_BYTES.stop + 2).strip()
     except OSError as error:
         raise UsageError(
-            f"the job's key {path} cannot be read ({error.strerror}); all hosts need the same file. Name a file in "
-            f"$HPCAI_JOB_KEY_FILE; this command makes one: {KEYGEN}"
+            f"the job's key {path} cannot be read ({error.strerror}); all hosts need the same "
+            f"file. Name a file in $HPCAI_JOB_KEY_FILE; this command makes one: {KEYGEN}"
         ) from None
     if len(key) not in KEY_BYTES:
         got = "more" if len(key) >= KEY_BYTES.stop else len(key)
-        raise UsageError(f"expected a job's key of {KEY_BYTES[0]} to {KEY_BYTES[-1]} bytes in {path}, got {got}; run {KEYGEN}")
+        raise UsageError(
+            f"expected a job's key of {KEY_BYTES[0]} to {KEY_BYTES[-1]} bytes in {path}, got "
+            f"{got}; run {KEYGEN}"
+        )
     return key
 
 
 class Identity(NamedTuple):
-    """A process's name and its TLS contexts. address_key: authenticates the addresses that processes exchange at their start."""
+    """A process's name and its TLS contexts.
+
+    address_key: authenticates the addresses that processes exchange at their start.
+    """
 
     name: str
     client: ssl.SSLContext
@@ -136,7 +175,10 @@ def own() -> Identity:
 
 
 def issue(key: bytes) -> Identity:
-    """Return a new identity under a job's key. Raises: UsageError without the package cryptography."""
+    """Return a new identity under a job's key.
+
+    Raises: UsageError without the package cryptography.
+    """
     import ssl
 
     name = secrets.token_hex(16)
@@ -144,7 +186,8 @@ def issue(key: bytes) -> Identity:
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.num_tickets = 0  # every connection makes a full handshake
-    with open(os.memfd_create("hpcai-certificate"), "wb", buffering=0) as file:  # OpenSSL reads a path; no disk gets the key
+    # OpenSSL reads a path; no disk gets the key
+    with open(os.memfd_create("hpcai-certificate"), "wb", buffering=0) as file:
         file.write(credentials)
         for context in (client, server):
             context.check_hostname = False  # callers compare `peer_name`
@@ -162,31 +205,49 @@ def peer_name(connection: ssl.SSLSocket) -> str:
 
 
 def secured(connection: socket.socket, server_side: bool = False) -> socket.socket:
-    """Return a blocking connection to a process of the job, under TLS if this process encrypts. Raises: OSError."""
+    """Return a blocking connection to a process of the job, under TLS if this process encrypts.
+
+    Raises: OSError.
+    """
     if not encrypts():
         return connection
-    return (own().server if server_side else own().client).wrap_socket(connection, server_side=server_side)
+    return (own().server if server_side else own().client).wrap_socket(
+        connection, server_side=server_side
+    )
 
 
 def _certificates(seed: bytes, name: str) -> tuple[bytes, bytes]:
-    """Return the certificate (DER) of the authority with this seed, and a new private key with its certificate (PEM)."""
+    """Return the certificate (DER) of the authority with this seed, and a new private key with its
+    certificate (PEM).
+    """
     try:
         from cryptography import x509
         from cryptography.hazmat.primitives import serialization
         from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
     except ImportError:
-        raise UsageError("encryption needs the package cryptography: pip install cryptography") from None
+        raise UsageError(
+            "encryption needs the package cryptography: pip install cryptography"
+        ) from None
     authority = Ed25519PrivateKey.from_private_bytes(seed)
     private = Ed25519PrivateKey.generate()
     pem = serialization.Encoding.PEM
 
     def certificate(subject: str, key: Ed25519PrivateKey) -> x509.Certificate:
-        issuer_name, subject_name = (x509.Name.from_rfc4514_string(f"CN={text}") for text in ("hpcai job", subject))
-        always = datetime.datetime(1970, 1, 1), datetime.datetime(9999, 12, 31)  # the hosts' clocks do not matter
-        builder = x509.CertificateBuilder(issuer_name, subject_name, key.public_key(), x509.random_serial_number(), *always)
-        return builder.add_extension(x509.BasicConstraints(key is authority, None), critical=True).sign(authority, None)
+        issuer_name, subject_name = (
+            x509.Name.from_rfc4514_string(f"CN={text}") for text in ("hpcai job", subject)
+        )
+        # the hosts' clocks do not matter
+        always = datetime.datetime(1970, 1, 1), datetime.datetime(9999, 12, 31)
+        builder = x509.CertificateBuilder(
+            issuer_name, subject_name, key.public_key(), x509.random_serial_number(), *always
+        )
+        return builder.add_extension(
+            x509.BasicConstraints(key is authority, None), critical=True
+        ).sign(authority, None)
 
-    private_pem = private.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    private_pem = private.private_bytes(
+        pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
     return (
         certificate("hpcai job", authority).public_bytes(serialization.Encoding.DER),
         private_pem + certificate(name, private).public_bytes(pem),

@@ -1,10 +1,13 @@
-"""The table of launchers, and this process's rank and size: from the launcher's variables, and from MPI once it runs.
+"""The table of launchers, and this process's rank and size: from the launcher's variables, and from
+MPI once it runs.
 
-A launcher passes on the variables of the launchers around it, and some imitate others: `srun` with Cray's plugin sets those of
-PALS, and most set PMI_RANK. So a row counts only if its variables agree with the rest. If several do, the nearest daemon among
-this process's ancestors decides, and else the table's order, in which the usual inner launchers come first.
+A launcher passes on the variables of the launchers around it, and some imitate others: `srun` with
+Cray's plugin sets those of PALS, and most set PMI_RANK. So a row counts only if its variables agree
+with the rest. If several do, the nearest daemon among this process's ancestors decides, and else
+the table's order, in which the usual inner launchers come first.
 
-The rows of PALS and Flux, and what concerns Cray's MPI, follow these programs' documentation and source. They were never run.
+The rows of PALS and Flux, and what concerns Cray's MPI, follow these programs' documentation and
+source. They were never run.
 """
 
 from __future__ import annotations
@@ -22,7 +25,8 @@ Variables = Mapping[str, str]
 
 
 class Launch(NamedTuple):
-    """This process's position among the processes that the launcher started; `name` is empty without a launcher.
+    """This process's position among the processes that the launcher started; `name` is empty
+    without a launcher.
 
     knows_size: if not, `size` is a lower bound.
     knows_local_size: if not, `local_size` is an estimate; without any hint it counts all ranks.
@@ -38,12 +42,16 @@ class Launch(NamedTuple):
 
 
 class LauncherRow(NamedTuple):
-    """A row of the table. rank, size, local_rank, local_size, nodes: the names of variables; empty if there is none.
+    """A row of the table.
 
-    is_current: whether the variables are this launcher's own, and not those of an outer launcher or an imitation.
+    rank, size, local_rank, local_size, nodes: the names of variables; empty if there is none.
+
+    is_current: whether the variables are this launcher's own, and not those of an outer launcher or
+    an imitation.
     daemons: how the names of the processes that start its ranks begin.
     binding: its options that give each rank {cores} cores, which are {cpus} logical processors.
-    commands: for each family of MPI libraries that it can start besides its own, the command that does so.
+    commands: for each family of MPI libraries that it can start besides its own, the command that
+    does so.
     """
 
     name: str
@@ -64,7 +72,9 @@ def _number(variables: Variables, name: str) -> int | None:
 
 
 def _agrees_with_pmi(variables: Variables, launcher: LauncherRow) -> bool:
-    """Return whether PMI's rank and size, which the innermost launcher with PMI has set, are the launcher's."""
+    """Return whether PMI's rank and size, which the innermost launcher with PMI has set, are the
+    launcher's.
+    """
     both = (("PMI_RANK", launcher.rank), ("PMI_SIZE", launcher.size))
     return all(pmi in variables and variables[pmi] == variables.get(own) for pmi, own in both)
 
@@ -74,13 +84,16 @@ def _is_flux(variables: Variables) -> bool:
 
 
 def _is_pals(variables: Variables) -> bool:
-    if variables.get("PALS_APID", "").startswith(f"{variables.get('SLURM_JOB_ID')}."):  # srun's plugin: JOB.STEP
+    if variables.get("PALS_APID", "").startswith(f"{variables.get('SLURM_JOB_ID')}."):
+        # srun's plugin: JOB.STEP
         return False
     return PALS.local_size in variables or not _agrees_with_pmi(variables, SRUN)
 
 
 def _is_srun(variables: Variables) -> bool:
-    """Return whether PMI's variables are absent, srun's, or those of an outer step that runs one shell."""
+    """Return whether PMI's variables are absent, srun's, or those of an outer step that runs one
+    shell.
+    """
     return variables.get("PMI_SIZE", "1") == "1" or _agrees_with_pmi(variables, SRUN)
 
 
@@ -104,7 +117,11 @@ FLUX = LauncherRow(
     is_current=_is_flux,
     daemons=("flux-shell",),
     binding="flux run --cores-per-task={cores} -o cpu-affinity=per-task",
-    commands={"Open MPI": "flux run -o pmi=pmix", "Cray": "flux run -o pmi=cray-pals", "MPICH": "flux run -o pmi=simple"},
+    commands={
+        "Open MPI": "flux run -o pmi=pmix",
+        "Cray": "flux run -o pmi=cray-pals",
+        "MPICH": "flux run -o pmi=simple",
+    },
 )
 HYDRA = LauncherRow(
     name="MPICH's or Intel's mpiexec",
@@ -130,21 +147,31 @@ PALS = LauncherRow(
 SRUN = LauncherRow(
     name="srun",
     rank="SLURM_PROCID",
-    size="SLURM_STEP_NUM_TASKS",  # not set in the batch script itself, where a world of one is right
+    # not set in the batch script itself, where a world of one is right
+    size="SLURM_STEP_NUM_TASKS",
     local_rank="SLURM_LOCALID",
     local_size="SLURM_STEP_TASKS_PER_NODE",
     is_current=_is_srun,
     daemons=("slurmstepd",),
     binding="srun --cpus-per-task={cpus} --cpu-bind=cores",
-    commands={"Open MPI": "srun --mpi=pmix", "Cray": "srun --mpi=cray_shasta", "MPICH": "srun --mpi=pmi2"},
+    commands={
+        "Open MPI": "srun --mpi=pmix",
+        "Cray": "srun --mpi=cray_shasta",
+        "MPICH": "srun --mpi=pmi2",
+    },
 )
-PLAIN_PMI = HYDRA._replace(local_rank="PMI_LOCAL_RANK", local_size="PMI_LOCAL_SIZE", is_current=lambda _: True, daemons=())
+PLAIN_PMI = HYDRA._replace(
+    local_rank="PMI_LOCAL_RANK", local_size="PMI_LOCAL_SIZE", is_current=lambda _: True, daemons=()
+)
 """Any other launcher with PMI, such as MPICH's gforker."""
 
 LAUNCHERS = (OPEN_MPI, FLUX, HYDRA, PALS, SRUN, PLAIN_PMI)
 
 OTHER_STARTERS = ("mpirun", "mpiexec")
-"""Ancestors that may start ranks themselves, but do not show which launcher they are. Daemons beyond them are outer ones."""
+"""Ancestors that may start ranks themselves, but do not show which launcher they are.
+
+Daemons beyond them are outer ones.
+"""
 
 UNKNOWN = "an unknown launcher"
 """The name of a launcher that is not in the table, once MPI has shown several ranks."""
@@ -154,7 +181,9 @@ _by_mpi: dict[Launch, Launch] = {}
 
 
 def launch(environment: Variables = os.environ) -> Launch:
-    """Return which launcher started this process, as which rank of how many. After `hpcai.init()` the numbers are MPI's.
+    """Return which launcher started this process, as which rank of how many.
+
+    After `hpcai.init()` the numbers are MPI's.
 
     >>> launch({"PMI_RANK": "3", "PMI_SIZE": "4", "MPI_LOCALNRANKS": "2", "MPI_LOCALRANKID": "1"})[:5]
     ("MPICH's or Intel's mpiexec", 3, 4, 2, 1)
@@ -175,11 +204,14 @@ def adopt_world(rank: int, size: int) -> None:
 def adopt_node(local_rank: int, local_size: int) -> None:
     """Make `launch` return this rank and size of MPI's node from now on.
 
-    If MPI's shared memory is switched off, it puts each rank on a node of its own. Then the launcher's numbers stay.
+    If MPI's shared memory is switched off, it puts each rank on a node of its own. Then the
+    launcher's numbers stay.
     """
     known = launch()
     if local_size > 1 or not known.knows_local_size:
-        _by_mpi[_stated(os.environ)] = known._replace(local_rank=local_rank, local_size=local_size, knows_local_size=True)
+        _by_mpi[_stated(os.environ)] = known._replace(
+            local_rank=local_rank, local_size=local_size, knows_local_size=True
+        )
 
 
 def row_of(name: str) -> LauncherRow | None:
@@ -195,9 +227,16 @@ def _stated(variables: Variables) -> Launch:
     rank = int(variables[launcher.rank])
     size = _number(variables, launcher.size)
     local_rank = _number(variables, launcher.local_rank)
-    local_size = _tasks_on_node(variables.get(launcher.local_size, ""), variables.get("SLURM_NODEID", ""))
+    local_size = _tasks_on_node(
+        variables.get(launcher.local_size, ""), variables.get("SLURM_NODEID", "")
+    )
     pmi_size = _number(variables, "PMI_SIZE") or 0
-    if launcher is PALS and _number(variables, "PMI_RANK") == rank and pmi_size >= (local_size or 1):  # else PMI's are stale
+    if (
+        launcher is PALS
+        and _number(variables, "PMI_RANK") == rank
+        and pmi_size >= (local_size or 1)
+    ):
+        # else PMI's are stale
         size = pmi_size
         local_size = local_size or _number(variables, "PMI_LOCAL_SIZE")
     least_size = size or max(rank + 1, local_size or 1)
@@ -214,9 +253,15 @@ def _stated(variables: Variables) -> Launch:
     )
 
 
-def _innermost(variables: Variables, ancestor_names: Callable[[], Sequence[str]]) -> LauncherRow | None:
+def _innermost(
+    variables: Variables, ancestor_names: Callable[[], Sequence[str]]
+) -> LauncherRow | None:
     """Return the launcher that has started this process."""
-    candidates = [launcher for launcher in LAUNCHERS if _has_numbers(variables, launcher) and launcher.is_current(variables)]
+    candidates = [
+        launcher
+        for launcher in LAUNCHERS
+        if _has_numbers(variables, launcher) and launcher.is_current(variables)
+    ]
     if len({launcher.name for launcher in candidates}) > 1:
         for name in ancestor_names():
             if name.startswith(OTHER_STARTERS):
@@ -228,7 +273,9 @@ def _innermost(variables: Variables, ancestor_names: Callable[[], Sequence[str]]
 
 
 def _has_numbers(variables: Variables, launcher: LauncherRow) -> bool:
-    return all(_number(variables, name) is not None for name in (launcher.rank, launcher.size) if name)
+    return all(
+        _number(variables, name) is not None for name in (launcher.rank, launcher.size) if name
+    )
 
 
 @functools.cache
@@ -237,7 +284,9 @@ def _ancestor_names() -> list[str]:
 
 
 def _tasks_on_node(counts: str, node: str) -> int | None:
-    """Return a node's entry in a list of task counts, or None if it has none. A single entry holds for every node.
+    """Return a node's entry in a list of task counts, or None if it has none.
+
+    A single entry holds for every node.
 
     >>> [_tasks_on_node("4(x2),3", node) for node in "0123"], _tasks_on_node("4", "2")
     ([4, 4, 3, None], 4)
@@ -252,7 +301,9 @@ def _tasks_on_node(counts: str, node: str) -> int | None:
 
 
 def knows_local_size(environment: Variables = os.environ) -> bool:
-    """Return whether a launcher has started this process, and the number of ranks on its node is known."""
+    """Return whether a launcher has started this process, and the number of ranks on its node is
+    known.
+    """
     launched = launch(environment)
     return bool(launched.name) and launched.knows_local_size
 
@@ -263,6 +314,8 @@ def srun_pmi2(environment: Variables) -> bool:
 
 
 def pretended_node(rank: int) -> int | None:
-    """Return the simulated node of a rank of the job under $HPCAI_RANKS_PER_NODE; None if that is not set."""
+    """Return the simulated node of a rank of the job under $HPCAI_RANKS_PER_NODE; None if that is
+    not set.
+    """
     per_node = os.environ.get("HPCAI_RANKS_PER_NODE", "")
     return rank // int(per_node) if per_node.isdigit() and int(per_node) > 0 else None

@@ -1,4 +1,6 @@
-"""Starts that cannot work, since launcher, MPI library and settings do not fit: what to say, and which process says it."""
+"""Starts that cannot work, since launcher, MPI library and settings do not fit: what to say, and
+which process says it.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +23,16 @@ AMD_GPUS = "/dev/kfd"
 MAX_HEAD_START_S = 30.0
 
 RANKS_PER_SECOND = 32
-"""The head start of the process that prints grows by a second for so many ranks: in a large job they start far apart."""
+"""The head start of the process that prints grows by a second for so many ranks: in a large job
+they start far apart.
+"""
 
 
 def family(library: str) -> str:
-    """Return "Open MPI", "Cray", or "MPICH" for MPICH and its other descendants. library: the library's own name."""
+    """Return "Open MPI", "Cray", or "MPICH" for MPICH and its other descendants.
+
+    library: the library's own name.
+    """
     if "Open MPI" in library:
         return "Open MPI"
     return "Cray" if "CRAY MPICH" in library else "MPICH"
@@ -47,42 +54,57 @@ def wrong_launcher(launched: Launch, library: str, why: str) -> str:
         own_mpirun = os.path.join(os.path.dirname(sys.executable), "mpirun")
         if os.path.exists(own_mpirun):
             command += f", here {own_mpirun} -n {launched.size if launched.knows_size else 'N'} ..."
-    started = counted(launched.size, "process", "processes") if launched.knows_size else "several processes"
+    started = (
+        counted(launched.size, "process", "processes")
+        if launched.knows_size
+        else "several processes"
+    )
     return (
-        f"{launched.name} started {started}, but this Python's MPI is {library} and {why}. Start with {command}, "
-        f"or install the mpi library that belongs to your launcher; for a site's MPI: {site_mpi_command()}"
+        f"{launched.name} started {started}, but this Python's MPI is {library} and {why}. Start "
+        f"with {command}, or install the mpi library that belongs to your launcher; for a site's "
+        f"MPI: {site_mpi_command()}"
     )
 
 
 def missing_gtl(library: str) -> str:
-    """Return the message for a Cray MPI that would abort in MPI_Init, since it lacks its library for GPUs; else empty."""
+    """Return the message for a Cray MPI that would abort in MPI_Init, since it lacks its library
+    for GPUs; else empty.
+    """
     if family(library) != "Cray" or os.environ.get(GPU_SUPPORT) != "1":
         return ""
     if any("libmpi_gtl" in path for path in host.mapped_files()):
         return ""
     gtl = "libmpi_gtl_hsa.so" if os.path.exists(AMD_GPUS) else "libmpi_gtl_cuda.so"
     return (
-        f"{GPU_SUPPORT}=1 needs Cray's GTL library, but mpi4py is not linked with it, so MPI_Init would abort. "
-        f"Run `export LD_PRELOAD=$CRAY_MPICH_ROOTDIR/gtl/lib/{gtl}`; or, to send from the hosts' memory, `export {GPU_SUPPORT}=0`"
+        f"{GPU_SUPPORT}=1 needs Cray's GTL library, but mpi4py is not linked with it, so MPI_Init "
+        f"would abort. Run `export LD_PRELOAD=$CRAY_MPICH_ROOTDIR/gtl/lib/{gtl}`; or, to send "
+        f"from the hosts' memory, `export {GPU_SUPPORT}=0`"
     )
 
 
 def speaks(launched: Launch) -> bool:
-    """Return whether this process prints a problem that all have: rank 0, or rank 1 if rank 0 believes that it is alone."""
+    """Return whether this process prints a problem that all have: rank 0, or rank 1 if rank 0
+    believes that it is alone.
+    """
     rank_0_seems_alone = not launched.knows_size and launched.local_size == 1
     return launched.rank == 0 or (launched.rank == 1 and rank_0_seems_alone)
 
 
 def head_start_s(launched: Launch) -> float:
-    """Return how long the other processes wait before they end, upon which the launcher may kill the one that prints."""
+    """Return how long the other processes wait before they end, upon which the launcher may kill
+    the one that prints.
+    """
     return min(MAX_HEAD_START_S, 1.0 + launched.size / RANKS_PER_SECOND)
 
 
 def takes_turn(launched: Launch, everywhere: bool = False) -> bool:
-    """Return whether this process prints an error of its start. everywhere: whether all ranks are known to have it.
+    """Return whether this process prints an error of its start.
 
-    Rank 0 does so at once. Other ranks may have the error alone, so they do if the job still runs at their turn: the first rank
-    of a node after the head start, and the others after twice as long, unless a rank of their node has printed.
+    everywhere: whether all ranks are known to have it.
+
+    Rank 0 does so at once. Other ranks may have the error alone, so they do if the job still runs
+    at their turn: the first rank of a node after the head start, and the others after twice as
+    long, unless a rank of their node has printed.
     """
     if not speaks(launched):
         is_late = launched.local_rank > 0 and not everywhere
@@ -94,7 +116,9 @@ def takes_turn(launched: Launch, everywhere: bool = False) -> bool:
 
 
 def _printed_mark() -> Path | None:
-    """Return the file that names the parent of the process that last printed an error of its start on this node."""
+    """Return the file that names the parent of the process that last printed an error of its start
+    on this node.
+    """
     folder = node_disk.scratch_folder()
     return None if folder is None else folder / "start-error"
 
@@ -106,7 +130,9 @@ def _note_printing() -> None:
 
 
 def _has_node_printed() -> bool:
-    """Return whether a process with the same parent, which is the launcher's daemon on this node, has just printed."""
+    """Return whether a process with the same parent, which is the launcher's daemon on this node,
+    has just printed.
+    """
     with contextlib.suppress(OSError):
         if mark := _printed_mark():
             is_recent = time.time() - mark.stat().st_mtime < 3 * MAX_HEAD_START_S

@@ -26,7 +26,9 @@ def rank_ranges(ranks: Sequence[int]) -> str:
 
 
 def _runs(ranks: Sequence[int]) -> Iterator[Sequence[int]]:
-    """Yield the ranks in parts: 3 or more consecutive ranks, 5 or more at another fixed distance, or a single rank."""
+    """Yield the ranks in parts: 3 or more consecutive ranks, 5 or more at another fixed distance,
+    or a single rank.
+    """
     start = 0
     while start < len(ranks):
         stop = min(start + 2, len(ranks))
@@ -58,7 +60,10 @@ def host_list(hosts: Iterable[str], max_entries: int = MAX_ENTRIES) -> str:
     shown = runs[:max_entries]
     parts = []
     for stem, of_stem in itertools.groupby(shown, key=lambda run: run[0]):
-        spans = [numbers[0] if len(numbers) == 1 else f"{numbers[0]}-{numbers[-1]}" for _, numbers in of_stem]
+        spans = [
+            numbers[0] if len(numbers) == 1 else f"{numbers[0]}-{numbers[-1]}"
+            for _, numbers in of_stem
+        ]
         if spans[0] == "":  # a host without a number
             parts.append(stem)
             del spans[0]
@@ -73,7 +78,9 @@ def host_list(hosts: Iterable[str], max_entries: int = MAX_ENTRIES) -> str:
 
 
 def _numbered_runs(names: Iterable[str]) -> list[tuple[str, list[str]]]:
-    """Return (stem, consecutive numbers) for names that consist of a stem and a number, which may be empty."""
+    """Return (stem, consecutive numbers) for names that consist of a stem and a number, which may
+    be empty.
+    """
     split = [re.split(r"([0-9]*)\Z", name, maxsplit=1)[:2] for name in names]
     runs: list[tuple[str, list[str]]] = []
     for stem, number in sorted(split, key=lambda parts: (parts[0], len(parts[1]), parts[1])):

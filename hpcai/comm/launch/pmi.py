@@ -1,11 +1,13 @@
-"""A workaround for starts by `srun --mpi=pmi2`, where MPICH over UCX fails or waits for ever with some layouts of memory.
+"""A workaround for starts by `srun --mpi=pmi2`, where MPICH over UCX fails or waits for ever with
+some layouts of memory.
 
-While MPI starts, every rank sends Slurm its address, in lines of PMI-1. Slurm allows values of 1,024 characters, but reads only
-1,024 characters of a line (handle_pmi1_cmd in its pmi1.c) and takes the rest for another request, which it never answers. MPICH
-sends the 4 KiB of memory that begin at the address, leaving out zeros, so lines are too long if few of these bytes are zero.
+While MPI starts, every rank sends Slurm its address, in lines of PMI-1. Slurm allows values of
+1,024 characters, but reads only 1,024 characters of a line (handle_pmi1_cmd in its pmi1.c) and
+takes the rest for another request, which it never answers. MPICH sends the 4 KiB of memory that
+begin at the address, leaving out zeros, so lines are too long if few of these bytes are zero.
 
-Until MPI has started, a relay therefore forwards the lines between MPICH and Slurm, and announces a lower limit to MPICH.
-The relay is a process, since no Python thread can run while MPI starts.
+Until MPI has started, a relay therefore forwards the lines between MPICH and Slurm, and announces a
+lower limit to MPICH. The relay is a process, since no Python thread can run while MPI starts.
 """
 
 from __future__ import annotations
@@ -23,7 +25,9 @@ from hpcai.errors import LaunchError
 
 
 def require_launcher() -> None:
-    """Raise LaunchError in a process that a rank started: it has the rank's environment, but no connection to the launcher."""
+    """Raise LaunchError in a process that a rank started: it has the rank's environment, but no
+    connection to the launcher.
+    """
     fd_text = os.environ.get("PMI_FD", "")
     if not fd_text.isdigit():
         return
@@ -37,9 +41,11 @@ def require_launcher() -> None:
 
 
 def hydra_connection() -> int:
-    """Return the descriptor of this rank's connection to the mpiexec of MPICH or Intel MPI; -1 under other launchers.
+    """Return the descriptor of this rank's connection to the mpiexec of MPICH or Intel MPI; -1
+    under other launchers.
 
-    That launcher does not always end the job when a rank exits while other ranks wait, so a rank asks it to.
+    That launcher does not always end the job when a rank exits while other ranks wait, so a rank
+    asks it to.
     """
     fd_text = os.environ.get("PMI_FD", "")
     return int(fd_text) if fd_text.isdigit() and not srun_pmi2(os.environ) else -1
@@ -47,7 +53,10 @@ def hydra_connection() -> int:
 
 @contextlib.contextmanager
 def short_lines() -> Iterator[None]:
-    """Return a context in which to start MPI. It acts only under `srun --mpi=pmi2`. Cost: the start of a bare Python."""
+    """Return a context in which to start MPI. It acts only under `srun --mpi=pmi2`.
+
+    Cost: the start of a bare Python.
+    """
     fd_text = os.environ.get("PMI_FD", "")
     if not srun_pmi2(os.environ) or not fd_text.isdigit():
         yield
@@ -67,4 +76,6 @@ def short_lines() -> Iterator[None]:
 
 
 def _start_relay(rank: int, slurm: int) -> subprocess.Popen[bytes]:
-    return subprocess.Popen([sys.executable, "-I", "-S", relay.__file__, str(rank), str(slurm)], pass_fds=[rank, slurm])
+    return subprocess.Popen(
+        [sys.executable, "-I", "-S", relay.__file__, str(rank), str(slurm)], pass_fds=[rank, slurm]
+    )

@@ -6,7 +6,9 @@ from pathlib import Path
 
 
 def name(pid: int) -> str:
-    """Return a process's name, which Linux cuts at 15 characters; empty if there is no such process."""
+    """Return a process's name, which Linux cuts at 15 characters; empty if there is no such
+    process.
+    """
     try:
         with open(f"/proc/{pid}/comm", encoding="utf-8", errors="replace") as file:
             return file.read().strip()

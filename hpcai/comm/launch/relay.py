@@ -8,11 +8,15 @@ import select
 import sys
 
 LONGEST, SHORTER = b" vallen_max=1024", b" vallen_max=900"
-"""Slurm's limit for values, and a lower limit with which `cmd=put kvsname=... key=... value=...` fits into 1,024 characters."""
+"""Slurm's limit for values, and a lower limit with which `cmd=put kvsname=... key=... value=...`
+fits into 1,024 characters.
+"""
 
 
 def forward_lines(rank: int, slurm: int) -> None:
-    """Forward lines between these two socket descriptors, each line in one piece, until either socket is closed."""
+    """Forward lines between these two socket descriptors, each line in one piece, until either
+    socket is closed.
+    """
     other = {rank: slurm, slurm: rank}
     while True:
         for fd in select.select([rank, slurm], [], [])[0]:

@@ -1,4 +1,6 @@
-"""Where on its node a process runs: the last-level cache and the NUMA node of the cores that it is bound to."""
+"""Where on its node a process runs: the last-level cache and the NUMA node of the cores that it is
+bound to.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,10 @@ _SYSTEM = Path("/sys/devices/system")
 
 
 class Location(NamedTuple):
-    """A last-level cache, by the number of its first core, and a NUMA node. None: the cores span several, or Linux hides it."""
+    """A last-level cache, by the number of its first core, and a NUMA node.
+
+    None: the cores span several, or Linux hides it.
+    """
 
     cache: int | None
     numa: int | None
@@ -32,13 +37,21 @@ def location(cores: Iterable[int] | None = None) -> Location:
 
 def numa_nodes() -> dict[int, set[int]]:
     """Return the cores of each NUMA node that has cores; empty if Linux does not tell."""
-    nodes = {int(folder.name[4:]): _cores(folder / "cpulist") for folder in _SYSTEM.glob("node/node[0-9]*")}
+    nodes = {
+        int(folder.name[4:]): _cores(folder / "cpulist")
+        for folder in _SYSTEM.glob("node/node[0-9]*")
+    }
     return {number: cores for number, cores in nodes.items() if cores}
 
 
 def threads_per_core() -> int:
     """Return the number of logical processors of a core; 1 if Linux does not tell."""
-    return len(_cores(_SYSTEM / f"cpu/cpu{min(os.sched_getaffinity(0))}/topology/thread_siblings_list")) or 1
+    return (
+        len(
+            _cores(_SYSTEM / f"cpu/cpu{min(os.sched_getaffinity(0))}/topology/thread_siblings_list")
+        )
+        or 1
+    )
 
 
 def _cores(path: Path) -> set[int]:

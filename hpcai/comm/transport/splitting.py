@@ -1,4 +1,6 @@
-"""How the ranks of a transport find their nodes, and their groups in a split, without a value for each rank."""
+"""How the ranks of a transport find their nodes, and their groups in a split, without a value for
+each rank.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,10 @@ def find_split(transport: Transport, color: int | None, key: int) -> SplitOutcom
     """Return this rank's group. Collective."""
     own = {}
     if color is not None:
-        own = {("ranks", color): rank_lists.single(transport.rank), ("keys", color): rank_lists.single(key)}
+        own = {
+            ("ranks", color): rank_lists.single(transport.rank),
+            ("keys", color): rank_lists.single(key),
+        }
     lists = transport.allreduce_object(own, rank_lists.merged)
     largest = max(map(len, lists.values()), default=0)
     if color is None:

@@ -1,12 +1,15 @@
-"""hpcai's own TCP connections between the neighbors on each rail, which carry long arrays between hosts instead of MPI.
+"""hpcai's own TCP connections between the neighbors on each rail, which carry long arrays between
+hosts instead of MPI.
 
-Over TCP an MPI library copies each message, matches it and polls, which takes a whole core at 10 Gbit/s. With these connections
-the kernel copies, and only the fold remains. This module makes them, links.py decides whether they are used, and the native
-executor sends over them (kernels/cpu/network/tcp_link.cpp).
+Over TCP an MPI library copies each message, matches it and polls, which takes a whole core at 10
+Gbit/s. With these connections the kernel copies, and only the fold remains. This module makes them,
+links.py decides whether they are used, and the native executor sends over them
+(kernels/cpu/network/tcp_link.cpp).
 
-The ranks connect in steps, so that no rank waits for a connection that never comes. All ranks listen and tell their left
-neighbors their addresses; all dial their right neighbors; they accept only if every dial succeeded. Rank 0 draws a key
-for these connections only, and a peer without the key is rejected.
+The ranks connect in steps, so that no rank waits for a connection that never comes. All ranks
+listen and tell their left neighbors their addresses; all dial their right neighbors; they accept
+only if every dial succeeded. Rank 0 draws a key for these connections only, and a peer without the
+key is rejected.
 """
 
 from __future__ import annotations
@@ -31,16 +34,23 @@ from hpcai.core import log
 from hpcai.ops import native
 
 CONNECT_S, ADDRESSES = 1.5, 2
-"""The timeout of a connect, and the number of a neighbor's addresses to try. A lost packet is resent after 1 s."""
+"""The timeout of a connect, and the number of a neighbor's addresses to try.
+
+A lost packet is resent after 1 s.
+"""
 
 HELLO_S, HANDSHAKE_S, BACKLOG = 0.3, 2.0, 64
 """The timeouts of one peer's hello and of the whole handshake; the listener's backlog."""
 
 KEPT_ALIVE_S = 60
-"""The idle time after which the kernel sends a keep-alive packet, since firewalls forget silent connections."""
+"""The idle time after which the kernel sends a keep-alive packet, since firewalls forget silent
+connections.
+"""
 
 ENDING_S = 1.0
-"""How long to wait for the job's abort after a neighbor has ended, since the neighbor may have reported the reason."""
+"""How long to wait for the job's abort after a neighbor has ended, since the neighbor may have
+reported the reason.
+"""
 
 
 class Reach:
@@ -73,7 +83,8 @@ class Terms(NamedTuple):
 
     key: the lowest rank's.
     can_listen, has_zero_copy: whether all can.
-    host_without_interface: the first host that lacks the interface that the user has named; empty if there is none.
+    host_without_interface: the first host that lacks the interface that the user has named; empty
+    if there is none.
     """
 
     key: bytes
@@ -92,9 +103,13 @@ class Terms(NamedTuple):
 
 
 class TcpConnections:
-    """One rank's connections. They are closed when this object is collected; at exit by the kernel, since a thread may use them.
+    """One rank's connections.
 
-    descriptors: of the connections to the right neighbor and from the left one; empty on a rank that is on no rail.
+    They are closed when this object is collected; at exit by the kernel, since a thread may use
+    them.
+
+    descriptors: of the connections to the right neighbor and from the left one; empty on a rank
+    that is on no rail.
     interface: the name of the network interface that leads to the right neighbor.
     has_zero_copy: whether all ranks may send without copying.
     """
@@ -112,12 +127,19 @@ class TcpConnections:
 
 
 def may_connect() -> bool:
-    """Return whether this rank may try connections. Under --elastic they would have to report failures too."""
-    return os.environ.get("HPCAI_CONNECTIONS") != "0" and not (reach.closed or ulfm.enabled() or host.has_rdma())
+    """Return whether this rank may try connections.
+
+    Under --elastic they would have to report failures too.
+    """
+    return os.environ.get("HPCAI_CONNECTIONS") != "0" and not (
+        reach.closed or ulfm.enabled() or host.has_rdma()
+    )
 
 
 def connect(transport: Transport, rail: Rail | None) -> TcpConnections | None:
-    """Connect each rank with the neighbors on its rail. Collective; it takes a few seconds at most, for any number of ranks.
+    """Connect each rank with the neighbors on its rail.
+
+    Collective; it takes a few seconds at most, for any number of ranks.
 
     rail: None on a rank that is on none.
     Returns: None on all ranks if any rank cannot connect.
@@ -128,11 +150,14 @@ def connect(transport: Transport, rail: Rail | None) -> TcpConnections | None:
     with listener or contextlib.nullcontext(), contextlib.ExitStack() as opened:
         local = host.this_process(listener.getsockname()[1] if listener else 0)
         offered = local if allowed is None else local._replace(addresses=tuple(allowed.values()))
-        lacks_interface = rail is not None and allowed == {} and bool(os.environ.get(interfaces.GIVEN))
+        lacks_interface = (
+            rail is not None and allowed == {} and bool(os.environ.get(interfaces.GIVEN))
+        )
         own_terms = Terms(
             key=secrets.token_bytes(keyed.DIGEST_BYTES),
             can_listen=rail is None or listener is not None,
-            has_zero_copy=os.environ.get("HPCAI_ZERO_COPY") != "0" and native.kernels().Executor.has_zero_copy(),
+            has_zero_copy=os.environ.get("HPCAI_ZERO_COPY") != "0"
+            and native.kernels().Executor.has_zero_copy(),
             host_without_interface=local.host if lacks_interface else "",
         )
         terms: Terms = transport.allreduce_object(own_terms, Terms.merged)
@@ -141,7 +166,9 @@ def connect(transport: Transport, rail: Rail | None) -> TcpConnections | None:
             return None
         endpoints = []
         if rail is not None:
-            offer = tree.shift(transport, Offer(offered, host.network_id()), to=rail.peer(-1), source=rail.peer(1))
+            offer = tree.shift(
+                transport, Offer(offered, host.network_id()), to=rail.peer(-1), source=rail.peer(1)
+            )
             endpoints = _endpoints(offer, local)
         sockets = _shake_hands(transport, rail, terms.key, endpoints, listener, opened)
         if sockets is None:
@@ -159,7 +186,9 @@ def _shake_hands(
     listener: socket.socket | None,
     opened: contextlib.ExitStack,
 ) -> list[socket.socket] | None:
-    """Return the connections to the right, at one of the endpoints, and from the left; None on all ranks if any lacks one."""
+    """Return the connections to the right, at one of the endpoints, and from the left; None on all
+    ranks if any lacks one.
+    """
     if rail is None or listener is None:
         return [] if votes.all_true(transport, True) and votes.all_true(transport, True) else None
     rank = transport.rank
@@ -168,7 +197,10 @@ def _shake_hands(
     if not votes.all_true(transport, outgoing is not None) or outgoing is None:
         return None
     incoming = _accept(listener, key, _hello(key, rail.peer(-1), rank), opened)
-    if not votes.all_true(transport, incoming is not None and _verify_reply(outgoing, key, hello)) or incoming is None:
+    if (
+        not votes.all_true(transport, incoming is not None and _verify_reply(outgoing, key, hello))
+        or incoming is None
+    ):
         return None
     return [outgoing, incoming]
 
@@ -178,8 +210,9 @@ def announce(transport: Transport, connections: TcpConnections, speedup: float) 
     if not reach.is_announced:
         _notify(
             transport,
-            f"long arrays travel over hpcai's own TCP connections on {connections.interface}, {speedup:.2f}x as fast as MPI in a "
-            "trial. HPCAI_CONNECTIONS=0 keeps them in MPI; HPCAI_INTERFACE names another interface",
+            f"long arrays travel over hpcai's own TCP connections on {connections.interface}, "
+            f"{speedup:.2f}x as fast as MPI in a trial. HPCAI_CONNECTIONS=0 keeps them in MPI; "
+            "HPCAI_INTERFACE names another interface",
         )
     reach.is_announced = True
 
@@ -189,8 +222,9 @@ def _name_missing_interface(transport: Transport, host_name: str) -> None:
         reach.closed = True
         _notify(
             transport,
-            f"expected an interface with an IPv4 address for ${interfaces.GIVEN} on every host, got none on {host_name}: long "
-            "arrays travel in MPI's messages. `ip -4 address` lists the interfaces",
+            f"expected an interface with an IPv4 address for ${interfaces.GIVEN} on every host, "
+            f"got none on {host_name}: long arrays travel in MPI's messages. `ip -4 address` "
+            "lists the interfaces",
         )
 
 
@@ -199,8 +233,8 @@ def _give_up(transport: Transport) -> None:
     reach.closed = True
     _notify(
         transport,
-        "not all ranks reach each other over TCP (IPv4) beside MPI, as behind a firewall: long arrays travel in MPI's messages. "
-        "HPCAI_CONNECTIONS=0 saves the attempt",
+        "not all ranks reach each other over TCP (IPv4) beside MPI, as behind a firewall: long "
+        "arrays travel in MPI's messages. HPCAI_CONNECTIONS=0 saves the attempt",
     )
 
 
@@ -215,14 +249,23 @@ def _hello(key: bytes, source: int, to: int) -> bytes:
 
 
 def _endpoints(remote: Offer, local: host.Process) -> list[tuple[str, int]]:
-    """Return where to try a neighbor. Addresses that this host has too, such as bridges of containers, would lead back here."""
+    """Return where to try a neighbor.
+
+    Addresses that this host has too, such as bridges of containers, would lead back here.
+    """
     if remote.network == host.network_id():
         return [("127.0.0.1", remote.process.port)]
-    others = [address for address in remote.process.seen_from(local) if address not in (*local.addresses, "127.0.0.1")]
+    others = [
+        address
+        for address in remote.process.seen_from(local)
+        if address not in (*local.addresses, "127.0.0.1")
+    ]
     return [(address, remote.process.port) for address in others[:ADDRESSES]]
 
 
-def _dial(endpoints: Sequence[tuple[str, int]], hello: bytes, opened: contextlib.ExitStack) -> socket.socket | None:
+def _dial(
+    endpoints: Sequence[tuple[str, int]], hello: bytes, opened: contextlib.ExitStack
+) -> socket.socket | None:
     """Connect to the first endpoint that answers, and send the hello."""
     for endpoint in endpoints:
         with contextlib.suppress(OSError), contextlib.ExitStack() as tried:
@@ -236,7 +279,9 @@ def _dial(endpoints: Sequence[tuple[str, int]], hello: bytes, opened: contextlib
     return None
 
 
-def _accept(listener: socket.socket, key: bytes, hello: bytes, opened: contextlib.ExitStack) -> socket.socket | None:
+def _accept(
+    listener: socket.socket, key: bytes, hello: bytes, opened: contextlib.ExitStack
+) -> socket.socket | None:
     """Accept and answer the connection that sends this hello. Reject other peers."""
     deadline = time.monotonic() + HANDSHAKE_S
     with contextlib.suppress(OSError):
@@ -257,7 +302,9 @@ def _verify_reply(peer: socket.socket, key: bytes, hello: bytes) -> bool:
     """Return whether the reply on this connection proves that the neighbor has the key too."""
     with contextlib.suppress(OSError):
         peer.settimeout(HANDSHAKE_S)
-        return hmac.compare_digest(keyed.receive(peer, keyed.DIGEST_BYTES, HANDSHAKE_S), keyed.digest(key, hello))
+        return hmac.compare_digest(
+            keyed.receive(peer, keyed.DIGEST_BYTES, HANDSHAKE_S), keyed.digest(key, hello)
+        )
     return False
 
 
@@ -270,7 +317,9 @@ _open_connections = weakref.WeakSet[TcpConnections]()
 
 
 def close_after_fork() -> None:
-    """Close the connections in a forked child, which would otherwise hide this rank's end from the neighbors."""
+    """Close the connections in a forked child, which would otherwise hide this rank's end from the
+    neighbors.
+    """
     for connections in list(_open_connections):
         connections.close()
 

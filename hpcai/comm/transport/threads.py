@@ -20,14 +20,18 @@ from hpcai.core.xp import Array
 from hpcai.errors import RankFailed, UsageError
 
 LANES = 7
-"""The lanes of host arrays: two for the ring, one for all-to-all beside it, four for messages (see message.py)."""
+"""The lanes of host arrays: two for the ring, one for all-to-all beside it, four for messages (see
+message.py).
+"""
 
 SPLIT_TAG = -1
 """The tag of the groups that `split` makes; a program's tags are not negative."""
 
 
 class World:
-    """The state that all threads of a run share: whether any has failed, and how to release the threads that wait for it."""
+    """The state that all threads of a run share: whether any has failed, and how to release the
+    threads that wait for it.
+    """
 
     def __init__(self) -> None:
         self.failed = threading.Event()
@@ -55,7 +59,9 @@ class LaneMailbox(NamedTuple):
 
 
 class ThreadGroup:
-    """State shared by the ranks of one communicator: a mailbox for each ordered pair and lane, a barrier, a table of values."""
+    """State shared by the ranks of one communicator: a mailbox for each ordered pair and lane, a
+    barrier, a table of values.
+    """
 
     def __init__(self, size: int, world: World, ranks: Sequence[int] = ()):
         self.size = size
@@ -67,13 +73,19 @@ class ThreadGroup:
         self.awaited: list[int | None] = [None] * size  # whose message each rank waits for
         self.met = [0] * size  # how often each rank has reached the barrier
         self.table: list[Any] = [None] * size
-        self.subgroups: dict[tuple[Any, ...], ThreadGroup] = {}  # for which members are still to arrive
+        # for which members are still to arrive
+        self.subgroups: dict[tuple[Any, ...], ThreadGroup] = {}
         self.arrivals = 0
 
     def mailbox(self, source: int, to: int, lane: int) -> LaneMailbox:
-        """Return the mailbox of a pair and lane. It is made at its first use, since most pairs exchange nothing."""
+        """Return the mailbox of a pair and lane.
+
+        It is made at its first use, since most pairs exchange nothing.
+        """
         key = source, to, lane
-        return self._mailboxes.get(key) or self._mailboxes.setdefault(key, LaneMailbox(queue.SimpleQueue(), []))
+        return self._mailboxes.get(key) or self._mailboxes.setdefault(
+            key, LaneMailbox(queue.SimpleQueue(), [])
+        )
 
 
 class _Sent:
@@ -87,7 +99,9 @@ class _Sent:
 
 class _Receive:
     def __init__(self, transport: ThreadTransport, source: int, lane: int, x: Array):
-        """Append this receive to its mailbox's incomplete receives, which get the messages in order."""
+        """Append this receive to its mailbox's incomplete receives, which get the messages in
+        order.
+        """
         self.transport = transport
         self.source = source
         self.x = x
@@ -96,7 +110,10 @@ class _Receive:
         self.started.append(self)
 
     def done(self) -> bool:
-        """Take the message if it has arrived, and return whether it has. Raises: RankFailed if another rank failed first."""
+        """Take the message if it has arrived, and return whether it has.
+
+        Raises: RankFailed if another rank failed first.
+        """
         while not self.complete and not self.mail.empty():
             self._take(0)
         if not self.complete:
@@ -104,14 +121,19 @@ class _Receive:
         return self.complete
 
     def wait(self) -> None:
-        """Wait for the message. Raises: RankFailed if another rank fails meanwhile; StallError at the timeout."""
+        """Wait for the message.
+
+        Raises: RankFailed if another rank fails meanwhile; StallError at the timeout.
+        """
         awaited = self.transport.group.awaited
         awaited[self.transport.rank] = self.source
         with timeouts.TimedWait(self.transport) as wait:
             while not self.complete and not self._take(0.05):
                 self._raise_if_failed()
                 if wait.seconds() > self.transport.timeout_s:
-                    raise timeouts.stall_error(self.transport, "the receive of a message", self._late_rank)
+                    raise timeouts.stall_error(
+                        self.transport, "the receive of a message", self._late_rank
+                    )
         awaited[self.transport.rank] = None
 
     def _late_rank(self) -> list[int]:
@@ -186,7 +208,10 @@ class ThreadTransport:
         return None if color is None else self.among(members, SPLIT_TAG)
 
     def among(self, members: Sequence[int], tag: int) -> ThreadTransport:
-        """Return a transport on a new group of these members. The first member to arrive makes the group for the others."""
+        """Return a transport on a new group of these members.
+
+        The first member to arrive makes the group for the others.
+        """
         key = (members, tag) if isinstance(members, range) else (*members, tag)
         turn = self.turns[key] = self.turns.get(key, 0) + 1
         with self.group.world.lock:
@@ -200,12 +225,16 @@ class ThreadTransport:
         return ThreadTransport(members.index(self.rank), subgroup)
 
     def node_color(self) -> int:
-        """Return 0, since all threads share memory, unless HPCAI_RANKS_PER_NODE simulates several nodes."""
+        """Return 0, since all threads share memory, unless HPCAI_RANKS_PER_NODE simulates several
+        nodes.
+        """
         return pretended_node(self.ranks[self.rank]) or 0
 
     def shared(self, bytes_per_rank: int) -> Array:
         """Return zeroed memory that rank 0 allocates, since threads share all memory."""
-        allocation = np.zeros(self.size * bytes_per_rank + ALIGNMENT, np.uint8) if self.rank == 0 else None
+        allocation = (
+            np.zeros(self.size * bytes_per_rank + ALIGNMENT, np.uint8) if self.rank == 0 else None
+        )
         memory = self._gather(allocation)[0]
         start = -memory.ctypes.data % ALIGNMENT
         return memory[start : start + self.size * bytes_per_rank]
@@ -261,6 +290,8 @@ class ThreadTransport:
             self.group.barrier.wait(self.timeout_s)
         except threading.BrokenBarrierError:
             if self.group.world.failed.is_set() or time.monotonic() - began < self.timeout_s:
-                raise RankFailed("another rank failed while this one waited in a collective") from None
+                raise RankFailed(
+                    "another rank failed while this one waited in a collective"
+                ) from None
             late = [rank for rank in range(self.size) if met[rank] < met[self.rank]]
             raise timeouts.stall_error(self, "a collective", lambda: late) from None

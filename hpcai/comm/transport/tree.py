@@ -1,7 +1,9 @@
-"""Python values over a transport's messages, along a binomial tree: a rank has at most log2 P peers.
+"""Python values over a transport's messages, along a binomial tree: a rank has at most log2 P
+peers.
 
-Every subtree is a range of ranks, so values are combined in the order of the ranks, whatever their nodes. These functions
-compare no calls. They serve the making of a communicator, and calls that the ranks have compared (objects.py).
+Every subtree is a range of ranks, so values are combined in the order of the ranks, whatever their
+nodes. These functions compare no calls. They serve the making of a communicator, and calls that the
+ranks have compared (objects.py).
 """
 
 from __future__ import annotations
@@ -45,7 +47,9 @@ def relatives(rank: int, size: int, root: int = 0) -> tuple[int | None, list[int
     return parent, children
 
 
-def reduce_bytes(transport: Transport, raw: bytes, merge: Callable[[bytes, bytes], bytes], root: int = 0) -> bytes:
+def reduce_bytes(
+    transport: Transport, raw: bytes, merge: Callable[[bytes, bytes], bytes], root: int = 0
+) -> bytes:
     """Merge the ranks' bytes, from the root's on. Only the root's result is that of all ranks."""
     parent, children = relatives(transport.rank, transport.size, root)
     for child in children:
@@ -82,7 +86,10 @@ def broadcast_object(transport: Transport, value: T, root: int = 0) -> T:
 
 
 def allreduce_object(transport: Transport, value: T, combine: Callable[[T, T], T]) -> T:
-    """Return the ranks' combined values on all ranks. Raises: the error of `combine`, on all ranks."""
+    """Return the ranks' combined values on all ranks.
+
+    Raises: the error of `combine`, on all ranks.
+    """
     raw = reduce_bytes(transport, pickle.dumps(value), partial(pickles.combined, combine))
     result = pickle.loads(broadcast_bytes(transport, raw))
     if type(result) is pickles.Failure:
@@ -127,11 +134,15 @@ def _send(transport: Transport, raw: bytes, to: int) -> None:
 
 
 def _start_sends(transport: Transport, raw: bytes, to: int) -> list[Pending]:
-    """Start to send the length with the first INLINE_BYTES bytes, and then the rest, if there is any."""
+    """Start to send the length with the first INLINE_BYTES bytes, and then the rest, if there is
+    any.
+    """
     head = _length_of(raw) + raw[:INLINE_BYTES].ljust(INLINE_BYTES)
     sends = [transport.send(np.frombuffer(head, np.uint8), to, LANE)]
     for start in range(INLINE_BYTES, len(raw), MESSAGE_BYTES):
-        sends.append(transport.send(np.frombuffer(raw, np.uint8)[start : start + MESSAGE_BYTES], to, LANE))
+        sends.append(
+            transport.send(np.frombuffer(raw, np.uint8)[start : start + MESSAGE_BYTES], to, LANE)
+        )
     return sends
 
 

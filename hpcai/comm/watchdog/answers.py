@@ -1,4 +1,6 @@
-"""The outcome of asking a rank, and the form in which a node's contact passes on the outcomes of its node."""
+"""The outcome of asking a rank, and the form in which a node's contact passes on the outcomes of
+its node.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,10 @@ UNASKED = "unasked"
 """The state of a rank that was not asked, since the time or the descriptors ran out."""
 
 SILENT_HOST = "silent host"
-"""The state of all ranks of a node whose contacts gave no answer, if it has further ranks. Nothing is known of those."""
+"""The state of all ranks of a node whose contacts gave no answer, if it has further ranks.
+
+Nothing is known of those.
+"""
 
 
 class RankAnswer(NamedTuple):
@@ -24,7 +29,8 @@ class RankAnswer(NamedTuple):
     snapshot: its answer (stacks.snapshot), or None.
     reached: whether its host accepted the connection.
     state: its process's state if that is known, or one of the states above.
-    process: for a rank of another node that has answered or was not asked, that of the node's contact.
+    process: for a rank of another node that has answered or was not asked, that of the node's
+    contact.
     """
 
     snapshot: dict[str, Any] | None
@@ -34,7 +40,10 @@ class RankAnswer(NamedTuple):
 
 
 def packed(answers: Mapping[int, RankAnswer]) -> list[dict[str, Any]]:
-    """Return the answers as JSON values. Ranks that do the same share the entry of the one that has waited longest."""
+    """Return the answers as JSON values.
+
+    Ranks that do the same share the entry of the one that has waited longest.
+    """
     groups: dict[str, list[int]] = {}
     for rank in sorted(answers, key=lambda rank: -_waited_s(answers[rank])):
         groups.setdefault(_likeness(rank, answers[rank]), []).append(rank)
@@ -57,7 +66,10 @@ def _waited_s(answer: RankAnswer) -> float:
 
 
 def _likeness(rank: int, answer: RankAnswer) -> str:
-    """Return a text that is equal for ranks that a report describes alike. It shows no stacks of waiting ranks."""
+    """Return a text that is equal for ranks that a report describes alike.
+
+    It shows no stacks of waiting ranks.
+    """
     if answer.snapshot is None:
         return str(rank)
     calls = [call | {"waited_s": bool(call["waited_s"])} for call in answer.snapshot["calls"]]

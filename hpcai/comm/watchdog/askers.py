@@ -13,9 +13,12 @@ T = TypeVar("T")
 
 
 def run(questions: Sequence[Callable[[], T]], max_threads: int, limit_s: float) -> list[T]:
-    """Return the results of the questions that end within `limit_s`, in any order. Each question must have its own timeout.
+    """Return the results of the questions that end within `limit_s`, in any order.
 
-    Python's thread pools are of no use here: they refuse work once the program ends, when a rank may still wait for others.
+    Each question must have its own timeout.
+
+    Python's thread pools are of no use here: they refuse work once the program ends, when a rank
+    may still wait for others.
     """
     deadline = time.monotonic() + limit_s
     remaining = deque(questions)

@@ -1,5 +1,7 @@
-"""The addresses that a rank's watchdog knows: those of its node's ranks, of a few contacts on every other node, and of its two
-neighbors in the order of ranks. So a rank's records grow with the number of nodes.
+"""The addresses that a rank's watchdog knows: those of its node's ranks, of a few contacts on every
+other node, and of its two neighbors in the order of ranks.
+
+So a rank's records grow with the number of nodes.
 """
 
 from __future__ import annotations
@@ -20,7 +22,10 @@ class WatchDirectory(NamedTuple):
 
 
 class _Subgroup:
-    """Some ranks of a transport, as far as transport/tree.py needs them. Unlike a split, making it takes no message."""
+    """Some ranks of a transport, as far as transport/tree.py needs them.
+
+    Unlike a split, making it takes no message.
+    """
 
     def __init__(self, transport: Any, members: list[int]):
         self.transport = transport
@@ -36,7 +41,8 @@ class _Subgroup:
 
 
 def contacts(layout: NodeLayout, node: int) -> list[int]:
-    """Return the ranks through which other nodes ask this node, in the order in which they are tried.
+    """Return the ranks through which other nodes ask this node, in the order in which they are
+    tried.
 
     They lie far apart, since neighboring ranks tend to hang together.
     """
@@ -48,10 +54,14 @@ def exchange(transport: Any, layout: NodeLayout, process: Process, secret: bytes
     """Return this rank's directory. Collective."""
     if len(layout.nodes) == 1:
         records = transport.exchange((process, secret))
-        return WatchDirectory({rank: record[0] for rank, record in enumerate(records)}, records[0][1])
+        return WatchDirectory(
+            {rank: record[0] for rank, record in enumerate(records)}, records[0][1]
+        )
     rank = transport.rank
     node = layout.node_of(rank)
-    processes = transport.allreduce_object({rank: process} if rank in contacts(layout, node) else {}, operator.or_)
+    processes = transport.allreduce_object(
+        {rank: process} if rank in contacts(layout, node) else {}, operator.or_
+    )
     for members in (list(layout.nodes[node]), *_pairs(rank, layout.size)):
         group: Any = _Subgroup(transport, members)
         processes.update(zip(members, tree.allgather_object(group, process), strict=True))
@@ -59,6 +69,9 @@ def exchange(transport: Any, layout: NodeLayout, process: Process, secret: bytes
 
 
 def _pairs(rank: int, size: int) -> list[list[int]]:
-    """Return this rank's two pairs of neighbors on a ring. All ranks take their pairs in one order, so none waits in a circle."""
+    """Return this rank's two pairs of neighbors on a ring.
+
+    All ranks take their pairs in one order, so none waits in a circle.
+    """
     firsts = sorted({(rank - 1) % size, rank}, key=lambda first: (first == size - 1, first % 2))
     return [[first, (first + 1) % size] for first in firsts]

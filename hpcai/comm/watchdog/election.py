@@ -1,7 +1,7 @@
 """Which of the waiting ranks reports a stall: the lowest.
 
-A rank asks its nearest lower rank first, which normally waits too. So each rank asks one question and answers one. Only the
-lowest waiting rank of a node asks other nodes, again the nearest first.
+A rank asks its nearest lower rank first, which normally waits too. So each rank asks one question
+and answers one. Only the lowest waiting rank of a node asks other nodes, again the nearest first.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ def _lower_ranks(layout: NodeLayout, rank: int) -> Iterator[list[int]]:
     own_node, local_rank = layout.locate(rank)
     neighbors = list(layout.nodes[own_node][:local_rank])
     yield from filter(None, (neighbors[-1:], neighbors[:-1]))
-    others = [ranks for node, ranks in enumerate(layout.nodes) if node != own_node and ranks[0] < rank]
+    others = [
+        ranks for node, ranks in enumerate(layout.nodes) if node != own_node and ranks[0] < rank
+    ]
     count = 1
     while others:
         yield [lower for ranks in others[-count:] for lower in ranks if lower < rank]

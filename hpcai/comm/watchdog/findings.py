@@ -1,4 +1,6 @@
-"""The text of a stall report: the ranks' answers about what they are doing, which distinguish slow ranks from dead ranks."""
+"""The text of a stall report: the ranks' answers about what they are doing, which distinguish slow
+ranks from dead ranks.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,10 @@ from hpcai.comm.watchdog.answers import LEFT, SILENT_HOST, UNASKED, RankAnswer
 from hpcai.core.text import counted
 
 SILENT_HOSTS = 256
-"""How many names, or ranges of names, are shown of the hosts that give no answer. Users need them to exclude these hosts."""
+"""How many names, or ranges of names, are shown of the hosts that give no answer.
+
+Users need them to exclude these hosts.
+"""
 
 GROUPS = 16
 """How many different answers are shown; ranks with the same answer are shown together."""
@@ -27,13 +32,17 @@ def late(answers: Mapping[int, RankAnswer], comm: Any) -> list[int]:
     return [
         rank
         for rank, answer in sorted(answers.items())
-        if rank in members and answer.state != UNASKED and not any(call["path"] == path for call in waits(answer))
+        if rank in members
+        and answer.state != UNASKED
+        and not any(call["path"] == path for call in waits(answer))
     ]
 
 
 def waits(answer: RankAnswer) -> list[dict[str, Any]]:
     """Return the calls in which a rank waits; none if it gave no answer."""
-    return [call for call in answer.snapshot["calls"] if call["waited_s"]] if answer.snapshot else []
+    return (
+        [call for call in answer.snapshot["calls"] if call["waited_s"]] if answer.snapshot else []
+    )
 
 
 def is_silent(answer: RankAnswer) -> bool:
@@ -42,7 +51,9 @@ def is_silent(answer: RankAnswer) -> bool:
 
 
 def seems_ended(answer: RankAnswer) -> bool:
-    """Return whether the rank's process has ended, or is on another host and no longer accepts connections."""
+    """Return whether the rank's process has ended, or is on another host and no longer accepts
+    connections.
+    """
     if answer.snapshot is not None or answer.state:
         return answer.state in ENDED
     return not answer.reached and answer.process is not None and bool(answer.process.port)
@@ -57,7 +68,10 @@ def report(answers: Mapping[int, RankAnswer], late: Iterable[int], timeout_s: fl
     if len(groups) > GROUPS:
         lines.append(f"and {len(groups) - GROUPS} other answers, not shown")
     if _is_cut_off(answers):
-        lines.append("no other host could be reached: the cause may be this host's network, or a firewall between the nodes")
+        lines.append(
+            "no other host could be reached: the cause may be this host's network, or a firewall "
+            "between the nodes"
+        )
     alive = [rank for rank in late if answers[rank].snapshot is not None]
     if alive:
         lines.append(
@@ -68,7 +82,9 @@ def report(answers: Mapping[int, RankAnswer], late: Iterable[int], timeout_s: fl
     return lines
 
 
-def causes_first(answers: Mapping[int, RankAnswer], late: Sequence[int], short: bool = False) -> list[tuple[str, list[int]]]:
+def causes_first(
+    answers: Mapping[int, RankAnswer], late: Sequence[int], short: bool = False
+) -> list[tuple[str, list[int]]]:
     """Return `grouped` of the silent ranks, the late ranks, the ranks at work, and the rest.
 
     A late rank may itself wait for a silent rank in another communicator.
@@ -87,7 +103,10 @@ def has_other_hosts(answers: Iterable[RankAnswer]) -> bool:
 
 
 def name(answers: Mapping[int, RankAnswer], ranks: Sequence[int], by_host: bool) -> str:
-    """Return ranks as text, such as "ranks 128-255 on node1". by_host: whether their hosts are named."""
+    """Return ranks as text, such as "ranks 128-255 on node1".
+
+    by_host: whether their hosts are named.
+    """
     hosts = name_hosts(answers, ranks) if by_host else ""
     return f"{rank_ranges(ranks)} on {hosts}" if hosts else rank_ranges(ranks)
 
@@ -106,16 +125,27 @@ def _hosts(answers: Iterable[RankAnswer]) -> set[str]:
 def _is_cut_off(answers: Mapping[int, RankAnswer]) -> bool:
     """Return whether several hosts took no connection, and only one host did."""
     reached = _hosts(answer for answer in answers.values() if answer.reached)
-    unreached = _hosts(answer for answer in answers.values() if not answer.reached and answer.state in ("", SILENT_HOST))
+    unreached = _hosts(
+        answer
+        for answer in answers.values()
+        if not answer.reached and answer.state in ("", SILENT_HOST)
+    )
     return len(reached) == 1 and len(unreached - reached) > 1
 
 
-def grouped(answers: Mapping[int, RankAnswer], ranks: Iterable[int], short: bool = False) -> list[tuple[str, list[int]]]:
-    """Return (text, ranks) for each different answer. Ranks that wait in the same call share a text, with their longest wait."""
+def grouped(
+    answers: Mapping[int, RankAnswer], ranks: Iterable[int], short: bool = False
+) -> list[tuple[str, list[int]]]:
+    """Return (text, ranks) for each different answer.
+
+    Ranks that wait in the same call share a text, with their longest wait.
+    """
     by_text: dict[str, list[int]] = {}
     for rank in ranks:
         by_text.setdefault(_describe(answers[rank], short), []).append(rank)
-    return [(_filled(text, [answers[rank] for rank in ranks]), ranks) for text, ranks in by_text.items()]
+    return [
+        (_filled(text, [answers[rank] for rank in ranks]), ranks) for text, ranks in by_text.items()
+    ]
 
 
 def _filled(text: str, answers: list[RankAnswer]) -> str:
@@ -174,11 +204,19 @@ def _describe_silent(answer: RankAnswer) -> str:
         known = f"; {{subject}} is in state {state}" if state not in ("", SILENT_HOST) else ""
         return f"silent: it could open no socket by which to answer{known}"
     if state == SILENT_HOST and answer.reached:
-        return "frozen or overloaded: {host} takes calls, but none of the ranks that were tried there answers"
+        return (
+            "frozen or overloaded: {host} takes calls, but none of the ranks that were tried there "
+            "answers"
+        )
     if state == SILENT_HOST:
-        return "host down or unreachable: no connection to any of the ranks that were tried on {host}"
+        return (
+            "host down or unreachable: no connection to any of the ranks that were tried on {host}"
+        )
     if state:
-        return f"silent: {{subject}} lives (state {state}) but does not answer; native code may keep Python's lock"
+        return (
+            f"silent: {{subject}} lives (state {state}) but does not answer; native code may keep "
+            "Python's lock"
+        )
     if answer.reached:
         return "frozen or overloaded: {host} takes calls, but {subject} does not answer"
     return "dead or unreachable: no connection to {subject}"

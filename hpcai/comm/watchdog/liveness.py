@@ -1,7 +1,8 @@
 """Waits for a user's function as long as its process lives.
 
-Native code may hold the GIL for any time, as Numba's or f2py's does, and that stops the heartbeat of patience.py. So calls have
-no timeout meanwhile. Instead a rank whose wait is overdue asks for the state of the next rank's process.
+Native code may hold the GIL for any time, as Numba's or f2py's does, and that stops the heartbeat
+of patience.py. So calls have no timeout meanwhile. Instead a rank whose wait is overdue asks for
+the state of the next rank's process.
 """
 
 from __future__ import annotations
@@ -24,31 +25,50 @@ CHECKS_PER_TIMEOUT = 8
 
 @contextlib.contextmanager
 def waiting_for(name: str, comm: Any) -> Iterator[None]:
-    """As progress.waiting_for, for a function that may hold the GIL. Collective. name: rank 0's counts; empty for no function."""
+    """As progress.waiting_for, for a function that may hold the GIL.
+
+    Collective. name: rank 0's counts; empty for no function.
+    """
     name = comm.broadcast_object(name)  # a rank that never gets here still causes a timeout
     watcher = watch.of(comm.transport)
     with contextlib.ExitStack() as at_end:
         if name:
             at_end.enter_context(progress.waiting_for(name))
-        if name and comm.size > 1 and watcher and comm in watcher.family and not timeouts.policy.is_rank_failure:
+        if (
+            name
+            and comm.size > 1
+            and watcher
+            and comm in watcher.family
+            and not timeouts.policy.is_rank_failure
+        ):
             finished = threading.Event()
             arguments = (watcher, comm, name, comm.transport.timeout_s, finished)
             at_end.callback(finished.set)
             at_end.callback(comm.limit_waits, comm.transport.timeout_s)
             comm.limit_waits(timeouts.ENDLESS_S)
-            threading.Thread(target=_watch_next_rank, args=arguments, daemon=True, name="hpcai watch next").start()
+            threading.Thread(
+                target=_watch_next_rank, args=arguments, daemon=True, name="hpcai watch next"
+            ).start()
         yield
 
 
-def _watch_next_rank(watcher: watch.Watch, comm: Any, name: str, timeout_s: float, finished: threading.Event) -> None:
-    """Raise StallError, with which job.py's excepthook ends the job, if a wait is overdue and the next rank does not live."""
+def _watch_next_rank(
+    watcher: watch.Watch, comm: Any, name: str, timeout_s: float, finished: threading.Event
+) -> None:
+    """Raise StallError, with which job.py's excepthook ends the job, if a wait is overdue and the
+    next rank does not live.
+    """
     rank = comm.transport.ranks[(comm.rank + 1) % comm.size]
     lines = progress.ProgressLines(f"waiting for {name}", timeout_s)
     while not finished.wait(timeout_s / CHECKS_PER_TIMEOUT):
         if not _is_overdue(comm, timeout_s):
             continue
         answers = watcher.ask_twice([rank])
-        if not findings.is_silent(answers[rank]) or finished.wait(watch.RECHECK_S) or not _is_overdue(comm, timeout_s):
+        if (
+            not findings.is_silent(answers[rank])
+            or finished.wait(watch.RECHECK_S)
+            or not _is_overdue(comm, timeout_s)
+        ):
             continue
         if answers[rank].state not in ALIVE:
             headline = f"rank {watcher.rank} waited {timeout_s:g} s for rank {rank} during {name}"

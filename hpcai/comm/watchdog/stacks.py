@@ -1,6 +1,7 @@
 """Inspection of this process's threads through their Python frames.
 
-A running collective is on its thread's stack, with its communicator and its arguments. So calls record nothing and pay nothing.
+A running collective is on its thread's stack, with its communicator and its arguments. So calls
+record nothing and pay nothing.
 """
 
 from __future__ import annotations
@@ -29,10 +30,14 @@ PACKAGE = os.path.dirname(PACKAGE_DIR) + os.sep
 LIBRARY = os.path.dirname(os.__file__) + os.sep
 
 _methods, _waits = set[CodeType](), set[CodeType]()
-"""The code of communicators' methods, and of methods that wait for one message, by which a stack's frames are recognized."""
+"""The code of communicators' methods, and of methods that wait for one message, by which a stack's
+frames are recognized.
+"""
 
 _STREAMS = {"allgather_each": "allgather", "exchange_each": "exchange_each"}
-"""The collectives on several arrays, each with the name under which its calls are compared or reported."""
+"""The collectives on several arrays, each with the name under which its calls are compared or
+reported.
+"""
 
 INNERMOST = 8
 """How many frames of a stack are reported, from the innermost."""
@@ -45,10 +50,16 @@ REPORT_TIMEOUT_FOR_S = 20.0
 
 SETTLING_LOOKS = 15
 SETTLING_PAUSE_S = 0.02
-"""How often, and at what interval, a rank that is between two waits is looked at again. Its answer is due within a second."""
+"""How often, and at what interval, a rank that is between two waits is looked at again.
+
+Its answer is due within a second.
+"""
 
 _CALLERS = {"threads.py", "background.py", "command.py", "patience.py", "on_all"}
-"""Files and methods of this package that run the program's own code. Their frames do not count as a call of a communicator."""
+"""Files and methods of this package that run the program's own code.
+
+Their frames do not count as a call of a communicator.
+"""
 
 _BLOCKING = {"threading", "queue", "concurrent", "selectors", "asyncio"}
 """Modules of the standard library in which a thread waits for other threads."""
@@ -59,7 +70,9 @@ THREADS = 4
 
 def communicator(kind: type[T]) -> type[T]:
     """Decorate a communicator class, so that its methods are recognized on stacks."""
-    functions = [inspect.unwrap(method) for method in vars(kind).values() if isinstance(method, FunctionType)]
+    functions = [
+        inspect.unwrap(method) for method in vars(kind).values() if isinstance(method, FunctionType)
+    ]
     _methods.update(function.__code__ for function in functions)
     return kind
 
@@ -85,8 +98,9 @@ class ActiveCall(NamedTuple):
 
 
 def current(frame: FrameType | None, family: list[Any]) -> ActiveCall | None:
-    """Return the call on the stack whose innermost frame is `frame`, or None. family: the communicators to search for the owner
-    of a message's transport.
+    """Return the call on the stack whose innermost frame is `frame`, or None.
+
+    family: the communicators to search for the owner of a message's transport.
     """
     outer = None
     peer = None
@@ -110,25 +124,42 @@ def current(frame: FrameType | None, family: list[Any]) -> ActiveCall | None:
     if transport is None:
         return None
     comm = next((member for member in family if member.transport is transport), None)
-    side = "" if peer is None else f" {'to' if 'send' in message else 'from'} rank {transport.ranks[peer]}"
+    side = (
+        ""
+        if peer is None
+        else f" {'to' if 'send' in message else 'from'} rank {transport.ranks[peer]}"
+    )
     return ActiveCall(message + side, location(frame), comm, transport, peer)
 
 
 def is_calling(thread: threading.Thread) -> bool:
     """Return whether the thread is in a call of a communicator or of a message."""
     codes = (frame.f_code for frame in _frames(thread) if frame.f_code.co_filename.startswith(COMM))
-    return any(_CALLERS.isdisjoint((os.path.basename(code.co_filename), code.co_name)) for code in codes)
+    return any(
+        _CALLERS.isdisjoint((os.path.basename(code.co_filename), code.co_name)) for code in codes
+    )
 
 
 def is_blocked(thread: threading.Thread) -> bool:
-    """Return whether the thread has ended or waits for other threads, as in `join`. Starting a thread does not count."""
+    """Return whether the thread has ended or waits for other threads, as in `join`.
+
+    Starting a thread does not count.
+    """
     frames = list(_frames(thread))
-    inner = list(itertools.takewhile(lambda frame: frame.f_globals.get("__name__", "").partition(".")[0] in _BLOCKING, frames))
-    return not frames or (bool(inner) and all(frame.f_code is not threading.Thread.start.__code__ for frame in inner))
+    inner = list(
+        itertools.takewhile(
+            lambda frame: frame.f_globals.get("__name__", "").partition(".")[0] in _BLOCKING, frames
+        )
+    )
+    return not frames or (
+        bool(inner) and all(frame.f_code is not threading.Thread.start.__code__ for frame in inner)
+    )
 
 
 def _frames(thread: threading.Thread) -> Iterator[FrameType]:
-    """Yield the frames of a thread, innermost first; none if it has ended, since another thread may have its number now."""
+    """Yield the frames of a thread, innermost first; none if it has ended, since another thread may
+    have its number now.
+    """
     frame = sys._current_frames().get(thread.ident or 0) if thread.is_alive() else None
     while frame is not None:
         yield frame
@@ -136,7 +167,9 @@ def _frames(thread: threading.Thread) -> Iterator[FrameType]:
 
 
 def _describe_call(frame: FrameType, inner: Any) -> str:
-    """Describe the call in this frame of a communicator's method; `inner` is the communicator on which the call is now."""
+    """Describe the call in this frame of a communicator's method; `inner` is the communicator on
+    which the call is now.
+    """
     values = frame.f_locals
     name = frame.f_code.co_name
     kind = _STREAMS.get(name, name)
@@ -155,11 +188,17 @@ def _describe_call(frame: FrameType, inner: Any) -> str:
 
 def location(frame: FrameType | None) -> str:
     """Return a frame's "file:line function"; empty for None."""
-    return "" if frame is None else f"{_short(frame.f_code.co_filename)}:{frame.f_lineno} {frame.f_code.co_name}"
+    return (
+        ""
+        if frame is None
+        else f"{_short(frame.f_code.co_filename)}:{frame.f_lineno} {frame.f_code.co_name}"
+    )
 
 
 def _short(file: str) -> str:
-    """Return a file's path relative to the package's parent, the working directory, the standard library or site-packages."""
+    """Return a file's path relative to the package's parent, the working directory, the standard
+    library or site-packages.
+    """
     cwd = os.getcwd() + os.sep
     for start in (PACKAGE, cwd, LIBRARY):
         file = file.removeprefix(start)
@@ -167,22 +206,27 @@ def _short(file: str) -> str:
 
 
 timed_out: dict[int, tuple[float, dict[str, Any]]] = {}
-"""For each thread whose wait has timed out, by identifier: the time of the timeout, and the call."""
+"""For each thread whose wait has timed out, by identifier: the time of the timeout, and the call.
+"""
 
 
 def record_timeout(call: ActiveCall, is_reporting: bool = False) -> None:
-    """Record that this thread's call has timed out. The thread is still reported as waiting: while it `is_reporting`, and
-    after that for REPORT_TIMEOUT_FOR_S.
+    """Record that this thread's call has timed out.
+
+    The thread is still reported as waiting: while it `is_reporting`, and after that for
+    REPORT_TIMEOUT_FOR_S.
     """
     since = math.inf if is_reporting else time.monotonic()
     timed_out[threading.get_ident()] = (since, _as_json(call, call.transport.timeout_s))
 
 
 def snapshot(family: list[Any]) -> dict[str, Any]:
-    """Return this process's running calls, its stacks (innermost frame first) and its count of calls, as JSON values.
+    """Return this process's running calls, its stacks (innermost frame first) and its count of
+    calls, as JSON values.
 
-    The watchdog's own threads are left out. A rank in a collective that does not wait gets a moment to wait again: ranks time
-    out together, and one that has not recorded its timeout yet would seem late.
+    The watchdog's own threads are left out. A rank in a collective that does not wait gets a moment
+    to wait again: ranks time out together, and one that has not recorded its timeout yet would seem
+    late.
     """
     state = _present_state(family)
     for _ in range(SETTLING_LOOKS):

@@ -1,7 +1,9 @@
-"""The timeout: the time limit of every wait for another rank, and the reports of a wait that takes too long.
+"""The timeout: the time limit of every wait for another rank, and the reports of a wait that takes
+too long.
 
-`timeout_s` returns the limit, and `TimedWait` measures a wait. A long wait prints a warning of one line; at the timeout
-`stall_error` makes the full report. deadlines.py limits the blocking MPI calls that cannot poll.
+`timeout_s` returns the limit, and `TimedWait` measures a wait. A long wait prints a warning of one
+line; at the timeout `stall_error` makes the full report. deadlines.py limits the blocking MPI calls
+that cannot poll.
 """
 
 from __future__ import annotations
@@ -22,10 +24,13 @@ from hpcai.core import environment, log
 from hpcai.errors import RankFailed, StallError, UsageError
 
 TIMEOUT_S = 300.0
-"""The default timeout in seconds. $HPCAI_TIMEOUT_S overrides it, and `set_timeout` overrides both."""
+"""The default timeout in seconds. $HPCAI_TIMEOUT_S overrides it, and `set_timeout` overrides both.
+"""
 
 WARNING_S = 30.0
-"""A warning names the late ranks after a tenth of the timeout, but after this many seconds at the latest."""
+"""A warning names the late ranks after a tenth of the timeout, but after this many seconds at the
+latest.
+"""
 
 ENDLESS_S = 1e7
 """The timeout of a wait that may take any time. Such a wait prints no warning."""
@@ -37,24 +42,33 @@ DUE_S = PATIENCE_S / 2
 """A rank leaves the report to a lower rank whose wait times out within so many seconds."""
 
 FEW_RANKS = 32
-"""Up to so many ranks, each waiting rank makes a report of its own if the job has not ended after PATIENCE_S."""
+"""Up to so many ranks, each waiting rank makes a report of its own if the job has not ended after
+PATIENCE_S.
+"""
 
 ELECTIONS = 9
-"""How often, at intervals of PATIENCE_S, a rank of a larger job checks that a lower rank reports, before it gives up."""
+"""How often, at intervals of PATIENCE_S, a rank of a larger job checks that a lower rank reports,
+before it gives up.
+"""
 
 LOWER = election.LOWER
 
 SUSPENDED_S = 1.0
-"""The most that one pause between two polls counts as waiting. A wait polls many times a second, so a longer pause means that the
-job was suspended, or that this rank had no core.
+"""The most that one pause between two polls counts as waiting.
+
+A wait polls many times a second, so a longer pause means that the job was suspended, or that this
+rank had no core.
 """
 
 
 class WaitPolicy:
-    """How the waits of this process end. Each transport's wait loop compares its time with `timeout_s`.
+    """How the waits of this process end.
+
+    Each transport's wait loop compares its time with `timeout_s`.
 
     limit_s: their timeout in seconds, once `set_timeout` was called.
-    is_rank_failure: whether a timeout counts as a rank failure that the waiting ranks survive, instead of ending the job.
+    is_rank_failure: whether a timeout counts as a rank failure that the waiting ranks survive,
+    instead of ending the job.
     """
 
     limit_s: float | None = None
@@ -70,8 +84,13 @@ def timeout_s() -> float:
 
 
 def set_timeout(seconds: float) -> float:
-    """Set and return the timeout of communicators that are made from now on. See Communicator.set_timeout."""
-    is_number = isinstance(seconds, (int, float, np.integer, np.floating)) and not isinstance(seconds, bool)
+    """Set and return the timeout of communicators that are made from now on.
+
+    See Communicator.set_timeout.
+    """
+    is_number = isinstance(seconds, (int, float, np.integer, np.floating)) and not isinstance(
+        seconds, bool
+    )
     if not is_number or not environment.is_valid_timeout(seconds):
         raise UsageError(f"set_timeout expected {environment.VALID_TIMEOUTS}, got {seconds!r}")
     policy.limit_s = float(seconds)
@@ -84,10 +103,15 @@ def survive_timeouts(failures: bool = True) -> None:
 
 
 class TimedWait:
-    """A context that times this rank's wait on a transport. Time in which the job was suspended does not count."""
+    """A context that times this rank's wait on a transport.
+
+    Time in which the job was suspended does not count.
+    """
 
     def __init__(self, transport: Any, for_late: bool = False):
-        """for_late: whether the wait is for other ranks to arrive, not for a transfer; `transport.waited_s` sums such waits."""
+        """for_late: whether the wait is for other ranks to arrive, not for a transfer;
+        `transport.waited_s` sums such waits.
+        """
         self.transport = transport
         self.for_late = for_late
 
@@ -115,13 +139,19 @@ class TimedWait:
         self.transport.waiting_since = self._polled
 
 
-def stall_error(transport: Any, activity: str, missing: Callable[[], Sequence[int]]) -> StallError | RankFailed:
-    """Return the error for a wait that has timed out. Call it on the thread that waited; it takes some seconds.
+def stall_error(
+    transport: Any, activity: str, missing: Callable[[], Sequence[int]]
+) -> StallError | RankFailed:
+    """Return the error for a wait that has timed out.
 
-    If ranks survive failures, the frozen ranks of this node are killed. All other ranks, slow ranks too, must meet in the
-    recovery, since no rank may continue while a live rank could still write into its memory.
+    Call it on the thread that waited; it takes some seconds.
 
-    Otherwise the lowest rank that times out, in any communicator, asks all ranks what they are doing, and ends the job.
+    If ranks survive failures, the frozen ranks of this node are killed. All other ranks, slow ranks
+    too, must meet in the recovery, since no rank may continue while a live rank could still write
+    into its memory.
+
+    Otherwise the lowest rank that times out, in any communicator, asks all ranks what they are
+    doing, and ends the job.
     missing: returns the transport's ranks that did not arrive; it is used if no rank can be asked.
     """
     watcher = watch.of(transport)
@@ -130,7 +160,10 @@ def stall_error(transport: Any, activity: str, missing: Callable[[], Sequence[in
     if policy.is_rank_failure:
         where = activity if call is None else f"{call.text} at {call.location}"
         watch.kill_frozen(where)
-        return RankFailed(f"rank {transport.ranks[transport.rank]} timed out after {transport.timeout_s:g} s in {where}")
+        return RankFailed(
+            f"rank {transport.ranks[transport.rank]} timed out after {transport.timeout_s:g} s in "
+            f"{where}"
+        )
     if watcher is None or call is None or call.comm is None:
         return StallError(_headline(transport, activity, call, _world_ranks(transport, missing())))
     stacks.record_timeout(call, is_reporting=True)
@@ -140,12 +173,21 @@ def stall_error(transport: Any, activity: str, missing: Callable[[], Sequence[in
         stacks.record_timeout(call)
 
 
-def _report(watcher: watch.Watch, transport: Any, call: stacks.ActiveCall, missing: Callable[[], Sequence[int]]) -> str:
+def _report(
+    watcher: watch.Watch,
+    transport: Any,
+    call: stacks.ActiveCall,
+    missing: Callable[[], Sequence[int]],
+) -> str:
     """Return the text of a StallError, when it is this rank's turn."""
     late = _missing_in_memory(call.comm)
-    leads = not _lower_rank_arrived(watcher, call.comm, late) and election.is_lowest(watcher, _is_due)
+    leads = not _lower_rank_arrived(watcher, call.comm, late) and election.is_lowest(
+        watcher, _is_due
+    )
     if not leads and not _takes_over(watcher):
-        return f"{_waited(transport, '', call)}; a lower rank has timed out too, and reports the cause"
+        return (
+            f"{_waited(transport, '', call)}; a lower rank has timed out too, and reports the cause"
+        )
     answers = watcher.ask_twice(range(watcher.size))
     if leads and any(findings.seems_ended(answers[rank]) for rank in range(watcher.rank)):
         time.sleep(PATIENCE_S)  # that rank may have reported, and the job may be about to end
@@ -160,12 +202,18 @@ def _report(watcher: watch.Watch, transport: Any, call: stacks.ActiveCall, missi
         headline += f", on {findings.name_hosts(answers, late)}"
     lines = [headline, *findings.report(answers, late, transport.timeout_s)]
     if job_ranks := watcher.job_ranks:
-        lines.append(f"These ranks count from 0 in their communicator; in the job they are {rank_ranges(job_ranks)}")
+        lines.append(
+            "These ranks count from 0 in their communicator; in the job they are "
+            f"{rank_ranges(job_ranks)}"
+        )
     return "\n".join(lines)
 
 
 def _takes_over(watcher: watch.Watch) -> bool:
-    """Wait for a lower rank's report to end the job. If it does not, return whether this rank makes a report."""
+    """Wait for a lower rank's report to end the job.
+
+    If it does not, return whether this rank makes a report.
+    """
     for _ in range(ELECTIONS):
         time.sleep(PATIENCE_S)
         if watcher.size <= FEW_RANKS or election.is_lowest(watcher, _is_due):
@@ -182,8 +230,12 @@ def _listens(answer: watch.RankAnswer) -> bool:
     return answer.process is not None and bool(answer.process.port)
 
 
-def _headline(transport: Any, activity: str, call: stacks.ActiveCall | None, late: Sequence[int]) -> str:
-    whom = f"{rank_ranges(late)}, which did not come" if late else "a message, though all ranks wait"
+def _headline(
+    transport: Any, activity: str, call: stacks.ActiveCall | None, late: Sequence[int]
+) -> str:
+    whom = (
+        f"{rank_ranges(late)}, which did not come" if late else "a message, though all ranks wait"
+    )
     return f"{_waited(transport, activity, call)} for {whom}"
 
 
@@ -198,7 +250,12 @@ def _world_ranks(transport: Any, ranks: Sequence[int]) -> list[int]:
 
 
 def _family() -> list[Any]:
-    return [comm for watcher in (watch.watch, *watch.guests) if watcher is not None for comm in list(watcher.family)]
+    return [
+        comm
+        for watcher in (watch.watch, *watch.guests)
+        if watcher is not None
+        for comm in list(watcher.family)
+    ]
 
 
 def _missing_in_memory(comm: Any) -> list[int] | None:
@@ -208,26 +265,38 @@ def _missing_in_memory(comm: Any) -> list[int] | None:
 
 
 def _lower_rank_arrived(watcher: watch.Watch, comm: Any, late: Sequence[int] | None) -> bool:
-    """Return whether shared memory shows that a lower rank waits in this communicator, which saves all questions."""
-    return late is not None and any(rank < watcher.rank and rank not in late for rank in comm.transport.ranks)
+    """Return whether shared memory shows that a lower rank waits in this communicator, which saves
+    all questions.
+    """
+    return late is not None and any(
+        rank < watcher.rank and rank not in late for rank in comm.transport.ranks
+    )
 
 
 def start_watchdog(world: Any) -> None:
-    """Make the ranks of this communicator watch each other, and warn when a rank keeps others waiting. Collective."""
+    """Make the ranks of this communicator watch each other, and warn when a rank keeps others
+    waiting.
+
+    Collective.
+    """
     if world.size == 1:
         watch.stop()
         return
     try:
         watcher = watch.start(world)
     except RankFailed:
-        if policy.is_rank_failure:  # if a rank was only slow, the next collective would not fail without this
+        if policy.is_rank_failure:
+            # if a rank was only slow, the next collective would not fail without this
             world.transport.revoke()
         return
     watcher.look = _Warnings(watcher).look
 
 
 def start_guest_watchdog(world: Any, job_ranks: Sequence[int]) -> None:
-    """Make the ranks of a host's communicator watch each other. job_ranks: their numbers in MPI_COMM_WORLD. Collective."""
+    """Make the ranks of a host's communicator watch each other.
+
+    job_ranks: their numbers in MPI_COMM_WORLD. Collective.
+    """
     if world.size > 1:
         watcher = watch.start_guest(world)
         watcher.job_ranks = () if list(job_ranks) == list(range(world.size)) else job_ranks
@@ -240,8 +309,12 @@ def warning_s() -> float:
 
 
 def _would_warn(comm: Any, call: dict[str, Any]) -> bool:
-    """Return whether another rank's wait is in this communicator too, or is long enough for a warning to come soon."""
-    return call["timeout_s"] < ENDLESS_S and (call["path"] == list(comm.path) or call["waited_s"] > warning_s() / 2)
+    """Return whether another rank's wait is in this communicator too, or is long enough for a
+    warning to come soon.
+    """
+    return call["timeout_s"] < ENDLESS_S and (
+        call["path"] == list(comm.path) or call["waited_s"] > warning_s() / 2
+    )
 
 
 class _Warnings:
@@ -269,32 +342,44 @@ class _Warnings:
             elif awaited and time.monotonic() - since > limit_s and stalled not in self.warned:
                 self.warned.add(stalled)
                 # On a thread of its own: this thread must keep answering other ranks meanwhile.
-                threading.Thread(target=self._warn, args=(comm,), daemon=True, name="hpcai warn").start()
+                threading.Thread(
+                    target=self._warn, args=(comm,), daemon=True, name="hpcai warn"
+                ).start()
         return pause_s
 
     def _warn(self, comm: Any) -> None:
         late = _missing_in_memory(comm)
-        if _lower_rank_arrived(self.watcher, comm, late) or not election.is_lowest(self.watcher, partial(_would_warn, comm)):
+        if _lower_rank_arrived(self.watcher, comm, late) or not election.is_lowest(
+            self.watcher, partial(_would_warn, comm)
+        ):
             return
         answers = self.watcher.ask(comm.transport.ranks if late is None else late)
         if late is None:
             late = [rank for rank in findings.late(answers, comm) if _listens(answers[rank])]
         shown = {rank: answers[rank] for rank in late}
-        if any(map(findings.waits, shown.values())):  # they wait for the cause, which may be outside this communicator
+        if any(map(findings.waits, shown.values())):
+            # they wait for the cause, which may be outside this communicator
             everyone = self.watcher.ask(range(self.watcher.size))
-            shown |= {rank: answer for rank, answer in everyone.items() if findings.is_silent(answer) and _listens(answer)}
+            shown |= {
+                rank: answer
+                for rank, answer in everyone.items()
+                if findings.is_silent(answer) and _listens(answer)
+            }
         since = comm.waiting_since
         call = self._call(comm)
         if not late or not since or call is None:
             return  # the late ranks have arrived
         by_host = len({process.host for process in self.watcher.processes.values()}) > 1
         groups = findings.causes_first(shown, late, short=True)[: checks.MAX_NAMED_RANKS]
-        details = "; ".join(f"{findings.name(shown, ranks, by_host)}: {text}" for text, ranks in groups)
+        details = "; ".join(
+            f"{findings.name(shown, ranks, by_host)}: {text}" for text, ranks in groups
+        )
         waited_s = time.monotonic() - since
         log.notice(
-            f"{rank_ranges(late)} kept others waiting for {waited_s:.0f} s in {call.text} at {call.location}. "
-            f"{details}. {'It counts as failed' if policy.is_rank_failure else 'The job ends'} "
-            f"when a wait reaches {comm.transport.timeout_s:g} s."
+            f"{rank_ranges(late)} kept others waiting for {waited_s:.0f} s in {call.text} at "
+            f"{call.location}. {details}. "
+            f"{'It counts as failed' if policy.is_rank_failure else 'The job ends'} when a wait "
+            f"reaches {comm.transport.timeout_s:g} s."
         )
 
     def _call(self, comm: Any) -> stacks.ActiveCall | None:

@@ -1,16 +1,20 @@
-"""The watchdog's thread: in every process it answers what this rank is doing, so that a rank that times out can report the cause.
+"""The watchdog's thread: in every process it answers what this rank is doing, so that a rank that
+times out can report the cause.
 
-Answers go over TCP, not MPI, since MPI may be what hangs. A question is 32 bytes: a digest of the answering side's challenge
-under a key that rank 0 draws and MPI distributes. A peer without the key gets no answer. An answer is JSON of limited length.
-In a job that encrypts, the key, questions and answers travel over TLS.
+Answers go over TCP, not MPI, since MPI may be what hangs. A question is 32 bytes: a digest of the
+answering side's challenge under a key that rank 0 draws and MPI distributes. A peer without the key
+gets no answer. An answer is JSON of limited length. In a job that encrypts, the key, questions and
+answers travel over TLS.
 
-A rank asks the ranks of its own node itself. For another node it asks one contact there (directory.py), which asks its node and
-sees the states of its processes. If that contact is silent, the next one is tried.
+A rank asks the ranks of its own node itself. For another node it asks one contact there
+(directory.py), which asks its node and sees the states of its processes. If that contact is silent,
+the next one is tried.
 
-Every step has a timeout, so a report takes seconds even if ranks are dead. Between questions the thread sleeps; every few seconds
-it checks whether this rank has waited long enough for a warning.
+Every step has a timeout, so a report takes seconds even if ranks are dead. Between questions the
+thread sleeps; every few seconds it checks whether this rank has waited long enough for a warning.
 
-Each communicator of a host program (guest.py) has its own watch, by which a rank also tells its neighbors of its end.
+Each communicator of a host program (guest.py) has its own watch, by which a rank also tells its
+neighbors of its end.
 """
 
 from __future__ import annotations
@@ -40,10 +44,14 @@ from hpcai.comm.watchdog.answers import LEFT, SILENT_HOST, UNASKED, RankAnswer, 
 from hpcai.core import log
 
 CONNECT_S, ANSWER_S, QUESTION_S, REPORT_S = 0.5, 1.0, 0.3, 3.0
-"""The timeouts of connecting to an address, of an answer, of a question that has begun, and of all of these for one rank."""
+"""The timeouts of connecting to an address, of an answer, of a question that has begun, and of all
+of these for one rank.
+"""
 
 AGAIN_S = 4.0
-"""The timeout of the second question to ranks that gave no answer: on a busy machine a second is short."""
+"""The timeout of the second question to ranks that gave no answer: on a busy machine a second is
+short.
+"""
 
 SURVEY_S = 30.0
 """The timeout of asking many ranks. By the timeouts above, 1,000 frozen nodes take 24 s."""
@@ -54,7 +62,8 @@ ASKERS = 128
 BACKLOG = 128
 
 RELAYS = 16
-"""The number of questions for its node that a contact works on at the same time. Further ones wait."""
+"""The number of questions for its node that a contact works on at the same time. Further ones wait.
+"""
 
 RELAY = "relay"
 """The kind of question that asks for ranks of the answering rank's node."""
@@ -79,17 +88,22 @@ class Watch:
     """The watchdog of one process: it answers other ranks' questions, and asks them.
 
     processes: the ranks whose addresses this rank knows.
-    left: for each rank that has told of its end, its number of calls on each communicator, by the communicator's path.
+    left: for each rank that has told of its end, its number of calls on each communicator, by the
+    communicator's path.
     job_ranks: each rank's number in MPI_COMM_WORLD, if they differ.
     """
 
     def __init__(self, world: Any, layout: NodeLayout | None = None):
-        """Collective over `world`, a communicator. layout: its nodes; without it every rank asks all others itself."""
+        """Collective over `world`, a communicator.
+
+        layout: its nodes; without it every rank asks all others itself.
+        """
         self.layout = layout or NodeLayout.of_sizes([world.size])
         self.rank = world.rank
         self.size = world.size
         self.closed = threading.Event()
-        self.family = world.family  # weak: a thread that outlives the program must not keep communicators
+        # weak: a thread that outlives the program must not keep communicators
+        self.family = world.family
         self.listener = keyed.listener(BACKLOG)
         self.pid = os.getpid()
         process = this_process(self.listener.getsockname()[1] if self.listener else 0)
@@ -103,7 +117,9 @@ class Watch:
         self.thread.start()
 
     def close(self) -> None:
-        """Stop answering, and end the thread, which would keep objects alive beyond the interpreter's end."""
+        """Stop answering, and end the thread, which would keep objects alive beyond the
+        interpreter's end.
+        """
         self.closed.set()
         if self.pid == os.getpid():
             if self.listener is not None:
@@ -114,7 +130,9 @@ class Watch:
             self.listener.close()
 
     def _serve(self) -> None:
-        """Answer questions, and check the waits of this rank by `look`, which returns the seconds after which to check again."""
+        """Answer questions, and check the waits of this rank by `look`, which returns the seconds
+        after which to check again.
+        """
         while not self.closed.is_set():
             try:
                 pause_s = self.look()
@@ -153,7 +171,9 @@ class Watch:
         elif hmac.compare_digest(question, keyed.digest(self.key, challenge + RELAY.encode())):
             length = int.from_bytes(keyed.receive(peer, LENGTH_BYTES, ANSWER_S), "little")
             request = json.loads(keyed.receive(peer, min(length, ANSWER_BYTES), ANSWER_S))
-            threading.Thread(target=self._relay, args=(peer, request), daemon=True, name="hpcai ask node").start()
+            threading.Thread(
+                target=self._relay, args=(peer, request), daemon=True, name="hpcai ask node"
+            ).start()
             return True
         elif hmac.compare_digest(question, keyed.digest(self.key, challenge + LEFT.encode())):
             rank, calls = json.loads(keyed.receive(peer, ANSWER_BYTES, ANSWER_S, whole=False))
@@ -164,13 +184,18 @@ class Watch:
         return {"rank": self.rank, **stacks.snapshot(list(self.family))}
 
     def _relay(self, peer: socket.socket, request: dict[str, Any]) -> None:
-        """Answer for ranks of this node. It has its own thread, since the watchdog's must keep answering meanwhile."""
+        """Answer for ranks of this node.
+
+        It has its own thread, since the watchdog's must keep answering meanwhile.
+        """
         with peer, self._relays, contextlib.suppress(Exception):
             peer.settimeout(request["limit_s"])
             peer.sendall(json.dumps(self._answer_for_node(request)).encode())
 
     def _answer_for_node(self, request: dict[str, Any]) -> dict[str, Any]:
-        ranks = set(request["ranks"]).intersection(self.layout.nodes[self.layout.node_of(self.rank)])
+        ranks = set(request["ranks"]).intersection(
+            self.layout.nodes[self.layout.node_of(self.rank)]
+        )
         return {"rank": self.rank, "node": packed(self.ask(sorted(ranks), request["limit_s"]))}
 
     def tell_end(self) -> None:
@@ -178,7 +203,9 @@ class Watch:
 
         If some ranks have ended while others wait for them, two of them are neighbors.
         """
-        calls = json.dumps([self.rank, [[comm.path, comm.calls] for comm in list(self.family)]]).encode()
+        calls = json.dumps(
+            [self.rank, [[comm.path, comm.calls] for comm in list(self.family)]]
+        ).encode()
         for rank in {(self.rank - 1) % self.size, (self.rank + 1) % self.size} - set(self.left):
             process = self.processes[rank]
             for address in process.seen_from(self.processes[self.rank])[:2] if process.port else ():
@@ -192,12 +219,18 @@ class Watch:
                     break
 
     def waits_for_ended(self, comm: Any) -> bool:
-        """Return whether the communicator is in a collective that one of its ranks did not call before its end."""
+        """Return whether the communicator is in a collective that one of its ranks did not call
+        before its end.
+        """
         ended = [calls for rank, calls in list(self.left.items()) if rank in comm.transport.ranks]
         return any(calls.get(comm.path, comm.calls) < comm.calls for calls in ended)
 
     def ask(self, ranks: Iterable[int], limit_s: float = REPORT_S) -> dict[int, RankAnswer]:
-        """Ask these world ranks at the same time, and return an answer for each, which may be empty. limit_s: for one rank."""
+        """Ask these world ranks at the same time, and return an answer for each, which may be
+        empty.
+
+        limit_s: for one rank.
+        """
         by_node: dict[int, list[int]] = {}
         for rank in ranks:
             by_node.setdefault(self.layout.node_of(rank), []).append(rank)
@@ -218,7 +251,11 @@ class Watch:
         """Ask these ranks, and for AGAIN_S once more those that gave no answer and may be alive."""
         answers = self.ask(ranks)
         again = self.ask([rank for rank, answer in answers.items() if _may_answer(answer)], AGAIN_S)
-        return answers | {rank: answer for rank, answer in again.items() if answer.snapshot or _says_more(answer, answers[rank])}
+        return answers | {
+            rank: answer
+            for rank, answer in again.items()
+            if answer.snapshot or _says_more(answer, answers[rank])
+        }
 
     def _ask_rank(self, rank: int, limit_s: float) -> dict[int, RankAnswer]:
         if rank == self.rank:
@@ -238,10 +275,15 @@ class Watch:
         if silent.keys() >= set(ranks):
             return {rank: silent[rank] for rank in ranks}
         reached = any(answer.reached or answer.state in STOPPED for answer in silent.values())
-        return dict.fromkeys(ranks, RankAnswer(None, reached, SILENT_HOST, self.processes[self.layout.nodes[node][0]]))
+        return dict.fromkeys(
+            ranks,
+            RankAnswer(None, reached, SILENT_HOST, self.processes[self.layout.nodes[node][0]]),
+        )
 
     def _question(self, rank: int, limit_s: float, relayed: Sequence[int] = ()) -> RankAnswer:
-        """Ask a rank whose address is known: about itself, or about the `relayed` ranks of its node."""
+        """Ask a rank whose address is known: about itself, or about the `relayed` ranks of its
+        node.
+        """
         process = self.processes[rank]
         if (state := process_state(process)) in (*STOPPED, "Z", "gone"):
             return RankAnswer(None, False, state, process)
@@ -265,14 +307,17 @@ class Watch:
                 except TimeoutError:
                     reached = True
                     break
-                except (OSError, ValueError):  # it hangs up on a question that comes late, as from a busy rank
+                except (OSError, ValueError):
+                    # it hangs up on a question that comes late, as from a busy rank
                     reached = True
                     continue
             if reply["rank"] == rank:
                 return RankAnswer(reply, True, "", process)
         return RankAnswer(None, reached, process_state(process), process)
 
-    def _converse(self, plain: socket.socket, limit_s: float, relayed: Sequence[int]) -> dict[str, Any]:
+    def _converse(
+        self, plain: socket.socket, limit_s: float, relayed: Sequence[int]
+    ) -> dict[str, Any]:
         """Return the reply to a question on a new connection. Raises: OSError, ValueError."""
         with identity.secured(plain) as peer:
             challenge = keyed.receive(peer, keyed.DIGEST_BYTES, limit_s / 3)
@@ -281,7 +326,9 @@ class Watch:
                 return json.loads(keyed.receive(peer, ANSWER_BYTES, limit_s / 3, whole=False))
             request = json.dumps({"ranks": list(relayed), "limit_s": limit_s}).encode()
             peer.sendall(
-                keyed.digest(self.key, challenge + RELAY.encode()) + len(request).to_bytes(LENGTH_BYTES, "little") + request
+                keyed.digest(self.key, challenge + RELAY.encode())
+                + len(request).to_bytes(LENGTH_BYTES, "little")
+                + request
             )
             node_s = limit_s * (1 + ceil_div(len(relayed), ASKERS))
             peer.settimeout(node_s)
@@ -289,7 +336,10 @@ class Watch:
 
 
 def _may_answer(answer: RankAnswer) -> bool:
-    """Return whether a rank that gave no answer may still give one. On a busy machine even connecting can time out."""
+    """Return whether a rank that gave no answer may still give one.
+
+    On a busy machine even connecting can time out.
+    """
     if answer.snapshot is not None or answer.process is None or not answer.process.port:
         return False
     return answer.reached or answer.state not in (*STOPPED, "D", "X", "Z", "gone", LEFT)
@@ -320,9 +370,11 @@ def frozen() -> list[Process]:
 
 
 def kill_frozen(activity: str) -> list[Process]:
-    """Kill the stopped processes of this node, which keep others waiting in `activity`; wait for their end, and return them.
+    """Kill the stopped processes of this node, which keep others waiting in `activity`; wait for
+    their end, and return them.
 
-    They are checked twice: if a whole job was stopped, the first process that resumes sees the others still stopped for a moment.
+    They are checked twice: if a whole job was stopped, the first process that resumes sees the
+    others still stopped for a moment.
     """
     if not (stopped := frozen()):
         return []
@@ -332,11 +384,15 @@ def kill_frozen(activity: str) -> list[Process]:
         if process_state(process) not in STOPPED:
             continue
         ended.append(process)
-        log.notice(f"process {process.pid} is frozen and keeps others waiting in {activity}; it is ended")
+        log.notice(
+            f"process {process.pid} is frozen and keeps others waiting in {activity}; it is ended"
+        )
         with contextlib.suppress(ProcessLookupError):  # another rank ended it
             os.kill(process.pid, signal.SIGKILL)
     deadline = time.monotonic() + ENDING_S
-    while any(process_state(process) in STOPPED for process in ended) and time.monotonic() < deadline:
+    while (
+        any(process_state(process) in STOPPED for process in ended) and time.monotonic() < deadline
+    ):
         time.sleep(0.001)
     return ended
 
@@ -350,7 +406,10 @@ def _sleep_awake(seconds: float) -> None:
 
 
 def start(world: Any) -> Watch:
-    """Start and return the watch of this communicator's ranks, which replaces any earlier watch. Collective."""
+    """Start and return the watch of this communicator's ranks, which replaces any earlier watch.
+
+    Collective.
+    """
     global watch
     stop()
     watch = Watch(world, world.layout)
@@ -369,11 +428,21 @@ def stop() -> None:
 
 def of(transport: Any) -> Watch | None:
     """Return the watch of this transport's ranks."""
-    return next((guest for guest in guests if any(comm.transport is transport for comm in list(guest.family))), watch)
+    return next(
+        (
+            guest
+            for guest in guests
+            if any(comm.transport is transport for comm in list(guest.family))
+        ),
+        watch,
+    )
 
 
 def start_guest(world: Any) -> Watch:
-    """Start and return a further watch, and close those whose communicators are all gone. Collective."""
+    """Start and return a further watch, and close those whose communicators are all gone.
+
+    Collective.
+    """
     for guest in [guest for guest in guests if not guest.family]:
         guests.remove(guest)
         guest.close()
@@ -382,7 +451,10 @@ def start_guest(world: Any) -> Watch:
 
 
 def end_guests(tell: bool = True) -> None:
-    """Close the watches of the host's communicators. tell: whether they first tell their neighbors of this rank's end."""
+    """Close the watches of the host's communicators.
+
+    tell: whether they first tell their neighbors of this rank's end.
+    """
     while guests:
         guest = guests.pop()
         if tell:

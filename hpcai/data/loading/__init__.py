@@ -1,1 +1,3 @@
-"""The loader: batches from files that may outgrow memory, each sample once an epoch on any number of ranks."""
+"""The loader: batches from files that may outgrow memory, each sample once an epoch on any number
+of ranks.
+"""

@@ -1,4 +1,6 @@
-"""Turns rows as the loader holds them into the batches that a program gets: decodes and transforms them, ahead and on threads."""
+"""Turns rows as the loader holds them into the batches that a program gets: decodes and transforms
+them, ahead and on threads.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,10 @@ class OwnFunction(transforms.Transform):
 
 
 class Decoded(NamedTuple):
-    """This rank's share of a batch. ids, total: see Share; broken: the samples that the share lacks, by number."""
+    """This rank's share of a batch.
+
+    ids, total: see Share; broken: the samples that the share lacks, by number.
+    """
 
     values: dict[str, Array]
     ids: Array
@@ -58,7 +63,9 @@ class Decoder:
         self._largest_bytes = 0
 
     def decode(self, share: Share, seed: int, epoch: int) -> Decoded:
-        """Return a share as a batch. An empty one has the columns, shapes and dtypes of the first that had samples.
+        """Return a share as a batch.
+
+        An empty one has the columns, shapes and dtypes of the first that had samples.
 
         Raises: DataError for a broken sample unless the options skip it, and as transforms do.
         """
@@ -72,7 +79,9 @@ class Decoder:
             intact = np.flatnonzero(rows[INTACT.name])
             rows = forms.taken(rows, intact)
             ids = ids[intact]
-        values = {column.name: forms.cells_of(column, rows[column.name]) for column in self.index.columns}
+        values = {
+            column.name: forms.cells_of(column, rows[column.name]) for column in self.index.columns
+        }
         if self.media:
             values, broken = self._with_media(values, ids)
             ids = ids[~np.isin(ids, [*broken])] if broken else ids
@@ -81,43 +90,64 @@ class Decoder:
         return Decoded(values, ids, total, broken)
 
     def _finished(self, batch: Decoded) -> Decoded:
-        """Raise the error for a broken sample, and give an empty share its form. Batches come here in their order."""
+        """Raise the error for a broken sample, and give an empty share its form.
+
+        Batches come here in their order.
+        """
         if batch.broken and not self.index.format.options.skip_broken:
             raise next(iter(batch.broken.values())).error()
         if self._empty is None:
             example = batch if len(batch.ids) else self._example() or batch
-            self._empty = {name: np.asarray(cells)[:0].copy() for name, cells in example.values.items()}
+            self._empty = {
+                name: np.asarray(cells)[:0].copy() for name, cells in example.values.items()
+            }
         return batch if len(batch.ids) else batch._replace(values=dict(self._empty))
 
     def _example(self) -> Decoded | None:
-        """Return a few samples from storage; None if the columns alone tell the form of a share, or none is intact."""
+        """Return a few samples from storage; None if the columns alone tell the form of a share, or
+        none is intact.
+        """
         index = self.index
-        if not self.is_slow and all(column.kind not in ("list", "object") for column in index.columns):
+        if not self.is_slow and all(
+            column.kind not in ("list", "object") for column in index.columns
+        ):
             return None
         for block in range(0, len(index.rows), 1 + len(index.rows) // EXAMPLE_BLOCKS):
             rows, _ = next(read_block(index, block))
             for start in range(0, count_of(rows), EXAMPLE_SAMPLES):
                 chosen = np.arange(start, min(start + EXAMPLE_SAMPLES, count_of(rows)))
-                example = self._decode(Share(forms.taken(rows, chosen), index.starts[block] + chosen, 0), 0, 0)
+                example = self._decode(
+                    Share(forms.taken(rows, chosen), index.starts[block] + chosen, 0), 0, 0
+                )
                 if len(example.ids):
                     return example
         return None
 
     def _with_media(self, values: Rows, ids: Array) -> tuple[dict[str, Array], dict[int, Broken]]:
-        """Return the batch with its images and sounds decoded, and without the samples that are broken."""
+        """Return the batch with its images and sounds decoded, and without the samples that are
+        broken.
+        """
         results = {}
         broken = {}
         for column in self.media:
             decode = functools.partial(_decoded, column.kind, self.index.format.options.image_mode)
-            results[column.name] = [forms.decoded(decode, content) for content in values[column.name]]
+            results[column.name] = [
+                forms.decoded(decode, content) for content in values[column.name]
+            ]
             for sample, result in zip(ids.tolist(), results[column.name], strict=True):
                 if isinstance(result, BrokenCell):
                     broken[sample] = Broken(self.index.describe(sample), result.reason, 1)
         if broken:
             intact = ~np.isin(ids, [*broken])
             values = {name: cells[intact] for name, cells in values.items()}
-            values |= {name: forms.as_column([*cells]) for name, cells in values.items() if cells.dtype == object}
-            results = {name: [*itertools.compress(cells, intact)] for name, cells in results.items()}
+            values |= {
+                name: forms.as_column([*cells])
+                for name, cells in values.items()
+                if cells.dtype == object
+            }
+            results = {
+                name: [*itertools.compress(cells, intact)] for name, cells in results.items()
+            }
         sounds = [column.name for column in self.media if column.kind == "sound"]
         for name, pairs in results.items():
             values[name] = forms.as_column([array for array, _ in pairs])
@@ -126,7 +156,9 @@ class Decoder:
                 values[rate_column] = np.array([rate for _, rate in pairs], np.int64)
         return values, broken
 
-    def ahead(self, shares: Iterator[Share], seed: int, epoch: int, workers: int) -> Generator[Decoded]:
+    def ahead(
+        self, shares: Iterator[Share], seed: int, epoch: int, workers: int
+    ) -> Generator[Decoded]:
         """Yield the batches of these shares. Each worker decodes one ahead, if memory allows.
 
         Only this thread advances `shares`, and equally far on all ranks.
@@ -141,13 +173,16 @@ class Decoder:
         try:
             while True:
                 waiting.extend(itertools.islice(shares, workers + 1 - len(waiting) - len(started)))
-                allowed = limit // (2 * self._largest_bytes) if self._largest_bytes else 0  # as cells, and stacked
+                # as cells, and stacked
+                allowed = limit // (2 * self._largest_bytes) if self._largest_bytes else 0
                 while waiting and len(started) <= allowed:
                     started.append(pool.submit(self._decode, waiting.popleft(), seed, epoch))
                 if not started:
                     return
                 batch = self._finished(started.popleft().result())
-                self._largest_bytes = max(self._largest_bytes, sum(map(_bytes_of, batch.values.values())))
+                self._largest_bytes = max(
+                    self._largest_bytes, sum(map(_bytes_of, batch.values.values()))
+                )
                 yield batch
         finally:
             pool.shutdown(wait=False, cancel_futures=True)

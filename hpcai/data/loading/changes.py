@@ -1,6 +1,7 @@
 """Checksums of shards at a bounded cost, which reveal files that were copied or written again.
 
-Stored states and checkpoints hold digests of these checksums, so the constants and the choice of bytes must not change.
+Stored states and checkpoints hold digests of these checksums, so the constants and the choice of
+bytes must not change.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ MAX_PIECES = 8
 PIECE_BYTES = 64 << 10
 
 FOLDER_SHARDS = 64
-"""In a folder of images or sounds only this many shards have a checksum, since the start opens no others."""
+"""In a folder of images or sounds only this many shards have a checksum, since the start opens no
+others.
+"""
 
 
 def budget_of(shards: int) -> int:
@@ -33,7 +36,9 @@ def budget_of(shards: int) -> int:
 
 
 def checksum(storage: Storage, files: Sequence[DataFile], budget: int) -> int:
-    """Return a hash of the files' sizes and of `budget` bytes of each, spread evenly from the end, where footers lie."""
+    """Return a hash of the files' sizes and of `budget` bytes of each, spread evenly from the end,
+    where footers lie.
+    """
     state = xxhash.xxh3_64()
     for file in files:
         state.update(file.size.to_bytes(8, "little"))
@@ -45,8 +50,12 @@ def checksum(storage: Storage, files: Sequence[DataFile], budget: int) -> int:
     return int(state.intdigest())
 
 
-def require_unchanged(storage: Storage, shard: FileShard, file: DataFile, expected: int, budget: int, symptom: str) -> None:
-    """Raise StorageError if a file has another content than at the start. One that was only touched or copied passes.
+def require_unchanged(
+    storage: Storage, shard: FileShard, file: DataFile, expected: int, budget: int, symptom: str
+) -> None:
+    """Raise StorageError if a file has another content than at the start.
+
+    One that was only touched or copied passes.
 
     Args:
         expected: the shard's checksum at the start; 0 if it has none.
@@ -58,13 +67,17 @@ def require_unchanged(storage: Storage, shard: FileShard, file: DataFile, expect
         return
     if now.size != file.size or (expected and checksum(storage, shard.files, budget) != expected):
         raise StorageError(
-            f"{file.path} was written again while it was in use: {symptom or 'expected its content at the start, got another'}; "
-            "restore the file, or start anew"
+            f"{file.path} was written again while it was in use: "
+            f"{symptom or 'expected its content at the start, got another'}; restore the file, or "
+            "start anew"
         )
     is_proven = expected and file.size <= budget
     if not is_proven and not storage.has_warned:
         storage.has_warned = True
-        message = f"{printable(file.path)} was modified while in use; unless it was only touched, its samples have changed"
+        message = (
+            f"{printable(file.path)} was modified while in use; unless it was only touched, its "
+            "samples have changed"
+        )
         warnings.warn(message, stacklevel=1)
     if expected:
         storage.accepted[file.path] = now.version

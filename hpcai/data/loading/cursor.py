@@ -20,7 +20,9 @@ ARRAY_BYTES = 500
 
 
 class BlockCursor:
-    """Keeps the latest pieces of blocks, and its place in the latest block, so that ascending calls read each block once."""
+    """Keeps the latest pieces of blocks, and its place in the latest block, so that ascending calls
+    read each block once.
+    """
 
     def __init__(self, index: SourceIndex):
         self._index = index
@@ -33,7 +35,10 @@ class BlockCursor:
         self._kept_bytes = 0
 
     def take(self, ids: Array, max_bytes: int) -> Rows:
-        """Return the samples with these ascending numbers. max_bytes: of the pieces to keep beside the latest."""
+        """Return the samples with these ascending numbers.
+
+        max_bytes: of the pieces to keep beside the latest.
+        """
         parts = []
         with self._lock:
             while len(ids):

@@ -1,4 +1,7 @@
-"""Turns a batch of columns into a model's inputs and targets, as its spec says. Training and predictions share this."""
+"""Turns a batch of columns into a model's inputs and targets, as its spec says.
+
+Training and predictions share this.
+"""
 
 from __future__ import annotations
 
@@ -23,18 +26,26 @@ from hpcai.errors import DataError, UsageError
 Columns = Mapping[str, Array]
 """A batch as a loader gives it."""
 
-ADDED_COLUMNS = (SAMPLE_RATE, "file", "__key__", *(f"__index_level_{level}__" for level in range(8)))
+ADDED_COLUMNS = (
+    SAMPLE_RATE,
+    "file",
+    "__key__",
+    *(f"__index_level_{level}__" for level in range(8)),
+)
 """The columns that formats and pandas add. They are no inputs."""
 
 
 def input_columns(batch: Columns, label: str | None, where: str) -> list[str]:
-    """Return the only column of arrays, or else all columns of single numbers. Raises: UsageError if there are several arrays."""
+    """Return the only column of arrays, or else all columns of single numbers.
+
+    Raises: UsageError if there are several arrays.
+    """
     others = {name: cells for name, cells in batch.items() if name not in (label, *ADDED_COLUMNS)}
     of_arrays = [name for name, cells in others.items() if isinstance(cells[0], np.ndarray)]
     if len(of_arrays) > 1:
         raise UsageError(
-            f"{where}: expected one column of arrays or columns of numbers beside the label, got arrays in "
-            f"{name_list(of_arrays)}; leave the others out with --ignore-columns"
+            f"{where}: expected one column of arrays or columns of numbers beside the label, got "
+            f"arrays in {name_list(of_arrays)}; leave the others out with --ignore-columns"
         )
     return of_arrays or [name for name, cells in others.items() if cells.dtype.kind in "buif"]
 
@@ -44,7 +55,10 @@ def _column(batch: Columns, name: str) -> Array:
 
 
 def stacked(batch: Columns, names: Sequence[str]) -> Array:
-    """Return the input columns of at least one sample as one array. Raises: DataError unless they are numbers of one shape."""
+    """Return the input columns of at least one sample as one array.
+
+    Raises: DataError unless they are numbers of one shape.
+    """
     columns = [_column(batch, name) for name in names]
     for name, cells in zip(names, columns, strict=True):
         if cells.dtype.kind in "buif":
@@ -52,8 +66,8 @@ def stacked(batch: Columns, names: Sequence[str]) -> Array:
         if cells.dtype == object and isinstance(cells[0], np.ndarray):
             shapes = dict.fromkeys(str(getattr(cell, "shape", "no array")) for cell in cells)
             raise DataError(
-                f"column {name!r}: expected samples of one shape, got {name_list([*shapes])}; give hpcai.fit loaders with a "
-                "transform such as resize or fixed_length"
+                f"column {name!r}: expected samples of one shape, got {name_list([*shapes])}; "
+                "give hpcai.fit loaders with a transform such as resize or fixed_length"
             )
         if cells.dtype != object:
             raise DataError(f"column {name!r}: expected real numbers, got {cells.dtype}")
@@ -71,7 +85,8 @@ class ArrayInputs:
     Args:
         spec: has the shape and the scales.
         names: the columns.
-        first: the dtype of the first training samples. Bytes are scaled, so all samples must be bytes or none.
+        first: the dtype of the first training samples. Bytes are scaled, so all samples must be
+            bytes or none.
         dtype: of the result.
     """
 
@@ -89,12 +104,16 @@ class ArrayInputs:
         x = stacked(batch, self.names)
         if x.shape[1:] != spec.shape or (x.dtype == np.uint8) != (self.first == np.uint8):
             raise DataError(
-                f"column {self.names[0]!r}: expected samples like the first, {self.first} of shape {spec.shape}, "
-                f"got {x.dtype} of shape {x.shape[1:]}"
+                f"column {self.names[0]!r}: expected samples like the first, {self.first} of "
+                f"shape {spec.shape}, got {x.dtype} of shape {x.shape[1:]}"
             )
         if not np.isfinite(x).all():
-            raise DataError(f"expected finite numbers in {name_list(self.names)}, got NaN or infinity")
-        x = arrays.apply_scales(x, spec.encoding).astype(self.dtype, order="C", copy=spec.scale != 1)
+            raise DataError(
+                f"expected finite numbers in {name_list(self.names)}, got NaN or infinity"
+            )
+        x = arrays.apply_scales(x, spec.encoding).astype(
+            self.dtype, order="C", copy=spec.scale != 1
+        )
         if spec.scale != 1:
             x *= spec.scale
             x += spec.shift
@@ -102,7 +121,8 @@ class ArrayInputs:
 
 
 class TableInputs:
-    """The inputs of a model whose columns have names: scaled numbers, dates and one-hot categories, as for a table in memory.
+    """The inputs of a model whose columns have names: scaled numbers, dates and one-hot categories,
+    as for a table in memory.
 
     Attributes:
         unseen: by column, some of the values that have no feature.
@@ -155,14 +175,24 @@ class ClassTargets:
         self._is_stated = bool(stated)
         self._numbers: dict[Any, int] = {value: number for number, value in enumerate(classes)}
         if stated:
-            self._numbers = {value: number for value, number in enumerate(class_positions(stated, classes)) if number >= 0}
+            self._numbers = {
+                value: number
+                for value, number in enumerate(class_positions(stated, classes))
+                if number >= 0
+            }
         self._stated = dict(enumerate(stated))
 
     def __call__(self, batch: Columns) -> Array:
-        """Return the targets, (n,) i64. Raises: DataError for a label that is none of the classes."""
+        """Return the targets, (n,) i64.
+
+        Raises: DataError for a label that is none of the classes.
+        """
         cells = flat_labels(_column(batch, self.name))
         if len(cells) and (cells.ndim > 1 or isinstance(cells[0], (np.ndarray, list, dict))):
-            raise DataError(f"column {self.name!r}: expected one class for each sample, got {short_repr(cells[0])}")
+            raise DataError(
+                f"column {self.name!r}: expected one class for each sample, got "
+                f"{short_repr(cells[0])}"
+            )
         labels = cells.tolist()
         if unknown := [label for label in dict.fromkeys(labels) if label not in self._numbers]:
             self._learn_spellings(unknown)
@@ -171,11 +201,15 @@ class ClassTargets:
     def _learn_spellings(self, labels: list[Any]) -> None:
         for label in labels:
             is_missing = label is None or label != label
-            [number] = [-1] if self._is_stated or is_missing else class_positions([label], self.classes)
+            [number] = (
+                [-1] if self._is_stated or is_missing else class_positions([label], self.classes)
+            )
             if number < 0:
                 known = name_list([str(name) for name in self.classes])
                 actual = short_repr(self._stated.get(label, label))
-                raise DataError(f"column {self.name!r}: expected one of the classes {known}, got {actual}")
+                raise DataError(
+                    f"column {self.name!r}: expected one of the classes {known}, got {actual}"
+                )
             self._numbers[label] = number
 
 
@@ -188,40 +222,59 @@ class NumberTargets:
         self.outputs = outputs_of(spec.encoding)
 
     def __call__(self, batch: Columns) -> Array:
-        """Return the targets, (n, outputs) f64. Raises: DataError unless they are as many finite numbers."""
+        """Return the targets, (n, outputs) f64.
+
+        Raises: DataError unless they are as many finite numbers.
+        """
         cells = _column(batch, self.name)
         if not len(cells):
             return np.zeros((0, self.outputs))
         values = stacked({self.name: cells}, [self.name]).reshape(len(cells), -1)
         if values.shape[1] != self.outputs or not np.isfinite(values).all():
             expected = counted(self.outputs, "finite number")
-            raise DataError(f"column {self.name!r}: expected {expected} for each sample, got {short_repr(cells[0])}")
+            raise DataError(
+                f"column {self.name!r}: expected {expected} for each sample, got "
+                f"{short_repr(cells[0])}"
+            )
         return encoded(values, self.label) if self.label else values.astype(np.float64)
 
 
-def without_missing_labels(name: str, marks: Sequence[str], targets: Callable[[Columns], Array], batch: Columns) -> Array:
-    """Return targets(batch). Raises: DataError for a label that is one of the marks of --missing-values."""
+def without_missing_labels(
+    name: str, marks: Sequence[str], targets: Callable[[Columns], Array], batch: Columns
+) -> Array:
+    """Return targets(batch).
+
+    Raises: DataError for a label that is one of the marks of --missing-values.
+    """
     cells = _column(batch, name).reshape(-1)
     if len(cells) and isinstance(cells[0], Decimal):
         cells = cells.astype(np.float64)
     if cells.dtype.kind in "uif":
-        found = cells[np.isin(cells, np.array([float(mark) for mark in marks if is_number(mark)]))].tolist()
+        found = cells[
+            np.isin(cells, np.array([float(mark) for mark in marks if is_number(mark)]))
+        ].tolist()
     else:
         found = [cell for cell in cells.tolist() if isinstance(cell, str) and cell in marks]
     if found:
         raise DataError(
-            f"column {name!r}: expected a label, got {short_repr(found[0])}, which --missing-values declares missing; "
-            "remove such samples, or give csv:PATH, which can leave them out"
+            f"column {name!r}: expected a label, got {short_repr(found[0])}, which "
+            "--missing-values declares missing; remove such samples, or give csv:PATH, which can "
+            "leave them out"
         )
     return targets(batch)
 
 
 def token_windows(name: str, vocabulary: int, batch: Columns) -> tuple[Array, Array]:
-    """Return the tokens that a model sees, and those that follow them. Raises: DataError for a token beyond the vocabulary."""
+    """Return the tokens that a model sees, and those that follow them.
+
+    Raises: DataError for a token beyond the vocabulary.
+    """
     windows = batch[TOKENS].astype(np.int64)
     if windows.size and not 0 <= windows.min() <= windows.max() < vocabulary:
         wrong = windows.min() if windows.min() < 0 else windows.max()
-        raise DataError(f"{name}: expected tokens from 0 to below the tokenizer's {vocabulary:,}, got {wrong:,}")
+        raise DataError(
+            f"{name}: expected tokens from 0 to below the tokenizer's {vocabulary:,}, got {wrong:,}"
+        )
     return np.ascontiguousarray(windows[:, :-1]), np.ascontiguousarray(windows[:, 1:])
 
 
@@ -230,6 +283,11 @@ def token_dtype(vocabulary: int) -> str:
     return "uint16" if vocabulary <= 1 << 16 else "uint32"
 
 
-def sample_of(inputs: Callable[[Columns], Array], targets: Callable[[Columns], Array], batch: Columns) -> tuple[Array, Array]:
-    """Return x and the targets. With its first two arguments it is a FileSource's `convert`, which pickle can store."""
+def sample_of(
+    inputs: Callable[[Columns], Array], targets: Callable[[Columns], Array], batch: Columns
+) -> tuple[Array, Array]:
+    """Return x and the targets.
+
+    With its first two arguments it is a FileSource's `convert`, which pickle can store.
+    """
     return inputs(batch), targets(batch)

@@ -1,4 +1,6 @@
-"""Turns an index into this rank's shares of the batches of an epoch, from a cache of all samples or window by window."""
+"""Turns an index into this rank's shares of the batches of an epoch, from a cache of all samples or
+window by window.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,9 @@ from hpcai.errors import DataError
 
 WINDOW_BYTES = 256 << 20
 WINDOW_BLOCKS = 16
-"""By default a window has these bytes, or this many blocks if they are larger, but at most a quarter of a rank's memory."""
+"""By default a window has these bytes, or this many blocks if they are larger, but at most a
+quarter of a rank's memory.
+"""
 
 ORDERED_BYTES = 8 << 20
 """Without shuffling a window has these bytes for each rank."""
@@ -43,14 +47,19 @@ SLACK_BYTES = 2 * TASK_BYTES
 RUN_BYTES = 1 << 20
 MESSAGE_RUN_BYTES = 8 << 20
 RUN_BATCHES = 1024
-"""A rank gathers about these bytes at a time, on one node and on several, in at most this many batches."""
+"""A rank gathers about these bytes at a time, on one node and on several, in at most this many
+batches.
+"""
 
 Cut = Callable[[int], tuple[int, int]]
 """cut(n) returns where this rank's share of a global batch of n samples starts and stops."""
 
 
 class Share(NamedTuple):
-    """This rank's part of a global batch. ids: its samples' numbers, if asked for; total: the samples of the global batch."""
+    """This rank's part of a global batch.
+
+    ids: its samples' numbers, if asked for; total: the samples of the global batch.
+    """
 
     rows: Rows
     ids: Array
@@ -58,7 +67,9 @@ class Share(NamedTuple):
 
 
 class _HeldSpan(NamedTuple):
-    """The positions from start to stop of an epoch, all in one window, and the store that now has their samples."""
+    """The positions from start to stop of an epoch, all in one window, and the store that now has
+    their samples.
+    """
 
     start: int
     stop: int
@@ -79,7 +90,9 @@ class Feed:
         broken: the parts that were found broken, by their first samples.
     """
 
-    def __init__(self, index: SourceIndex, ranks: LoaderRanks, memory: int, cache: bool, lent: int = 0):
+    def __init__(
+        self, index: SourceIndex, ranks: LoaderRanks, memory: int, cache: bool, lent: int = 0
+    ):
         self.index = index
         self.ranks = ranks
         self.memory = memory
@@ -87,14 +100,19 @@ class Feed:
         self._has_media = any(column.kind in forms.MEDIA for column in index.columns)
         self._imbalance = int(index.sizes.max()) if ranks.size > 1 else 0
         self._working_bytes = max(0, reading.working_bytes(index) - reading.FIXED_WORKING_BYTES)
-        self.caches = cache and index.size / ranks.size + self._imbalance <= CACHE_SHARE * (memory - lent)
+        self.caches = cache and index.size / ranks.size + self._imbalance <= CACHE_SHARE * (
+            memory - lent
+        )
         self.broken: dict[int, Broken] = {}
         self._cache: SampleStore | None = None
         self._cursor = BlockCursor(index)
         self._has_warned = False
 
     def replace(self, index: SourceIndex, ranks: LoaderRanks) -> Feed:
-        """Return a feed that takes over this one's memory, for other samples or ranks. Not collective."""
+        """Return a feed that takes over this one's memory, for other samples or ranks.
+
+        Not collective.
+        """
         self.release()
         return Feed(index, ranks, self.memory, self.caches, self.lent)
 
@@ -107,11 +125,15 @@ class Feed:
         return max(1, min(int(size / index.size * index.samples), index.samples))
 
     def needed_bytes(self, window: int) -> int:
-        """Return about the part of `memory` that a rank uses if this many samples are shuffled together."""
+        """Return about the part of `memory` that a rank uses if this many samples are shuffled
+        together.
+        """
         if self.caches:
             size = (self.index.size / self.ranks.size + self._imbalance) / CACHE_SHARE
         else:
-            load = self._load(window / self.index.samples * self.index.size or self._ordered_bytes())
+            load = self._load(
+                window / self.index.samples * self.index.size or self._ordered_bytes()
+            )
             size = load + ALLOCATOR_FACTOR * (load + self._ahead(load))
         return min(int(size) + 1 + self._working_bytes, self.memory)
 
@@ -143,7 +165,10 @@ class Feed:
         return max(1, min(per_rank, self._room // 4)) * self.ranks.size
 
     def cache(self) -> SampleStore | None:
-        """Return the store of all samples, which the first call reads; None if they are not cached. Collective."""
+        """Return the store of all samples, which the first call reads; None if they are not cached.
+
+        Collective.
+        """
         if self.caches and self._cache is None:
             self._cache = self._read(order.unshuffled(len(self.index.rows)))
             self.caches = self._cache is not None
@@ -164,26 +189,44 @@ class Feed:
         """`needed_bytes` for the default window."""
         return self.needed_bytes(self.default_window())
 
-    def _read(self, blocks: Array, keep: reading.Keep | None = None, scale: float = 1.0) -> SampleStore | None:
-        """Return a store with the rows of these blocks; None if they don't fit. keep, scale: see ReadAhead. Collective."""
-        columns = stored_columns(self.index) if keep is None else (*stored_columns(self.index), NUMBER)
+    def _read(
+        self, blocks: Array, keep: reading.Keep | None = None, scale: float = 1.0
+    ) -> SampleStore | None:
+        """Return a store with the rows of these blocks; None if they don't fit.
+
+        keep, scale: see ReadAhead. Collective.
+        """
+        columns = (
+            stored_columns(self.index) if keep is None else (*stored_columns(self.index), NUMBER)
+        )
         load = int(scale * self._load(self.index.sizes[blocks].sum()))
         if load > max(self._room // 4, SLACK_BYTES):
             release_freed_memory()
         ahead = min(max(self._room // 16, 2 * SLACK_BYTES), MAX_TRANSIT_BYTES)
         store = SampleStore(self.ranks, columns, load, self._room - self._room // 16 + SLACK_BYTES)
-        reader = ReadAhead(self.index, [blocks], self.ranks.rank, self.ranks.size, ahead, keep, scale)
+        reader = ReadAhead(
+            self.index, [blocks], self.ranks.rank, self.ranks.size, ahead, keep, scale
+        )
         with closing(reader), suppress(StoreFull):
             self.broken.update(store.fill(reader))
             return store
         return None
 
     def shares(
-        self, seed: int, epoch: int, window: int, start: int, stop: int, batch: int, cut: Cut, with_ids: bool
+        self,
+        seed: int,
+        epoch: int,
+        window: int,
+        start: int,
+        stop: int,
+        batch: int,
+        cut: Cut,
+        with_ids: bool,
     ) -> Iterator[Share]:
         """Yield this rank's share of each global batch from position `start` to `stop` of an epoch.
 
-        Collective: all ranks advance alike, unless one node caches all samples. window: see order.windows.
+        Collective: all ranks advance alike, unless one node caches all samples. window: see
+        order.windows.
         """
         batches = range(start, stop, batch)
         parts: list[Share] = []  # a batch may have samples of several spans
@@ -196,8 +239,11 @@ class Feed:
                         parts.clear()
                         yield share
 
-    def _parts(self, span: _HeldSpan, seed: int, batches: range, cut: Cut, with_ids: bool) -> Iterator[tuple[Share, bool]]:
-        """Yield this rank's samples in a span for each batch that touches it, and whether the batch ends there.
+    def _parts(
+        self, span: _HeldSpan, seed: int, batches: range, cut: Cut, with_ids: bool
+    ) -> Iterator[tuple[Share, bool]]:
+        """Yield this rank's samples in a span for each batch that touches it, and whether the batch
+        ends there.
 
         batches: the positions at which the global batches start.
         """
@@ -220,10 +266,14 @@ class Feed:
             rows = span.store.fetch(ids if is_cache else numbers)
 
             done = 0
-            for start, total, count in zip(starts.tolist(), totals.tolist(), (own_stops - own_starts).tolist(), strict=True):
+            for start, total, count in zip(
+                starts.tolist(), totals.tolist(), (own_stops - own_starts).tolist(), strict=True
+            ):
                 part = slice(done, done + count)
                 done += count
-                share = Share({name: values[part] for name, values in rows.items()}, ids[part], total)
+                share = Share(
+                    {name: values[part] for name, values in rows.items()}, ids[part], total
+                )
                 yield share, start + total <= span.stop
 
     def _batches_per_fetch(self, store: SampleStore, batch: int) -> int:
@@ -231,11 +281,19 @@ class Feed:
         run_bytes = min(RUN_BYTES if store.is_shared else MESSAGE_RUN_BYTES, self.memory / 32)
         return max(1, min(int(run_bytes / share_bytes), RUN_BATCHES))
 
-    def _spans(self, seed: int, epoch: int, length: int, start: int, stop: int) -> Generator[_HeldSpan]:
-        """Hold the positions from start to stop in turn: in the cache, else by windows while they fit, else in passes."""
+    def _spans(
+        self, seed: int, epoch: int, length: int, start: int, stop: int
+    ) -> Generator[_HeldSpan]:
+        """Hold the positions from start to stop in turn: in the cache, else by windows while they
+        fit, else in passes.
+        """
         cache = self.cache()
-        windows = order.windows(self.index.rows, self.index.sizes, seed, epoch, length, self._ordered_bytes())
-        windows = [window for window in windows if max(window.start, start) < min(window.stop, stop)]
+        windows = order.windows(
+            self.index.rows, self.index.sizes, seed, epoch, length, self._ordered_bytes()
+        )
+        windows = [
+            window for window in windows if max(window.start, start) < min(window.stop, stop)
+        ]
         with closing((cache for _ in windows) if cache else self._stream(windows)) as stores:
             for window in windows:
                 first = max(window.start, start)
@@ -246,15 +304,26 @@ class Feed:
                     yield from self._passes(window, seed, first, last)
 
     def _stream(self, windows: Sequence[OrderWindow]) -> Generator[SampleStore]:
-        """Yield a store with each window, and read the next meanwhile. End early unless there is room for that."""
+        """Yield a store with each window, and read the next meanwhile.
+
+        End early unless there is room for that.
+        """
         load = self._load(max(self.index.sizes[window.blocks].sum() for window in windows))
         ahead = self._ahead(load)
         # The next window is read while the store still has the present one.
         limit = math.ceil((self._room - ALLOCATOR_FACTOR * ahead) / (1 + ALLOCATOR_FACTOR))
         if load > limit:
             return
-        store = SampleStore(self.ranks, stored_columns(self.index), load, limit + SLACK_BYTES, is_reused=True)
-        reader = ReadAhead(self.index, (window.blocks for window in windows), self.ranks.rank, self.ranks.size, ahead)
+        store = SampleStore(
+            self.ranks, stored_columns(self.index), load, limit + SLACK_BYTES, is_reused=True
+        )
+        reader = ReadAhead(
+            self.index,
+            (window.blocks for window in windows),
+            self.ranks.rank,
+            self.ranks.size,
+            ahead,
+        )
         with closing(store), closing(reader), suppress(StoreFull):
             for _ in windows:
                 self.broken.update(store.fill(reader))
@@ -263,7 +332,10 @@ class Feed:
                 yield store
 
     def _passes(self, window: OrderWindow, seed: int, start: int, stop: int) -> Iterator[_HeldSpan]:
-        """Read a window as often as the memory requires. Each pass keeps only the samples of the next positions."""
+        """Read a window as often as the memory requires.
+
+        Each pass keeps only the samples of the next positions.
+        """
         samples = window.stop - window.start
         size = int(self.index.sizes[window.blocks].sum())
         capacity = CACHE_SHARE * self._room
@@ -276,7 +348,9 @@ class Feed:
                 store = self._read(window.blocks)
             else:
                 self._warn_of_passes(window)
-                keep = order.between(samples, seed, window.stream, start - window.start, end - window.start)
+                keep = order.between(
+                    samples, seed, window.stream, start - window.start, end - window.start
+                )
                 store = self._read(window.blocks, keep, count / samples)
             if store is not None:
                 with closing(store):
@@ -286,21 +360,22 @@ class Feed:
                 count = ceil_div(count, 2)
             else:
                 raise DataError(
-                    f"{self.index.name}: expected samples of at most {in_bytes(self._room)} each, got a larger one; "
-                    "allow more memory, or read fewer columns"
+                    f"{self.index.name}: expected samples of at most {in_bytes(self._room)} each, "
+                    "got a larger one; allow more memory, or read fewer columns"
                 )
 
     def _warn_of_passes(self, window: OrderWindow) -> None:
         if self.ranks.rank == 0 and not self._has_warned:
             self._has_warned = True
             log.warn(
-                f"{self.index.name}: a window of {counted(window.stop - window.start, 'sample')} does not fit into "
-                f"{in_bytes(self.memory)} a rank, so it is read in several passes; the order stays the same, and more memory "
-                "would be faster"
+                f"{self.index.name}: a window of {counted(window.stop - window.start, 'sample')} "
+                f"does not fit into {in_bytes(self.memory)} a rank, so it is read in several "
+                "passes; the order stays the same, and more memory would be faster"
             )
 
     def peek(self, ids: Array, keep: bool = False) -> Rows:
-        """Return these samples without the other ranks: from the cache if it is on this node, else from storage.
+        """Return these samples without the other ranks: from the cache if it is on this node, else
+        from storage.
 
         keep: whether the latest blocks stay in half of the memory, for calls that don't ascend.
         """
@@ -314,13 +389,20 @@ class Feed:
 def _joined(parts: Sequence[Share]) -> Share:
     if len(parts) == 1:
         return parts[0]
-    return Share(forms.joined([part.rows for part in parts]), np.concatenate([part.ids for part in parts]), parts[0].total)
+    return Share(
+        forms.joined([part.rows for part in parts]),
+        np.concatenate([part.ids for part in parts]),
+        parts[0].total,
+    )
 
 
-def feeds_within(indexes: Sequence[SourceIndex], ranks: LoaderRanks, memory: int, cache: bool = True) -> list[Feed]:
+def feeds_within(
+    indexes: Sequence[SourceIndex], ranks: LoaderRanks, memory: int, cache: bool = True
+) -> list[Feed]:
     """Return feeds that together keep to one limit. Not collective.
 
-    The first is held and shuffled as if it were alone. The others are for `peek`, and are cached if they fit into what it leaves.
+    The first is held and shuffled as if it were alone. The others are for `peek`, and are cached if
+    they fit into what it leaves.
     """
     first = Feed(indexes[0], ranks, memory, cache)
     spare = memory - first.reserved

@@ -43,11 +43,15 @@ class FileSource(SampleSource):
     gives_integers = False
     convert: Convert
 
-    def __init__(self, feed: Feed, steps: Sequence[Transform] = (), workers: int = 2, window: int = 0):
+    def __init__(
+        self, feed: Feed, steps: Sequence[Transform] = (), workers: int = 2, window: int = 0
+    ):
         self.feed = feed
         self.steps = steps
         self.window = window
-        self.plain = Decoder(feed.index, [step for step in steps if isinstance(step, OwnFunction) or not step.random])
+        self.plain = Decoder(
+            feed.index, [step for step in steps if isinstance(step, OwnFunction) or not step.random]
+        )
         self._decoder = Decoder(feed.index, steps)
         self._workers = workers
         self._may_cache = feed.caches
@@ -57,8 +61,15 @@ class FileSource(SampleSource):
         self._order: _EpochOrder | None = None
 
     def __getstate__(self) -> dict[str, Any]:
-        """Return the state without ranks and samples. The copy reads from storage until it is bound."""
-        return vars(self) | {"feed": (self.feed.index, self.feed.memory, self.feed.lent), "_batches": None, "_order": None}
+        """Return the state without ranks and samples.
+
+        The copy reads from storage until it is bound.
+        """
+        return vars(self) | {
+            "feed": (self.feed.index, self.feed.memory, self.feed.lent),
+            "_batches": None,
+            "_order": None,
+        }
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
@@ -81,20 +92,32 @@ class FileSource(SampleSource):
         """See SampleSource."""
         return take_samples((self,), index, buffer.dtype)
 
-    def encoded(self, encode: Callable[[dict[str, Array]], T], values: dict[str, Array], ids: Array) -> T:
-        """Return encode(values) for the samples `ids`. Raises: DataError, which names the first sample that does not fit."""
+    def encoded(
+        self, encode: Callable[[dict[str, Array]], T], values: dict[str, Array], ids: Array
+    ) -> T:
+        """Return encode(values) for the samples `ids`.
+
+        Raises: DataError, which names the first sample that does not fit.
+        """
         try:
             return encode(values)
         except DataError:
             for row, sample in enumerate(ids.tolist()):
                 cells = {name: column[row : row + 1] for name, column in values.items()}
                 try:
-                    encode({name: forms.as_column([*cell]) if cell.dtype == object else cell for name, cell in cells.items()})
+                    encode(
+                        {
+                            name: forms.as_column([*cell]) if cell.dtype == object else cell
+                            for name, cell in cells.items()
+                        }
+                    )
                 except DataError as error:
                     raise DataError(f"{self.feed.index.describe(sample)}: {error}") from None
             raise
 
-    def share(self, step: int, division: BatchDivision, part: int, buffer: Array) -> tuple[Array, Array, Array, int]:
+    def share(
+        self, step: int, division: BatchDivision, part: int, buffer: Array
+    ) -> tuple[Array, Array, Array, int]:
         """See SampleSource."""
         fetch = self._fetch_alone if self._is_asynchronous else self._fetch_together
         decoded = fetch(step, division, functools.partial(division.bounds, part))
@@ -112,7 +135,16 @@ class FileSource(SampleSource):
         epoch, start = self._position(step, division.batch)
         if self._batches is None or not start or self._next != (step, division):
             self._close()
-            shares = self.feed.shares(division.seed, epoch, self.window, start, len(self), division.batch, cut, with_ids=True)
+            shares = self.feed.shares(
+                division.seed,
+                epoch,
+                self.window,
+                start,
+                len(self),
+                division.batch,
+                cut,
+                with_ids=True,
+            )
             self._batches = self._decoder.ahead(shares, division.seed, epoch, self._workers)
         self._next = None  # an error ends the generator
         decoded = next(self._batches)
@@ -125,7 +157,9 @@ class FileSource(SampleSource):
             self._order = _EpochOrder(self.feed.index, division.seed, epoch, self.window)
         total = min(division.batch, len(self) - start)
         ids = self._order.ids(start + np.arange(*cut(total)))
-        return self._decoder.decode(Share(self.feed.peek(ids, keep=True), ids, total), division.seed, epoch)
+        return self._decoder.decode(
+            Share(self.feed.peek(ids, keep=True), ids, total), division.seed, epoch
+        )
 
     def pending_bytes(self) -> int:
         """See SampleSource."""
@@ -139,21 +173,31 @@ class FileSource(SampleSource):
         self._batches = None
 
     def bind(self, comm: Communicator, asynchronous: bool = False) -> None:
-        """See SampleSource. Asynchronous ranks serve no other node, so each node caches all samples if it can."""
+        """See SampleSource.
+
+        Asynchronous ranks serve no other node, so each node caches all samples if it can.
+        """
         self._close()
         self._is_asynchronous = asynchronous
         readers = comm.split_by_node() if asynchronous and len(comm.layout.nodes) > 1 else comm
         if getattr(self.feed.ranks, "comm", None) is not readers:
             self.feed.release()
-            self.feed = Feed(self.feed.index, CommunicatorRanks(readers), self.feed.memory, self._may_cache, self.feed.lent)
+            self.feed = Feed(
+                self.feed.index,
+                CommunicatorRanks(readers),
+                self.feed.memory,
+                self._may_cache,
+                self.feed.lent,
+            )
         if not asynchronous:
             return
         store = self.feed.cache() if readers is comm else comm.on_all(self.feed.cache)
         is_cached = votes.all_true(comm, store is not None and store.is_shared)
         if not is_cached and comm.rank == 0:
             log.warn(
-                f"{self.feed.index.name} is not cached on each node, so with an asynchronous strategy each rank reads most of "
-                "it in every epoch; allow more memory, or take a synchronous strategy"
+                f"{self.feed.index.name} is not cached on each node, so with an asynchronous "
+                "strategy each rank reads most of it in every epoch; allow more memory, or take a "
+                "synchronous strategy"
             )
 
 
@@ -165,7 +209,9 @@ class _EpochOrder:
         self.epoch = epoch
         windows = order.windows(index.rows, index.sizes, seed, epoch, window, index.size + 1)
         self._stops = np.array([part.stop for part in windows])
-        self._lookup = functools.lru_cache(2)(lambda number: _window_lookup(index, windows[number], seed))
+        self._lookup = functools.lru_cache(2)(
+            lambda number: _window_lookup(index, windows[number], seed)
+        )
 
     def ids(self, positions: Array) -> Array:
         """Return the samples at these positions."""
@@ -177,8 +223,12 @@ class _EpochOrder:
         return ids
 
 
-def _window_lookup(index: SourceIndex, window: order.OrderWindow, seed: int) -> Callable[[Array], Array]:
-    """Return the function that gives the samples at those positions of an epoch which lie in this window."""
+def _window_lookup(
+    index: SourceIndex, window: order.OrderWindow, seed: int
+) -> Callable[[Array], Array]:
+    """Return the function that gives the samples at those positions of an epoch which lie in this
+    window.
+    """
     permuted = order.permutation(window.stop - window.start, seed, window.stream)
     ids_of = order.numbering(index.starts, window.blocks)
     return lambda positions: ids_of(permuted(positions - window.start))

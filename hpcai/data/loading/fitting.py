@@ -1,4 +1,6 @@
-"""Finds the spec of training files: their inputs with scales and categories, and their label with its classes or its unit."""
+"""Finds the spec of training files: their inputs with scales and categories, and their label with
+its classes or its unit.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +23,21 @@ from hpcai.data.loading.file_source import FileSource
 from hpcai.data.loading.index import SourceIndex
 from hpcai.data.loading.survey import DECODED_AT_ONCE, survey
 from hpcai.data.options import DataOptions
-from hpcai.data.preprocessing import MAX_ENCODED_COLUMNS, MAX_REQUESTED_CLASSES, are_classes, is_number, make_targets
-from hpcai.data.spec import DataSpec, choose_label, classes_like, column_positions, has_other_target, scale_fields
+from hpcai.data.preprocessing import (
+    MAX_ENCODED_COLUMNS,
+    MAX_REQUESTED_CLASSES,
+    are_classes,
+    is_number,
+    make_targets,
+)
+from hpcai.data.spec import (
+    DataSpec,
+    choose_label,
+    classes_like,
+    column_positions,
+    has_other_target,
+    scale_fields,
+)
 from hpcai.errors import DataError, UsageError
 from hpcai.ops import random
 
@@ -32,7 +47,9 @@ PROBED = 64
 MIN_FITTED_ROWS = 256
 MAX_FITTED_ROWS = 100_000
 MAX_FITTED_CELLS = 1 << 21
-"""Scales and categories are fitted on all training rows up to these limits, and else on as many random ones."""
+"""Scales and categories are fitted on all training rows up to these limits, and else on as many
+random ones.
+"""
 
 FITTED_BYTES = 64 << 20
 MIN_FITTED_BLOCKS = 8
@@ -59,7 +76,10 @@ BLANK_LABELS = ("", "N/A", "n/a", "NaN", "nan", "NULL", "null", "?")
 ONLY_LABELED = "if these files have no labels, name only the others, as in --data 'FOLDER/train*'"
 
 _TOO_MANY = Ellipsis
-"""Stands for more than MAX_CLASSES values in a set. No column has it, and it keeps its identity in a pickle."""
+"""Stands for more than MAX_CLASSES values in a set.
+
+No column has it, and it keeps its identity in a pickle.
+"""
 
 
 class FileOptions(NamedTuple):
@@ -70,7 +90,8 @@ class FileOptions(NamedTuple):
         dtype: of the model's inputs.
         reading: the options on columns and labels, and the earlier model.
         for_own_model: whether a user's model gets the samples. Only bytes are then scaled.
-        numbers_only: whether texts and dates are inputs only if the options or the earlier model ask for them.
+        numbers_only: whether texts and dates are inputs only if the options or the earlier model
+            ask for them.
     """
 
     name: str
@@ -88,7 +109,13 @@ class FileOptions(NamedTuple):
     def names_table(self) -> bool:
         """Whether an option is given that only a table can obey."""
         reading = self.reading
-        return bool(reading.categorical or reading.columns or reading.impute or reading.missing or reading.decimal)
+        return bool(
+            reading.categorical
+            or reading.columns
+            or reading.impute
+            or reading.missing
+            or reading.decimal
+        )
 
 
 class FittedInputs(NamedTuple):
@@ -116,7 +143,8 @@ class FittedLabel(NamedTuple):
     Attributes:
         outputs: the number of regression targets; 0 for classes.
         encoding: of one regression target; for classes see `with_classes`.
-        is_transformed: whether the transforms make or change the label, so that the files do not tell its classes.
+        is_transformed: whether the transforms make or change the label, so that the files do not
+            tell its classes.
     """
 
     name: str
@@ -128,7 +156,10 @@ class FittedLabel(NamedTuple):
 
 
 class TrainingRows:
-    """Some training samples by column, read by one rank. They depend neither on the ranks nor on their memory."""
+    """Some training samples by column, read by one rank.
+
+    They depend neither on the ranks nor on their memory.
+    """
 
     def __init__(self, source: FileSource):
         self.source = source
@@ -139,7 +170,11 @@ class TrainingRows:
         """The sorted numbers of the samples on which scales and categories are fitted."""
         cells = sum(np.size(column[0]) for column in self.first.values())
         index = self.source.feed.index
-        count = min(MAX_FITTED_ROWS, MAX_FITTED_CELLS // cells, FITTED_BYTES // 4 * index.samples // index.size)
+        count = min(
+            MAX_FITTED_ROWS,
+            MAX_FITTED_CELLS // cells,
+            FITTED_BYTES // 4 * index.samples // index.size,
+        )
         return _random_samples(index, max(MIN_FITTED_ROWS, count))
 
     @functools.cached_property
@@ -153,19 +188,26 @@ class TrainingRows:
         return len(self.ids) == len(self.source)
 
     def stacked(self, names: Sequence[str]) -> Array:
-        """Return some columns of the drawn samples as one array. Raises: DataError, which names the sample."""
+        """Return some columns of the drawn samples as one array.
+
+        Raises: DataError, which names the sample.
+        """
 
         def finite(batch: dict[str, Array]) -> Array:
             values = stacked(batch, names)
             if not np.isfinite(values).all():
-                raise DataError(f"expected finite numbers in {name_list(names)}, got NaN or infinity")
+                raise DataError(
+                    f"expected finite numbers in {name_list(names)}, got NaN or infinity"
+                )
             return values
 
         return self.source.encoded(finite, self.drawn, self.ids)
 
 
 def _random_samples(index: SourceIndex, count: int) -> Array:
-    """Return the sorted numbers of at most `count` samples of a few random blocks, or all if there are no more."""
+    """Return the sorted numbers of at most `count` samples of a few random blocks, or all if there
+    are no more.
+    """
     if index.samples <= count:
         return np.arange(index.samples)
     rng = random.generator(0, FITTING_STREAM)
@@ -174,36 +216,55 @@ def _random_samples(index: SourceIndex, count: int) -> Array:
     part = index.of_blocks(np.sort(blocks[: max(affordable, MIN_FITTED_BLOCKS)]))
     chosen = np.sort(rng.choice(part.samples, min(count, part.samples), replace=False))
     block_of = np.searchsorted(part.starts, chosen, "right") - 1
-    return index.starts[np.sort(blocks[: len(part.rows)])][block_of] + chosen - part.starts[block_of]
+    return (
+        index.starts[np.sort(blocks[: len(part.rows)])][block_of] + chosen - part.starts[block_of]
+    )
 
 
 def fit_label(rows: TrainingRows, options: FileOptions) -> FittedLabel:
-    """Return the label: that of the options, else of the earlier model, else by its name. Raises: UsageError, DataError."""
+    """Return the label: that of the options, else of the earlier model, else by its name.
+
+    Raises: UsageError, DataError.
+    """
     model = options.model
     columns = [*rows.first]
     asked = options.reading.label
     if not asked and model.target and column_positions([model.target], columns) != [-1]:
         asked = model.target
-    name, notes = choose_label(columns, asked if asked is None or isinstance(asked, str) else ",".join(asked), options.name)
+    name, notes = choose_label(
+        columns, asked if asked is None or isinstance(asked, str) else ",".join(asked), options.name
+    )
     cells = rows.first[name]
     if isinstance(cells[0], Decimal):
         cells = cells.astype(np.float64)
     if not _is_regression(cells, name, options):
         if flat_labels(cells).ndim > 1 or cells.dtype.kind not in "buifOU":
-            raise DataError(f"column {name!r}: expected one class for each sample, got {cells.dtype} of shape {cells.shape[1:]}")
+            raise DataError(
+                f"column {name!r}: expected one class for each sample, got {cells.dtype} of shape "
+                f"{cells.shape[1:]}"
+            )
         encoding: dict[str, Any] = {"name": name, "kind": "classes"}
         if cells.dtype == bool:
             encoding["boolean"] = True
         return FittedLabel(name, 0, encoding, _is_transformed(rows, name), notes)
 
     if cells.ndim > 2 or cells.dtype.kind not in "buif":
-        found = short_repr(cells[0]) if cells.dtype == object else f"{cells.dtype} of shape {cells.shape[1:]}"
-        raise DataError(f"column {name!r}: expected numbers to predict, got {found}; store them as numbers")
+        found = (
+            short_repr(cells[0])
+            if cells.dtype == object
+            else f"{cells.dtype} of shape {cells.shape[1:]}"
+        )
+        raise DataError(
+            f"column {name!r}: expected numbers to predict, got {found}; store them as numbers"
+        )
     classes = stated_classes(rows.source.feed.index, name)
-    if all(map(is_number, classes)) and any(float(text) != position for position, text in enumerate(classes)):
+    if all(map(is_number, classes)) and any(
+        float(text) != position for position, text in enumerate(classes)
+    ):
         raise UsageError(
-            f"column {name!r}: expected numbers to predict, got the classes {name_list(classes)}, which are stored by position; "
-            "store the numbers in a column of their own, or leave --task out"
+            f"column {name!r}: expected numbers to predict, got the classes {name_list(classes)}, "
+            "which are stored by position; store the numbers in a column of their own, or leave "
+            "--task out"
         )
     if cells[0].size > 1:
         return FittedLabel(name, cells[0].size, None, notes=notes)
@@ -217,16 +278,23 @@ def fit_label(rows: TrainingRows, options: FileOptions) -> FittedLabel:
     targets = make_targets(values, values[:1], "regression")
     warnings = targets.warnings if rows.is_complete else ()
     if not options.reading.task and are_classes(np.unique(values), len(values)):
-        warnings += (f"column {name!r} has floats, so this is a regression; --task classification takes its values as classes",)
+        warnings += (
+            f"column {name!r} has floats, so this is a regression; --task classification takes "
+            "its values as classes",
+        )
     return FittedLabel(name, 1, encoding | targets.encoding, notes=notes, warnings=warnings)
 
 
 def _is_regression(cells: Array, name: str, options: FileOptions) -> bool:
-    """Return the task: that of the options, else of the earlier model if the label is the same, else by the label's type."""
+    """Return the task: that of the options, else of the earlier model if the label is the same,
+    else by the label's type.
+    """
     if options.reading.task:
         return options.reading.task == "regression"
     model = options.model
-    is_same_target = model.shape and not has_other_target(model, DataSpec.parse({"label": {"name": name}}))
+    is_same_target = model.shape and not has_other_target(
+        model, DataSpec.parse({"label": {"name": name}})
+    )
     if is_same_target and cells.dtype.kind in "uif":
         has_fractions = cells.dtype.kind == "f" and bool((cells % 1).any())
         return has_fractions if model.classes else cells.dtype.kind == "f" or model.target == name
@@ -255,7 +323,10 @@ def stated_classes(index: SourceIndex, label: str) -> tuple[str, ...]:
 
 
 def classes_in(source: FileSource, label: FittedLabel) -> list[Any]:
-    """Return the classes of a split. Collective. Unless the files state them, this reads the label of each sample."""
+    """Return the classes of a split.
+
+    Collective. Unless the files state them, this reads the label of each sample.
+    """
     index = source.feed.index
     if label.is_transformed:
         work = functools.partial(_distinct_after_transforms, source, label.name)
@@ -263,21 +334,29 @@ def classes_in(source: FileSource, label: FittedLabel) -> list[Any]:
         column = _stored_column(index, label.name)
         if column is None:
             raise DataError(
-                f"{index.name}: expected a column {label.name!r}, as the training data have, got none; {ONLY_LABELED}"
+                f"{index.name}: expected a column {label.name!r}, as the training data have, got "
+                f"none; {ONLY_LABELED}"
             )
         if column.kind not in ("numbers", "nullable", "text", "list"):
-            raise UsageError(f"{index.name}: expected classes as numbers or texts in a column {label.name!r} of the files")
+            raise UsageError(
+                f"{index.name}: expected classes as numbers or texts in a column {label.name!r} "
+                "of the files"
+            )
         if column.classes:
             return [*column.classes]
         index = copy.copy(index)
         index.columns = (column,)
         work = functools.partial(_distinct_in_files, column)
-    [values] = survey(index, source.feed.ranks, lambda rows, ids, broken: work(rows, ids), _union, set[Any]())
+    [values] = survey(
+        index, source.feed.ranks, lambda rows, ids, broken: work(rows, ids), _union, set[Any]()
+    )
     expected = f"{index.name}: expected a class for each sample in column {label.name!r}"
     if None in values:
         raise DataError(f"{expected}, got a missing one")
     if _TOO_MANY in values:
-        raise DataError(f"{expected}, got more than {MAX_CLASSES:,} classes; for numbers give --task regression")
+        raise DataError(
+            f"{expected}, got more than {MAX_CLASSES:,} classes; for numbers give --task regression"
+        )
     if len({isinstance(value, str) for value in values}) > 1:
         raise DataError(f"{expected}, got both names and numbers")
     return [int(value) if isinstance(value, bool) else value for value in sorted(values)]
@@ -295,13 +374,19 @@ def _distinct_after_transforms(source: FileSource, name: str, rows: Rows, ids: A
         share = Share({key: cells[part] for key, cells in rows.items()}, ids[part], 0)
         batch = source.plain.decode(share, 0, 0).values
         if name not in batch:
-            raise DataError(f"{source.feed.index.name}: expected a column {name!r}, as the training data have, got none")
+            raise DataError(
+                f"{source.feed.index.name}: expected a column {name!r}, as the training data "
+                "have, got none"
+            )
         values |= _distinct(name, batch[name])
     return values
 
 
 def _distinct(name: str, cells: Array) -> set[Any]:
-    """Return the different labels, with None for a missing one. Raises: DataError for cells that are no single values."""
+    """Return the different labels, with None for a missing one.
+
+    Raises: DataError for cells that are no single values.
+    """
     cells = flat_labels(cells)
     labels = (cells if cells.dtype == object else np.unique(cells)).tolist()
     if cells.ndim > 1 or not all(label is None or np.isscalar(label) for label in labels):
@@ -311,40 +396,66 @@ def _distinct(name: str, cells: Array) -> set[Any]:
 
 
 def _union(first: set[Any], second: set[Any]) -> set[Any]:
-    """Return the values of both. Too many become _TOO_MANY, so that no rank collects all ranks' numbers; None stays."""
+    """Return the values of both.
+
+    Too many become _TOO_MANY, so that no rank collects all ranks' numbers; None stays.
+    """
     values = first | second
     if _TOO_MANY in values or len(values) > MAX_CLASSES:
         return {_TOO_MANY} | (values & {None})
     return values
 
 
-def with_classes(label: FittedLabel, by_split: Sequence[list[Any]], samples: int, options: FileOptions) -> FittedLabel:
-    """Return the label with the classes of all splits: those for training first, or in the earlier model's order.
+def with_classes(
+    label: FittedLabel, by_split: Sequence[list[Any]], samples: int, options: FileOptions
+) -> FittedLabel:
+    """Return the label with the classes of all splits: those for training first, or in the earlier
+    model's order.
 
-    samples: the number of training samples. Raises: DataError.
+    samples: the number of training samples.
+    Raises: DataError.
     """
     classes = [*dict.fromkeys(name for split in by_split for name in split)]
     are_names = {isinstance(name, str) for name in classes}
     if len(are_names) > 1:
-        raise DataError(f"column {label.name!r}: expected classes of one kind for training and testing, got names and numbers")
+        raise DataError(
+            f"column {label.name!r}: expected classes of one kind for training and testing, got "
+            "names and numbers"
+        )
     if not all({*by_split[0]} & {*split} for split in by_split):
         raise DataError(
-            f"column {label.name!r}: expected the training data's classes in all splits, got a split with none of them; "
-            f"for numbers give --task regression; {ONLY_LABELED}"
+            f"column {label.name!r}: expected the training data's classes in all splits, got a "
+            f"split with none of them; for numbers give --task regression; {ONLY_LABELED}"
         )
     warnings = []
     if unlearned := classes[len(by_split[0]) :]:
         names = name_list([str(name) for name in unlearned])
-        warnings.append(f"only samples for testing have {names} as their label: no model can learn these classes")
+        warnings.append(
+            f"only samples for testing have {names} as their label: no model can learn these "
+            "classes"
+        )
     is_guessed = not options.reading.task and not options.model.shape
-    if is_guessed and are_names == {False} and len(classes) > 2 and not _look_like_classes(classes, samples):
+    if (
+        is_guessed
+        and are_names == {False}
+        and len(classes) > 2
+        and not _look_like_classes(classes, samples)
+    ):
         count = counted(len(classes), "different integer")
-        warnings.append(f"column {label.name!r} has {count}, which count as classes; --task regression takes them as numbers")
+        warnings.append(
+            f"column {label.name!r} has {count}, which count as classes; --task regression takes "
+            "them as numbers"
+        )
     if blanks := [repr(name) for name in classes if name in BLANK_LABELS]:
-        warnings.append(f"column {label.name!r} has {name_list(blanks)} as a class; remove those samples if it means missing")
+        warnings.append(
+            f"column {label.name!r} has {name_list(blanks)} as a class; remove those samples if "
+            "it means missing"
+        )
     if options.model.classes:
         classes = classes_like(options.model, classes)
-    return label._replace(encoding=(label.encoding or {}) | {"values": classes}, warnings=tuple(warnings))
+    return label._replace(
+        encoding=(label.encoding or {}) | {"values": classes}, warnings=tuple(warnings)
+    )
 
 
 def _look_like_classes(values: list[Any], samples: int) -> bool:
@@ -353,16 +464,21 @@ def _look_like_classes(values: list[Any], samples: int) -> bool:
 
 
 def fit_inputs(rows: TrainingRows, label: str, options: FileOptions) -> FittedInputs:
-    """Return the inputs: a table's columns, or else a column of arrays. Raises: UsageError, DataError."""
+    """Return the inputs: a table's columns, or else a column of arrays.
+
+    Raises: UsageError, DataError.
+    """
     model = options.model
     others = [name for name in rows.first if name not in (label, *ADDED_COLUMNS)]
     has_models_columns = bool(model.inputs) and min(column_positions(model.inputs, others)) >= 0
     names = model.inputs if has_models_columns else input_columns(rows.first, label, options.name)
-    has_arrays = not has_models_columns and any(isinstance(rows.first[name][0], np.ndarray) for name in names)
+    has_arrays = not has_models_columns and any(
+        isinstance(rows.first[name][0], np.ndarray) for name in names
+    )
     if has_arrays and options.names_table:
         raise UsageError(
-            f"{options.name}: options such as --columns and --impute are for tables, but the column {names[0]!r} has arrays; "
-            "leave them out"
+            f"{options.name}: options such as --columns and --impute are for tables, but the "
+            f"column {names[0]!r} has arrays; leave them out"
         )
     if has_models_columns:
         is_table = "columns" in model.encoding
@@ -374,57 +490,110 @@ def fit_inputs(rows: TrainingRows, label: str, options: FileOptions) -> FittedIn
         return _table_inputs(rows, names if as_numbers else others, others, options)
     if not names:
         raise _no_inputs(options)
-    inputs = _array_inputs(rows, names, has_arrays, options, follows_model=has_models_columns or not model.inputs or has_arrays)
+    inputs = _array_inputs(
+        rows,
+        names,
+        has_arrays,
+        options,
+        follows_model=has_models_columns or not model.inputs or has_arrays,
+    )
     return inputs._replace(notes=(*inputs.notes, *_unused_note(others, names)))
 
 
 def _no_inputs(options: FileOptions) -> UsageError:
-    return UsageError(f"{options.name}: expected one column of arrays or columns of numbers beside the label, got no numbers")
+    return UsageError(
+        f"{options.name}: expected one column of arrays or columns of numbers beside the label, "
+        "got no numbers"
+    )
 
 
 def _unused_note(columns: Sequence[str], used: Sequence[str]) -> list[str]:
-    unused = [name for name, position in zip(columns, column_positions(columns, used), strict=True) if position < 0]
+    unused = [
+        name
+        for name, position in zip(columns, column_positions(columns, used), strict=True)
+        if position < 0
+    ]
     return [f"not used: {name_list(unused)}"] if unused else []
 
 
 def _array_inputs(
-    rows: TrainingRows, names: list[str], has_arrays: bool, options: FileOptions, follows_model: bool
+    rows: TrainingRows,
+    names: list[str],
+    has_arrays: bool,
+    options: FileOptions,
+    follows_model: bool,
 ) -> FittedInputs:
-    """Return inputs that are a column of arrays or columns of numbers. They have the earlier model's scales, if there is one."""
-    x = rows.source.encoded(functools.partial(stacked, names=names), rows.first, np.arange(min(PROBED, len(rows.source))))
+    """Return inputs that are a column of arrays or columns of numbers.
+
+    They have the earlier model's scales, if there is one.
+    """
+    x = rows.source.encoded(
+        functools.partial(stacked, names=names),
+        rows.first,
+        np.arange(min(PROBED, len(rows.source))),
+    )
     model = options.model
     follows_model = follows_model and model.is_numeric and x[0].size == np.prod(model.shape or (0,))
     inputs = FittedInputs(names, x.shape[1:], {} if has_arrays else {INPUTS: names}, x.dtype)
-    if x.dtype.kind == "f" and (x % 1).any():  # predictions then refuse bytes that have missed the transforms
+    if x.dtype.kind == "f" and (x % 1).any():
+        # predictions then refuse bytes that have missed the transforms
         inputs.encoding["whole"] = False
 
-    if follows_model and model.scale != 1 and (x.dtype == np.uint8 or not has_arrays or arrays.are_pixel_values(x)):
-        return inputs._replace(scale=model.scale, shift=model.shift, notes=("x: scaled as in the checkpoint",))
+    if (
+        follows_model
+        and model.scale != 1
+        and (x.dtype == np.uint8 or not has_arrays or arrays.are_pixel_values(x))
+    ):
+        return inputs._replace(
+            scale=model.scale, shift=model.shift, notes=("x: scaled as in the checkpoint",)
+        )
     if x.dtype == np.uint8:
         return inputs._replace(scale=BYTE_SCALE, shift=BYTE_SHIFT, notes=(f"x: {arrays.SCALED}",))
     if follows_model and model.scales and x.ndim == 2:
         inputs.encoding["scales"] = model.scales
         return inputs._replace(notes=("x: each feature is standardized as in the checkpoint",))
-    may_standardize = not follows_model and not options.for_own_model and x.ndim == 2 and x.shape[1] <= MAX_ENCODED_COLUMNS
-    if may_standardize and arrays.far_features(drawn := rows.stacked(names).astype(np.float32)).any():
+    may_standardize = (
+        not follows_model
+        and not options.for_own_model
+        and x.ndim == 2
+        and x.shape[1] <= MAX_ENCODED_COLUMNS
+    )
+    if (
+        may_standardize
+        and arrays.far_features(drawn := rows.stacked(names).astype(np.float32)).any()
+    ):
         inputs.encoding["scales"] = _usable(arrays.fit_scales(drawn), rows)
-        return inputs._replace(notes=("x: each feature is standardized by the training rows, in predictions too",))
+        return inputs._replace(
+            notes=("x: each feature is standardized by the training rows, in predictions too",)
+        )
     is_ids = options.for_own_model and x.dtype.kind in "iu"
     if not is_ids and (largest := float(np.abs(x, dtype=np.float64).max(initial=0))) > LARGE:
-        warning = f"inputs reach {largest:.3g}, and are not standardized; models learn best from values near 1"
+        warning = (
+            f"inputs reach {largest:.3g}, and are not standardized; models learn best from values "
+            "near 1"
+        )
         return inputs._replace(warnings=(warning,))
     return inputs
 
 
 def _usable(scales: list[dict[str, Any]], rows: TrainingRows) -> list[dict[str, Any]]:
-    """Return the scales without a std of 0, which silences a feature, unless it is known to be constant in all rows."""
+    """Return the scales without a std of 0, which silences a feature, unless it is known to be
+    constant in all rows.
+    """
     if rows.is_complete:
         return scales
-    return [scale | {"deviation": 1.0} if scale.get("deviation") == 0 else scale for scale in scales]
+    return [
+        scale | {"deviation": 1.0} if scale.get("deviation") == 0 else scale for scale in scales
+    ]
 
 
-def _table_inputs(rows: TrainingRows, names: Sequence[str], others: Sequence[str], options: FileOptions) -> FittedInputs:
-    """Return the inputs that the reader of tables finds in these columns. others: all columns that may be inputs."""
+def _table_inputs(
+    rows: TrainingRows, names: Sequence[str], others: Sequence[str], options: FileOptions
+) -> FittedInputs:
+    """Return the inputs that the reader of tables finds in these columns.
+
+    others: all columns that may be inputs.
+    """
     from hpcai.data.table.reader import fit_columns  # here, since it imports Arrow
 
     if not names:
@@ -437,23 +606,35 @@ def _table_inputs(rows: TrainingRows, names: Sequence[str], others: Sequence[str
     encoding = fitted.encoding
     if encoding["columns"] is None:
         raise DataError(
-            f"{where}: expected at most {MAX_ENCODED_COLUMNS:,} columns, got {fitted.width:,}; store them as one column of arrays"
+            f"{where}: expected at most {MAX_ENCODED_COLUMNS:,} columns, got {fitted.width:,}; "
+            "store them as one column of arrays"
         )
     if encoding["columns"] != options.model.columns:
         encoding["columns"] = _usable(encoding["columns"], rows)
     spec = DataSpec.parse(encoding)
     notes = (*fitted.notes, *_unused_note(others, [*frame]))
     if not rows.is_complete and not options.model.shape:
-        notes = (f"scales and categories are those of {len(rows.ids):,} random training rows", *notes)
+        notes = (
+            f"scales and categories are those of {len(rows.ids):,} random training rows",
+            *notes,
+        )
     are_plain = all(name in frame and frame[name].dtype.kind in "buif" for name in spec.inputs)
     if spec.is_numeric and are_plain and not options.names_table and not encoding.get("missing"):
-        if not options.model.shape and _are_near_one(rows, spec.inputs):  # as arrays, and as in released versions
+        if not options.model.shape and _are_near_one(rows, spec.inputs):
+            # as arrays, and as in released versions
             unscaled = _array_inputs(rows, spec.inputs, False, options, follows_model=False)
-            return unscaled._replace(notes=tuple(_unused_note(others, spec.inputs)), warnings=fitted.warnings)
-        encoding = {INPUTS: spec.inputs, "scales": spec.scales}  # so that predictions take arrays of these numbers too
-    return FittedInputs(spec.inputs, (fitted.width,), encoding, notes=notes, warnings=fitted.warnings)
+            return unscaled._replace(
+                notes=tuple(_unused_note(others, spec.inputs)), warnings=fitted.warnings
+            )
+        # so that predictions take arrays of these numbers too
+        encoding = {INPUTS: spec.inputs, "scales": spec.scales}
+    return FittedInputs(
+        spec.inputs, (fitted.width,), encoding, notes=notes, warnings=fitted.warnings
+    )
 
 
 def _are_near_one(rows: TrainingRows, names: Sequence[str]) -> bool:
-    """Return whether these columns of numbers are all of a size that models learn from without scaling."""
+    """Return whether these columns of numbers are all of a size that models learn from without
+    scaling.
+    """
     return not arrays.far_features(rows.stacked(names).astype(np.float32)).any()

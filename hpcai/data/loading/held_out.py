@@ -1,4 +1,6 @@
-"""Opens the splits of a source for training or predictions, and holds out samples for those that its files lack."""
+"""Opens the splits of a source for training or predictions, and holds out samples for those that
+its files lack.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,8 @@ from hpcai.data.validation import Validation, validation_split
 from hpcai.errors import DataError, UsageError
 
 MAX_SHUFFLED = 1 << 21
-"""Of more samples whole blocks are held out, since a choice of single ones takes memory for each."""
+"""Of more samples whole blocks are held out, since a choice of single ones takes memory for each.
+"""
 
 MIN_BLOCKS = 25
 """The fewest blocks of which some may be held out."""
@@ -26,17 +29,23 @@ FILES = "files"
 
 
 def training_splits(listing: Listing) -> Sequence[str | None]:
-    """Return the splits that a run reads; see `build_splits`. Raises: DataError if none is for training."""
+    """Return the splits that a run reads; see `build_splits`.
+
+    Raises: DataError if none is for training.
+    """
     if listing.named_splits and "train" not in listing.named_splits:
         raise DataError(
-            f"{listing.name}: expected files or a folder named train, got only {name_list(listing.named_splits)}; "
-            "rename those for training"
+            f"{listing.name}: expected files or a folder named train, got only "
+            f"{name_list(listing.named_splits)}; rename those for training"
         )
     return each_split(listing)
 
 
 def has_test_files(indexes: Mapping[str, SourceIndex]) -> bool:
-    """Return whether the files give the test samples. Without test files, those for validation are for testing."""
+    """Return whether the files give the test samples.
+
+    Without test files, those for validation are for testing.
+    """
     return "test" in indexes or "validation" in indexes
 
 
@@ -54,7 +63,9 @@ def divide(indexes: Mapping[str, SourceIndex], validation: Validation | None) ->
         others.append(test)
     if validation is not None:
         if len(others) > 1:
-            raise UsageError(f"{others[1].name} gives the validation samples; leave --validation out")
+            raise UsageError(
+                f"{others[1].name} gives the validation samples; leave --validation out"
+            )
         train, held = _split(train, validation)
         others.append(held)
     return [train, *others]
@@ -64,14 +75,17 @@ def _split(index: SourceIndex, validation: Validation | None) -> tuple[SourceInd
     """Return the samples that stay, and those for validation, or without it for testing."""
     if index.samples <= MAX_SHUFFLED:
         if index.samples < 2:
-            raise DataError(f"{index.name}: expected a sample for training and one to hold out, got only 1")
+            raise DataError(
+                f"{index.name}: expected a sample for training and one to hold out, got only 1"
+            )
         held = _held(index.samples, validation)
         return index.without(held), index.subset(held)
     blocks = len(index.rows)
     if blocks < MIN_BLOCKS:
         raise DataError(
-            f"{index.name}: expected at least {MIN_BLOCKS} blocks, such as row groups, to hold out some of "
-            f"{counted(index.samples, 'sample')}, got {counted(blocks, 'block')}; hpcai data shard SOURCE FOLDER writes them"
+            f"{index.name}: expected at least {MIN_BLOCKS} blocks, such as row groups, to hold "
+            f"out some of {counted(index.samples, 'sample')}, got {counted(blocks, 'block')}; "
+            "hpcai data shard SOURCE FOLDER writes them"
         )
     if validation is not None:
         validation = validation._replace(fraction=max(validation.fraction, 1 / blocks))

@@ -1,4 +1,7 @@
-"""pyarrow's names, imported at their first use. Arrays and tokens need none, and the import opens hundreds of files."""
+"""pyarrow's names, imported at their first use.
+
+Arrays and tokens need none, and the import opens hundreds of files.
+"""
 
 from __future__ import annotations
 

@@ -42,8 +42,13 @@ _RANGE = re.compile(r"\{(\d+)\.\.(\d+)\}")
 def places_of(source: Any) -> tuple[str, ...]:
     """Return a source as paths, patterns or URLs. Raises: UsageError."""
     members = source if isinstance(source, (list, tuple)) else [source]
-    if not members or not all(isinstance(member, (str, os.PathLike)) and os.fspath(member) for member in members):
-        raise UsageError(f"source: expected a folder, file, pattern or URL, or a list of these, got {short_repr(source)}")
+    if not members or not all(
+        isinstance(member, (str, os.PathLike)) and os.fspath(member) for member in members
+    ):
+        raise UsageError(
+            "source: expected a folder, file, pattern or URL, or a list of these, got "
+            f"{short_repr(source)}"
+        )
     return tuple(os.fsdecode(member) for member in members)
 
 
@@ -53,7 +58,8 @@ class Listing:
     Attributes:
         name: the source, for messages.
         form: its format; by default that of the files.
-        files: those with samples, each with its split; in the order of the places, and sorted within each.
+        files: those with samples, each with its split; in the order of the places, and sorted
+            within each.
         left_out: all other files, by the reason.
         notes: those of them that may be a format's records.
         missing: by name, those of `files` that do not exist, each with the reason to expect it.
@@ -61,7 +67,13 @@ class Listing:
         partitions: the columns that the names of folders hold.
     """
 
-    def __init__(self, places: Sequence[str], options: ReadOptions, storage: Storage, form: type[FileFormat] | None = None):
+    def __init__(
+        self,
+        places: Sequence[str],
+        options: ReadOptions,
+        storage: Storage,
+        form: type[FileFormat] | None = None,
+    ):
         self.name = places[0] if len(places) == 1 else f"{places[0]} and {len(places) - 1:,} more"
         self.left_out: dict[str, list[DataFile]] = collections.defaultdict(list)
         self.missing: dict[str, str] = {}
@@ -71,13 +83,20 @@ class Listing:
         self._root, found = _find(places, storage)
         self._places = {entry.path: place for place, entries in found for entry in entries}
         self.files = [
-            DataFile(entry.path, location(entry.path)[len(self._root) :], entry.size, version=entry.version)
+            DataFile(
+                entry.path,
+                location(entry.path)[len(self._root) :],
+                entry.size,
+                version=entry.version,
+            )
             for _, entries in found
             for entry in entries
         ]
         self._drop_runs()
         self._choose_format(storage, form)
-        self._drop_links({entry.path: entry.real for _, entries in found for entry in entries if entry.real})
+        self._drop_links(
+            {entry.path: entry.real for _, entries in found for entry in entries if entry.real}
+        )
         if self.form.splits_by_folder:
             self.files = folders.at_class_level(with_splits(self.files, by_folder=True))
         else:
@@ -97,27 +116,39 @@ class Listing:
     def _drop_runs(self) -> None:
         """Leave out the folders of hpcai's own runs, whose metrics would pass for samples."""
         folders_of = {
-            name: {file.name.removesuffix(name) for file in self.files if file.name.endswith(f"/{name}")}
+            name: {
+                file.name.removesuffix(name)
+                for file in self.files
+                if file.name.endswith(f"/{name}")
+            }
             for name in ("metrics.jsonl", ".lock")
         }
         if runs := tuple(folders_of["metrics.jsonl"] & folders_of[".lock"]):
             self._drop("of training runs", lambda file: file.name.startswith(runs))
 
     def _has_part(self, file: DataFile, pattern: re.Pattern[str]) -> bool:
-        """Return whether a file or one of its folders has such a name, and the user has not written that name."""
+        """Return whether a file or one of its folders has such a name, and the user has not written
+        that name.
+        """
         if not pattern.search(f"/{file.name}"):
             return False
         written = self._places[file.path].split("/")
         start = len(os.path.commonprefix([written, location(file.path).split("/")]))  # noqa: RUF071
         below = "/".join(["", *location(file.path).split("/")[start:]])
         parts = (match[1] for match in pattern.finditer(below))
-        return any(not any(own[:1] == part[0] and fnmatch.fnmatchcase(part, own) for own in written[start:]) for part in parts)
+        return any(
+            not any(
+                own[:1] == part[0] and fnmatch.fnmatchcase(part, own) for own in written[start:]
+            )
+            for part in parts
+        )
 
     def _choose_format(self, storage: Storage, form: type[FileFormat] | None) -> None:
         if log := next((file for file in self.files if _TABLE_LOG.search(f"/{file.name}")), None):
             raise DataError(
-                f"{log.path} is the log of a Hudi, Delta or Iceberg table, whose folder keeps deleted rows too; "
-                "expected plain files: give the list of the table's present files"
+                f"{log.path} is the log of a Hudi, Delta or Iceberg table, whose folder keeps "
+                "deleted rows too; expected plain files: give the list of the table's present "
+                "files"
             )
         self._drop("hidden", lambda file: self._has_part(file, _HIDDEN))
         hidden = self.left_out.pop("hidden", [])
@@ -125,25 +156,42 @@ class Listing:
         if form is None:
             form, own = table.choose(self.files, self._options, self.name, storage)
         else:
-            own = [file for file in self.files if file.name.lower().endswith(form.suffixes) and not table.is_note(file, form)]
+            own = [
+                file
+                for file in self.files
+                if file.name.lower().endswith(form.suffixes) and not table.is_note(file, form)
+            ]
         self.form = form
         names = {file.name for file in own}
-        if self.form.splits_by_folder:  # a class may be named _silence_, so only copies are left out
+        if self.form.splits_by_folder:
+            # a class may be named _silence_, so only copies are left out
             suspects = (file for file in own if file.path in underscored)
-            underscored = {file.path for file in suspects if re.sub("(?<![^/])_[^/]*/", "", file.name) in names}
+            underscored = {
+                file.path for file in suspects if re.sub("(?<![^/])_[^/]*/", "", file.name) in names
+            }
         if underscored and any(file.path not in underscored for file in own):
-            self._drop("whose name or folder begins with _", lambda file: file.path in underscored and file.name in names)
+            self._drop(
+                "whose name or folder begins with _",
+                lambda file: file.path in underscored and file.name in names,
+            )
             self._drop(NOTES, lambda file: file.path in underscored)
         self._drop(NOTES, lambda file: file.name not in names and table.is_note(file, self.form))
-        self._drop(f"that are no {self.form.name} of a known type", lambda file: file.name not in names)
+        self._drop(
+            f"that are no {self.form.name} of a known type", lambda file: file.name not in names
+        )
         self.notes = [file for file in self.left_out[NOTES] if file.path not in underscored]
         for file in hidden:
             base = file.name.rpartition("/")[2].lower()
-            has_samples = base.endswith(self.form.suffixes) and not base.startswith(("._", "cache-"))
+            has_samples = base.endswith(self.form.suffixes) and not base.startswith(
+                ("._", "cache-")
+            )
             self.left_out["that are hidden or temporary" if has_samples else NOTES].append(file)
 
     def _drop_links(self, reals: dict[str, str]) -> None:
-        """Keep one name of a file that has several by symbolic links, if possible its own. Each split keeps one."""
+        """Keep one name of a file that has several by symbolic links, if possible its own.
+
+        Each split keeps one.
+        """
         counts = collections.Counter(reals.values())
         groups = collections.defaultdict(list)
         for file in self.files:
@@ -154,13 +202,20 @@ class Listing:
         for (real, _, _), group in groups.items():
             group.sort(key=lambda file, real=real: not real.endswith(f"/{file.name}"))  # type: ignore[misc]
             bases = {file.name.rpartition("/")[2] for file in group}
-            if len(bases) == 1 or real.endswith(f"/{group[0].name}"):  # else a cache that stores equal content once
+            if len(bases) == 1 or real.endswith(f"/{group[0].name}"):
+                # else a cache that stores equal content once
                 links.update(file.path for file in group[1:])
         self._drop("that are links to other files of the source", lambda file: file.path in links)
 
     def _drop_packed_copies(self) -> None:
-        chosen = {unpacked_name(file.name): file for file in sorted(self.files, key=lambda file: file.name, reverse=True)}
-        self._drop("that are compressed copies of others", lambda file: chosen[unpacked_name(file.name)] is not file)
+        chosen = {
+            unpacked_name(file.name): file
+            for file in sorted(self.files, key=lambda file: file.name, reverse=True)
+        }
+        self._drop(
+            "that are compressed copies of others",
+            lambda file: chosen[unpacked_name(file.name)] is not file,
+        )
 
     def _follow_records(self, storage: Storage) -> None:
         present = {file.name: file for file in self.files + self.notes}
@@ -172,22 +227,43 @@ class Listing:
                 continue
             unpacked = set(map(unpacked_name, record.entries))
             reason = f"that {record.file.name.rpartition('/')[2]} does not list"
-            below = names[bisect.bisect_left(names, record.folder) : bisect.bisect(names, f"{record.folder}\U0010ffff")]
-            stale |= {name: NOTES if unpacked_name(name) in unpacked else reason for name in below if record.omits(name)}
-            self.counts |= {name: (count, record.file.path) for name, count in record.entries.items() if count is not None}
-            absent = (name for name in record.entries if name not in present and name not in dropped)
+            below = names[
+                bisect.bisect_left(names, record.folder) : bisect.bisect(
+                    names, f"{record.folder}\U0010ffff"
+                )
+            ]
+            stale |= {
+                name: NOTES if unpacked_name(name) in unpacked else reason
+                for name in below
+                if record.omits(name)
+            }
+            self.counts |= {
+                name: (count, record.file.path)
+                for name, count in record.entries.items()
+                if count is not None
+            }
+            absent = (
+                name for name in record.entries if name not in present and name not in dropped
+            )
             for file in self._asked_for((record.file, name) for name in absent):
-                self._add_missing(file, f"expected this file, which {record.file.path} lists, got none")
+                self._add_missing(
+                    file, f"expected this file, which {record.file.path} lists, got none"
+                )
         for reason in sorted(set(stale.values())):
             self._drop(reason, lambda file, reason=reason: stale.get(file.name) == reason)  # type: ignore[misc]
 
     def _follow_totals(self) -> None:
-        """A folder must have all shards of a series. A pattern that matches only some causes a warning."""
+        """A folder must have all shards of a series.
+
+        A pattern that matches only some causes a warning.
+        """
         unnamed = [file for file in self.files if self._places[file.path] != location(file.path)]
         for file in self._asked_for(records.absent_by_total(unnamed)):
             if file.path.startswith(f"{self._places[file.path]}/"):
                 advice = "a pattern such as FOLDER/* takes a part of a series"
-                self._add_missing(file, f"expected this file by the names of the others, got none ({advice})")
+                self._add_missing(
+                    file, f"expected this file by the names of the others, got none ({advice})"
+                )
             else:
                 self._gaps.append(file)
 
@@ -220,17 +296,24 @@ class Listing:
         return [split for split in self.splits if split in NAMED]
 
     def of_split(self, split: str | None) -> list[DataFile]:
-        """Return the files of a split. Raises: DataError if there are none, or if None would mix splits."""
+        """Return the files of a split.
+
+        Raises: DataError if there are none, or if None would mix splits.
+        """
         if split == ALL:
             return self.files
-        if twice := next((file for file in self.files if file.split and file.split not in NAMED), None):
+        if twice := next(
+            (file for file in self.files if file.split and file.split not in NAMED), None
+        ):
             raise DataError(
-                f"{twice.path}: expected a name that marks one split, got {twice.split}; name its folder as the source"
+                f"{twice.path}: expected a name that marks one split, got {twice.split}; name its "
+                "folder as the source"
             )
         named = self.named_splits
         if split is None and len(named) > 1:
             raise DataError(
-                f"{self.name} has the splits {name_list(self.splits)}; expected one: name it, as in split='{named[0]}', or 'all'"
+                f"{self.name} has the splits {name_list(self.splits)}; expected one: name it, as "
+                f"in split='{named[0]}', or 'all'"
             )
         if split is None:
             return self.files
@@ -239,7 +322,10 @@ class Listing:
             return self.files
         if chosen := [file for file in self.files if (file.split or OTHER) == wanted]:
             return chosen
-        raise DataError(f"{self.name}: expected files or a folder named {split}, got {name_list(sorted(named)) or 'no splits'}")
+        raise DataError(
+            f"{self.name}: expected files or a folder named {split}, got "
+            f"{name_list(sorted(named)) or 'no splits'}"
+        )
 
     def warnings(self, splits: Sequence[str | None]) -> Iterator[str]:
         """Yield the warnings for a user who reads these splits."""
@@ -250,28 +336,41 @@ class Listing:
             yield f"took the split {named[0]} together with {describe(unmarked, 'of no split')}; give a split, or 'all'"
         elif unmarked and named[0] in wanted and OTHER not in wanted:
             yield f"skipped {describe(unmarked, 'whose names mark no split')}"
-        yield from (f"skipped {describe(group, reason)}" for reason, group in self.left_out.items() if reason != NOTES)
+        yield from (
+            f"skipped {describe(group, reason)}"
+            for reason, group in self.left_out.items()
+            if reason != NOTES
+        )
         if self._gaps:
             yield f"did not find {describe(self._gaps, 'that the numbers of the others imply')}"
         if self.partitions and self.form.skips_unwanted:
             keys = name_list([column.name for column in self.partitions])
             yield f"skipped the partitions' columns {keys}, which files of {self.form.name} cannot have"
         if self.form.splits_by_folder and self._options.wants("label"):
-            for split in sorted({file.split for chosen in splits for file in self.of_split(chosen)}):
+            for split in sorted(
+                {file.split for chosen in splits for file in self.of_split(chosen)}
+            ):
                 yield from folders.class_warnings(self.files, split)
 
 
 def files_by_split(place: str, suffixes: Sequence[str]) -> tuple[dict[str, list[str]], list[str]]:
-    """Return the paths of the tables with these endings by split, or under "all"; and the warnings about other files.
+    """Return the paths of the tables with these endings by split, or under "all"; and the warnings
+    about other files.
 
     Raises: UsageError, DataError.
     """
-    form = type("Tables", (FileFormat,), {"name": "tables", "suffixes": tuple(suffixes), "skips_unwanted": True})
+    form = type(
+        "Tables",
+        (FileFormat,),
+        {"name": "tables", "suffixes": tuple(suffixes), "skips_unwanted": True},
+    )
     listing = Listing([place], ReadOptions(0), Storage(), form)
     if missing := next((file for file in listing.files if file.name in listing.missing), None):
         raise DataError(f"{missing.path}: {listing.missing[missing.name]}")
     splits = each_split(listing) if listing.files else []
-    return {split or ALL: [file.path for file in listing.of_split(split)] for split in splits}, list(listing.warnings(splits))
+    return {
+        split or ALL: [file.path for file in listing.of_split(split)] for split in splits
+    }, list(listing.warnings(splits))
 
 
 def each_split(listing: Listing) -> Sequence[str | None]:
@@ -281,32 +380,49 @@ def each_split(listing: Listing) -> Sequence[str | None]:
 
 def describe(files: Sequence[DataFile], reason: str) -> str:
     """Return the number of files, the reason, and the first paths."""
-    return printable(f"{counted(len(files), 'file')} {reason}, as {', '.join(file.path for file in files[:NAMED_FILES])}")
+    return printable(
+        f"{counted(len(files), 'file')} {reason}, as "
+        f"{', '.join(file.path for file in files[:NAMED_FILES])}"
+    )
 
 
 def _find(places: Sequence[str], storage: Storage) -> tuple[str, list[tuple[str, list[FoundFile]]]]:
-    """Return the folder of all places, and the location of each place with its files. Raises: DataError."""
+    """Return the folder of all places, and the location of each place with its files.
+
+    Raises: DataError.
+    """
     seen: set[str] = set()
     found = []
     roots = []
     for given in (expanded for pattern in places for expanded in _expanded(pattern)):
         place = given.rstrip("/") if "://" in given else os.path.abspath(os.path.expanduser(given))
         entries = storage.find(place)
-        paths = [entry.path for entry in entries if entry.real or not os.path.basename(entry.path).startswith(".")]
+        paths = [
+            entry.path
+            for entry in entries
+            if entry.real or not os.path.basename(entry.path).startswith(".")
+        ]
         if not paths:
-            raise DataError(f"{place}: expected a file, or a folder or pattern with files, but there is none")
+            raise DataError(
+                f"{place}: expected a file, or a folder or pattern with files, but there is none"
+            )
         if twice := next((path for path in paths if path in seen), None):
             raise DataError(f"expected each file once, got {twice} twice")
         seen.update(paths)
         place = location(place)
         ends = [location(paths[0]), location(paths[-1])]
         roots.append(f"{place}/" if ends[0].startswith(f"{place}/") else _common_folder(ends))
-        found.append((place, [entry for entry in entries if location(entry.path).startswith(roots[-1])]))
+        found.append(
+            (place, [entry for entry in entries if location(entry.path).startswith(roots[-1])])
+        )
     return _common_folder(roots), found
 
 
 def _common_folder(paths: list[str]) -> str:
-    """Return the longest beginning of all paths that ends in a slash. os.path.commonpath would damage URLs."""
+    """Return the longest beginning of all paths that ends in a slash.
+
+    os.path.commonpath would damage URLs.
+    """
     common = os.path.commonprefix(paths)  # noqa: RUF071
     return common[: common.rfind("/") + 1]
 
@@ -322,5 +438,10 @@ def _expanded(place: str) -> list[str]:
         return [place]
     numbers = range(int(match[1]), int(match[2]) + 1)
     if not 0 < numbers.stop - numbers.start <= MAX_RANGE:
-        raise UsageError(f"{place}: expected a range of 1 to {MAX_RANGE:,} rising numbers, got {match[0]}")
-    return [f"{place[: match.start()]}{number:0{len(match[1])}}{place[match.end() :]}" for number in numbers]
+        raise UsageError(
+            f"{place}: expected a range of 1 to {MAX_RANGE:,} rising numbers, got {match[0]}"
+        )
+    return [
+        f"{place[: match.start()]}{number:0{len(match[1])}}{place[match.end() :]}"
+        for number in numbers
+    ]

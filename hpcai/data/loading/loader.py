@@ -65,27 +65,34 @@ def loader(
     image_mode: str | None = "RGB",
     timeout: float = 30.0,
 ) -> Loader:
-    """Return the batches of a data set in files, for any training loop. Collective; all ranks give the same arguments.
+    """Return the batches of a data set in files, for any training loop.
+
+    Collective; all ranks give the same arguments.
 
     Args:
-        source: a folder, a file, a pattern or a URL, or a list of these. The files are Parquet, Arrow, JSON lines, WebDataset's
-            tar, Mosaic's MDS, images, sounds, .npy arrays or tokens.
+        source: a folder, a file, a pattern or a URL, or a list of these. The files are Parquet,
+            Arrow, JSON lines, WebDataset's tar, Mosaic's MDS, images, sounds, .npy arrays or
+            tokens.
         batch: the number of samples in a global batch. Each rank gets its share.
         comm: the ranks that share the batches, as for `hpcai.fit`.
         seed: with the epoch it decides the order and the random transforms.
         columns: the columns to read; by default all.
         ignore: columns not to read.
-        split: "train", "validation" or "test" for the files or the folder of that name; "other" for the rest; or "all".
-        shuffle: True shuffles the whole set if it is cached, else windows of about 256 MB. A number shuffles about that many
-            samples together on any machine. False keeps the order of the files.
+        split: "train", "validation" or "test" for the files or the folder of that name; "other" for
+            the rest; or "all".
+        shuffle: True shuffles the whole set if it is cached, else windows of about 256 MB. A number
+            shuffles about that many samples together on any machine. False keeps the order of the
+            files.
         transform: transforms of hpcai.data.transforms or functions f(sample, rng), one or a list.
         drop_last: whether to leave out the last batch of an epoch if it is smaller.
-        memory: the bytes that each rank may use, as a number or as "2GB"; by default its share of half of its node's free memory,
-            less what its other loaders use of that.
+        memory: the bytes that each rank may use, as a number or as "2GB"; by default its share of
+            half of its node's free memory, less what its other loaders use of that.
         cache: whether to keep all samples if they fit into the memory of all ranks together.
         workers: the threads of each rank that decode and transform ahead; with 0 the caller does.
-        skip_broken: whether to leave out broken files and samples with a warning, in place of an error.
-        context: for token files, the tokens of a sample; its column "tokens" has one more, as the last target.
+        skip_broken: whether to leave out broken files and samples with a warning, in place of an
+            error.
+        context: for token files, the tokens of a sample; its column "tokens" has one more, as the
+            last target.
         token_dtype: for .bin files without a header, such as "uint16".
         image_mode: "RGB", "L" (grey), "RGBA", or None for the mode of each file.
         timeout: the seconds for one request to a URL, which is tried 6 times.
@@ -99,14 +106,20 @@ def loader(
             workers=(workers, integer(0, MAX_WORKERS)),
             timeout=(timeout, number(above=0, max=86400)),
         )
-        for name, value in (("drop_last", drop_last), ("cache", cache), ("skip_broken", skip_broken)):
+        for name, value in (
+            ("drop_last", drop_last),
+            ("cache", cache),
+            ("skip_broken", skip_broken),
+        ):
             require(**{name: (value, one_of(False, True))})
         require(seed=(seed, integer(0, MAX_SEED)))
         require(
             split=(split, one_of(None, *dict.fromkeys((*splits.CHOICES, *splits.SPLITS)))),
             image_mode=(image_mode, one_of("RGB", "L", "RGBA", None)),
         )
-        require(token_dtype=(token_dtype, one_of(None, "uint8", "uint16", "uint32", "int32", "int64")))
+        require(
+            token_dtype=(token_dtype, one_of(None, "uint8", "uint16", "uint32", "int32", "int64"))
+        )
         if not isinstance(shuffle, bool):
             require(shuffle=(shuffle, integer(min=1)))
         if context is not None:
@@ -128,7 +141,9 @@ def loader(
             "skip_broken": skip_broken,
         }
 
-    sameness.require(ranks, ranks.on_all(checked), "the loader divides the samples among the ranks itself")
+    sameness.require(
+        ranks, ranks.on_all(checked), "the loader divides the samples among the ranks itself"
+    )
     limit = memory_limit(memory, ranks)
     options = ReadOptions(
         limit // 2,
@@ -144,7 +159,10 @@ def loader(
     feed = Feed(index, ranks, _unclaimed(limit, ranks) if memory is None else limit, cache)
     window = feed.default_window() if shuffle is True else min(int(shuffle), feed.index.samples)
     if drop_last and batch > feed.index.samples:
-        raise UsageError(f"with drop_last expected a batch of at most the {counted(feed.index.samples, 'sample')}, got {batch:,}")
+        raise UsageError(
+            "with drop_last expected a batch of at most the "
+            f"{counted(feed.index.samples, 'sample')}, got {batch:,}"
+        )
     ranks.on_all(lambda: media.require_for(feed.index.columns))
     decoder = Decoder(feed.index, _steps(transform))
     for warning in feed.index.warnings if ranks.rank == 0 else ():
@@ -160,7 +178,8 @@ def _unclaimed(default: int, ranks: LoaderRanks) -> int:
     """Return the part of the default limit that this process's other loaders leave. Collective."""
     with _defaults_lock:
         others = dict(_defaults)
-    whole_limit = max([default, *others.values()])  # their samples have lowered the free memory since
+    # their samples have lowered the free memory since
+    whole_limit = max([default, *others.values()])
     left = whole_limit - sum(other.feed.needed_bytes(other.window) for other in others)
     return ranks.allreduce_object(min(default, max(left, MIN_DEFAULT_MEMORY)), min)
 
@@ -175,25 +194,45 @@ def _ranks_of(comm: Any) -> LoaderRanks:
         return comm
     communicator = job.default(comm)
     stated = os.environ.get("WORLD_SIZE", "1")
-    if comm is None and communicator.size == 1 and "RANK" in os.environ and stated.isdecimal() and int(stated) > 1:
+    if (
+        comm is None
+        and communicator.size == 1
+        and "RANK" in os.environ
+        and stated.isdecimal()
+        and int(stated) > 1
+    ):
         raise UsageError(
-            f"expected ranks of MPI, got 1 of the {stated} that $WORLD_SIZE names, so each would get all samples; under torchrun "
-            "give comm=hpcai.torch.data.ranks()"
+            f"expected ranks of MPI, got 1 of the {stated} that $WORLD_SIZE names, so each would "
+            "get all samples; under torchrun give comm=hpcai.torch.data.ranks()"
         )
     return CommunicatorRanks(communicator)
 
 
 def _steps(transform: Any) -> list[transforms.Transform]:
-    """Return the transforms. A plain function may draw random numbers, but is not known to be for training only."""
-    members = transform if isinstance(transform, list) or type(transform) is tuple else [] if transform is None else [transform]
+    """Return the transforms.
+
+    A plain function may draw random numbers, but is not known to be for training only.
+    """
+    members = (
+        transform
+        if isinstance(transform, list) or type(transform) is tuple
+        else []
+        if transform is None
+        else [transform]
+    )
     return [
-        member if isinstance(member, transforms.Transform) else OwnFunction(*transforms.per_sample(member)) for member in members
+        member
+        if isinstance(member, transforms.Transform)
+        else OwnFunction(*transforms.per_sample(member))
+        for member in members
     ]
 
 
 def _names(columns: Any) -> tuple[str, ...] | None:
     names = [columns] if isinstance(columns, str) else columns
-    if columns is not None and not (isinstance(names, (list, tuple)) and names and all(isinstance(n, str) for n in names)):
+    if columns is not None and not (
+        isinstance(names, (list, tuple)) and names and all(isinstance(n, str) for n in names)
+    ):
         raise UsageError(f"columns: expected a list of names, got {short_repr(columns)}")
     return None if columns is None else tuple(dict.fromkeys(names))
 
@@ -207,29 +246,47 @@ def _bytes(memory: Any) -> int | None:
     if memory is None:
         return None
     if match := _SIZE.fullmatch(str(memory)):
-        size = int(float(match[1]) * (1024 if match[3] else 1000) ** " kmgt".index((match[2] or " ").lower()))
+        size = int(
+            float(match[1])
+            * (1024 if match[3] else 1000) ** " kmgt".index((match[2] or " ").lower())
+        )
         if size >= MIN_MEMORY:
             return size
-    raise UsageError(f"memory: expected at least {MIN_MEMORY:,} bytes, as a number or as in '2GB', got {short_repr(memory)}")
+    raise UsageError(
+        f"memory: expected at least {MIN_MEMORY:,} bytes, as a number or as in '2GB', got "
+        f"{short_repr(memory)}"
+    )
 
 
 class Loader:
     """The result of `loader`. A loop over it continues from its position to the end of that epoch.
 
-    Each item is this rank's share of a global batch: a dict of numpy arrays by column, which the program may change. The shares
-    differ by one sample at most, and may be empty. Texts, objects and arrays of different shapes come as 1-d object arrays.
-    Iterating is collective: all ranks take the same number of batches.
+    Each item is this rank's share of a global batch: a dict of numpy arrays by column, which the
+    program may change. The shares differ by one sample at most, and may be empty. Texts, objects
+    and arrays of different shapes come as 1-d object arrays. Iterating is collective: all ranks
+    take the same number of batches.
 
     Attributes:
         batch: the number of samples in a full global batch.
         seed: decides the order.
-        epoch: the number of epochs that have ended. An epoch ends when a loop leaves its last batch.
+        epoch: the number of epochs that have ended. An epoch ends when a loop leaves its last
+            batch.
         position: the number of samples of this epoch that all ranks together have got.
         window: about the number of samples that are shuffled together; 0 for none.
-        last_batch: the number of samples in the latest global batch, by which to divide a sum over samples.
+        last_batch: the number of samples in the latest global batch, by which to divide a sum over
+            samples.
     """
 
-    def __init__(self, feed: Feed, decoder: Decoder, batch: int, seed: int, window: int, drop_last: bool, workers: int):
+    def __init__(
+        self,
+        feed: Feed,
+        decoder: Decoder,
+        batch: int,
+        seed: int,
+        window: int,
+        drop_last: bool,
+        workers: int,
+    ):
         self.feed = feed
         self.decoder = decoder
         self.drop_last = drop_last
@@ -255,7 +312,9 @@ class Loader:
 
     @property
     def classes(self) -> list[str]:
-        """The names that the labels' numbers stand for, if the source has such names, as a folder of images does."""
+        """The names that the labels' numbers stand for, if the source has such names, as a folder
+        of images does.
+        """
         return next(([*column.classes] for column in self.feed.index.columns if column.classes), [])
 
     @property
@@ -265,25 +324,35 @@ class Loader:
 
     @property
     def broken(self) -> list[tuple[str, str, int | None]]:
-        """With skip_broken, the parts that were left out so far: (place, reason, samples). The count is None for a file whose
-        damage hides it. Samples that other ranks could not decode are added at the end of an epoch.
+        """With skip_broken, the parts that were left out so far: (place, reason, samples).
+
+        The count is None for a file whose damage hides it. Samples that other ranks could not
+        decode are added at the end of an epoch.
         """
         parts = (self.feed.broken, self._broken_samples)
         return [*self.feed.index.broken, *(part[key] for part in parts for key in sorted(part))]
 
     def __len__(self) -> int:
         """Return the number of batches in a whole epoch."""
-        return self.samples // self.batch if self.drop_last else sharding.steps_per_epoch(self.samples, self.batch)
+        return (
+            self.samples // self.batch
+            if self.drop_last
+            else sharding.steps_per_epoch(self.samples, self.batch)
+        )
 
     def __repr__(self) -> str:
         index = self.feed.index
         return (
             f"<Loader of {index.name}: {counted(self.samples, 'sample')}, {in_bytes(index.size)}, "
-            f"{'cached' if self.cached else 'streamed'}, epoch {self.epoch}, position {self.position:,}>"
+            f"{'cached' if self.cached else 'streamed'}, epoch {self.epoch}, position "
+            f"{self.position:,}>"
         )
 
     def __iter__(self) -> Iterator[dict[str, Array]]:
-        """Yield this rank's share of each remaining batch of the epoch. Raises: DataError, and the errors of transforms."""
+        """Yield this rank's share of each remaining batch of the epoch.
+
+        Raises: DataError, and the errors of transforms.
+        """
         if self._gave_last:
             self._move(self.epoch + 1, 0)
         epoch = self.epoch
@@ -293,13 +362,16 @@ class Loader:
             if self.epoch == epoch:
                 self._move(epoch + 1, 0)
         finally:
-            if self._gave_last and self.epoch == epoch:  # as where islice or zip never asks for more
+            if self._gave_last and self.epoch == epoch:
+                # as where islice or zip never asks for more
                 self._move(epoch + 1, 0)
 
     def endless(self) -> Iterator[dict[str, Array]]:
-        """Return an iterator over the batches of one epoch after the other, for `next` in each step.
+        """Return an iterator over the batches of one epoch after the other, for `next` in each
+        step.
 
-        Unlike a generator it goes on after an error, so it also serves the ranks that `Run.repeat` has left after a failure.
+        Unlike a generator it goes on after an error, so it also serves the ranks that `Run.repeat`
+        has left after a failure.
         """
         return iter(self._next_of_any_epoch, None)
 
@@ -338,13 +410,24 @@ class Loader:
 
     def _from_position(self, cut: Cut) -> Generator[Decoded]:
         stop = self.position + self._remaining()
-        shares = self.feed.shares(self.seed, self.epoch, self.window, self.position, stop, self.batch, cut, self.decoder.is_slow)
+        shares = self.feed.shares(
+            self.seed,
+            self.epoch,
+            self.window,
+            self.position,
+            stop,
+            self.batch,
+            cut,
+            self.decoder.is_slow,
+        )
         return self.decoder.ahead(shares, self.seed, self.epoch, self.workers)
 
     def _report_broken(self) -> None:
         if self.feed.index.format.options.skip_broken:
             if self.decoder.media:
-                self._broken_samples = self.feed.ranks.allreduce_object(self._broken_samples, operator.or_)
+                self._broken_samples = self.feed.ranks.allreduce_object(
+                    self._broken_samples, operator.or_
+                )
             broken = self.broken
             reported = self._reported
             self._reported = len(broken)
@@ -363,22 +446,43 @@ class Loader:
         self._gave_last = False
 
     def set_epoch(self, epoch: int) -> None:
-        """Go to the start of an epoch, unless the loader is in that epoch already, as after a resume. All ranks call this."""
+        """Go to the start of an epoch, unless the loader is in that epoch already, as after a
+        resume.
+
+        All ranks call this.
+        """
         require(epoch=(epoch, integer(0, MAX_EPOCH)))
         if epoch != self.epoch:
             self._move(int(epoch), 0)
 
     def state(self) -> dict[str, Any]:
-        """Return the position after the latest batch, as a small JSON value that is the same on all ranks. Not collective."""
-        place = {"seed": self.seed, "epoch": self.epoch, "position": self.position, "window": self.window}
-        files = {"samples": self.samples, "files": self.feed.index.fingerprint, "digest": self.feed.index.digest}
+        """Return the position after the latest batch, as a small JSON value that is the same on all
+        ranks.
+
+        Not collective.
+        """
+        place = {
+            "seed": self.seed,
+            "epoch": self.epoch,
+            "position": self.position,
+            "window": self.window,
+        }
+        files = {
+            "samples": self.samples,
+            "files": self.feed.index.fingerprint,
+            "digest": self.feed.index.digest,
+        }
         return {"format": STATE_FORMAT} | place | files
 
     def from_state(self, state: Mapping[str, Any]) -> Loader:
-        """Continue with the sample that was next when `state` was taken, and return this loader. Collective.
+        """Continue with the sample that was next when `state` was taken, and return this loader.
 
-        The ranks and the batch may differ from then. The state's seed and window replace the loader's.
-        Raises: UsageError for a value that is no state, or that differs between ranks; DataError for the state of other files.
+        Collective.
+
+        The ranks and the batch may differ from then. The state's seed and window replace the
+        loader's.
+        Raises: UsageError for a value that is no state, or that differs between ranks; DataError
+            for the state of other files.
         """
         ranks = self.feed.ranks
         own = ranks.on_all(lambda: self.position_in(state))
@@ -393,29 +497,57 @@ class Loader:
         self._move(position["epoch"], position["position"])
 
     def rebind(self, comm: Communicator) -> None:
-        """Share the remaining batches among other ranks, which read the samples again. Not collective."""
+        """Share the remaining batches among other ranks, which read the samples again.
+
+        Not collective.
+        """
         feed = self.feed.replace(self.feed.index, CommunicatorRanks(comm))
         feed.broken = self.feed.broken
         self._close()
         self.feed = feed
 
     def position_in(self, state: Any) -> dict[str, int]:
-        """Return seed, epoch, position and window of a state. Not collective. Raises: as `from_state`."""
+        """Return seed, epoch, position and window of a state. Not collective.
+
+        Raises: as `from_state`.
+        """
         own = self.state()
-        if not isinstance(state, Mapping) or state.get("format") != STATE_FORMAT or not state.keys() >= own.keys() - {"digest"}:
-            raise UsageError(f"expected the result of Loader.state(), of format {STATE_FORMAT}, got {short_repr(state)}")
+        if (
+            not isinstance(state, Mapping)
+            or state.get("format") != STATE_FORMAT
+            or not state.keys() >= own.keys() - {"digest"}
+        ):
+            raise UsageError(
+                f"expected the result of Loader.state(), of format {STATE_FORMAT}, got "
+                f"{short_repr(state)}"
+            )
         require(samples=(state["samples"], integer(min=0)))
         if (state["samples"], state["files"]) != (own["samples"], own["files"]):
-            then = counted(state["samples"], "sample") if state["samples"] != own["samples"] else "other names or sizes"
+            then = (
+                counted(state["samples"], "sample")
+                if state["samples"] != own["samples"]
+                else "other names or sizes"
+            )
             raise DataError(
-                f"{self.feed.index.name}: expected the files of the state, with {then}, got {counted(self.samples, 'sample')}; "
-                "restore the files, or begin a new epoch with set_epoch"
+                f"{self.feed.index.name}: expected the files of the state, with {then}, got "
+                f"{counted(self.samples, 'sample')}; restore the files, or begin a new epoch with "
+                "set_epoch"
             )
         if state.get("digest", own["digest"]) != own["digest"]:  # older states have none
             raise DataError(
-                f"{self.feed.index.name}: expected the files of the state, got other content under the same names; "
-                "restore the files, or begin a new epoch with set_epoch"
+                f"{self.feed.index.name}: expected the files of the state, got other content "
+                "under the same names; restore the files, or begin a new epoch with set_epoch"
             )
-        limits = {"seed": MAX_SEED, "epoch": MAX_EPOCH, "position": self.samples, "window": self.samples}
-        require(**{f"the state's {name}": (state[name], integer(0, most)) for name, most in limits.items()})
+        limits = {
+            "seed": MAX_SEED,
+            "epoch": MAX_EPOCH,
+            "position": self.samples,
+            "window": self.samples,
+        }
+        require(
+            **{
+                f"the state's {name}": (state[name], integer(0, most))
+                for name, most in limits.items()
+            }
+        )
         return {name: int(state[name]) for name in limits}

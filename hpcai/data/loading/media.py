@@ -1,4 +1,7 @@
-"""Decodes images with Pillow and sounds with soundfile. Both libraries let other threads run meanwhile."""
+"""Decodes images with Pillow and sounds with soundfile.
+
+Both libraries let other threads run meanwhile.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,19 @@ import numpy as np
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 
-IMAGE_SUFFIXES = (".jpg", ".jpeg", ".jfif", ".png", ".webp", ".bmp", ".gif", ".tif", ".tiff", ".ppm", ".pgm")
+IMAGE_SUFFIXES = (
+    ".jpg",
+    ".jpeg",
+    ".jfif",
+    ".png",
+    ".webp",
+    ".bmp",
+    ".gif",
+    ".tif",
+    ".tiff",
+    ".ppm",
+    ".pgm",
+)
 SOUND_SUFFIXES = (".wav", ".flac", ".ogg", ".opus", ".mp3", ".aiff", ".aif", ".au")
 
 MAX_VALUES = 1 << 28
@@ -53,33 +68,41 @@ def require(kind: str, column: str) -> None:
     """Raise UsageError if the library for "image" or "sound" is missing."""
     if find_spec("PIL" if kind == "image" else "soundfile") is None:
         package = "Pillow" if kind == "image" else "soundfile"
-        raise UsageError(f"the {kind}s of column {column!r} need the package {package}: pip install {package}")
+        raise UsageError(
+            f"the {kind}s of column {column!r} need the package {package}: pip install {package}"
+        )
 
 
 def image(content: bytes, mode: str | None) -> Array:
     """Return an image upright, as (height, width) or (height, width, channels).
 
-    mode: Pillow's, such as "RGB" or "L"; None keeps the file's. Images of more than 8 bits keep theirs, since Pillow would
-    clip them.
+    mode: Pillow's, such as "RGB" or "L"; None keeps the file's. Images of more than 8 bits keep
+    theirs, since Pillow would clip them.
     """
     from PIL import Image, UnidentifiedImageError
 
     try:
         opened = Image.open(io.BytesIO(content), formats=_FORMATS)
     except UnidentifiedImageError:
-        raise ValueError(f"expected an image ({', '.join(_FORMATS)}), got {len(content):,} other bytes") from None
+        raise ValueError(
+            f"expected an image ({', '.join(_FORMATS)}), got {len(content):,} other bytes"
+        ) from None
     with opened:
         _require_size(opened.width * opened.height * 3)
         opened.load()
         if opened.format == "PNG":
             _require_png_checksums(content)
         array = pixels(_upright(opened), mode)
-        has_16_bits = opened.mode == "I" and opened.format in ("PNG", "PPM")  # which Pillow widens to 32
+        # which Pillow widens to 32
+        has_16_bits = opened.mode == "I" and opened.format in ("PNG", "PPM")
         return array.astype(np.uint16) if has_16_bits else array
 
 
 def _upright(opened: Any) -> Any:
-    """Return an image turned as its EXIF data say. Pillow's own function also rewrites these, and fails on odd ones."""
+    """Return an image turned as its EXIF data say.
+
+    Pillow's own function also rewrites these, and fails on odd ones.
+    """
     from PIL import ExifTags, Image
 
     try:
@@ -97,8 +120,13 @@ def _require_png_checksums(content: bytes) -> None:
         end = start + 8 + size
         if name == b"IEND":
             return
-        if name == b"IDAT" and zlib.crc32(memoryview(content)[start + 4 : end]) != int.from_bytes(content[end : end + 4]):
-            raise ValueError(f"expected pixels that match their checksum at byte {end:,}; the file is cut or damaged")
+        if name == b"IDAT" and zlib.crc32(memoryview(content)[start + 4 : end]) != int.from_bytes(
+            content[end : end + 4]
+        ):
+            raise ValueError(
+                f"expected pixels that match their checksum at byte {end:,}; the file is cut or "
+                "damaged"
+            )
         start = end + 4
 
 
@@ -128,16 +156,25 @@ def sound(content: bytes) -> tuple[Array, int]:
         raise ValueError(f"expected a sound that soundfile reads: {error.error_string}") from None
     with opened:
         if (stated := _stated_bytes(content)) > len(content) and stated < _UNKNOWN_SIZE:
-            raise ValueError(f"expected at least {stated:,} bytes, as the headers say, got {len(content):,}; the file is cut")
+            raise ValueError(
+                f"expected at least {stated:,} bytes, as the headers say, got {len(content):,}; "
+                "the file is cut"
+            )
         _require_size(opened.frames * opened.channels)
         waveform = opened.read(opened.frames, dtype="float32")
         if len(waveform) < (stated := _stated_frames(opened, content)):
-            raise ValueError(f"expected {stated:,} frames, as the header says, got {len(waveform):,}; the file is cut or damaged")
+            raise ValueError(
+                f"expected {stated:,} frames, as the header says, got {len(waveform):,}; the file "
+                "is cut or damaged"
+            )
         return waveform, opened.samplerate
 
 
 def _stated_bytes(content: bytes) -> int:
-    """Return where a file's headers say that its sound ends, or 0. libsndfile takes a cut file for a shorter sound."""
+    """Return where a file's headers say that its sound ends, or 0.
+
+    libsndfile takes a cut file for a shorter sound.
+    """
     magic = content[:4]
     if magic in (b".snd", b"dns."):
         return sum(struct.unpack_from(">2I" if magic == b".snd" else "<2I", content, 4))
@@ -151,13 +188,19 @@ def _stated_bytes(content: bytes) -> int:
             return start + 8 if content[start : start + 4] in (b"data", b"SSND") else 0
         name, size = struct.unpack_from(_CHUNKS[magic], content, start)
         if name in (b"data", b"SSND"):
-            return start + 8 + (int.from_bytes(content[28:36], "little") if magic == b"RF64" else int(size))
+            return (
+                start
+                + 8
+                + (int.from_bytes(content[28:36], "little") if magic == b"RF64" else int(size))
+            )
         start += 8 + size + size % 2
     return 0
 
 
 def _ogg_end(content: bytes) -> int:
-    """Return the end of the page that is marked as the last; if there is none, of a further page's header."""
+    """Return the end of the page that is marked as the last; if there is none, of a further page's
+    header.
+    """
     header = struct.Struct("<5xB20xB")
     end = 0
     while content.startswith(b"OggS", end) and end + header.size <= len(content):
@@ -174,8 +217,13 @@ def _stated_frames(opened: Any, content: bytes) -> int:
     if opened.format == "NIST":
         count = re.search(rb"sample_count -i (\d+)", content[:1024])
         return int(count[1]) if count else 0
-    if opened.subtype.startswith("MPEG"):  # without a Xing header in the first frame the length is an estimate
-        tag_bytes = sum(byte << 7 * i for i, byte in enumerate(content[9:5:-1])) if content.startswith(b"ID3") else 0
+    if opened.subtype.startswith("MPEG"):
+        # without a Xing header in the first frame the length is an estimate
+        tag_bytes = (
+            sum(byte << 7 * i for i, byte in enumerate(content[9:5:-1]))
+            if content.startswith(b"ID3")
+            else 0
+        )
         if not re.search(b"Xing|Info", content[tag_bytes : tag_bytes + 64]):
             return 0
     return int(opened.frames)

@@ -1,7 +1,8 @@
-"""The order of the samples in an epoch: a function of the blocks' lengths, the seed, the epoch and the window's length.
+"""The order of the samples in an epoch: a function of the blocks' lengths, the seed, the epoch and
+the window's length.
 
-The blocks are shuffled and cut into *windows*, and the samples of each window are shuffled. Only the present window has to be in
-memory. A window as long as the data is a shuffle of the whole set.
+The blocks are shuffled and cut into *windows*, and the samples of each window are shuffled. Only
+the present window has to be in memory. A window as long as the data is a shuffle of the whole set.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ from hpcai.data.sharding import shuffled
 from hpcai.ops import random
 
 TABLE_LIMIT = 1 << 22
-"""The longest permutation that is drawn as a table. Longer ones are computed for the positions that a rank asks for."""
+"""The longest permutation that is drawn as a table.
+
+Longer ones are computed for the positions that a rank asks for.
+"""
 
 ROUNDS = 8
 
@@ -39,30 +43,44 @@ class OrderWindow(NamedTuple):
     stream: int | None
 
 
-def windows(rows: Array, sizes: Array, seed: int, epoch: int, window: int, bytes_in_order: int) -> list[OrderWindow]:
+def windows(
+    rows: Array, sizes: Array, seed: int, epoch: int, window: int, bytes_in_order: int
+) -> list[OrderWindow]:
     """Return the windows of an epoch.
 
-    rows, sizes: the samples and the bytes of each block. window: about the number of samples that are shuffled together; 0 keeps
-    the order of the files, in windows of about `bytes_in_order`.
+    rows, sizes: the samples and the bytes of each block. window: about the number of samples that
+    are shuffled together; 0 keeps the order of the files, in windows of about `bytes_in_order`.
     """
     total = int(rows.sum())
     if window >= total:
         return [OrderWindow(0, total, unshuffled(len(rows)), epoch)]
     blocks = shuffled(len(rows), seed, epoch) if window else unshuffled(len(rows))
-    bounds = once_per_node(_window_bounds, rows, sizes, blocks, window, bytes_in_order, nbytes=4 * rows.nbytes)
+    bounds = once_per_node(
+        _window_bounds, rows, sizes, blocks, window, bytes_in_order, nbytes=4 * rows.nbytes
+    )
     cuts, starts = bounds.reshape(2, -1).tolist()
     return [
-        OrderWindow(starts[i - 1], starts[i], blocks[cuts[i - 1] : cuts[i]], (i << 32 | epoch) if window else None)
+        OrderWindow(
+            starts[i - 1],
+            starts[i],
+            blocks[cuts[i - 1] : cuts[i]],
+            (i << 32 | epoch) if window else None,
+        )
         for i in range(1, len(cuts))
     ]
 
 
-def _window_bounds(rows: Array, sizes: Array, blocks: Array, window: int, bytes_in_order: int) -> Array:
-    """Return where each window begins and the last ends: first among `blocks`, then among the samples."""
+def _window_bounds(
+    rows: Array, sizes: Array, blocks: Array, window: int, bytes_in_order: int
+) -> Array:
+    """Return where each window begins and the last ends: first among `blocks`, then among the
+    samples.
+    """
     starts = np.concatenate([[0], np.cumsum(rows[blocks])])
     if window:
         total = int(starts[-1])
-        count = ceil_div(total, window)  # the windows get equal lengths, since a short last one would mix badly
+        # the windows get equal lengths, since a short last one would mix badly
+        count = ceil_div(total, window)
         cuts = run_bounds(starts[:-1] // ceil_div(total, count))
     else:
         cuts = run_bounds((np.cumsum(sizes) - sizes) // bytes_in_order)
@@ -88,10 +106,13 @@ def _numbers_below(n: int) -> Array:
 
 
 def permutation(n: int, seed: int, stream: int | None) -> Callable[[Array], Array]:
-    """Return the function that gives the sample at each position below n, as i64. stream: see OrderWindow.
+    """Return the function that gives the sample at each position below n, as i64.
 
-    A long permutation is a Feistel network on the two digits of a position in a base of about sqrt(n), so its memory is
-    O(sqrt(n)). A result of n or more is permuted again. Source: Black and Rogaway, Ciphers with arbitrary finite domains, 2002.
+    stream: see OrderWindow.
+
+    A long permutation is a Feistel network on the two digits of a position in a base of about
+    sqrt(n), so its memory is O(sqrt(n)). A result of n or more is permuted again.
+    Source: Black and Rogaway, Ciphers with arbitrary finite domains, 2002.
     """
     if stream is None:
         return lambda positions: positions
@@ -100,8 +121,12 @@ def permutation(n: int, seed: int, stream: int | None) -> Callable[[Array], Arra
     return functools.partial(_feistel, _round_tables(n, seed, stream), n)
 
 
-def between(n: int, seed: int, stream: int | None, start: int, stop: int) -> Callable[[Array], Array]:
-    """Return the function that tells for each sample whether `permutation` puts it at a position from start to stop."""
+def between(
+    n: int, seed: int, stream: int | None, start: int, stop: int
+) -> Callable[[Array], Array]:
+    """Return the function that tells for each sample whether `permutation` puts it at a position
+    from start to stop.
+    """
     if stream is not None and n <= TABLE_LIMIT:
         is_between = np.zeros(n, np.bool_)
         is_between[shuffled(n, seed, stream)[start:stop]] = True
@@ -147,15 +172,21 @@ def _inverse_feistel(tables: Array, n: int, samples: Array) -> Array:
 
 
 def numbering(index_starts: Array, blocks: Array) -> Callable[[Array], Array]:
-    """Return the function that gives the samples' numbers in the index for their numbers within these blocks."""
-    starts, shifts = once_per_node(_shifts, index_starts, blocks, nbytes=4 * blocks.nbytes).reshape(2, -1)
+    """Return the function that gives the samples' numbers in the index for their numbers within
+    these blocks.
+    """
+    starts, shifts = once_per_node(_shifts, index_starts, blocks, nbytes=4 * blocks.nbytes).reshape(
+        2, -1
+    )
     if len(shifts) == 1:
         return lambda numbers: numbers + shifts[0]
     return lambda numbers: numbers + shifts[np.searchsorted(starts, numbers, "right") - 1]
 
 
 def _shifts(index_starts: Array, blocks: Array) -> Array:
-    """Return where each run of consecutive blocks starts among the samples of `blocks`, and then how much later in the index."""
+    """Return where each run of consecutive blocks starts among the samples of `blocks`, and then
+    how much later in the index.
+    """
     rows = index_starts[blocks + 1] - index_starts[blocks]
     starts = np.cumsum(rows) - rows
     shifts = index_starts[blocks] - starts

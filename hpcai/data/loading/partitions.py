@@ -20,11 +20,17 @@ _INTEGER = re.compile(r"-?[0-9]{1,18}")
 
 def texts_of(file: DataFile) -> dict[str, str]:
     """Return the values that a file's folders hold, by column."""
-    return {unquote(key): unquote(value) for key, value in PARTITION.findall(file.name) if value != _NULL}
+    return {
+        unquote(key): unquote(value)
+        for key, value in PARTITION.findall(file.name)
+        if value != _NULL
+    }
 
 
 def columns_of(files: Sequence[DataFile]) -> tuple[FileColumn, ...]:
-    """Return the columns that the folders of these files hold: int32 or text, as pyarrow infers them."""
+    """Return the columns that the folders of these files hold: int32 or text, as pyarrow infers
+    them.
+    """
     one_per_folder = {file.name.rpartition("/")[0]: file for file in files}
     rows = [texts_of(file) for file in one_per_folder.values()]
     columns = []

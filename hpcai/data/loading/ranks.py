@@ -30,7 +30,9 @@ from hpcai.errors import DataError
 T = TypeVar("T")
 
 BROADCAST_BYTES = 1 << 26
-"""The bytes that are broadcast between two meetings of all ranks, so that none waits long enough to count as stalled."""
+"""The bytes that are broadcast between two meetings of all ranks, so that none waits long enough to
+count as stalled.
+"""
 
 SHARED_BYTES = 1 << 20
 """The least size of a value of which the ranks of a node hold one copy."""
@@ -44,7 +46,10 @@ _has_warned = threading.Event()
 
 
 class LoaderRanks:
-    """The few collectives that a loader needs; this class itself is one rank alone. All methods are collective."""
+    """The few collectives that a loader needs; this class itself is one rank alone.
+
+    All methods are collective.
+    """
 
     rank = 0
     size = 1
@@ -72,16 +77,24 @@ class LoaderRanks:
         return [value]
 
     def broadcast_bytes(self, content: Array, takes_part: bool) -> None:
-        """Copy rank 0's bytes into those of the ranks that take part. Rank 0 does, and all have as many bytes."""
+        """Copy rank 0's bytes into those of the ranks that take part.
+
+        Rank 0 does, and all have as many bytes.
+        """
 
     def alltoall(self, parts: Mapping[int, bytes]) -> dict[int, Any]:
-        """Send each part to its rank, which is not this one, and return the buffers that were sent here by rank."""
+        """Send each part to its rank, which is not this one, and return the buffers that were sent
+        here by rank.
+        """
         return {}
 
     def on_all(self, work: Callable[[], T], activity: str = LOADING) -> T:
-        """Return this rank's result of `work`. If it fails on any rank, all raise the error of the lowest such rank.
+        """Return this rank's result of `work`.
 
-        The work calls no collectives. It is waited for while it makes progress, which rank 0 shows under the name `activity`.
+        If it fails on any rank, all raise the error of the lowest such rank.
+
+        The work calls no collectives. It is waited for while it makes progress, which rank 0 shows
+        under the name `activity`.
         """
         if self.size == 1 and patience.is_working():
             return work()
@@ -108,7 +121,9 @@ class LoaderRanks:
         return self.on_all(work if self.rank == 0 else lambda: None, activity)
 
     def share(self, work: Callable[[], T], activity: str = LOADING) -> T:
-        """As `on_root`, but each node holds one copy of the result's contiguous arrays, so nobody may write to them."""
+        """As `on_root`, but each node holds one copy of the result's contiguous arrays, so nobody
+        may write to them.
+        """
         if self.size == 1:
             return self.on_all(work, activity)
         packed = self._on_root_alone(lambda: _pack(work()), activity)
@@ -119,7 +134,9 @@ class LoaderRanks:
         content = described.content
         if content is None:
             content = _broadcast_bytes_to_nodes(self, packed and packed.content, described.nbytes)
-        result: T = pickle.loads(described.head, buffers=[content[start:stop] for start, stop in described.spans])
+        result: T = pickle.loads(
+            described.head, buffers=[content[start:stop] for start, stop in described.spans]
+        )
         return result
 
     def memory_per_rank(self) -> int:
@@ -162,7 +179,8 @@ class CommunicatorRanks(LoaderRanks):
         """See LoaderRanks."""
         if len(self.layout.nodes) == 1:
             return self.comm.allgather_object(value)
-        votes.all_true(self.comm, True)  # a rank that is in another call gets an error here, where the node's call would wait
+        # a rank that is in another call gets an error here, where the node's call would wait
+        votes.all_true(self.comm, True)
         return self.comm.split_by_node().allgather_object(value)
 
     def broadcast_bytes(self, content: Array, takes_part: bool) -> None:
@@ -186,7 +204,9 @@ class CommunicatorRanks(LoaderRanks):
         sizes = np.zeros((self.size, 1), np.int64)
         sizes[list(parts), 0] = [len(part) for part in parts.values()]
         comm.alltoall(sizes)
-        received = {rank: np.empty(sizes[rank, 0], np.uint8) for rank in np.flatnonzero(sizes).tolist()}
+        received = {
+            rank: np.empty(sizes[rank, 0], np.uint8) for rank in np.flatnonzero(sizes).tolist()
+        }
         sent = {rank: np.frombuffer(part, np.uint8) for rank, part in parts.items()}
         pending = [
             start(buffer[begin : begin + MESSAGE_BYTES], rank)
@@ -200,7 +220,10 @@ class CommunicatorRanks(LoaderRanks):
 
 
 class _PackedValue(NamedTuple):
-    """A pickle without the bytes of its arrays. spans: where those of each start and stop in `content`, which has `nbytes`."""
+    """A pickle without the bytes of its arrays.
+
+    spans: where those of each start and stop in `content`, which has `nbytes`.
+    """
 
     head: bytes
     spans: list[tuple[int, int]]
@@ -225,12 +248,14 @@ def _pack(value: Any) -> _PackedValue:
 class NodeBuffer:
     """Bytes that the ranks of each node share. Collective.
 
-    A rank that cannot share, as where /dev/shm has no room for `bytes_per_rank`, has bytes of its own.
+    A rank that cannot share, as where /dev/shm has no room for `bytes_per_rank`, has bytes of its
+    own.
 
     Attributes:
         group: the ranks with the same bytes as this one, ascending.
         is_whole: whether all ranks have the same bytes.
-        alone: the ranks that have bytes of their own though their node has other ranks, as bits of an integer.
+        alone: the ranks that have bytes of their own though their node has other ranks, as bits of
+            an integer.
     """
 
     def __init__(self, ranks: LoaderRanks, bytes_per_rank: int):
@@ -240,9 +265,12 @@ class NodeBuffer:
         if handle >= 0:
             weakref.finalize(self, os.close, handle)
         has_neighbors = len(members) > 1
-        shares = has_neighbors and handle >= 0 and _free_bytes(handle) > bytes_per_rank * len(members)
+        shares = (
+            has_neighbors and handle >= 0 and _free_bytes(handle) > bytes_per_rank * len(members)
+        )
         own_bit = 1 << ranks.rank if has_neighbors and not shares else 0
-        self.alone: int = ranks.allreduce_object(own_bit, operator.or_)  # the node's first rank keeps the file open until here
+        # the node's first rank keeps the file open until here
+        self.alone: int = ranks.allreduce_object(own_bit, operator.or_)
         self.group = self.sharing(members) if shares else (ranks.rank,)
         self.is_whole = len(self.group) == ranks.size
         self._is_root = ranks.rank == 0
@@ -256,16 +284,22 @@ class NodeBuffer:
         return tuple(member for member in members if not self.alone >> member & 1)
 
     def warn_if_private(self, what: str) -> None:
-        """Warn on rank 0, once in a process, if some ranks cannot share. what: the data that they then hold."""
+        """Warn on rank 0, once in a process, if some ranks cannot share.
+
+        what: the data that they then hold.
+        """
         if self.alone and self._is_root and not _has_warned.is_set():
             _has_warned.set()
             log.warn(
                 f"{mapping.FOLDER} is too small or not shared, so "
-                f"{counted(self.alone.bit_count(), 'rank holds', 'ranks hold')} {what} in private memory"
+                f"{counted(self.alone.bit_count(), 'rank holds', 'ranks hold')} {what} in private "
+                "memory"
             )
 
     def array(self, size: int) -> Array:
-        """Return `size` bytes, at the same place as those of earlier calls. Memory is taken only for the bytes in use.
+        """Return `size` bytes, at the same place as those of earlier calls.
+
+        Memory is taken only for the bytes in use.
 
         All ranks of a group ask for the same size, and call `reserve` before they write.
         """
@@ -279,20 +313,35 @@ class NodeBuffer:
         return self._bytes[:size]
 
     def reserve(self, part: Array) -> None:
-        """Take the memory for a contiguous part of `array`, since a write without it could end in a bus error."""
+        """Take the memory for a contiguous part of `array`, since a write without it could end in a
+        bus error.
+        """
         if self._handle >= 0 and part.nbytes:
             try:
-                os.posix_fallocate(self._handle, part.ctypes.data - self._bytes.ctypes.data, part.nbytes)
+                os.posix_fallocate(
+                    self._handle, part.ctypes.data - self._bytes.ctypes.data, part.nbytes
+                )
             except OSError as error:
                 needed = in_bytes(len(self._bytes) / 1.25)
-                raise DataError(f"expected room for {needed} of samples in {mapping.FOLDER}: {error.strerror}") from None
+                raise DataError(
+                    f"expected room for {needed} of samples in {mapping.FOLDER}: {error.strerror}"
+                ) from None
 
 
-def broadcast_to_nodes(comm: Communicator, source: Array | None, shape: tuple[int, ...], dtype: np.dtype) -> Array:
-    """Return rank 0's contiguous array `source` in one copy for each node. Collective. Raises: DataError if memory runs out."""
+def broadcast_to_nodes(
+    comm: Communicator, source: Array | None, shape: tuple[int, ...], dtype: np.dtype
+) -> Array:
+    """Return rank 0's contiguous array `source` in one copy for each node. Collective.
+
+    Raises: DataError if memory runs out.
+    """
     content = None if source is None else source.reshape(-1).view(np.uint8)
     nbytes = math.prod(shape) * dtype.itemsize
-    return _broadcast_bytes_to_nodes(CommunicatorRanks(comm), content, nbytes).view(dtype).reshape(shape)
+    return (
+        _broadcast_bytes_to_nodes(CommunicatorRanks(comm), content, nbytes)
+        .view(dtype)
+        .reshape(shape)
+    )
 
 
 def _broadcast_bytes_to_nodes(ranks: LoaderRanks, source: Array | None, nbytes: int) -> Array:
@@ -317,15 +366,17 @@ def _broadcast_bytes_to_nodes(ranks: LoaderRanks, source: Array | None, nbytes: 
 
 
 def _require_room_for_copies(ranks: LoaderRanks, shared: NodeBuffer, nbytes: int) -> None:
-    """Raise DataError if the copies of this node do not fit, since Linux would kill a rank without a message."""
+    """Raise DataError if the copies of this node do not fit, since Linux would kill a rank without
+    a message.
+    """
     sharing = len(shared.sharing(ranks.node_ranks))
     copies = len(ranks.node_ranks) - max(0, sharing - 1)
     free = memory.available()
     if copies * nbytes > free:
         raise DataError(
-            f"expected room for {in_bytes(nbytes)} in {mapping.FOLDER} of {os.uname().nodename}, or for "
-            f"{counted(copies, 'copy', 'copies')} in its memory, got {in_bytes(free)} of free memory; "
-            f"enlarge {mapping.FOLDER}, or start fewer ranks on a node"
+            f"expected room for {in_bytes(nbytes)} in {mapping.FOLDER} of {os.uname().nodename}, "
+            f"or for {counted(copies, 'copy', 'copies')} in its memory, got {in_bytes(free)} of "
+            f"free memory; enlarge {mapping.FOLDER}, or start fewer ranks on a node"
         )
 
 

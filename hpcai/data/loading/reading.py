@@ -32,7 +32,9 @@ FIXED_WORKING_BYTES = 32 << 20
 """The memory that reading may take beyond a rank's limit."""
 
 MAX_ARRAYS = 8192
-"""A task joins its parts once they have this many arrays, since each takes up to 1 kB beside its values."""
+"""A task joins its parts once they have this many arrays, since each takes up to 1 kB beside its
+values.
+"""
 
 TESTED_AT_ONCE = 1 << 16
 """The samples that a Keep is asked about in the search for the first that it keeps."""
@@ -41,10 +43,15 @@ PLAN_BYTES_PER_BLOCK = 100
 """About the memory that dividing a window takes."""
 
 INTACT = FileColumn("\0intact", "numbers", np.dtype(np.bool_))
-"""With skip_broken rows have this column too. It is false for the rows that stand in for broken ones."""
+"""With skip_broken rows have this column too.
+
+It is false for the rows that stand in for broken ones.
+"""
 
 NUMBER = FileColumn("\0number", "numbers", np.dtype(np.int64))
-"""If only some rows of a window are kept, they have this column too, with their numbers in the window."""
+"""If only some rows of a window are kept, they have this column too, with their numbers in the
+window.
+"""
 
 Keep = Callable[[Array], Array]
 """keep(numbers) returns for each of these samples of a window whether to keep it."""
@@ -55,7 +62,8 @@ class ReadPlan(NamedTuple):
 
     Attributes:
         blocks: the window's blocks.
-        cuts, row_starts, byte_starts: where each task begins and the last ends, in blocks, in samples, and about in bytes.
+        cuts, row_starts, byte_starts: where each task begins and the last ends, in blocks, in
+            samples, and about in bytes.
         owners: the rank that reads each task.
     """
 
@@ -79,7 +87,8 @@ class ReadPlan(NamedTuple):
 
 
 Piece = tuple[Rows, list[tuple[int, Broken]]]
-"""Some rows of a task, and the broken parts among them, each after the number of its first sample."""
+"""Some rows of a task, and the broken parts among them, each after the number of its first sample.
+"""
 
 
 def stored_columns(index: SourceIndex) -> tuple[FileColumn, ...]:
@@ -88,7 +97,10 @@ def stored_columns(index: SourceIndex) -> tuple[FileColumn, ...]:
 
 
 def read_block(index: SourceIndex, block: int) -> Iterator[Piece]:
-    """Yield a block's rows in pieces. Raises: StorageError; DataError for a broken part, unless the options skip it."""
+    """Yield a block's rows in pieces.
+
+    Raises: StorageError; DataError for a broken part, unless the options skip it.
+    """
     skips = index.format.options.skip_broken
     parts = index.read(block)
     if skips:
@@ -109,7 +121,9 @@ def read_block(index: SourceIndex, block: int) -> Iterator[Piece]:
             raise rows.error()
         reasons = rows.pop(forms.REASONS, ())
         bad = np.flatnonzero(reasons).tolist() if len(reasons) else []
-        broken = [(start + row, Broken(index.describe(start + row), reasons[row], 1)) for row in bad]
+        broken = [
+            (start + row, Broken(index.describe(start + row), reasons[row], 1)) for row in bad
+        ]
         if skips:
             rows[INTACT.name] = np.ones(count_of(rows), np.bool_)
             rows[INTACT.name][bad] = False
@@ -131,15 +145,24 @@ def count_of(rows: Rows) -> int:
 
 
 def _read_kept(index: SourceIndex, blocks: list[int], start: int, keep: Keep) -> Iterator[Piece]:
-    """Yield the rows to keep, and read no block without any. start: the number of the first row in its window."""
+    """Yield the rows to keep, and read no block without any.
+
+    start: the number of the first row in its window.
+    """
     for block in blocks:
         stop = start + int(index.rows[block])
-        chunks = (np.arange(first, min(first + TESTED_AT_ONCE, stop)) for first in range(start, stop, TESTED_AT_ONCE))
+        chunks = (
+            np.arange(first, min(first + TESTED_AT_ONCE, stop))
+            for first in range(start, stop, TESTED_AT_ONCE)
+        )
         if any(keep(numbers).any() for numbers in chunks):
             for rows, broken in read_block(index, block):
                 numbers = np.arange(start, start + count_of(rows))
                 start += len(numbers)
-                yield forms.taken(rows | {NUMBER.name: numbers}, np.flatnonzero(keep(numbers))), broken
+                yield (
+                    forms.taken(rows | {NUMBER.name: numbers}, np.flatnonzero(keep(numbers))),
+                    broken,
+                )
         start = stop
 
 
@@ -172,16 +195,23 @@ def working_bytes(index: SourceIndex) -> int:
 
 
 def _threads(index: SourceIndex) -> int:
-    """Return the number of threads that a quarter of a rank's memory allows to read ahead; it may be 0."""
+    """Return the number of threads that a quarter of a rank's memory allows to read ahead; it may
+    be 0.
+    """
     budget = max(FIXED_WORKING_BYTES, index.format.options.block_limit // 2)
     wanted = REMOTE_THREADS if index.shards[0].files[0].is_remote else LOCAL_THREADS
     return min(wanted, budget // working_bytes(index))
 
 
-def _tasks(rows: Array, sizes: Array, scale: float, blocks: Array, ranks: Array, loads: Array) -> Array:
-    """Cut blocks into tasks, and give each to the rank that has read least. ranks: ascending by `loads`, their bytes so far.
+def _tasks(
+    rows: Array, sizes: Array, scale: float, blocks: Array, ranks: Array, loads: Array
+) -> Array:
+    """Cut blocks into tasks, and give each to the rank that has read least.
 
-    Returns: in one array the ranks' new loads, and the last four arrays of a ReadPlan; `owners` is padded with a 0.
+    ranks: ascending by `loads`, their bytes so far.
+
+    Returns: in one array the ranks' new loads, and the last four arrays of a ReadPlan; `owners` is
+        padded with a 0.
     """
     sizes = np.ceil(sizes[blocks] * scale).astype(np.int64)
     weights = np.maximum(sizes, TASK_BYTES // TASK_BLOCKS)
@@ -200,7 +230,10 @@ def _tasks(rows: Array, sizes: Array, scale: float, blocks: Array, ranks: Array,
 
 
 class _StartedTask(NamedTuple):
-    """size: the expected bytes. prefetched: the pieces that a thread reads, with their bytes. rest: those that it leaves."""
+    """size: the expected bytes.
+
+    prefetched: the pieces that a thread reads, with their bytes. rest: those that it leaves.
+    """
 
     size: int
     prefetched: Future[collections.deque[tuple[Piece, int]]]
@@ -208,11 +241,14 @@ class _StartedTask(NamedTuple):
 
 
 class ReadAhead:
-    """The tasks of windows in their order. Each task goes to the rank that has read least, and all ranks compute the same.
+    """The tasks of windows in their order.
+
+    Each task goes to the rank that has read least, and all ranks compute the same.
 
     Args:
         windows: the blocks of each.
-        ahead: a rank reads further while it has fewer bytes than this that `pieces` has not yielded.
+        ahead: a rank reads further while it has fewer bytes than this that `pieces` has not
+            yielded.
         keep: chooses the rows; by default all.
         scale: the expected bytes of the kept rows, as a multiple of the index's sizes.
     """
@@ -245,8 +281,16 @@ class ReadAhead:
         self._pool = ThreadPoolExecutor(max(1, threads), "hpcai-read")
 
     def _divide(self, blocks: Array) -> ReadPlan:
-        ranks = np.argsort(self._loads, kind="stable")[: len(blocks)]  # the others have read too much to get a task
-        arguments = self._index.rows, self._index.sizes, self._scale, blocks, ranks, self._loads[ranks]
+        # the others have read too much to get a task
+        ranks = np.argsort(self._loads, kind="stable")[: len(blocks)]
+        arguments = (
+            self._index.rows,
+            self._index.sizes,
+            self._scale,
+            blocks,
+            ranks,
+            self._loads[ranks],
+        )
         packed = once_per_node(_tasks, *arguments, nbytes=PLAN_BYTES_PER_BLOCK * len(blocks))
         self._loads[ranks] = packed[: len(ranks)]
         cuts, row_starts, byte_starts, owners = packed[len(ranks) :].reshape(4, -1)
@@ -268,13 +312,19 @@ class ReadAhead:
             if self._waiting:
                 plan, task = self._waiting.popleft()
                 pieces = _coalesced(self._read(plan, task))
-                self._started.append(_StartedTask(plan.size_of(task), self._pool.submit(self._prefetch, pieces), pieces))
+                self._started.append(
+                    _StartedTask(
+                        plan.size_of(task), self._pool.submit(self._prefetch, pieces), pieces
+                    )
+                )
                 self._expected_bytes += plan.size_of(task)
 
     def _read(self, plan: ReadPlan, task: int) -> Iterator[Piece]:
         blocks = plan.blocks_of(task).tolist()
         if self._keep is None:
-            return itertools.chain.from_iterable(map(functools.partial(read_block, self._index), blocks))
+            return itertools.chain.from_iterable(
+                map(functools.partial(read_block, self._index), blocks)
+            )
         return _read_kept(self._index, blocks, int(plan.row_starts[task]), self._keep)
 
     def _prefetch(self, pieces: Iterator[Piece]) -> collections.deque[tuple[Piece, int]]:

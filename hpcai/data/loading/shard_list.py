@@ -22,7 +22,8 @@ Variants = list[tuple[FileColumn, ...]]
 class ShardList:
     """A list of shards that holds each as a pickle.
 
-    variants: the different columns of the shards. content: the pickles, u8. offsets: where each begins, and the last ends.
+    variants: the different columns of the shards. content: the pickles, u8. offsets: where each
+    begins, and the last ends.
     """
 
     def __init__(self, variants: Variants, content: Array, offsets: Array):
@@ -57,5 +58,6 @@ class ShardList:
 
 def _unpack(variants: Variants, content: Array, offsets: Array, number: int) -> FileShard:
     shard: FileShard
-    variant, shard = pickle.loads(content[offsets[number] : offsets[number + 1]].data)  # `of` made these bytes, not a file
+    # `of` made these bytes, not a file
+    variant, shard = pickle.loads(content[offsets[number] : offsets[number + 1]].data)
     return shard._replace(columns=variants[variant])

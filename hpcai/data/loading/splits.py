@@ -42,7 +42,8 @@ def _present(files: list[DataFile]) -> set[str]:
 
 
 def with_splits(files: list[DataFile], by_folder: bool) -> list[DataFile]:
-    """Return the files with the splits that their names mark, such as "test", or "test and train" for a name with both words.
+    """Return the files with the splits that their names mark, such as "test", or "test and train"
+    for a name with both words.
 
     Words that all names begin with count only if there are no others.
     by_folder: the files are samples, whose names and folders may be those of classes.
@@ -61,7 +62,9 @@ def with_splits(files: list[DataFile], by_folder: bool) -> list[DataFile]:
     marked = _by_top_folder(files) if by_folder else _by_name(files, shared)
     if len(_present(marked)) < 2 <= len(possible):
         marked = next(_rarer_layouts(files, shared, by_folder), marked)
-    words = list(_WORD.finditer(_masked(files[0].name, _SPLIT_KEYS), 0, top if by_folder else len(common)))
+    words = list(
+        _WORD.finditer(_masked(files[0].name, _SPLIT_KEYS), 0, top if by_folder else len(common))
+    )
     if _present(marked) or not words:
         return marked
     split = _joined(words[-1:])
@@ -71,10 +74,14 @@ def with_splits(files: list[DataFile], by_folder: bool) -> list[DataFile]:
 
 
 def _rarer_layouts(files: list[DataFile], shared: int, by_folder: bool) -> Iterator[list[DataFile]]:
-    """Yield the files with the splits of each further layout that finds several: cat/train/, digitsTrain, xtrain."""
+    """Yield the files with the splits of each further layout that finds several: cat/train/,
+    digitsTrain, xtrain.
+    """
     if by_folder:
         depths = range(1, max(file.inner.count("/") for file in files))
-        layouts: Iterable[list[DataFile]] = ([_by_folder(file, depth) for file in files] for depth in depths)
+        layouts: Iterable[list[DataFile]] = (
+            [_by_folder(file, depth) for file in files] for depth in depths
+        )
     else:
         layouts = [_by_words(files, _CAMEL_WORD, shared, set())]
     yield from (marked for marked in layouts if len(_present(marked) & {*NAMED}) > 1)
@@ -86,7 +93,9 @@ def _rarer_layouts(files: list[DataFile], shared: int, by_folder: bool) -> Itera
 
 
 def _below_common_folder(files: list[DataFile]) -> list[DataFile]:
-    """Return the files without a folder that all inner names share, such as the rest of train_images and test_images."""
+    """Return the files without a folder that all inner names share, such as the rest of
+    train_images and test_images.
+    """
     top = os.path.commonprefix([file.inner for file in files if file.split]).rfind("/") + 1  # noqa: RUF071
     return [file._replace(inner=file.inner[top:]) if file.split else file for file in files]
 
@@ -95,7 +104,8 @@ def _by_top_folder(files: list[DataFile]) -> list[DataFile]:
     marked = [_by_folder(file, 0) for file in files]
     marked_depth = min((file.name.count("/") for file in marked if file.split), default=0)
     other_depth = min((file.name.count("/") for file in marked if not file.split), default=0)
-    if len(_present(marked)) < 2 and marked_depth <= other_depth:  # as the vehicles bus and train, unlike train/cat and unlabeled
+    if len(_present(marked)) < 2 and marked_depth <= other_depth:
+        # as the vehicles bus and train, unlike train/cat and unlabeled
         return files
     return marked
 
@@ -103,26 +113,38 @@ def _by_top_folder(files: list[DataFile]) -> list[DataFile]:
 def _by_folder(file: DataFile, depth: int) -> DataFile:
     parts = file.inner.split("/")
     below = len(parts) - depth - 1
-    find = _WORD.search if below > 1 else _WORD.fullmatch  # a folder of files such as test_tube is a class
+    # a folder of files such as test_tube is a class
+    find = _WORD.search if below > 1 else _WORD.fullmatch
     if below < 1 or not (word := find(parts.pop(depth))):
         return file
     return file.marked(SPLITS.get(word[1].lower(), ""), "/".join(parts))
 
 
 def _by_name(files: list[DataFile], shared: int) -> list[DataFile]:
-    """Partitions mark splits only if nothing else does: by a key such as "split", or by several values, unlike vehicle=train."""
+    """Partitions mark splits only if nothing else does: by a key such as "split", or by several
+    values, unlike vehicle=train.
+    """
     marked = _by_words(files, _WORD, shared, set())
     if _present(marked):
         return marked
     splits = collections.defaultdict(set)
     for key, value in {pair for file in files for pair in PARTITION.findall(file.inner)}:
         splits[key].add(splits_named(value))
-    keys = {key for key, found in splits.items() if key.lower() in _SPLIT_KEYS or found - {""} > {"train"}}
+    keys = {
+        key
+        for key, found in splits.items()
+        if key.lower() in _SPLIT_KEYS or found - {""} > {"train"}
+    }
     return _by_words(files, _WORD, shared, keys) if keys else marked
 
 
-def _by_words(files: list[DataFile], pattern: re.Pattern[str], shared: int, keys: set[str]) -> list[DataFile]:
-    """Return the files with the splits of the words after the first `shared` characters. keys: see `_masked`."""
+def _by_words(
+    files: list[DataFile], pattern: re.Pattern[str], shared: int, keys: set[str]
+) -> list[DataFile]:
+    """Return the files with the splits of the words after the first `shared` characters.
+
+    keys: see `_masked`.
+    """
     marked = []
     for file in files:
         inner = file.inner

@@ -1,4 +1,7 @@
-"""Lists and reads files, local or at any URL that fsspec knows. A request that fails is tried again a few times."""
+"""Lists and reads files, local or at any URL that fsspec knows.
+
+A request that fails is tried again a few times.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,10 @@ LISTING_TIMEOUTS = 8
 
 CHECKED_FIRST = 32
 CHECKED_EVERY = 16
-"""Whether a file at a URL has changed costs a request. So a rank asks after its first reads, and then after one in so many."""
+"""Whether a file at a URL has changed costs a request.
+
+So a rank asks after its first reads, and then after one in so many.
+"""
 
 ARCHIVES_KEPT = 16
 """The most archives of chained URLs that a rank keeps open."""
@@ -46,18 +52,26 @@ ARCHIVES_KEPT = 16
 _FILE = "file://"
 
 _CHAIN = re.compile(r"((?:\w+::)*)(.*?)(::(?![0-9a-f:]*\]).*)?", re.DOTALL)
-"""A URL's caches, its own part, and its archive, as in simplecache::zip://a.parquet::s3://b/c.zip."""
+"""A URL's caches, its own part, and its archive, as in simplecache::zip://a.parquet::s3://b/c.zip.
+"""
 
 _PASSING = frozenset((errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.EAGAIN, errno.ESHUTDOWN))
 """The errors of a mounted file system that may pass, as when an NFS or Lustre server restarts."""
 
 
 class StorageError(DataError):
-    """Storage does not deliver a file. The file itself may be intact, so `skip_broken` does not skip it."""
+    """Storage does not deliver a file.
+
+    The file itself may be intact, so `skip_broken` does not skip it.
+    """
 
 
 class FoundFile(NamedTuple):
-    """A file in storage. version: a number that changes when the file is written; 0 if unknown. real: its path without links."""
+    """A file in storage.
+
+    version: a number that changes when the file is written; 0 if unknown. real: its path without
+    links.
+    """
 
     path: str
     size: int
@@ -66,9 +80,12 @@ class FoundFile(NamedTuple):
 
 
 class DataFile(NamedTuple):
-    """A file of a data set. path: a local path or a URL; name: the path below the data set's folder; size: in bytes.
+    """A file of a data set.
 
-    split: the split that the name marks, if any; inner: the name without that mark and the folders of all files.
+    path: a local path or a URL; name: the path below the data set's folder; size: in bytes.
+
+    split: the split that the name marks, if any; inner: the name without that mark and the folders
+    of all files.
     version: see FoundFile.
     """
 
@@ -101,7 +118,8 @@ def _chain(url: str) -> tuple[str, str, str]:
 
 
 def location(path: str) -> str:
-    """Return a path or URL in a form that ends in the file's name: without a query, and with an archive as a folder.
+    """Return a path or URL in a form that ends in the file's name: without a query, and with an
+    archive as a folder.
 
     >>> location("zip://a/b.parquet::https://host/c.zip?key=1")
     'https://host/c.zip/a/b.parquet'
@@ -115,15 +133,20 @@ def location(path: str) -> str:
 
 
 def require_within(start: int, stop: int, size: int) -> None:
-    """Raise ValueError for a range that lies outside a file of this size, as a damaged file may name."""
+    """Raise ValueError for a range that lies outside a file of this size, as a damaged file may
+    name.
+    """
     if not 0 <= start <= stop <= size:
         raise ValueError(f"expected bytes {start:,} to {stop:,}, but the file has {size:,}")
 
 
 class Storage:
-    """Access to files, for several threads at once. timeout_s: the time limit of one request to a URL.
+    """Access to files, for several threads at once.
 
-    accepted: by path, a later version that has the listed content. has_warned: whether a modified file has been named.
+    timeout_s: the time limit of one request to a URL.
+
+    accepted: by path, a later version that has the listed content. has_warned: whether a modified
+    file has been named.
     """
 
     def __init__(self, timeout_s: float = 30.0):
@@ -139,18 +162,28 @@ class Storage:
         return Storage, (self.timeout_s,)  # another rank makes its own connections
 
     def find(self, place: str) -> list[FoundFile]:
-        """Return the sorted files at a path, below a folder, or that a pattern matches. A local hidden folder is one entry."""
+        """Return the sorted files at a path, below a folder, or that a pattern matches.
+
+        A local hidden folder is one entry.
+        """
         if "://" not in place:
             return self.retrying(place, lambda: _find_local(place))
         if place.startswith(_FILE):  # fsspec does not follow links
-            return [entry._replace(path=_FILE + entry.path) for entry in self.find(self._locate(place)[1])]
+            return [
+                entry._replace(path=_FILE + entry.path)
+                for entry in self.find(self._locate(place)[1])
+            ]
         caches, _, archive = _chain(place)
 
         def listed() -> list[FoundFile]:
             system, key = self._locate(place)
             is_pattern = "*" in key if is_http(key) else glob.has_magic(key)
             entries = system.glob(key, detail=True) if is_pattern else system.find(key, detail=True)
-            files = {path: info for path, info in entries.items() if info.get("type") != "directory" and path[-1:] != "/"}
+            files = {
+                path: info
+                for path, info in entries.items()
+                if info.get("type") != "directory" and path[-1:] != "/"
+            }
             if not files and not is_pattern and system.isfile(key):
                 files = {key: {}}
             found = []
@@ -158,7 +191,10 @@ class Storage:
                 url = caches + system.unstrip_protocol(path) + archive
                 info = system.info(path) if info.get("size") is None else info
                 if info.get("size") is None:
-                    raise StorageError(f"{url}: expected a server that tells the size of its files; download the file")
+                    raise StorageError(
+                        f"{url}: expected a server that tells the size of its files; download the "
+                        "file"
+                    )
                 found.append(FoundFile(url, info["size"], _remote_version(info)))
             return sorted(found)
 
@@ -167,7 +203,10 @@ class Storage:
         return self.retrying(place, listed, self.timeout_s * LISTING_TIMEOUTS)
 
     def if_modified(self, file: DataFile, surely: bool) -> FoundFile | None:
-        """Return a file's present state, if that is not the listed one. surely: whether to ask in any case; see CHECKED_EVERY."""
+        """Return a file's present state, if that is not the listed one.
+
+        surely: whether to ask in any case; see CHECKED_EVERY.
+        """
         is_local = not file.is_remote or file.path.startswith(_FILE)
 
         def look() -> FoundFile:
@@ -179,19 +218,32 @@ class Storage:
 
         if not file.version:
             return None
-        if not is_local and not surely and (reads := next(self._remote_reads)) >= CHECKED_FIRST and reads % CHECKED_EVERY:
+        if (
+            not is_local
+            and not surely
+            and (reads := next(self._remote_reads)) >= CHECKED_FIRST
+            and reads % CHECKED_EVERY
+        ):
             return None
         now = self.retrying(file.path, look, None if is_local else self.timeout_s)
-        return None if (now.size, now.version) == (file.size, self.accepted.get(file.path, file.version)) else now
+        return (
+            None
+            if (now.size, now.version) == (file.size, self.accepted.get(file.path, file.version))
+            else now
+        )
 
     def read(self, file: DataFile, start: int = 0, stop: int | None = None) -> bytes:
         """Return a file's bytes from start to stop, by default to its end.
 
-        Raises: StorageError; ValueError for a range that lies outside the file, as a damaged file may name.
+        Raises: StorageError; ValueError for a range that lies outside the file, as a damaged file
+            may name.
         """
         stop = file.size if stop is None else stop
         require_within(start, stop, file.size)
-        pieces = [self._piece(file, begin, min(begin + REQUEST_BYTES, stop)) for begin in range(start, stop, REQUEST_BYTES)]
+        pieces = [
+            self._piece(file, begin, min(begin + REQUEST_BYTES, stop))
+            for begin in range(start, stop, REQUEST_BYTES)
+        ]
         return b"".join(pieces)
 
     def _piece(self, file: DataFile, start: int, stop: int) -> bytes:
@@ -203,18 +255,27 @@ class Storage:
                 with open(file.path, "rb", 0) as stream:
                     content = os.pread(stream.fileno(), stop - start, start)
             if len(content) != stop - start:
-                raise OSError(errno.EIO, f"expected {stop - start:,} bytes from byte {start:,} on, got {len(content):,}")
+                raise OSError(
+                    errno.EIO,
+                    f"expected {stop - start:,} bytes from byte {start:,} on, got {len(content):,}",
+                )
             return content
 
         piece = self.retrying(file.path, request, self.timeout_s if file.is_remote else None)
         progress.advance(len(piece))
         return piece
 
-    def retrying(self, name: str | Callable[[], str], request: Callable[[], T], timeout_s: float | None = None) -> T:
+    def retrying(
+        self,
+        name: str | Callable[[], str],
+        request: Callable[[], T],
+        timeout_s: float | None = None,
+    ) -> T:
         """Return the result of `request`, which is tried again after errors that may pass.
 
-        timeout_s: for a request to a URL, of which every error may pass but a missing file or permission. Without it only errors
-        of the operating system count as the storage's, and all others are raised as they are.
+        timeout_s: for a request to a URL, of which every error may pass but a missing file or
+        permission. Without it only errors of the operating system count as the storage's, and all
+        others are raised as they are.
         Raises: StorageError, which begins with the name, or with the result of that function.
         """
         for attempt in range(1, ATTEMPTS + 1):
@@ -229,17 +290,28 @@ class Storage:
                 code = getattr(error, "errno", None)
                 if timeout_s is None and code is None:
                     raise
-                lasts = isinstance(error, (FileNotFoundError, PermissionError)) or (timeout_s is None and code not in _PASSING)
+                lasts = isinstance(error, (FileNotFoundError, PermissionError)) or (
+                    timeout_s is None and code not in _PASSING
+                )
                 if lasts or attempt == ATTEMPTS:
-                    reason = "there is no such file" if isinstance(error, FileNotFoundError) else one_line(error)
+                    reason = (
+                        "there is no such file"
+                        if isinstance(error, FileNotFoundError)
+                        else one_line(error)
+                    )
                     tries = f" in {counted(attempt, 'attempt')}" if attempt > 1 else ""
-                    raise StorageError(f"{name() if callable(name) else name} could not be read{tries}: {reason}") from None
+                    raise StorageError(
+                        f"{name() if callable(name) else name} could not be read{tries}: {reason}"
+                    ) from None
             time.sleep(FIRST_PAUSE_S * 2 ** (attempt - 1) * _JITTER.uniform(0.5, 1))
         raise AssertionError
 
     @contextlib.contextmanager
     def _borrow(self, url: str) -> Iterator[tuple[Any, str]]:
-        """As `_locate`. An archive stays open, since opening reads its directory, and serves one thread at a time."""
+        """As `_locate`.
+
+        An archive stays open, since opening reads its directory, and serves one thread at a time.
+        """
         _, own, archive = _chain(url)
         if not archive:
             yield self._locate(url)
@@ -253,7 +325,10 @@ class Storage:
             self._idle_archives.append((archive, system))
 
     def _locate(self, url: str) -> tuple[Any, str]:
-        """Return fsspec's file system for a URL, and the path in it. Raises: UsageError if a package is missing."""
+        """Return fsspec's file system for a URL, and the path in it.
+
+        Raises: UsageError if a package is missing.
+        """
         try:
             from fsspec.core import url_to_fs
 
@@ -267,7 +342,9 @@ class Storage:
                 self._systems[scheme] = system
             return self._systems[scheme], url.partition("://")[2].rstrip("/")
         except (ImportError, ValueError) as error:
-            raise UsageError(f"{url} cannot be opened: {one_line(error)}; for s3:// pip install s3fs") from None
+            raise UsageError(
+                f"{url} cannot be opened: {one_line(error)}; for s3:// pip install s3fs"
+            ) from None
 
 
 _JITTER = random.Random()
@@ -275,7 +352,10 @@ _JITTER = random.Random()
 
 
 def _within(timeout_s: float, request: Callable[[], T]) -> T:
-    """Return the result of a request, or raise TimeoutError. A late request is left to its thread, which holds up no exit."""
+    """Return the result of a request, or raise TimeoutError.
+
+    A late request is left to its thread, which holds up no exit.
+    """
     outcome: queue.SimpleQueue[tuple[Any, Exception | None]] = queue.SimpleQueue()
 
     def work() -> None:
@@ -295,12 +375,20 @@ def _within(timeout_s: float, request: Callable[[], T]) -> T:
 
 
 def _remote_version(info: dict[str, Any]) -> int:
-    mark = next((info[key] for key in ("ETag", "etag", "CRC", "mtime", "last_modified") if info.get(key)), "")
+    mark = next(
+        (info[key] for key in ("ETag", "etag", "CRC", "mtime", "last_modified") if info.get(key)),
+        "",
+    )
     return zlib.crc32(str(mark).strip('"').encode())
 
 
 def _found(path: str, status: os.stat_result, real: str) -> FoundFile:
-    return FoundFile(path, status.st_size, status.st_mtime_ns + status.st_ctime_ns, path if real == path else real)
+    return FoundFile(
+        path,
+        status.st_size,
+        status.st_mtime_ns + status.st_ctime_ns,
+        path if real == path else real,
+    )
 
 
 def _find_local(place: str) -> list[FoundFile]:
@@ -313,18 +401,27 @@ def _find_local(place: str) -> list[FoundFile]:
         if stat.S_ISLNK(status.st_mode):
             status = os.stat(path)
             real = _target(real, resolve)
-        found.update(_walk(path, real, (), resolve) if stat.S_ISDIR(status.st_mode) else [_found(path, status, real)])
+        found.update(
+            _walk(path, real, (), resolve)
+            if stat.S_ISDIR(status.st_mode)
+            else [_found(path, status, real)]
+        )
     return sorted(found)
 
 
 def _target(link: str, resolve: Callable[[str], str]) -> str:
-    """Return the real path of a link, in fewer requests than realpath makes. resolve: gives the real path of a folder."""
+    """Return the real path of a link, in fewer requests than realpath makes.
+
+    resolve: gives the real path of a folder.
+    """
     folder, name = os.path.split(os.path.join(os.path.dirname(link), os.readlink(link)))
     target = os.path.normpath(os.path.join(resolve(folder), name))
     return os.path.realpath(target) if os.path.islink(target) else target
 
 
-def _walk(folder: str, real_folder: str, parents: tuple[str, ...], resolve: Callable[[str], str]) -> Iterator[FoundFile]:
+def _walk(
+    folder: str, real_folder: str, parents: tuple[str, ...], resolve: Callable[[str], str]
+) -> Iterator[FoundFile]:
     """Yield each file below a folder. Links are followed, but no loops."""
     if real_folder in parents:
         return
@@ -344,7 +441,10 @@ def _walk(folder: str, real_folder: str, parents: tuple[str, ...], resolve: Call
 
 
 class RangeFile(io.RawIOBase):
-    """A file of a Storage for libraries that read and seek. least: the fewest bytes to request at a time."""
+    """A file of a Storage for libraries that read and seek.
+
+    least: the fewest bytes to request at a time.
+    """
 
     def __init__(self, storage: Storage, file: DataFile, least: int = 0):
         self._storage = storage

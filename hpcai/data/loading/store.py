@@ -1,7 +1,8 @@
-"""Samples that the ranks hold together: each rank puts the blocks that it has read into its node's shared memory.
+"""Samples that the ranks hold together: each rank puts the blocks that it has read into its node's
+shared memory.
 
-A rank gathers samples of its own node straight from there. It gets those of other nodes by messages from one rank of each,
-for many batches at a time.
+A rank gathers samples of its own node straight from there. It gets those of other nodes by messages
+from one rank of each, for many batches at a time.
 """
 
 from __future__ import annotations
@@ -45,12 +46,18 @@ class StoreFull(DataError):
 class SampleStore:
     """The rows of some tasks, numbered in the order of the tasks. Collective.
 
-    bytes_per_rank: about the most that a rank will hold. limit: the bytes beyond which a rank stops reading with StoreFull.
+    bytes_per_rank: about the most that a rank will hold. limit: the bytes beyond which a rank stops
+    reading with StoreFull.
     is_reused: whether it is filled several times, for which a rank needs more than twice the limit.
     """
 
     def __init__(
-        self, ranks: LoaderRanks, columns: Sequence[FileColumn], bytes_per_rank: int, limit: int, is_reused: bool = False
+        self,
+        ranks: LoaderRanks,
+        columns: Sequence[FileColumn],
+        bytes_per_rank: int,
+        limit: int,
+        is_reused: bool = False,
     ):
         self._ranks = ranks
         self._columns = columns
@@ -72,7 +79,9 @@ class SampleStore:
         self._rows: Rows = {}
 
     def _choose_servers(self) -> Array:
-        """Return for each rank the one that this rank asks for the rows which it has read: one for each node."""
+        """Return for each rank the one that this rank asks for the rows which it has read: one for
+        each node.
+        """
         ranks = self._ranks
         _, local_rank = ranks.layout.locate(ranks.rank)
         servers = np.arange(ranks.size)
@@ -84,7 +93,10 @@ class SampleStore:
         return servers
 
     def fill(self, reader: ReadAhead) -> list[tuple[int, Broken]]:
-        """Hold the reader's next window in place of the present rows, and return its broken parts. Collective."""
+        """Hold the reader's next window in place of the present rows, and return its broken parts.
+
+        Collective.
+        """
         self._rows = {}
         plan = self._plan = reader.next_window()
         pieces, broken = self._read(reader, plan)
@@ -99,12 +111,17 @@ class SampleStore:
             arrays = self._allocate(int(counts.sum()), lengths.sum(0))
             content_starts = np.cumsum(lengths, 0) - lengths
             self._ranks.on_all(lambda: self._write(arrays, pieces, local_tasks, content_starts))
-            self._rows = {name: parts[0] if len(parts) == 1 else forms.of_buffers(*parts) for name, parts in arrays.items()}
+            self._rows = {
+                name: parts[0] if len(parts) == 1 else forms.of_buffers(*parts)
+                for name, parts in arrays.items()
+            }
         self._numbers = self._rows.pop(NUMBER.name, None)
         reader.start()
         return broken
 
-    def _read(self, reader: ReadAhead, plan: ReadPlan) -> tuple[dict[int, list[Rows]], list[tuple[int, Broken]]]:
+    def _read(
+        self, reader: ReadAhead, plan: ReadPlan
+    ) -> tuple[dict[int, list[Rows]], list[tuple[int, Broken]]]:
         """Return this rank's rows by task, and the broken parts of all ranks. Collective."""
         pieces: dict[int, list[Rows]] = {}
         broken: list[tuple[int, Broken]] = []
@@ -129,13 +146,19 @@ class SampleStore:
             raise
         count = sum(count_of(rows) for parts in pieces.values() for rows in parts)
         self.row_bytes = self._ranks.allreduce_object(held / max(count, 1), max)
-        self._headroom = 2 * self._limit if self._is_reused else max(RELEASE_BYTES, (self._limit - held) // 2)
+        self._headroom = (
+            2 * self._limit if self._is_reused else max(RELEASE_BYTES, (self._limit - held) // 2)
+        )
         if self._skips_broken:
             return pieces, list(self._ranks.allreduce_object(dict(broken), operator.or_).items())
         return pieces, broken
 
     def _measure(self, pieces: dict[int, list[Rows]], local_tasks: Array) -> tuple[Array, Array]:
-        """Return the rows of each local task, and the bytes of its cells by column; 0 for columns of numbers. Collective."""
+        """Return the rows of each local task, and the bytes of its cells by column; 0 for columns
+        of numbers.
+
+        Collective.
+        """
         counts = np.diff(self._plan.row_starts)[local_tasks]
         lengths = np.zeros((len(local_tasks), len(self._columns)), np.int64)
         if not self._has_cells and not self._has_gaps:
@@ -147,7 +170,9 @@ class SampleStore:
                 if column.kind != "numbers":
                     row[i] = sum(len(forms.buffers(part[column.name])[1]) for part in parts)
         on_node = self._ranks.allgather_on_node((list(pieces), own_counts, own_lengths))
-        for rank, (tasks, rank_counts, rank_lengths) in zip(self._ranks.node_ranks, on_node, strict=True):
+        for rank, (tasks, rank_counts, rank_lengths) in zip(
+            self._ranks.node_ranks, on_node, strict=True
+        ):
             if self._servers[rank] == self._ranks.rank:
                 places = np.searchsorted(local_tasks, tasks)
                 counts[places] = rank_counts
@@ -155,29 +180,50 @@ class SampleStore:
         return counts, lengths
 
     def _allocate(self, count: int, content_bytes: Array) -> dict[str, list[Array]]:
-        """Return the arrays of each column in the node's memory: its numbers, or the arguments of `of_buffers`."""
+        """Return the arrays of each column in the node's memory: its numbers, or the arguments of
+        `of_buffers`.
+        """
         shapes: dict[str, list[tuple[Any, tuple[int, ...]]]] = {
             column.name: [(column.dtype, (count, *column.shape))]
             if column.kind == "numbers"
-            else [(np.dtype(np.int64), (count + 1,)), (np.dtype(np.uint8), (length,)), (np.dtype(np.bool_), (count,))]
+            else [
+                (np.dtype(np.int64), (count + 1,)),
+                (np.dtype(np.uint8), (length,)),
+                (np.dtype(np.bool_), (count,)),
+            ]
             for column, length in zip(self._columns, content_bytes.tolist(), strict=True)
         }
-        sizes = [dtype.itemsize * int(np.prod(shape)) for parts in shapes.values() for dtype, shape in parts]
+        sizes = [
+            dtype.itemsize * int(np.prod(shape))
+            for parts in shapes.values()
+            for dtype, shape in parts
+        ]
         ends = np.cumsum([0, *(ceil_div(size, ALIGNMENT) * ALIGNMENT for size in sizes)]).tolist()
         size = ends[-1] + ALIGNMENT
-        if len(self._memory.group) == 1 and min(size, len(sizes) * HUGE_PAGE_BYTES) > self._headroom:
+        if (
+            len(self._memory.group) == 1
+            and min(size, len(sizes) * HUGE_PAGE_BYTES) > self._headroom
+        ):
             buffer = _in_small_pages(size)  # the first row would take a huge page for each column
         else:
             buffer = self._memory.array(size)
         starts = iter(ends)
         return {
-            name: [np.ndarray(shape, dtype, buffer, next(starts)) for dtype, shape in parts] for name, parts in shapes.items()
+            name: [np.ndarray(shape, dtype, buffer, next(starts)) for dtype, shape in parts]
+            for name, parts in shapes.items()
         }
 
     def _write(
-        self, arrays: dict[str, list[Array]], pieces: dict[int, list[Rows]], local_tasks: Array, content_starts: Array
+        self,
+        arrays: dict[str, list[Array]],
+        pieces: dict[int, list[Rows]],
+        local_tasks: Array,
+        content_starts: Array,
     ) -> None:
-        """Move this rank's pieces into the arrays. Each is freed at once, so the rank never holds its part twice."""
+        """Move this rank's pieces into the arrays.
+
+        Each is freed at once, so the rank never holds its part twice.
+        """
 
         def put(array: Array, start: int, values: Array) -> None:
             self._memory.reserve(array[start : start + len(values)])
@@ -216,7 +262,10 @@ class SampleStore:
         del self._memory
 
     def fetch(self, numbers: Array) -> Rows:
-        """Return a copy of these rows. Collective unless `is_shared`; each rank asks for its own rows."""
+        """Return a copy of these rows.
+
+        Collective unless `is_shared`; each rank asks for its own rows.
+        """
         if self.is_shared:
             return self._local(numbers)
         rank = self._ranks.rank
@@ -225,11 +274,19 @@ class SampleStore:
         by_source = np.argsort(sources, kind="stable")
         asked, firsts = np.unique(sources[by_source], return_index=True)
         requests = dict(zip(asked.tolist(), np.split(numbers[by_source], firsts[1:]), strict=False))
-        received = self._ranks.alltoall({source: wanted.tobytes() for source, wanted in requests.items() if source != rank})
-        replies = self._ranks.alltoall(
-            {source: pickle.dumps(self._local(np.frombuffer(wanted, np.int64)), 5) for source, wanted in received.items()}
+        received = self._ranks.alltoall(
+            {source: wanted.tobytes() for source, wanted in requests.items() if source != rank}
         )
-        parts = [self._local(wanted) if source == rank else pickle.loads(replies[source]) for source, wanted in requests.items()]
+        replies = self._ranks.alltoall(
+            {
+                source: pickle.dumps(self._local(np.frombuffer(wanted, np.int64)), 5)
+                for source, wanted in received.items()
+            }
+        )
+        parts = [
+            self._local(wanted) if source == rank else pickle.loads(replies[source])
+            for source, wanted in requests.items()
+        ]
         places = np.empty_like(by_source)
         places[by_source] = np.arange(len(by_source))
         return forms.taken(forms.joined(parts or [self._local(numbers)]), places)
@@ -251,7 +308,10 @@ def _in_small_pages(size: int) -> Array:
 
 
 def _in_own_pages(rows: Rows) -> Rows:
-    """Return a copy that takes no more than its size and is unmapped when freed. Arrow's allocator takes up to half more."""
+    """Return a copy that takes no more than its size and is unmapped when freed.
+
+    Arrow's allocator takes up to half more.
+    """
     size = forms.size_of(rows)
     if size < MIN_MAPPED_BYTES:
         return rows
@@ -266,9 +326,14 @@ def _in_own_pages(rows: Rows) -> Rows:
 
     def moved_cells(cells: Any) -> Any:
         offsets, content = forms.buffers(cells)
-        return forms.of_buffers(moved(offsets), moved(content), cells.is_null().to_numpy(zero_copy_only=False))
+        return forms.of_buffers(
+            moved(offsets), moved(content), cells.is_null().to_numpy(zero_copy_only=False)
+        )
 
-    return {name: moved(values) if isinstance(values, np.ndarray) else moved_cells(values) for name, values in rows.items()}
+    return {
+        name: moved(values) if isinstance(values, np.ndarray) else moved_cells(values)
+        for name, values in rows.items()
+    }
 
 
 def release_freed_memory() -> None:

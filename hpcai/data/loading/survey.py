@@ -1,4 +1,6 @@
-"""One pass over all blocks of a source, each rank its part, to check the samples or to collect facts about them."""
+"""One pass over all blocks of a source, each rank its part, to check the samples or to collect
+facts about them.
+"""
 
 from __future__ import annotations
 
@@ -60,13 +62,16 @@ def survey(
         return result
 
     with contextlib.closing(reader):
-        own = ranks.on_all(functools.partial(own_result, reader.next_window()), "reading all samples")
+        own = ranks.on_all(
+            functools.partial(own_result, reader.next_window()), "reading all samples"
+        )
     yield ranks.allreduce_object(own, combine)
 
 
 def find_broken(index: SourceIndex, ranks: LoaderRanks) -> tuple[list[Broken], Array]:
-    """Read and decode every sample of an index that skips broken ones. Return the broken parts, and the sorted numbers of their
-    samples. Collective.
+    """Read and decode every sample of an index that skips broken ones.
+
+    Return the broken parts, and the sorted numbers of their samples. Collective.
     """
     decoder = Decoder(index, ())
 
@@ -81,11 +86,16 @@ def find_broken(index: SourceIndex, ranks: LoaderRanks) -> tuple[list[Broken], A
     rounds = survey(index, ranks, check, operator.or_, dict[int, Broken]())
     broken = dict(sorted(item for found in rounds for item in found.items()))
     firsts = np.array([*broken], np.int64)
-    return [*broken.values()], ranges(firsts, firsts + np.array([part.samples for part in broken.values()], np.int64))
+    return [*broken.values()], ranges(
+        firsts, firsts + np.array([part.samples for part in broken.values()], np.int64)
+    )
 
 
 def intact_index(index: SourceIndex, ranks: LoaderRanks, warnings: list[str]) -> SourceIndex:
-    """Return the index without the broken samples, if it skips them. Add warnings about all that is left out. Collective."""
+    """Return the index without the broken samples, if it skips them.
+
+    Add warnings about all that is left out. Collective.
+    """
     warnings += index.left_out
     if not index.format.options.skip_broken:
         return index
@@ -93,7 +103,9 @@ def intact_index(index: SourceIndex, ranks: LoaderRanks, warnings: list[str]) ->
     if broken or index.broken:
         warnings.append(describe_broken([*index.broken, *broken], index.samples))
     strict = ranks.share(lambda: index.without(ids)) if len(ids) else copy.copy(index)
-    strict.format = type(index.format)(index.format.storage, index.format.options._replace(skip_broken=False))
+    strict.format = type(index.format)(
+        index.format.storage, index.format.options._replace(skip_broken=False)
+    )
     return strict
 
 

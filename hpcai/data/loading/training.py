@@ -1,4 +1,6 @@
-"""Files as the data set of a training run: a source for each split, the spec that they share, and their fingerprint."""
+"""Files as the data set of a training run: a source for each split, the spec that they share, and
+their fingerprint.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,13 @@ from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.data.fingerprint import FILE_CHECKSUMS
 from hpcai.data.loading import encoders, fitting, held_out
-from hpcai.data.loading.encoders import ArrayInputs, ClassTargets, Columns, NumberTargets, TableInputs
+from hpcai.data.loading.encoders import (
+    ArrayInputs,
+    ClassTargets,
+    Columns,
+    NumberTargets,
+    TableInputs,
+)
 from hpcai.data.loading.file_source import FileSource
 from hpcai.data.loading.fitting import FileOptions, FittedInputs, FittedLabel, TrainingRows
 from hpcai.data.loading.formats.npy import TOKENS
@@ -27,8 +35,13 @@ WINDOW = "samples shuffled together"
 SIDES = ("training", "test", "validation")
 
 
-def dataset_of(sources: Sequence[FileSource], options: FileOptions, tokens: Callable[[], Tokens] | None = None) -> Dataset:
-    """Return the data set of the sources for training, testing and maybe validation, and give each its `convert`. Collective.
+def dataset_of(
+    sources: Sequence[FileSource], options: FileOptions, tokens: Callable[[], Tokens] | None = None
+) -> Dataset:
+    """Return the data set of the sources for training, testing and maybe validation, and give each
+    its `convert`.
+
+    Collective.
 
     tokens: for token files, returns the tokenizer; only rank 0 calls it.
     Raises: UsageError, DataError, on all ranks.
@@ -46,10 +59,16 @@ def dataset_of(sources: Sequence[FileSource], options: FileOptions, tokens: Call
     if not train.feed.caches:
         held = f"streamed, {counted(train.window, 'sample')} shuffled together"
     test = sources[1].feed.index
-    if dataset.encoding or test.original_starts is not None:  # token files with their own test files need no record
-        record: dict[str, Any] = {"test": held_out.identity_of(test), "validation": [*(options.reading.validation or ())]}
+    if dataset.encoding or test.original_starts is not None:
+        # token files with their own test files need no record
+        record: dict[str, Any] = {
+            "test": held_out.identity_of(test),
+            "validation": [*(options.reading.validation or ())],
+        }
         record["transformed"] = bool(train.plain.steps)
-        dataset = dataset._replace(encoding=(dataset.encoding or {"label": None}) | {held_out.FILES: record})
+        dataset = dataset._replace(
+            encoding=(dataset.encoding or {"label": None}) | {held_out.FILES: record}
+        )
     return dataset._replace(
         samples=tuple(sources),
         notes=(f"{index.name}: {counted(len(train), 'training sample')}, {held}", *dataset.notes),
@@ -110,13 +129,20 @@ def _of_columns(sources: Sequence[FileSource], options: FileOptions) -> Dataset:
     dataset = _described(inputs, label, options.name)
 
     spec = DataSpec.of(dataset)
-    gives_integers = options.for_own_model and inputs.first is not None and inputs.first.kind in "iu" and spec.scale == 1
+    gives_integers = (
+        options.for_own_model
+        and inputs.first is not None
+        and inputs.first.kind in "iu"
+        and spec.scale == 1
+    )
     for source in sources:
         encode: Callable[[Columns], Array]
         if inputs.first is None:
             encode = TableInputs(spec, warns=ranks.rank == 0 and source is sources[0])
         else:
-            encode = ArrayInputs(spec, inputs.names, inputs.first, np.int64 if gives_integers else options.dtype)
+            encode = ArrayInputs(
+                spec, inputs.names, inputs.first, np.int64 if gives_integers else options.dtype
+            )
         source.gives_integers = gives_integers
         targets = _targets(source, label, spec)
         if marks := spec.encoding.get("missing"):
@@ -146,7 +172,11 @@ def _described(inputs: FittedInputs, label: FittedLabel, name: str) -> Dataset:
         shift=inputs.shift,
         target_unit=unit,
         encoding={"label": label.encoding} | inputs.encoding,
-        notes=(f"x: {name_list(inputs.names)}; y: {label.name}, {task}", *label.notes, *inputs.notes),
+        notes=(
+            f"x: {name_list(inputs.names)}; y: {label.name}, {task}",
+            *label.notes,
+            *inputs.notes,
+        ),
         warnings=(*label.warnings, *inputs.warnings),
         contents={
             "classes": len(classes),

@@ -30,7 +30,9 @@ STREAM = 2**32 - 1
 """The epoch whose random numbers choose the test samples."""
 
 PART_BYTES = 1 << 18
-"""The bytes of held cells that become Python's objects at a time, which take up to 30 times as many."""
+"""The bytes of held cells that become Python's objects at a time, which take up to 30 times as
+many.
+"""
 
 Counts = dict[str, tuple[int, int]]
 """By split, its files, and its samples or tokens."""
@@ -45,7 +47,13 @@ class Tokenizing(NamedTuple):
 
 
 def write(
-    feeds: dict[str, Feed], folder: Path, shard_bytes: int, seed: int, shuffles: bool, test: float, tokenizing: Tokenizing | None
+    feeds: dict[str, Feed],
+    folder: Path,
+    shard_bytes: int,
+    seed: int,
+    shuffles: bool,
+    test: float,
+    tokenizing: Tokenizing | None,
 ) -> Counts:
     """Write the samples of each split into a new folder, completely or not at all. Collective.
 
@@ -64,22 +72,36 @@ def write(
         for side, chosen in sides.items():
             if chosen.any():
                 part = rows if chosen.all() else forms.taken(rows, np.flatnonzero(chosen))
-                counts[side] = _write(partial / f"{side}-{number:05d}", feed.index.columns, part, tokenizing)
+                counts[side] = _write(
+                    partial / f"{side}-{number:05d}", feed.index.columns, part, tokenizing
+                )
         return counts
 
     try:
         for split, feed in feeds.items():
             for number, rows, ids in _shards(feed, shard_bytes, seed, shuffles):
-                is_test = transforms.uniform(transforms.sample_seeds(seed, STREAM, ids), 1)[:, 0] < test
+                is_test = (
+                    transforms.uniform(transforms.sample_seeds(seed, STREAM, ids), 1)[:, 0] < test
+                )
                 sides = {split: ~is_test} | ({"test": is_test} if test else {})
-                for side, count in ranks.on_all(functools.partial(write_sides, feed, number, rows, sides), activity).items():
+                for side, count in ranks.on_all(
+                    functools.partial(write_sides, feed, number, rows, sides), activity
+                ).items():
                     own = _added(own, {side: (1, count)})
                 if ranks.rank == 0:
                     lines.update(f"{counted(number + ranks.size, 'shard')} of {split}")
             feed.release()
-        counts = dict(sorted(ranks.allreduce_object(own, _added).items(), key=lambda item: sides_in_order.index(item[0])))
+        counts = dict(
+            sorted(
+                ranks.allreduce_object(own, _added).items(),
+                key=lambda item: sides_in_order.index(item[0]),
+            )
+        )
         if test and len(counts) < 2:
-            raise DataError(f"--test {test:g}: expected samples for training and for testing, got only {name_list([*counts])}")
+            raise DataError(
+                f"--test {test:g}: expected samples for training and for testing, got only "
+                f"{name_list([*counts])}"
+            )
         ranks.on_root(lambda: _finish(partial, folder, tokenizing))
     except BaseException:
         if ranks.rank == 0:
@@ -98,7 +120,9 @@ def _added(first: Counts, second: Counts) -> Counts:
 
 def _begin(folder: Path) -> Path:
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
-        raise UsageError(f"expected a new or empty folder, but {folder} exists; remove it, or name another")
+        raise UsageError(
+            f"expected a new or empty folder, but {folder} exists; remove it, or name another"
+        )
     partial = folder.resolve().with_name(f".{folder.resolve().name}.{os.getpid()}.partial")
     partial.mkdir(parents=True)
     return partial
@@ -110,8 +134,14 @@ def _finish(partial: Path, folder: Path, tokenizing: Tokenizing | None) -> None:
     partial.replace(folder.resolve())
 
 
-def _shards(feed: Feed, shard_bytes: int, seed: int, shuffles: bool) -> Iterator[tuple[int, Rows, Array]]:
-    """Yield the number, the rows and the samples' numbers of each shard of this rank; the last may be empty. Collective."""
+def _shards(
+    feed: Feed, shard_bytes: int, seed: int, shuffles: bool
+) -> Iterator[tuple[int, Rows, Array]]:
+    """Yield the number, the rows and the samples' numbers of each shard of this rank; the last may
+    be empty.
+
+    Collective.
+    """
     index = feed.index
     rank = feed.ranks.rank
     size = feed.ranks.size
@@ -123,16 +153,24 @@ def _shards(feed: Feed, shard_bytes: int, seed: int, shuffles: bool) -> Iterator
         return min(rank * length, total), min((rank + 1) * length, total)
 
     window = feed.default_window() if shuffles else 0
-    for turn, share in enumerate(feed.shares(seed, 0, window, 0, index.samples, length * size, cut, with_ids=True)):
+    for turn, share in enumerate(
+        feed.shares(seed, 0, window, 0, index.samples, length * size, cut, with_ids=True)
+    ):
         yield turn * size + rank, share.rows, share.ids
 
 
-def _write(stem: Path, columns: tuple[FileColumn, ...], rows: Rows, tokenizing: Tokenizing | None) -> int:
+def _write(
+    stem: Path, columns: tuple[FileColumn, ...], rows: Rows, tokenizing: Tokenizing | None
+) -> int:
     """Write a file, and return the number of its samples or tokens."""
     if tokenizing is not None:
         dtype = np.uint16 if tokenizing.tokens.size <= 1 << 16 else np.uint32
-        texts = (cell for cells in _in_parts(columns[0], rows[columns[0].name]) for cell in cells if cell)
-        pieces = [np.array([*tokenizing.tokens.prompt(cell), tokenizing.end], dtype) for cell in texts]
+        texts = (
+            cell for cells in _in_parts(columns[0], rows[columns[0].name]) for cell in cells if cell
+        )
+        pieces = [
+            np.array([*tokenizing.tokens.prompt(cell), tokenizing.end], dtype) for cell in texts
+        ]
         np.save(stem.with_suffix(".npy"), tokens := np.concatenate([np.zeros(0, dtype), *pieces]))
         return len(tokens)
     features = {column.name: feature for column in columns if (feature := _feature(column))}
@@ -145,33 +183,48 @@ def _write(stem: Path, columns: tuple[FileColumn, ...], rows: Rows, tokenizing: 
     table = pa.table(arrays, schema=pa.schema(fields, notes))
     group = max(1, int(BLOCK_BYTES / max(forms.size_of(rows), 1) * len(table)))
     try:
-        pq.write_table(table, stem.with_suffix(".parquet"), group, compression="zstd", write_page_checksum=True)
+        pq.write_table(
+            table, stem.with_suffix(".parquet"), group, compression="zstd", write_page_checksum=True
+        )
     except pa.ArrowNotImplementedError as error:
-        raise DataError(f"expected columns that Parquet can hold: {one_line(error)}; choose others with --columns") from None
+        raise DataError(
+            f"expected columns that Parquet can hold: {one_line(error)}; choose others with "
+            "--columns"
+        ) from None
     return len(table)
 
 
 def _feature(column: FileColumn) -> dict[str, Any] | None:
-    """Return the description by which Hugging Face's `datasets` knows images, sounds and classes too."""
+    """Return the description by which Hugging Face's `datasets` knows images, sounds and classes
+    too.
+    """
     if column.kind in MEDIA:
         return {"_type": "Image" if column.kind == "image" else "Audio"}
     return {"_type": "ClassLabel", "names": [*column.classes]} if column.classes else None
 
 
 def _is_untyped(column: FileColumn) -> bool:
-    """Return whether a column has no Arrow type that Parquet holds, so that each file chooses one for its cells."""
+    """Return whether a column has no Arrow type that Parquet holds, so that each file chooses one
+    for its cells.
+    """
     if column.kind != "numbers":
         return column.kind == "object"
     dtype = column.dtype
     if dtype.kind in "mM":
-        return np.datetime_data(dtype) not in (("s", 1), ("ms", 1), ("us", 1), ("ns", 1)) and dtype != "datetime64[D]"
+        return (
+            np.datetime_data(dtype) not in (("s", 1), ("ms", 1), ("us", 1), ("ns", 1))
+            and dtype != "datetime64[D]"
+        )
     if dtype.kind in "SU":
         return bool(column.shape)
     return dtype.kind not in "biuf" or dtype.itemsize > 8 or 0 in column.shape
 
 
 def _arrow(column: FileColumn, values: Any) -> Any:
-    """Return held values as Arrow's, from which the loader reads the same. Raises: DataError if there are none."""
+    """Return held values as Arrow's, from which the loader reads the same.
+
+    Raises: DataError if there are none.
+    """
     if _is_untyped(column):
         return _objects(column, values)
     if column.kind == "numbers":
@@ -192,7 +245,9 @@ def _arrow(column: FileColumn, values: Any) -> Any:
     if column.dtype.kind in "mM":  # Arrow takes NaT for missing only in flat arrays
         offsets, content = forms.buffers(values)
         ends = pa.array(offsets // column.dtype.itemsize, pa.int32())
-        return pa.ListArray.from_arrays(ends, pa.array(content.view(column.dtype)), mask=values.is_null())
+        return pa.ListArray.from_arrays(
+            ends, pa.array(content.view(column.dtype)), mask=values.is_null()
+        )
     return pa.chunked_array([pa.array(cells, arrow_type) for cells in _in_parts(column, values)])
 
 
@@ -205,22 +260,31 @@ def _in_parts(column: FileColumn, values: Any) -> Iterator[list[Any]]:
 
 
 def _objects(column: FileColumn, values: Any) -> pa.ChunkedArray:
-    """Return objects in an Arrow type if one gives them back unchanged, else each as JSON or as an .npy file."""
+    """Return objects in an Arrow type if one gives them back unchanged, else each as JSON or as an
+    .npy file.
+    """
     with contextlib.suppress(pa.ArrowException, OverflowError, ValueError, TypeError):
         arrow_type = column.arrow_type
         if arrow_type is None:
             schemas = [pa.schema({"": _inferred(cells)}) for cells in _in_parts(column, values)]
             arrow_type = pa.unify_schemas(schemas).types[0]
-        pq.write_table(pa.table({column.name: pa.nulls(0, arrow_type)}), io.BytesIO())  # raises for a type that Parquet lacks
-        chunks = [_verified(pa.array(map(_listed, cells), arrow_type), cells) for cells in _in_parts(column, values)]
+        # raises for a type that Parquet lacks
+        pq.write_table(pa.table({column.name: pa.nulls(0, arrow_type)}), io.BytesIO())
+        chunks = [
+            _verified(pa.array(map(_listed, cells), arrow_type), cells)
+            for cells in _in_parts(column, values)
+        ]
         return pa.chunked_array(chunks)
     encoded = pa.struct(zip(forms.ENCODED, (pa.large_string(), pa.large_binary()), strict=True))
     try:
-        chunks = [_verified(pa.array(map(_encoded, cells), encoded), cells) for cells in _in_parts(column, values)]
+        chunks = [
+            _verified(pa.array(map(_encoded, cells), encoded), cells)
+            for cells in _in_parts(column, values)
+        ]
     except (TypeError, ValueError) as error:
         raise DataError(
-            f"column {column.name!r}: expected values of one type that Parquet can hold: {one_line(error)}; "
-            "leave the column out with --columns"
+            f"column {column.name!r}: expected values of one type that Parquet can hold: "
+            f"{one_line(error)}; leave the column out with --columns"
         ) from None
     return pa.chunked_array(chunks)
 
@@ -257,9 +321,15 @@ def _is_same(first: Any, second: Any) -> bool:
     if type(first) is not type(second):
         return False
     if isinstance(first, np.ndarray):
-        return (first.dtype, first.shape, first.tobytes()) == (second.dtype, second.shape, second.tobytes())
+        return (first.dtype, first.shape, first.tobytes()) == (
+            second.dtype,
+            second.shape,
+            second.tobytes(),
+        )
     if isinstance(first, dict):
-        return first.keys() == second.keys() and all(_is_same(value, second[key]) for key, value in first.items())
+        return first.keys() == second.keys() and all(
+            _is_same(value, second[key]) for key, value in first.items()
+        )
     if isinstance(first, (list, tuple)):
         return len(first) == len(second) and all(map(_is_same, first, second))
     return bool(first == second or (first != first and second != second))

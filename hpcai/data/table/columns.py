@@ -1,4 +1,7 @@
-"""Reads whole columns of a table. The first rows suggest each column's kind, so that numbers are kept as f64 and not as texts."""
+"""Reads whole columns of a table.
+
+The first rows suggest each column's kind, so that numbers are kept as f64 and not as texts.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,10 @@ from hpcai.data.table.layout import RowBlock
 from hpcai.errors import DataError
 
 HEAD_ROWS = 20_000
-"""At least this many rows suggest the kinds. A column whose later cells do not fit is read again and judged as a whole."""
+"""At least this many rows suggest the kinds.
+
+A column whose later cells do not fit is read again and judged as a whole.
+"""
 
 MAX_THREADS = 4
 
@@ -38,8 +44,8 @@ Judge = Callable[[Mapping[str, Cells]], dict[str, Guess]]
 
 
 class WholeColumns(NamedTuple):
-    """values: numbers, or the seconds of dates, of the columns whose guess was settled; cells: all other columns;
-    sizes: the number of rows by RowBlock.split.
+    """values: numbers, or the seconds of dates, of the columns whose guess was settled; cells: all
+    other columns; sizes: the number of rows by RowBlock.split.
     """
 
     sizes: Counter[str]
@@ -56,23 +62,42 @@ class WholeColumns(NamedTuple):
 
 def parse(column: Cells, guess: Guess) -> ParsedCells:
     """Return the cells of a column of numbers or dates."""
-    return cells.dates(column, guess.notation) if guess.kind == "date" else cells.numbers(column, guess.notation, needs_unit=True)
+    return (
+        cells.dates(column, guess.notation)
+        if guess.kind == "date"
+        else cells.numbers(column, guess.notation, needs_unit=True)
+    )
 
 
-def read_head(table: OpenTable, names: Collection[str], rows: int) -> tuple[dict[str, Cells], list[RowBlock] | None]:
-    """Return these columns of the first blocks, up to about `rows`; and the blocks if they are all. Raises: DataError."""
+def read_head(
+    table: OpenTable, names: Collection[str], rows: int
+) -> tuple[dict[str, Cells], list[RowBlock] | None]:
+    """Return these columns of the first blocks, up to about `rows`; and the blocks if they are all.
+
+    Raises: DataError.
+    """
     blocks = list[RowBlock]()
     remaining = table.blocks()
     for read in remaining:
         blocks.append(read())
-        if sum(block.rows for block in blocks) >= rows or sum(len(block.columns) * block.rows for block in blocks) > 1 << 22:
+        if (
+            sum(block.rows for block in blocks) >= rows
+            or sum(len(block.columns) * block.rows for block in blocks) > 1 << 22
+        ):
             break
-    head = {name: cells.joined([block.columns[i] for block in blocks]) for i, name in enumerate(table.names) if name in names}
+    head = {
+        name: cells.joined([block.columns[i] for block in blocks])
+        for i, name in enumerate(table.names)
+        if name in names
+    }
     return head, blocks if next(remaining, None) is None else None
 
 
 def read_columns(table: OpenTable, names: Collection[str], judge: Judge) -> WholeColumns:
-    """Read these columns. Raises: DataError for rows of another width, or if the table does not fit into memory."""
+    """Read these columns.
+
+    Raises: DataError for rows of another width, or if the table does not fit into memory.
+    """
     head, blocks = read_head(table, names, HEAD_ROWS)
     guesses = judge(head)
     if blocks is not None:
@@ -81,54 +106,93 @@ def read_columns(table: OpenTable, names: Collection[str], judge: Judge) -> Whol
         for block in blocks:
             sizes[block.split] += block.rows
         return WholeColumns(sizes, guesses, {}, head, notes)
-    whole = _stream(table, {name: guess for name, guess in guesses.items() if guess.kind != "ignore" or not guess.is_settled})
-    if misfits := [name for name in whole.guesses if name not in whole.values and name not in whole.cells]:
+    whole = _stream(
+        table,
+        {
+            name: guess
+            for name, guess in guesses.items()
+            if guess.kind != "ignore" or not guess.is_settled
+        },
+    )
+    if misfits := [
+        name for name in whole.guesses if name not in whole.values and name not in whole.cells
+    ]:
         whole.cells.update(_stream(table, dict.fromkeys(misfits, Guess("category"))).cells)
     return whole._replace(guesses=guesses | judge(whole.cells))
 
 
 def _stream(table: OpenTable, guesses: dict[str, Guess]) -> WholeColumns:
-    """Read all blocks. A column of numbers or dates that turns out to have invalid cells is absent from the result."""
+    """Read all blocks.
+
+    A column of numbers or dates that turns out to have invalid cells is absent from the result.
+    """
     position = {name: i for i, name in enumerate(table.names)}
-    values = {name: np.empty(0) for name, guess in guesses.items() if guess.kind in ("number", "date") and guess.is_settled}
+    values = {
+        name: np.empty(0)
+        for name, guess in guesses.items()
+        if guess.kind in ("number", "date") and guess.is_settled
+    }
     parts: dict[str, list[Cells]] = {name: [] for name in guesses if name not in values}
     row_bytes = _NUMBER_BYTES * len(values) + 8 * len(parts) + _ROW_BYTES
     free = available()
-    plain = tuple(position[name] for name in values if guesses[name].kind == "number" and not guesses[name].notation.fields)
+    plain = tuple(
+        position[name]
+        for name in values
+        if guesses[name].kind == "number" and not guesses[name].notation.fields
+    )
     sizes = Counter[str]()
     notes = dict[str, None]()
     misfits = set[str]()
 
     def convert(read: Callable[..., RowBlock]) -> tuple[RowBlock, dict[str, ParsedCells]]:
         block = read(plain)
-        parsed = {name: parse(block.columns[position[name]], guesses[name]) for name in values if name not in misfits}
-        return block._replace(columns=[cells.compacted(block.columns[position[name]]) for name in parts]), parsed
+        parsed = {
+            name: parse(block.columns[position[name]], guesses[name])
+            for name in values
+            if name not in misfits
+        }
+        return block._replace(
+            columns=[cells.compacted(block.columns[position[name]]) for name in parts]
+        ), parsed
 
     for block, parsed in in_threads(convert, table.blocks()):
         sizes[block.split] += block.rows
         rows = sizes.total()
         notes |= dict.fromkeys(block.notes)
-        expected = max(rows, round(rows / block.fraction / 2))  # half, as the first rows may be shorter than the others
+        # half, as the first rows may be shorter than the others
+        expected = max(rows, round(rows / block.fraction / 2))
         if expected * row_bytes > free:
             raise DataError(
-                f"{table.name} does not fit into memory: at least {counted(expected, 'row')} of {row_bytes} bytes are "
-                f"{expected * row_bytes:,} bytes, and {free:,} are available; leave rows out, or columns with --ignore-columns"
+                f"{table.name} does not fit into memory: at least {counted(expected, 'row')} of "
+                f"{row_bytes} bytes are {expected * row_bytes:,} bytes, and {free:,} are "
+                "available; leave rows out, or columns with --ignore-columns"
             )
         for column, part in zip(parts.values(), block.columns, strict=True):
             column.append(part)
         for name, (numbers, invalid) in parsed.items():
             if rows > len(values[name]):  # memory that is never written costs nothing
-                values[name], earlier = np.empty(round(1.5 * rows / block.fraction)), values[name][: rows - block.rows]
+                values[name], earlier = (
+                    np.empty(round(1.5 * rows / block.fraction)),
+                    values[name][: rows - block.rows],
+                )
                 values[name][: len(earlier)] = earlier
             values[name][rows - block.rows : rows] = numbers
             if invalid.any():
                 misfits.add(name)
     fitting = {name: column[:rows] for name, column in values.items() if name not in misfits}
-    return WholeColumns(sizes, guesses, fitting, {name: cells.joined(parts.pop(name)) for name in [*parts]}, tuple(notes))
+    return WholeColumns(
+        sizes,
+        guesses,
+        fitting,
+        {name: cells.joined(parts.pop(name)) for name in [*parts]},
+        tuple(notes),
+    )
 
 
 def in_threads(work: Callable[[Any], T], blocks: Iterable[Any], ahead: int = 2) -> Iterator[T]:
-    """Yield work(block) in order. Arrow and numpy release the interpreter's lock, so threads use this rank's cores.
+    """Yield work(block) in order.
+
+    Arrow and numpy release the interpreter's lock, so threads use this rank's cores.
 
     ahead: the number of blocks under way for each thread.
     """
@@ -147,13 +211,18 @@ def in_threads(work: Callable[[Any], T], blocks: Iterable[Any], ahead: int = 2) 
 
 
 def locate(table: OpenTable, rows: Collection[int]) -> dict[int, str]:
-    """Return the place of these rows in the file, as in "line 7". The table is read again up to the last of them."""
+    """Return the place of these rows in the file, as in "line 7".
+
+    The table is read again up to the last of them.
+    """
     places = dict[int, str]()
     begin = 0
     for read in table.blocks():
         if begin > max(rows, default=-1):
             break
         block = read()
-        places |= {row: block.locate(row - begin) for row in rows if begin <= row < begin + block.rows}
+        places |= {
+            row: block.locate(row - begin) for row in rows if begin <= row < begin + block.rows
+        }
         begin += block.rows
     return places

@@ -1,4 +1,7 @@
-"""Opens a table in any format as blocks of Arrow arrays. The content decides the format, and the suffix only where it cannot."""
+"""Opens a table in any format as blocks of Arrow arrays.
+
+The content decides the format, and the suffix only where it cannot.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,8 @@ class TableReading(NamedTuple):
     Attributes:
         expected: names of columns, by which the header, the delimiter and the sheet are found.
         encoding: of a text; "" is UTF-8, or else Windows-1252.
-        rows: "data" leaves out empty rows, totals, notes and units; "empty" keeps empty rows; "all" keeps every row.
+        rows: "data" leaves out empty rows, totals, notes and units; "empty" keeps empty rows; "all"
+            keeps every row.
         totals_by_name: see `layout.without_footer`.
     """
 
@@ -87,23 +91,34 @@ class OpenTable(NamedTuple):
 
     def named_like(self, wanted: Iterable[str]) -> OpenTable:
         """Return the table with the wanted names for the columns that have them in another case."""
-        aliases = {column: name for name, column in match_names(wanted, unique_names(self.header.names)).items()}
-        return self._replace(aliases=aliases, categorical=[aliases.get(name, name) for name in self.categorical])
+        aliases = {
+            column: name
+            for name, column in match_names(wanted, unique_names(self.header.names)).items()
+        }
+        return self._replace(
+            aliases=aliases, categorical=[aliases.get(name, name) for name in self.categorical]
+        )
 
     def with_class_names(self, label: str) -> OpenTable:
         """Return the table with names for the class numbers of a label, if the file has some."""
         column = match_names([label], self.names).get(label)
-        return self._replace(decoded=next((i for i in self.classes if self.names[i] == column), None))
+        return self._replace(
+            decoded=next((i for i in self.classes if self.names[i] == column), None)
+        )
 
     def blocks(self) -> Iterator[Callable[..., RowBlock]]:
-        """Yield a function for each block that reads its rows. It may be given `numeric`: see PendingBlock.
+        """Yield a function for each block that reads its rows.
+
+        It may be given `numeric`: see PendingBlock.
 
         Raises: DataError, also from these functions.
         """
         for number, pending in enumerate(self.raw_blocks()):
             yield partial(self._read, pending, number == 0)
 
-    def _read(self, pending: PendingBlock, is_first: bool, numeric: tuple[int, ...] = ()) -> RowBlock:
+    def _read(
+        self, pending: PendingBlock, is_first: bool, numeric: tuple[int, ...] = ()
+    ) -> RowBlock:
         block = pending.read(() if pending.is_last else numeric)
         if self.decoded is not None and pa.types.is_integer(block.columns[self.decoded].type):
             block = _with_class_names(self.name, block, self.decoded, self.classes[self.decoded])
@@ -112,36 +127,59 @@ class OpenTable(NamedTuple):
         keeps_gaps = self.rows == "empty"
         if len(block.columns) > 1:
             block = layout.without_empty_rows(block, self.header.names, keeps_gaps)
-        return layout.without_footer(block, is_first, keeps_gaps, self.totals_by_name) if pending.is_last else block
+        return (
+            layout.without_footer(block, is_first, keeps_gaps, self.totals_by_name)
+            if pending.is_last
+            else block
+        )
 
 
 def _with_class_names(table: str, block: RowBlock, position: int, names: Sequence[str]) -> RowBlock:
-    """Return a block with names in a column of class numbers, where -1 is no label. Raises: DataError."""
+    """Return a block with names in a column of class numbers, where -1 is no label.
+
+    Raises: DataError.
+    """
     numbers = block.columns[position].cast(pa.int64(), safe=False).fill_null(-1).to_numpy()
     if len(wrong := np.flatnonzero((numbers < -1) | (numbers >= len(names)))):
         place = block.locate(int(wrong[0]))
-        raise DataError(f"{table} {place}: expected one of {len(names):,} class numbers, got {numbers[wrong[0]]}; correct it")
+        raise DataError(
+            f"{table} {place}: expected one of {len(names):,} class numbers, got "
+            f"{numbers[wrong[0]]}; correct it"
+        )
     columns = [*block.columns]
     columns[position] = pa.array(["", *names]).take(numbers + 1)
     return block._replace(columns=columns)
 
 
 def open_file(path: Path, reading: TableReading, earlier_encoding: str = "") -> OpenTable:
-    """Open a file of text (CSV, ARFF), Parquet, Feather, JSON, Excel, OpenDocument, Stata or SAS. Raises: DataError.
+    """Open a file of text (CSV, ARFF), Parquet, Feather, JSON, Excel, OpenDocument, Stata or SAS.
 
-    earlier_encoding: that of the training data, which applies unless the file is plainly UTF-8 or has a byte order mark.
+    Raises: DataError.
+
+    earlier_encoding: that of the training data, which applies unless the file is plainly UTF-8 or
+    has a byte order mark.
     """
     if earlier_encoding and not reading.encoding and not _is_workbook(path):
         with files.opened(path) as content:
             first = content.read(csv_text.BLOCK_BYTES)
-        is_utf8 = "\ufffd" not in first.decode(errors="replace")[:-1] and b"\0" not in first and not first.isascii()
+        is_utf8 = (
+            "\ufffd" not in first.decode(errors="replace")[:-1]
+            and b"\0" not in first
+            and not first.isascii()
+        )
         is_foreign = (
             is_utf8
             or files.kind_of(first)
-            or (first.isascii() and b"\0" not in first and earlier_encoding.lower().startswith("utf"))
+            or (
+                first.isascii()
+                and b"\0" not in first
+                and earlier_encoding.lower().startswith("utf")
+            )
         )
         reading = reading if is_foreign else reading._replace(encoding=earlier_encoding)
-    return _open_file(path, reading)._replace(rows=reading.rows, totals_by_name=reading.totals_by_name)
+    return _open_file(path, reading)._replace(
+        rows=reading.rows, totals_by_name=reading.totals_by_name
+    )
 
 
 def _open_file(path: Path, reading: TableReading) -> OpenTable:
@@ -152,40 +190,61 @@ def _open_file(path: Path, reading: TableReading) -> OpenTable:
     kind = files.kind_of(first)
     if first.startswith((b"PAR1\x15", b"ARROW1\0", _STREAM_START)):
         return _open_arrow_file(path, is_parquet=first.startswith(b"PAR1"))
-    if suffix := next((suffix for suffix in path.suffixes[-2:] if suffix.lower() in _BY_PANDAS), ""):
+    if suffix := next(
+        (suffix for suffix in path.suffixes[-2:] if suffix.lower() in _BY_PANDAS), ""
+    ):
         return _open_with_pandas(path, suffix.lower())
     if kind not in ("", "UTF-16", "UTF-32"):
-        raise DataError(f"{path} is not a table but {kind}; expected CSV, Excel, Parquet, Feather, JSON, ARFF, Stata or SAS")
+        raise DataError(
+            f"{path} is not a table but {kind}; expected CSV, Excel, Parquet, Feather, JSON, "
+            "ARFF, Stata or SAS"
+        )
     start = b"".join(first.removeprefix(b"\xef\xbb\xbf").split())
     if start.startswith((b'{"', b"[{")):
         return _open_json(path, reading.encoding)
-    text = csv_text.open_text(path, reading.expected, reading.encoding, reading.has_header, reading.rows != "all")
-    return OpenTable(str(path), text.header, partial(csv_text.read_blocks, text), text.dialect, text.categorical)
+    text = csv_text.open_text(
+        path, reading.expected, reading.encoding, reading.has_header, reading.rows != "all"
+    )
+    return OpenTable(
+        str(path), text.header, partial(csv_text.read_blocks, text), text.dialect, text.categorical
+    )
 
 
 def _require(package: str, path: Path) -> None:
     if find_spec(package) is None:
         raise DataError(
-            f"{path} needs the package {package.replace('_', '-')}: pip install {package.replace('_', '-')}, or save the table "
-            "as CSV or Parquet, not as an Excel, Stata or SAS file"
+            f"{path} needs the package {package.replace('_', '-')}: pip install "
+            f"{package.replace('_', '-')}, or save the table as CSV or Parquet, not as an Excel, "
+            "Stata or SAS file"
         )
 
 
-def _in_memory(name: str, names: Sequence[str], columns: Sequence[Cells], first_row: int = 1) -> OpenTable:
+def _in_memory(
+    name: str, names: Sequence[str], columns: Sequence[Cells], first_row: int = 1
+) -> OpenTable:
     """Return a table of whole columns. first_row: the number of its first row in messages."""
     rows = len(columns[0]) if columns else 0
 
     def blocks() -> Iterator[PendingBlock]:
-        batches = ([column[begin : begin + BLOCK_ROWS] for column in columns] for begin in range(0, rows or 1, BLOCK_ROWS))
+        batches = (
+            [column[begin : begin + BLOCK_ROWS] for column in columns]
+            for begin in range(0, rows or 1, BLOCK_ROWS)
+        )
         return _pending(batches, rows, first_row)
 
     categorical = [
-        normalize_name(name) for name, column in zip(names, columns, strict=True) if pa.types.is_dictionary(column.type)
+        normalize_name(name)
+        for name, column in zip(names, columns, strict=True)
+        if pa.types.is_dictionary(column.type)
     ]
-    return OpenTable(name, Header([normalize_name(name) for name in names], 0), blocks, categorical=categorical)
+    return OpenTable(
+        name, Header([normalize_name(name) for name in names], 0), blocks, categorical=categorical
+    )
 
 
-def _pending(batches: Iterable[list[Cells]], rows: int, first_row: int = 1) -> Iterator[PendingBlock]:
+def _pending(
+    batches: Iterable[list[Cells]], rows: int, first_row: int = 1
+) -> Iterator[PendingBlock]:
     """Yield batches of columns as blocks. rows: of all batches together."""
     begin = 0
     for columns in batches:
@@ -204,46 +263,74 @@ def _row_name(first: int, row: int) -> str:
     return f"row {first + row}"
 
 
-def open_frame(name: str, frame: Any, reading: TableReading, only: Collection[str] | None = None) -> OpenTable:
-    """Open a DataFrame of pandas or polars, or an Arrow table. Its index is no column. only: the columns to convert."""
-    return _in_memory(name, *_frame_columns(frame, only))._replace(rows=reading.rows, totals_by_name=reading.totals_by_name)
+def open_frame(
+    name: str, frame: Any, reading: TableReading, only: Collection[str] | None = None
+) -> OpenTable:
+    """Open a DataFrame of pandas or polars, or an Arrow table.
+
+    Its index is no column. only: the columns to convert.
+    """
+    return _in_memory(name, *_frame_columns(frame, only))._replace(
+        rows=reading.rows, totals_by_name=reading.totals_by_name
+    )
 
 
 def open_arrays(name: str, arrays: Mapping[str, Array]) -> OpenTable:
     """Open numpy columns, each (rows,). Every row is one of data."""
-    return _in_memory(name, [*arrays], [cells.from_array(array) for array in arrays.values()])._replace(rows="all")
+    return _in_memory(
+        name, [*arrays], [cells.from_array(array) for array in arrays.values()]
+    )._replace(rows="all")
 
 
 def flat_arrays(batch: Mapping[str, Array]) -> dict[str, Array]:
-    """Return numpy columns by their names in a table. A column of dicts gives columns such as address.city."""
+    """Return numpy columns by their names in a table.
+
+    A column of dicts gives columns such as address.city.
+    """
     flat = {}
     for name, array in batch.items():
         if array.dtype == object and any(isinstance(cell, dict) for cell in array):
             rows = [dict(_flattened({name: cell})) if cell is not None else {} for cell in array]
             for key in dict.fromkeys(key for row in rows for key in row):
-                flat[normalize_name(key)] = np.fromiter((row.get(key) for row in rows), object, len(rows))
+                flat[normalize_name(key)] = np.fromiter(
+                    (row.get(key) for row in rows), object, len(rows)
+                )
         else:
             flat[normalize_name(name)] = array
     return flat
 
 
-def _frame_columns(frame: Any, only: Collection[str] | None = None) -> tuple[list[str], list[Cells]]:
+def _frame_columns(
+    frame: Any, only: Collection[str] | None = None
+) -> tuple[list[str], list[Cells]]:
     keys = list(frame.column_names if isinstance(frame, pa.Table) else frame.columns)
     by_position = getattr(frame, "iloc", None)  # only pandas allows a name twice
     folded = {name.casefold() for name in only or ()}
-    kept = [i for i, key in enumerate(keys) if only is None or normalize_name(str(key)).casefold() in folded]
-    columns = [column_cells(frame[keys[i]] if by_position is None else by_position[:, i]) for i in kept]
+    kept = [
+        i
+        for i, key in enumerate(keys)
+        if only is None or normalize_name(str(key)).casefold() in folded
+    ]
+    columns = [
+        column_cells(frame[keys[i]] if by_position is None else by_position[:, i]) for i in kept
+    ]
     return [normalize_name(str(keys[i])) for i in kept], columns
 
 
 def with_labels(name: str, frame: Any, y: Any, labels: Sequence[str] = ()) -> Any:
-    """Return a DataFrame and its labels as one Arrow table, whose last columns are the labels. Raises: DataError.
+    """Return a DataFrame and its labels as one Arrow table, whose last columns are the labels.
 
-    labels: their names, which replace columns of the frame; by default the names that `y` has, or y, y1, y2 and so on.
+    Raises: DataError.
+
+    labels: their names, which replace columns of the frame; by default the names that `y` has, or
+    y, y1, y2 and so on.
     """
     if not hasattr(frame, "columns") or np.ndim(y) not in (1, 2) or len(frame) != len(y):
         rows = counted(len(frame), "row") if hasattr(frame, "columns") else type(frame).__name__
-        raise DataError(f"{name}: expected a DataFrame and one y for each row, got {rows} and y of shape {np.shape(y)}")
+        raise DataError(
+            f"{name}: expected a DataFrame and one y for each row, got {rows} and y of shape "
+            f"{np.shape(y)}"
+        )
     if hasattr(y, "columns"):
         own, targets = _frame_columns(y)
     elif np.ndim(y) == 2:
@@ -253,42 +340,70 @@ def with_labels(name: str, frame: Any, y: Any, labels: Sequence[str] = ()) -> An
         own = [str(getattr(y, "name", None) or "y")]
         targets = [column_cells(y)]
     if labels and len(labels) != len(targets):
-        raise DataError(f"{name}: expected {len(labels)} labels for each row, got y of shape {np.shape(y)}")
+        raise DataError(
+            f"{name}: expected {len(labels)} labels for each row, got y of shape {np.shape(y)}"
+        )
     if len(matches := match_names(labels, own)) == len(own):
         targets = [targets[own.index(matches[label])] for label in labels]
-    features = [(column, values) for column, values in zip(*_frame_columns(frame), strict=True) if column not in labels]
+    features = [
+        (column, values)
+        for column, values in zip(*_frame_columns(frame), strict=True)
+        if column not in labels
+    ]
     names = unique_names([*(column for column, _ in features), *(labels or own)])
     return pa.table([*(values for _, values in features), *targets], names)
 
 
 def table_of(columns: Mapping[Any, Any]) -> Any:
-    """Return a dict of columns as an Arrow table. Raises: DataError unless all columns are sequences of one length."""
+    """Return a dict of columns as an Arrow table.
+
+    Raises: DataError unless all columns are sequences of one length.
+    """
     rows = None
     for name, column in columns.items():
-        if isinstance(column, (str, bytes, Mapping)) or not hasattr(column, "__len__") or getattr(column, "ndim", 1) != 1:
+        if (
+            isinstance(column, (str, bytes, Mapping))
+            or not hasattr(column, "__len__")
+            or getattr(column, "ndim", 1) != 1
+        ):
             raise DataError(
-                f"column {name!r}: expected a list or a 1-D array with a value for each row, got {type(column).__name__}"
+                f"column {name!r}: expected a list or a 1-D array with a value for each row, got "
+                f"{type(column).__name__}"
             )
         if rows not in (None, len(column)):
-            raise DataError(f"column {name!r}: expected {rows:,} values, as the columns before it have, got {len(column):,}")
+            raise DataError(
+                f"column {name!r}: expected {rows:,} values, as the columns before it have, got "
+                f"{len(column):,}"
+            )
         rows = len(column)
     return pa.table([*map(column_cells, columns.values())], [*map(str, columns)])
 
 
 def column_cells(column: Any) -> Cells:
     """Return a DataFrame's column, or any sequence, as cells."""
-    if hasattr(column, "isna"):  # pandas' own types of times and intervals count as to_csv writes them
+    if hasattr(column, "isna"):
+        # pandas' own types of times and intervals count as to_csv writes them
         kind = str(column.cat.categories.dtype if hasattr(column, "cat") else column.dtype)
-        if kind.startswith(("period", "interval", "timedelta")) or (hasattr(column, "cat") and kind.startswith("datetime")):
+        if kind.startswith(("period", "interval", "timedelta")) or (
+            hasattr(column, "cat") and kind.startswith("datetime")
+        ):
             return pa.array(
                 np.asarray((column.astype(kind) if "date" in kind else column).astype(str), object),
                 mask=np.asarray(column.isna()),
             )
-    if getattr(column, "dtype", object) != np.dtype(object) or isinstance(column, (pa.Array, pa.ChunkedArray)):
+    if getattr(column, "dtype", object) != np.dtype(object) or isinstance(
+        column, (pa.Array, pa.ChunkedArray)
+    ):
         with suppress(pa.ArrowException, TypeError, ValueError):
             converted = column.to_arrow() if hasattr(column, "to_arrow") else column
-            converted = converted if isinstance(converted, (pa.Array, pa.ChunkedArray)) else pa.array(converted, from_pandas=True)
-            return converted.combine_chunks() if isinstance(converted, pa.ChunkedArray) else converted
+            converted = (
+                converted
+                if isinstance(converted, (pa.Array, pa.ChunkedArray))
+                else pa.array(converted, from_pandas=True)
+            )
+            return (
+                converted.combine_chunks() if isinstance(converted, pa.ChunkedArray) else converted
+            )
     return cells.from_objects(list(column))
 
 
@@ -301,7 +416,8 @@ def _seekable(path: Path) -> Iterator[Any]:
 
 def _open_arrow_file(path: Path, is_parquet: bool) -> OpenTable:
     """Open a Parquet or Arrow file, which is read batch by batch."""
-    from hpcai.data.loading.columns import class_names  # here, since the imports take as long as reading a small CSV file
+    # here, since the imports take as long as reading a small CSV file
+    from hpcai.data.loading.columns import class_names
     from hpcai.data.loading.formats.arrow import open_ipc, open_parquet
 
     with _seekable(path) as file:
@@ -314,7 +430,10 @@ def _open_arrow_file(path: Path, is_parquet: bool) -> OpenTable:
             rows = sum(batch.num_rows for batch in stored)
             file.seek(-len(_STREAM_END), io.SEEK_END)
             if not file.read().endswith((_STREAM_END, b"ARROW1")):
-                raise DataError(f"{path}: expected the end marker of an Arrow stream, got none after row {rows:,}; copy it again")
+                raise DataError(
+                    f"{path}: expected the end marker of an Arrow stream, got none after row "
+                    f"{rows:,}; copy it again"
+                )
         classes = class_names(schema)
     empty = schema.empty_table().flatten()
 
@@ -323,14 +442,20 @@ def _open_arrow_file(path: Path, is_parquet: bool) -> OpenTable:
             yield [column.combine_chunks() for column in empty.columns]
             return
         with _seekable(path) as file:
-            stored = open_parquet(file).iter_batches(BLOCK_ROWS, use_threads=False) if is_parquet else open_ipc(file)[1]
+            stored = (
+                open_parquet(file).iter_batches(BLOCK_ROWS, use_threads=False)
+                if is_parquet
+                else open_ipc(file)[1]
+            )
             for batch in stored:
                 for part in pa.Table.from_batches([batch]).flatten().to_batches(BLOCK_ROWS):
                     part.validate(full=True)
                     yield part.columns
 
     described = _in_memory(str(path), empty.column_names, empty.columns)
-    by_position = {i: classes[name] for i, name in enumerate(empty.column_names) if classes.get(name)}
+    by_position = {
+        i: classes[name] for i, name in enumerate(empty.column_names) if classes.get(name)
+    }
     return described._replace(raw_blocks=lambda: _pending(batches(), rows), classes=by_position)
 
 
@@ -338,14 +463,21 @@ def _open_with_pandas(path: Path, suffix: str) -> OpenTable:
     _require("pandas", path)
     import pandas
 
-    options = {} if suffix == ".dta" else {"format": "xport" if suffix == ".xpt" else "sas7bdat", "encoding": "latin-1"}
+    options = (
+        {}
+        if suffix == ".dta"
+        else {"format": "xport" if suffix == ".xpt" else "sas7bdat", "encoding": "latin-1"}
+    )
     with files.reporting_damage(path):
         frame = getattr(pandas, _BY_PANDAS[suffix])(io.BytesIO(files.read_bytes(path)), **options)
     return open_frame(str(path), frame, TableReading())
 
 
 def _open_json(path: Path, encoding: str) -> OpenTable:
-    """Open JSON lines, a list of objects, or an object of columns. A nested object gives columns such as address.city."""
+    """Open JSON lines, a list of objects, or an object of columns.
+
+    A nested object gives columns such as address.city.
+    """
     content = files.read_bytes(path, available() // _OBJECT_BYTES)
     try:
         records = _json_values(content.decode(encoding).encode() if encoding else content)
@@ -363,14 +495,23 @@ def _open_json(path: Path, encoding: str) -> OpenTable:
             if len(columns) * len(records) * 8 > max(1 << 26, 100 * len(content)):
                 raise ValueError(f"its first {row + 1:,} rows have {len(columns):,} different keys")
     except (ValueError, LookupError, RecursionError) as error:
-        raise DataError(f"{path}: expected JSON with an object for each row; {printable(str(error)[:200])}") from None
-    padded = [cells.from_objects(column + [None] * (len(records) - len(column))) for column in columns.values()]
+        raise DataError(
+            f"{path}: expected JSON with an object for each row; {printable(str(error)[:200])}"
+        ) from None
+    padded = [
+        cells.from_objects(column + [None] * (len(records) - len(column)))
+        for column in columns.values()
+    ]
     return _in_memory(str(path), [*columns], padded)
 
 
 def _json_values(content: bytes) -> list[Any]:
-    """Return the objects of JSON lines, or else the values of a document, which may span lines. Raises: ValueError."""
-    from hpcai.data.loading.formats.json_lines import parse_lines  # here, since CSV files need none of the loader
+    """Return the objects of JSON lines, or else the values of a document, which may span lines.
+
+    Raises: ValueError.
+    """
+    # here, since CSV files need none of the loader
+    from hpcai.data.loading.formats.json_lines import parse_lines
 
     if content.startswith(b"{"):
         with suppress(ValueError):
@@ -388,14 +529,21 @@ def _json_values(content: bytes) -> list[Any]:
 
 
 def _records_of(document: Any) -> list[Any]:
-    """Return the rows of a single JSON value: a list of rows, an object of columns as pandas writes it, or one row."""
+    """Return the rows of a single JSON value: a list of rows, an object of columns as pandas writes
+    it, or one row.
+    """
     if isinstance(document, list):
         return document
     if all(isinstance(column, (dict, list)) for column in document.values()):
-        if isinstance(rows := document.get("data"), list) and isinstance(document.get("columns"), list):
+        if isinstance(rows := document.get("data"), list) and isinstance(
+            document.get("columns"), list
+        ):
             return [dict(zip(map(str, document["columns"]), row, strict=True)) for row in rows]
         if all(isinstance(column, list) for column in document.values()) and len(document) > 1:
-            return [dict(zip(document, row, strict=True)) for row in zip(*document.values(), strict=True)]
+            return [
+                dict(zip(document, row, strict=True))
+                for row in zip(*document.values(), strict=True)
+            ]
         if lists := [rows for rows in document.values() if isinstance(rows, list)]:
             return max(lists, key=len)
         index = dict.fromkeys(key for column in document.values() for key in column)
@@ -413,23 +561,37 @@ def _flattened(record: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[st
 
 
 def _is_workbook(path: Path) -> bool:
-    """Return whether a file is a workbook of Excel or OpenDocument. Raises: DataError if it would expand beyond the limits."""
+    """Return whether a file is a workbook of Excel or OpenDocument.
+
+    Raises: DataError if it would expand beyond the limits.
+    """
     with files.open_regular(path) as file:
         kind = files.kind_of(file.read(16))
         if kind != "zip":
             return kind == "Excel or Word"
         with files.reporting_damage(path):
             members = zipfile.ZipFile(file).infolist()
-    if not any(member.filename.startswith("xl/workbook.") or member.filename == "content.xml" for member in members):
+    if not any(
+        member.filename.startswith("xl/workbook.") or member.filename == "content.xml"
+        for member in members
+    ):
         return False
     size = sum(member.file_size for member in members)
-    if size > min(available() // 4, max(files.FREE_BYTES, files.MAX_EXPANSION * path.stat().st_size)):
-        raise DataError(f"{path} expands to {size:,} bytes, too many for a workbook; save the table as CSV or Parquet")
+    if size > min(
+        available() // 4, max(files.FREE_BYTES, files.MAX_EXPANSION * path.stat().st_size)
+    ):
+        raise DataError(
+            f"{path} expands to {size:,} bytes, too many for a workbook; save the table as CSV or "
+            "Parquet"
+        )
     return True
 
 
 def _open_workbook(path: Path, reading: TableReading) -> OpenTable:
-    """Open the first sheet that has the most expected names. Formulas count with their stored results."""
+    """Open the first sheet that has the most expected names.
+
+    Formulas count with their stored results.
+    """
     _require("python_calamine", path)
     import python_calamine
 
@@ -439,9 +601,14 @@ def _open_workbook(path: Path, reading: TableReading) -> OpenTable:
         for name in book.sheet_names:
             sheet = book.get_sheet_by_name(name)
             rows = sheet.to_python()
-            spelled = ((i, [str(_sheet_cell(cell, "")) for cell in row]) for i, row in enumerate(rows[: layout.TOP_ROWS]))
+            spelled = (
+                (i, [str(_sheet_cell(cell, "")) for cell in row])
+                for i, row in enumerate(rows[: layout.TOP_ROWS])
+            )
             top = [(i, row) for i, row in spelled if "".join(row).strip()]
-            header = layout.find_header([row for _, row in top], reading.expected, reading.has_header, reading.rows != "all")
+            header = layout.find_header(
+                [row for _, row in top], reading.expected, reading.has_header, reading.rows != "all"
+            )
             above = top[header.rows - 1][0] + 1 if header.rows else 0
             score = header_scorer(reading.expected)(header.names), len(top) > 1
             if best is None or score > best[0]:
@@ -449,10 +616,15 @@ def _open_workbook(path: Path, reading: TableReading) -> OpenTable:
     if best is None:
         raise DataError(f"{path} has no sheet; expected a workbook with a table")
     _, name, header, rows, first_row = best
-    columns = [cells.from_objects([_sheet_cell(row[i], None) for row in rows]) for i in range(len(header.names))]
+    columns = [
+        cells.from_objects([_sheet_cell(row[i], None) for row in rows])
+        for i in range(len(header.names))
+    ]
     others = [other for other in book.sheet_names if other != name]
     notes = (f"its sheet {printable(name)!r} is read, not {name_list(others)}",) if others else ()
-    return _in_memory(str(path), header.names, columns, first_row)._replace(header=header._replace(notes=(*notes, *header.notes)))
+    return _in_memory(str(path), header.names, columns, first_row)._replace(
+        header=header._replace(notes=(*notes, *header.notes))
+    )
 
 
 def _sheet_cell(cell: Any, empty: Any) -> Any:

@@ -1,4 +1,6 @@
-"""Recognizes numbers that are no quantities: indices, identifiers, and numbers that stand for a missing value."""
+"""Recognizes numbers that are no quantities: indices, identifiers, and numbers that stand for a
+missing value.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,9 @@ from hpcai.core.xp import Array
 MIN_INDEX_ROWS = 12
 """Fewer numbers may count the rows by chance."""
 
-ROW_NAME = re.compile(r"unnamed: 0(\.\d+|_level_\d+)?|__index_level_\d+__|row[ ._]?names?|\.\.\.1", re.IGNORECASE)
+ROW_NAME = re.compile(
+    r"unnamed: 0(\.\d+|_level_\d+)?|__index_level_\d+__|row[ ._]?names?|\.\.\.1", re.IGNORECASE
+)
 """The names that pandas, Arrow and R give to an index."""
 
 _IDENTIFIER = re.compile(
@@ -25,9 +29,27 @@ _IDENTIFIER = re.compile(
 
 _PERHAPS_IDENTIFIER = re.compile(r"(?i:[ ._-](no|nr|num|number|key)\.?$|^sample$)|#$")
 
-_CODE_NAME = re.compile(r"(^|[ ._-])(code|zip|zipcode|postcode|plz|subject|patient|individual|participant)$", re.IGNORECASE)
+_CODE_NAME = re.compile(
+    r"(^|[ ._-])(code|zip|zipcode|postcode|plz|subject|patient|individual|participant)$",
+    re.IGNORECASE,
+)
 
-_SENTINELS = (-99.0, -200.0, -999.0, -9999.0, -99999.0, -999.9, -99.9, -99.99, -999.25, 999.0, 9999.0, 99999.0, 999999.0, 999.9)
+_SENTINELS = (
+    -99.0,
+    -200.0,
+    -999.0,
+    -9999.0,
+    -99999.0,
+    -999.9,
+    -99.9,
+    -99.99,
+    -999.25,
+    999.0,
+    9999.0,
+    99999.0,
+    999999.0,
+    999.9,
+)
 """Numbers by which instruments and surveys mark a missing value."""
 
 
@@ -39,30 +61,45 @@ def is_identifier(name: str) -> bool:
 def why_index(name: str, values: Array) -> str:
     """Return why a column of numbers names the rows instead of describing them; "" if it does not."""
     is_named = is_identifier(name)
-    values = values[~np.isnan(values)] if is_named and 10 * np.isnan(values).sum() < len(values) else values
+    values = (
+        values[~np.isnan(values)]
+        if is_named and 10 * np.isnan(values).sum() < len(values)
+        else values
+    )
     first = values[:1000]
     if not (first == np.floor(first)).all():
         return ""
     low = values.min()
     high = values.max()
     are_years = low > 1500 and high < 2200
-    if not is_named and (high - low != len(values) - 1 or len(values) < MIN_INDEX_ROWS or are_years):
+    if not is_named and (
+        high - low != len(values) - 1 or len(values) < MIN_INDEX_ROWS or are_years
+    ):
         return ""
     steps = np.diff(np.sort(values))
     if (steps == 1).all() and (is_named or low in (0, 1) or (np.diff(values) == 1).all()):
         return f"an index: it counts the rows from {low:.0f} to {high:.0f}"
-    is_unique = is_named and (values == np.floor(values)).all() and np.count_nonzero(steps) >= 0.9 * len(steps)
+    is_unique = (
+        is_named
+        and (values == np.floor(values)).all()
+        and np.count_nonzero(steps) >= 0.9 * len(steps)
+    )
     return "an identifier: nearly every row has another" if is_unique else ""
 
 
 def number_warning(name: str, values: Array, is_guessed: bool) -> str:
-    """Return a warning if a column of numbers seems to hold identifiers, or a number that stands for a missing value."""
+    """Return a warning if a column of numbers seems to hold identifiers, or a number that stands
+    for a missing value.
+    """
     low = np.fmin.reduce(values)
     high = np.fmax.reduce(values)
     for end in {low, high} & {*_SENTINELS}:
         others = values[np.isfinite(values) & (values != end)] * np.sign(end)
         if len(others) and others.max() < abs(end) / 2:
-            return f"{end:g} lies far from all other numbers; if it means missing, give --missing-values={end:g} --impute mean"
+            return (
+                f"{end:g} lies far from all other numbers; if it means missing, give "
+                f"--missing-values={end:g} --impute mean"
+            )
     if (
         is_guessed
         and any(pattern.search(name) for pattern in (_IDENTIFIER, _PERHAPS_IDENTIFIER, _CODE_NAME))
@@ -71,11 +108,20 @@ def number_warning(name: str, values: Array, is_guessed: bool) -> str:
     ):
         if 2 * len(np.unique(values)) > len(values):
             return (
-                f"its numbers are read as a quantity; if they name the rows, give --ignore-columns {shlex.quote(printable(name))}"
+                "its numbers are read as a quantity; if they name the rows, give --ignore-columns "
+                f"{shlex.quote(printable(name))}"
             )
         quoted = shlex.quote(printable(name))
         kind = shlex.quote(printable(f"{name}=category"))
-        return f"its numbers are read as a quantity; if they are names, give --columns {kind} or --group-column {quoted}"
-    if is_guessed and name in ("X", "V1", "column1") and (np.diff(values) >= 1).all() and not (values % 1).any():
+        return (
+            f"its numbers are read as a quantity; if they are names, give --columns {kind} or "
+            f"--group-column {quoted}"
+        )
+    if (
+        is_guessed
+        and name in ("X", "V1", "column1")
+        and (np.diff(values) >= 1).all()
+        and not (values % 1).any()
+    ):
         return f"its numbers rise from row to row; if it is an index, give --columns {name}=ignore"
     return ""

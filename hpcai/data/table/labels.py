@@ -31,13 +31,15 @@ from hpcai.data.table.featurize import sort_codes
 from hpcai.data.table.guess import MAX_NAME_CHARS, DecimalMark, Guess, Problem
 
 CODE = re.compile(r"\s*[+-]?(?:0[0-9]+|[0-9]+E[0-9]+)\s*")
-"""Digits that are a code rather than a number if they name classes: 007 is not 7, and 12E4 is not 120000. (Programs that write
-numbers put a sign into such an exponent.)
+"""Digits that are a code rather than a number if they name classes: 007 is not 7, and 12E4 is not
+120000. (Programs that write numbers put a sign into such an exponent.)
 """
 
 
 class Labels(NamedTuple):
-    """numbers: (rows,) f64, or Python integers if some are beyond f64. names: the labels as texts, if these may be the classes.
+    """numbers: (rows,) f64, or Python integers if some are beyond f64.
+
+    names: the labels as texts, if these may be the classes.
     present: (rows,) whether a row has a label.
     """
 
@@ -50,33 +52,80 @@ class Labels(NamedTuple):
     def strata(self) -> Array:
         """A value for each row that is equal within a class."""
         assert self.numbers is not None or self.names is not None
-        return self.names.codes if self.numbers is None and self.names is not None else np.asarray(self.numbers)
+        return (
+            self.names.codes
+            if self.numbers is None and self.names is not None
+            else np.asarray(self.numbers)
+        )
 
 
-def guess_label(name: str, column: Cells, mark: DecimalMark, options: DataOptions, kind: str = "") -> Guess:
-    """Return whether a label is a "number", which may still be a class, or a "category". kind: as --columns gives it."""
+def guess_label(
+    name: str, column: Cells, mark: DecimalMark, options: DataOptions, kind: str = ""
+) -> Guess:
+    """Return whether a label is a "number", which may still be a class, or a "category".
+
+    kind: as --columns gives it.
+    """
     notation = Notation(mark.mark, missing=tuple(options.missing or ()))
     wants_classes = options.task == "classification" or kind == "category"
     read = guess.read_numbers(column, notation)
     strays = np.count_nonzero(read.invalid)
-    if not strays and read.is_plain and kind != "category" and not (wants_classes and mark.mark == ","):
+    if (
+        not strays
+        and read.is_plain
+        and kind != "category"
+        and not (wants_classes and mark.mark == ",")
+    ):
         number = guess.as_number(name, column, read, mark)
         known = read.values[~np.isnan(read.values)]
-        is_quantity = options.task == "regression" or (known % 1).any() or len(np.unique(known)) > MAX_CLASSES
-        is_settled = not wants_classes and bool(is_quantity) and bool((np.abs(known) < MAX_EXACT).all())
+        is_quantity = (
+            options.task == "regression" or (known % 1).any() or len(np.unique(known)) > MAX_CLASSES
+        )
+        is_settled = (
+            not wants_classes and bool(is_quantity) and bool((np.abs(known) < MAX_EXACT).all())
+        )
         return number._replace(is_settled=number.is_settled and is_settled)
     coded = cells.categories(column, guess.missing_texts(options, is_label=True))
     different = sum(map(bool, coded.values))
     is_few = different <= FEW_CLASSES and 2 * different <= len(column)
-    are_names = is_few and (bool(read.notation.unit) or all(value.lower() in ("", *cells.TRUTH) for value in coded.values))
-    if options.task == "regression" or kind == "number" or (not wants_classes and not strays and not are_names):
+    are_names = is_few and (
+        bool(read.notation.unit)
+        or all(value.lower() in ("", *cells.TRUTH) for value in coded.values)
+    )
+    if (
+        options.task == "regression"
+        or kind == "number"
+        or (not wants_classes and not strays and not are_names)
+    ):
         return _as_target(guess.as_number(name, column, read, mark))
-    if not wants_classes and ((read.valid > strays > 0 and not is_few) or guess.are_strays(column, read)):
+    if not wants_classes and (
+        (read.valid > strays > 0 and not is_few) or guess.are_strays(column, read)
+    ):
         return _as_target(guess.as_number(name, column, read, mark))
-    reason = "--task regression takes its values as numbers" if read.notation.unit and not strays and not wants_classes else ""
-    marks = [value for value in coded.values if value in (".", "-", "--")] if any(map(str.isalpha, "".join(coded.values))) else []
-    warning = f"{marks[0]!r} is a class; if it means missing, give --missing-values={marks[0]} --impute mean" if marks else ""
-    return Guess("category", reason, notation, False, _class_problem(name, column, coded, wants_classes), warning)
+    reason = (
+        "--task regression takes its values as numbers"
+        if read.notation.unit and not strays and not wants_classes
+        else ""
+    )
+    marks = (
+        [value for value in coded.values if value in (".", "-", "--")]
+        if any(map(str.isalpha, "".join(coded.values)))
+        else []
+    )
+    warning = (
+        f"{marks[0]!r} is a class; if it means missing, give --missing-values={marks[0]} --impute "
+        "mean"
+        if marks
+        else ""
+    )
+    return Guess(
+        "category",
+        reason,
+        notation,
+        False,
+        _class_problem(name, column, coded, wants_classes),
+        warning,
+    )
 
 
 def _as_target(number: Guess) -> Guess:
@@ -84,73 +133,121 @@ def _as_target(number: Guess) -> Guess:
     problem = number.problem
     if problem is None or not problem.options or problem.options[0][0] != "--columns":
         return number._replace(is_settled=False)
-    text = problem.text.replace(", or leave the column out", "; --task classification takes every text as a class")
+    text = problem.text.replace(
+        ", or leave the column out", "; --task classification takes every text as a class"
+    )
     return number._replace(problem=problem._replace(text=text, options=None))
 
 
-def _class_problem(name: str, column: Cells, coded: CodedTexts, is_requested: bool) -> Problem | None:
+def _class_problem(
+    name: str, column: Cells, coded: CodedTexts, is_requested: bool
+) -> Problem | None:
     """Return why texts are no classes; None if they are."""
     values = [value for value in coded.values if value]
     limit = MAX_REQUESTED_CLASSES if is_requested else MAX_CLASSES
     if long := next((value for value in values if len(value) > MAX_NAME_CHARS), ""):
         row = int(np.argmax(coded.codes == coded.values.index(long)))
-        return Problem(name, f"{quote_cell(long)} is too long for a name; expected at most {MAX_NAME_CHARS} characters", row)
+        return Problem(
+            name,
+            f"{quote_cell(long)} is too long for a name; expected at most {MAX_NAME_CHARS} "
+            "characters",
+            row,
+        )
     if is_requested and len(values) <= limit:
         return None
     different = len(values)
     present = int(np.count_nonzero(np.array([*map(bool, coded.values)])[coded.codes]))
-    has_digits = different > FEW_CLASSES and all(re.match(r"\W{0,3}\d(?!\d*\s*-\s*\d+$)", value) for value in values)
-    if different > limit or (different > 5 and 2 * different > present) or (has_digits and 5 * different > present):
+    has_digits = different > FEW_CLASSES and all(
+        re.match(r"\W{0,3}\d(?!\d*\s*-\s*\d+$)", value) for value in values
+    )
+    if (
+        different > limit
+        or (different > 5 and 2 * different > present)
+        or (has_digits and 5 * different > present)
+    ):
         advice = f"--task classification takes up to {MAX_REQUESTED_CLASSES:,} classes"
         if guess.as_date(name, column, Notation(), False):
             advice = f"write dates as numbers, such as days since a start; {advice}"
         elif 2 * sum(re.search(r"\d", value) is not None for value in values) > different:
             advice = f"if they are quantities, write them as numbers of one unit; {advice}"
-        text = f"{different:,} different values in {present:,} rows, such as {quote_cell(values[0])}, are too many to be classes"
+        text = (
+            f"{different:,} different values in {present:,} rows, such as {quote_cell(values[0])}, "
+            "are too many to be classes"
+        )
         return Problem(name, f"{text}; {advice}")
     return None
 
 
-def read_labels(column: Cells, label: Guess, options: DataOptions, kept: Collection[str] = ()) -> Labels:
+def read_labels(
+    column: Cells, label: Guess, options: DataOptions, kept: Collection[str] = ()
+) -> Labels:
     """Return the labels of a column. kept: classes that keep their spelling."""
     if label.kind == "category":
         spellings = cells.texts(column).values
-        are_codes = len(spellings) > 2 and all(re.fullmatch("|[A-Z]{2}", text) and text != "NO" for text in spellings)
-        codes = {"NA"} - {*(options.missing or ())} if are_codes else ()  # North America, beside EU and AS
-        names = cells.categories(column, guess.missing_texts(options, is_label=True), {*kept, *codes})
+        are_codes = len(spellings) > 2 and all(
+            re.fullmatch("|[A-Z]{2}", text) and text != "NO" for text in spellings
+        )
+        # North America, beside EU and AS
+        codes = {"NA"} - {*(options.missing or ())} if are_codes else ()
+        names = cells.categories(
+            column, guess.missing_texts(options, is_label=True), {*kept, *codes}
+        )
         return Labels(None, names, np.array([*map(bool, names.values)], bool)[names.codes])
     values = cells.numbers(column, label.notation).values
     present = ~np.isnan(values)
     is_large = bool((np.abs(values) >= MAX_EXACT).any())
-    if cells.is_float(column) or not (is_large or cells.is_text(column)) or (label.is_settled and not is_large):
+    if (
+        cells.is_float(column)
+        or not (is_large or cells.is_text(column))
+        or (label.is_settled and not is_large)
+    ):
         return Labels(values, None, present, cells.is_boolean(column))
     names = cells.texts(column)
     by_code = np.empty(len(names.values))
     by_code[names.codes] = values
-    names = names.renamed(["" if np.isnan(value) else text for text, value in zip(names.values, by_code, strict=True)])
+    names = names.renamed(
+        ["" if np.isnan(value) else text for text, value in zip(names.values, by_code, strict=True)]
+    )
     spellings = [text for text in names.values if is_number(text)]
-    if any(abs(float(text)) >= MAX_EXACT and not round_trips(text, float(text)) for text in spellings):
+    if any(
+        abs(float(text)) >= MAX_EXACT and not round_trips(text, float(text)) for text in spellings
+    ):
         integers = [parse_integer(text or "0") for text in names.values]
         if None not in integers and not any(map(CODE.fullmatch, spellings)):
             return Labels(np.array(integers, object)[names.codes], None, present)
         return Labels(None if options.task != "regression" else values, names, present)
     fractions = [float(text) for text in spellings if float(text) % 1]
-    is_ambiguous = any(map(CODE.fullmatch, spellings)) or len(set(fractions)) < len(fractions)  # 007, or 1.1 beside 1.10
+    # 007, or 1.1 beside 1.10
+    is_ambiguous = any(map(CODE.fullmatch, spellings)) or len(set(fractions)) < len(fractions)
     return Labels(values, names if is_ambiguous else None, present)
 
 
-def encode_labels(labels: Labels, train: Array, others: Array, options: DataOptions, like: Mapping[str, Any]) -> Targets:
-    """Return the targets of these rows. like: the label in an earlier run, whose scale it keeps. Raises: DataError."""
+def encode_labels(
+    labels: Labels, train: Array, others: Array, options: DataOptions, like: Mapping[str, Any]
+) -> Targets:
+    """Return the targets of these rows. like: the label in an earlier run, whose scale it keeps.
+
+    Raises: DataError.
+    """
     if labels.numbers is not None and options.task == "regression" and like.get("kind") == "number":
         scale = scale_of([like])
         encoding = {"kind": "number"} | scale.described(0)
         unit = float(np.ldexp(scale.deviation[0], scale.exponent[0]))
         return Targets(
-            encoded(labels.numbers[train], like), encoded(labels.numbers[others], like), 0, unit, encoding, "regression"
+            encoded(labels.numbers[train], like),
+            encoded(labels.numbers[others], like),
+            0,
+            unit,
+            encoding,
+            "regression",
         )
     if labels.numbers is not None:
         task = options.task
-        if like.get("kind") == "classes" and not task and {*labels.numbers[labels.present].tolist()} <= {*like["values"]}:
+        if (
+            like.get("kind") == "classes"
+            and not task
+            and {*labels.numbers[labels.present].tolist()} <= {*like["values"]}
+        ):
             task = "classification"  # some of many classes would look like a quantity
         targets = make_targets(labels.numbers[train], labels.numbers[others], task)
         if targets.classes and labels.is_boolean:
@@ -163,7 +260,9 @@ def encode_labels(labels: Labels, train: Array, others: Array, options: DataOpti
     class_of_code = np.zeros(len(values), np.int64)
     class_of_code[order] = np.arange(len(order))
     names = [values[code] for code in order]
-    return class_targets(class_of_code[codes[train]], class_of_code[codes[others]], names, requested=True)
+    return class_targets(
+        class_of_code[codes[train]], class_of_code[codes[others]], names, requested=True
+    )
 
 
 def numbered_like(model: DataSpec, targets: Targets) -> Targets:
@@ -173,5 +272,11 @@ def numbered_like(model: DataSpec, targets: Targets) -> Targets:
     if classes == own:
         return targets
     numbers = np.array(class_positions(own, classes))
-    renumbered = class_targets(numbers[targets.train], numbers[targets.test], classes, requested=True)
-    return renumbered._replace(encoding=targets.encoding | renumbered.encoding) if {*classes} <= {0, 1} else renumbered
+    renumbered = class_targets(
+        numbers[targets.train], numbers[targets.test], classes, requested=True
+    )
+    return (
+        renumbered._replace(encoding=targets.encoding | renumbered.encoding)
+        if {*classes} <= {0, 1}
+        else renumbered
+    )

@@ -1,4 +1,6 @@
-"""Where a table lies in its file or sheet: the header below titles and comments, and the last row above totals and notes."""
+"""Where a table lies in its file or sheet: the header below titles and comments, and the last row
+above totals and notes.
+"""
 
 from __future__ import annotations
 
@@ -26,15 +28,23 @@ _MAX_FOOTER_ROWS = 20
 
 _MIN_ROWS_ABOVE_TOTAL = 5
 
-TOTAL = re.compile(r"(grand |sub-?)?totals?:?|sum:?|summe|gesamt(summe|ergebnis)?|insgesamt|totale|totaal|somme", re.IGNORECASE)
+TOTAL = re.compile(
+    r"(grand |sub-?)?totals?:?|sum:?|summe|gesamt(summe|ergebnis)?|insgesamt|totale|totaal|somme",
+    re.IGNORECASE,
+)
 
 NO_TOTAL = "does not sum up the rows above, and is kept"
 """Ends the note about a last row that is merely named like a total."""
 
 CHECKED_TOTAL = "checked_total"
-"""The field of an encoding whose run has kept such a row. Without it a run may be of a version that went by the name."""
+"""The field of an encoding whose run has kept such a row.
 
-_STATISTIC = re.compile(r"mean|average|avg|median|std\w*|sd|min\w*|max\w*|count|n|mittelwert", re.IGNORECASE)
+Without it a run may be of a version that went by the name.
+"""
+
+_STATISTIC = re.compile(
+    r"mean|average|avg|median|std\w*|sd|min\w*|max\w*|count|n|mittelwert", re.IGNORECASE
+)
 _NUMERIC = re.compile(r"[-+($€£]{0,2}[.,]?[0-9][0-9.,]*([eE][-+]?[0-9]+)?[%)]?")
 
 Grid = Sequence[Sequence[str]]
@@ -62,13 +72,16 @@ class RowBlock(NamedTuple):
     def select(self, rows: Array) -> RowBlock:
         """Return only these rows."""
         columns = [column.take(rows) for column in self.columns]
-        return self._replace(columns=columns, rows=len(rows), locate=lambda row: self.locate(int(rows[row])))
+        return self._replace(
+            columns=columns, rows=len(rows), locate=lambda row: self.locate(int(rows[row]))
+        )
 
 
 class PendingBlock(NamedTuple):
     """A block that has not been parsed yet, so that a rank can skip the blocks of other ranks.
 
-    read(numeric): returns the block. The columns at the positions `numeric` may come as f64 if they hold plain numbers.
+    read(numeric): returns the block. The columns at the positions `numeric` may come as f64 if they
+    hold plain numbers.
     """
 
     read: Callable[[tuple[int, ...]], RowBlock]
@@ -80,8 +93,10 @@ Blocks = Callable[[], Iterator[PendingBlock]]
 
 
 class Header(NamedTuple):
-    """names: "" for a column without a name. rows: the rows of the grid above the first row of data. is_data: whether the names
-    look like a row of data.
+    """names: "" for a column without a name.
+
+    rows: the rows of the grid above the first row of data. is_data: whether the names look like a
+    row of data.
     """
 
     names: list[str]
@@ -91,8 +106,12 @@ class Header(NamedTuple):
 
 
 def usual_width(grid: Grid) -> tuple[int, float]:
-    """Return the most common number of cells in the rows that are no comments, and the fraction of these rows that have it."""
-    widths = Counter(len(row) for row in grid if not row[0].startswith(COMMENT)) or Counter(map(len, grid))
+    """Return the most common number of cells in the rows that are no comments, and the fraction of
+    these rows that have it.
+    """
+    widths = Counter(len(row) for row in grid if not row[0].startswith(COMMENT)) or Counter(
+        map(len, grid)
+    )
     width, count = max(widths.items(), key=lambda pair: (pair[1], pair[0]), default=(0, 0))
     return width, count / max(1, widths.total())
 
@@ -100,7 +119,9 @@ def usual_width(grid: Grid) -> tuple[int, float]:
 def names_in(row: Sequence[str], expected: Collection[str]) -> list[str]:
     """Return a row's cells as names. numpy writes a header as a comment."""
     names = [normalize_name(cell) for cell in row]
-    if all(len(name) > 2 and name[0] == name[-1] == "'" for name in names) and not any(name in expected for name in names):
+    if all(len(name) > 2 and name[0] == name[-1] == "'" for name in names) and not any(
+        name in expected for name in names
+    ):
         names = [name[1:-1] for name in names]
     if (
         names[0].startswith("#")
@@ -111,8 +132,11 @@ def names_in(row: Sequence[str], expected: Collection[str]) -> list[str]:
     return names
 
 
-def find_header(grid: Grid, expected: Collection[str], has_header: bool = True, tidy: bool = True) -> Header:
-    """Return the header: the first wide row with one of the expected names, or else the first wide row.
+def find_header(
+    grid: Grid, expected: Collection[str], has_header: bool = True, tidy: bool = True
+) -> Header:
+    """Return the header: the first wide row with one of the expected names, or else the first wide
+    row.
 
     tidy: whether to leave out rows of units below the header.
     """
@@ -129,19 +153,31 @@ def find_header(grid: Grid, expected: Collection[str], has_header: bool = True, 
     score = header_scorer(expected)
     hits = {i: score({*names_in(grid[i], expected)}) for i in candidates}
     best = max(hits, key=lambda i: (hits[i], not grid[i][0].startswith(COMMENT)))
-    at = best if hits[best] and not (best > plain and _is_data(grid[best], grid[best + 1 :], grid[plain:best])) else plain
-    if at > plain and filled[plain] >= usual and _is_data(grid[plain], grid[at + 1 :]):  # a row of data is no title
+    at = (
+        best
+        if hits[best]
+        and not (best > plain and _is_data(grid[best], grid[best + 1 :], grid[plain:best]))
+        else plain
+    )
+    if at > plain and filled[plain] >= usual and _is_data(grid[plain], grid[at + 1 :]):
+        # a row of data is no title
         at = plain
     names = names_in(grid[at], expected)
     below = grid[at + 1 :]
     while len(names) > width and not names[-1]:
         names.pop()
-    if len(names) < width and below and not any("".join(row[len(names) :]).strip() for row in below):
+    if (
+        len(names) < width
+        and below
+        and not any("".join(row[len(names) :]).strip() for row in below)
+    ):
         names += [""] * (width - len(names))
     elif len(names) == width - 1 and len({row[0] for row in below}) == len(below):
         names.insert(0, "")  # R's write.table has no name above its row names
     units = _rows_of_units(below) if tidy else 0
-    notes = (f"{counted(units, 'row')} below the names, without a number, left out",) if units else ()
+    notes = (
+        (f"{counted(units, 'row')} below the names, without a number, left out",) if units else ()
+    )
     return Header(names, at + 1 + units, (*_skipped(grid, at), *notes), _is_data(names, below))
 
 
@@ -155,34 +191,49 @@ def _is_numeric(cell: str) -> bool:
 
 
 def _is_data(names: Sequence[str], below: Grid, above: Grid = ()) -> bool:
-    """Return whether a row is no header: it has numbers above numbers, unless they rise as indices and years do, or its texts
-    occur in their columns.
+    """Return whether a row is no header: it has numbers above numbers, unless they rise as indices
+    and years do, or its texts occur in their columns.
     """
-    rows = [row for row in (*above, *below) if len(row) == len(names) and [*map(normalize_name, row)] != [*names]]
+    rows = [
+        row
+        for row in (*above, *below)
+        if len(row) == len(names) and [*map(normalize_name, row)] != [*names]
+    ]
     if not rows:
         return False
-    numeric = [name.strip() for name, cell in zip(names, rows[0], strict=True) if _is_numeric(cell) and name.strip()]
+    numeric = [
+        name.strip()
+        for name, cell in zip(names, rows[0], strict=True)
+        if _is_numeric(cell) and name.strip()
+    ]
     if numeric and all(_is_numeric(name) or cells.is_missing(name) for name in numeric):
         rising = [float(name) for name in numeric if is_number(name)]
-        are_counted = all(name.isdigit() for name in numeric) or len(numeric) >= 10  # 10 wavelengths, not 3 measurements
+        # 10 wavelengths, not 3 measurements
+        are_counted = all(name.isdigit() for name in numeric) or len(numeric) >= 10
         are_years = all(1800 < number < 2200 for number in rising) and len({*rising}) == len(rising)
         is_unordered = not are_years and any(after <= before for before, after in pairwise(rising))
         return len(rising) < len(numeric) or not are_counted or is_unordered
     if numeric:
         return False
-    repeated = sum(any(row[i].strip() == name for row in rows) for i, name in enumerate(names) if name)
+    repeated = sum(
+        any(row[i].strip() == name for row in rows) for i, name in enumerate(names) if name
+    )
     return repeated >= max(2, len(names) / 2)
 
 
 def _rows_of_units(below: Grid) -> int:
-    """Count the first rows that have no number in any column of numbers, but a text in most of them: units or types."""
+    """Count the first rows that have no number in any column of numbers, but a text in most of
+    them: units or types.
+    """
     if len(below) < 10 or any(len(row) != len(below[0]) for row in below[:10]):
         return 0
     numeric = [i for i in range(len(below[0])) if all(_is_numeric(row[i]) for row in below[3:10])]
     count = 0
     while count < 3 and len(numeric) >= 2:
         row = [below[count][i] for i in numeric]
-        has_units = 2 * sum(not cells.is_missing(cell) for cell in row) >= len(row) and (len({*row}) > 1 or row[0].isalpha())
+        has_units = 2 * sum(not cells.is_missing(cell) for cell in row) >= len(row) and (
+            len({*row}) > 1 or row[0].isalpha()
+        )
         if any(map(_is_numeric, row)) or not (has_units or count):
             break
         count += 1
@@ -190,12 +241,16 @@ def _rows_of_units(below: Grid) -> int:
 
 
 def without_empty_rows(block: RowBlock, names: Sequence[str], keeps_gaps: bool = False) -> RowBlock:
-    """Return a block without empty rows, unless it `keeps_gaps`, and without rows that repeat the header, as in joined files."""
+    """Return a block without empty rows, unless it `keeps_gaps`, and without rows that repeat the
+    header, as in joined files.
+    """
     empty = np.arange(0 if keeps_gaps else block.rows)
     repeats = np.arange(block.rows)
     for column, name in zip(block.columns, names, strict=True):
         if len(empty):
-            empty = empty[cells.is_blank(column if len(empty) == block.rows else column.take(empty))]
+            empty = empty[
+                cells.is_blank(column if len(empty) == block.rows else column.take(empty))
+            ]
         if len(repeats) and name:
             candidates = column if len(repeats) == block.rows else column.take(repeats)
             repeats = repeats[cells.equals(candidates, name)]
@@ -203,24 +258,37 @@ def without_empty_rows(block: RowBlock, names: Sequence[str], keeps_gaps: bool =
             return block
     repeats = repeats if sum(map(bool, names)) > 1 else repeats[:0]
     notes = ("rows that repeat the names of the columns are left out",) if len(repeats) else ()
-    return block.select(np.setdiff1d(np.arange(block.rows), np.r_[empty, repeats]))._replace(notes=(*block.notes, *notes))
+    return block.select(np.setdiff1d(np.arange(block.rows), np.r_[empty, repeats]))._replace(
+        notes=(*block.notes, *notes)
+    )
 
 
 def is_note(row: Sequence[str], width: int) -> bool:
-    """Return whether a row below a table is a note: a single text at its start, in a table of several columns."""
+    """Return whether a row below a table is a note: a single text at its start, in a table of
+    several columns.
+    """
     filled = [cell for cell in row if cell.strip()]
-    return width > 1 and len(filled) == 1 and bool(row[0].strip()) and any(map(str.isalpha, filled[0]))
+    return (
+        width > 1 and len(filled) == 1 and bool(row[0].strip()) and any(map(str.isalpha, filled[0]))
+    )
 
 
-def without_footer(block: RowBlock, is_whole: bool, keeps_gaps: bool = False, by_name: bool = False) -> RowBlock:
+def without_footer(
+    block: RowBlock, is_whole: bool, keeps_gaps: bool = False, by_name: bool = False
+) -> RowBlock:
     """Return the last block of a table without the notes, totals and statistics at its end.
 
-    is_whole: whether it is the only block, so that sums can be compared. keeps_gaps: whether a row may lack any cells.
+    is_whole: whether it is the only block, so that sums can be compared. keeps_gaps: whether a row
+    may lack any cells.
     by_name: whether a name such as Total suffices, as it did for the run of an earlier version.
     """
     end = block.rows
     notes = list[str]()
-    lowest = max(block.rows - _MAX_FOOTER_ROWS, _MIN_ROWS_ABOVE_TOTAL * is_whole) if len(block.columns) > 1 else block.rows
+    lowest = (
+        max(block.rows - _MAX_FOOTER_ROWS, _MIN_ROWS_ABOVE_TOTAL * is_whole)
+        if len(block.columns) > 1
+        else block.rows
+    )
     for last in range(block.rows - 1, lowest - 1, -1):
         row = [cells.cell_at(column, last) for column in block.columns[:TOP_ROWS]]
         position, first = next(((i, cell) for i, cell in enumerate(row) if cell), (0, ""))
@@ -229,8 +297,17 @@ def without_footer(block: RowBlock, is_whole: bool, keeps_gaps: bool = False, by
         is_named = is_new and TOTAL.fullmatch(first) is not None
         is_total = is_named and (by_name or _may_be_total(block, last, position, keeps_gaps))
         if is_total or (is_whole and _summarizes(block, last, is_statistic or is_named)):
-            notes += [f"{block.locate(i)} sums up other rows and is left out" for i in range(end - 1, last - 1, -1)]
-        elif is_new and end == last + 1 and not keeps_gaps and len(row) > 2 and is_note(row, len(row)):
+            notes += [
+                f"{block.locate(i)} sums up other rows and is left out"
+                for i in range(end - 1, last - 1, -1)
+            ]
+        elif (
+            is_new
+            and end == last + 1
+            and not keeps_gaps
+            and len(row) > 2
+            and is_note(row, len(row))
+        ):
             notes.append(f"{block.locate(last)} is a note and is left out: {quote_cell(first)}")
         elif is_statistic:  # it goes only if a total or a mean stands above it
             continue
@@ -239,19 +316,27 @@ def without_footer(block: RowBlock, is_whole: bool, keeps_gaps: bool = False, by
                 notes.append(f"{block.locate(last)}, {quote_cell(first)}, {NO_TOTAL}")
             break
         end = last
-    return block.select(np.arange(end))._replace(notes=(*block.notes, *notes[::-1])) if notes else block
+    return (
+        block.select(np.arange(end))._replace(notes=(*block.notes, *notes[::-1]))
+        if notes
+        else block
+    )
 
 
 def _may_be_total(block: RowBlock, row: int, name_position: int, keeps_gaps: bool) -> bool:
-    """Return whether a row that is named like a total differs from rows of data: its name stands below numbers, it lacks a cell
-    that all rows above have, or it has a number of the size of a sum.
+    """Return whether a row that is named like a total differs from rows of data: its name stands
+    below numbers, it lacks a cell that all rows above have, or it has a number of the size of a
+    sum.
     """
     if row < _MIN_ROWS_ABOVE_TOTAL:  # the rows above are in another block
         return True
     for position, column in enumerate(block.columns[:TOP_ROWS]):
         cell = cells.cell_at(column, row)
         if position == name_position:
-            differs = all(_is_numeric(cells.cell_at(column, above)) for above in range(row - _MIN_ROWS_ABOVE_TOTAL, row))
+            differs = all(
+                _is_numeric(cells.cell_at(column, above))
+                for above in range(row - _MIN_ROWS_ABOVE_TOTAL, row)
+            )
         elif not cell:
             differs = not keeps_gaps and not cells.is_blank(column[:row]).any()
         else:
@@ -262,7 +347,9 @@ def _may_be_total(block: RowBlock, row: int, name_position: int, keeps_gaps: boo
 
 
 def _has_size_of_sum(column: Cells) -> bool:
-    """Return whether the last number may be the sum of those above, of further blocks too, or of those that are no subtotals."""
+    """Return whether the last number may be the sum of those above, of further blocks too, or of
+    those that are no subtotals.
+    """
     for decimal in ".,":
         values = cells.numbers_and_units(column, Notation(decimal))[0].values
         above = np.abs(values[:-1][~np.isnan(values[:-1])])
@@ -274,7 +361,9 @@ def _has_size_of_sum(column: Cells) -> bool:
 
 
 def _summarizes(block: RowBlock, row: int, may_be_mean: bool) -> bool:
-    """Return whether, in at least two columns and in half of its numbers, a row is the sum or the mean of the rows above."""
+    """Return whether, in at least two columns and in half of its numbers, a row is the sum or the
+    mean of the rows above.
+    """
     hits = numbers = 0
     for column in block.columns[:TOP_ROWS]:
         if not _is_numeric(cells.cell_at(column, row)):
@@ -285,8 +374,13 @@ def _summarizes(block: RowBlock, row: int, may_be_mean: bool) -> bool:
             above = values[:-1][~np.isnan(values[:-1])]
             last = abs(values[-1])
             with np.errstate(over="ignore", invalid="ignore"):
-                is_sum = abs(above.sum() - values[-1]) <= 1e-4 * last and last > 2 * abs(above).max(initial=0)
-                is_mean = may_be_mean and abs(above.sum() / max(1, len(above)) - values[-1]) <= 2e-3 * last
+                is_sum = abs(above.sum() - values[-1]) <= 1e-4 * last and last > 2 * abs(above).max(
+                    initial=0
+                )
+                is_mean = (
+                    may_be_mean
+                    and abs(above.sum() / max(1, len(above)) - values[-1]) <= 2e-3 * last
+                )
             if is_sum or is_mean:
                 hits += 1
                 break

@@ -17,7 +17,9 @@ _MAX_COMMAS = 20
 
 
 def normalize_name(name: str) -> str:
-    """Return a column's name for comparisons: without spaces around it, and with accents in one form (NFC)."""
+    """Return a column's name for comparisons: without spaces around it, and with accents in one
+    form (NFC).
+    """
     return unicodedata.normalize("NFC", name.strip("\ufeff \t\r\n\v\f\xa0"))
 
 
@@ -51,8 +53,11 @@ def unique_names(names: Sequence[str]) -> list[str]:
     return unique
 
 
-def match_names(wanted: Iterable[Any], names: Collection[Any], key: Callable[[Any], str] = str.casefold) -> dict[Any, Any]:
-    """Return the column for each wanted name that has one: that of this name, else the only one that differs in case.
+def match_names(
+    wanted: Iterable[Any], names: Collection[Any], key: Callable[[Any], str] = str.casefold
+) -> dict[Any, Any]:
+    """Return the column for each wanted name that has one: that of this name, else the only one
+    that differs in case.
 
     key: returns what two spellings of a name have in common.
 
@@ -80,16 +85,20 @@ def group_by(key: Callable[[str], str], names: Iterable[str]) -> dict[str, list[
 
 
 def header_scorer(expected: Collection[str]) -> Callable[[Iterable[str]], int]:
-    """Return a function that scores a row as a header: 2 for each expected name, and 1 for each in another case."""
+    """Return a function that scores a row as a header: 2 for each expected name, and 1 for each in
+    another case.
+    """
     folded = {name.casefold() for name in expected}
-    return lambda names: sum(2 if name in expected else 1 for name in names if name.casefold() in folded)
+    return lambda names: sum(
+        2 if name in expected else 1 for name in names if name.casefold() in folded
+    )
 
 
 def find_columns(parts: Iterable[str], names: Collection[str]) -> tuple[list[str], list[str]]:
     """Return the columns that an option's list means, and the parts that mean no column.
 
-    A command line cuts a list at every comma, so neighboring parts may be one name. Case matters only between columns that
-    differ in nothing else.
+    A command line cuts a list at every comma, so neighboring parts may be one name. Case matters
+    only between columns that differ in nothing else.
 
     >>> find_columns(["City", "state", "Depth [m]", "size"], ["City, state", "Depth [m]", "City"])
     (['City, state', 'Depth [m]'], ['size'])
@@ -105,7 +114,10 @@ def find_columns(parts: Iterable[str], names: Collection[str]) -> tuple[list[str
     columns = []
     unknown = []
     while remaining:
-        joined = [",".join(remaining[:count]) for count in range(1, min(len(remaining), _MAX_COMMAS + 1) + 1)]
+        joined = [
+            ",".join(remaining[:count])
+            for count in range(1, min(len(remaining), _MAX_COMMAS + 1) + 1)
+        ]
         count = max((i + 1 for i, name in enumerate(joined) if find(name) is not None), default=0)
         if count:
             name = joined[count - 1]
@@ -117,18 +129,22 @@ def find_columns(parts: Iterable[str], names: Collection[str]) -> tuple[list[str
 
 
 def _loose(name: str) -> str:
-    """Return a name as an option can spell it: with spaces for line breaks, also where a message has escaped them, and without
-    spaces at commas or brackets at the ends.
+    """Return a name as an option can spell it: with spaces for line breaks, also where a message
+    has escaped them, and without spaces at commas or brackets at the ends.
     """
     return re.sub(r" ?, ?", ",", re.sub(r"(?:\s|\\[nrt])+", " ", name)).strip("[] ")
 
 
 def source_name(column: Mapping[str, Any]) -> str:
-    """Return the table's column from which a column of an encoding is computed: a date gives several."""
+    """Return the table's column from which a column of an encoding is computed: a date gives
+    several.
+    """
     return str(column.get("date", column["name"]))
 
 
 def list_columns(names: Sequence[str]) -> str:
     """Return the first column names, for a message."""
     more = f" and {len(names) - _SHOWN:,} more" if len(names) > _SHOWN else ""
-    return ", ".join(printable(name[:_SHOWN_OF_NAME]) or "(no name)" for name in names[:_SHOWN]) + more
+    return (
+        ", ".join(printable(name[:_SHOWN_OF_NAME]) or "(no name)" for name in names[:_SHOWN]) + more
+    )

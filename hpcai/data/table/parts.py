@@ -26,18 +26,30 @@ class TablePart(NamedTuple):
 
 
 def open_parts(files: SplitFiles, open_file: Callable[[Path], OpenTable]) -> list[TablePart]:
-    """Open the files for training, then those for testing, then those for validation. Raises: DataError."""
+    """Open the files for training, then those for testing, then those for validation.
+
+    Raises: DataError.
+    """
     splits = {"all": "train", "train": "train", "test": "test", "validation": "validation"}
-    return [TablePart(splits[key], open_file(path)) for key in sorted(files, key=[*splits].index) for path in files[key]]
+    return [
+        TablePart(splits[key], open_file(path))
+        for key in sorted(files, key=[*splits].index)
+        for path in files[key]
+    ]
 
 
 def is_usable(part: TablePart, labels: Collection[str]) -> bool:
-    """Return whether training reads a part. The test file of a competition has no labels, and is only for predictions."""
+    """Return whether training reads a part.
+
+    The test file of a competition has no labels, and is only for predictions.
+    """
     return part.split == "train" or bool(match_names(labels, part.table.names))
 
 
 def join(name: str, parts: Sequence[TablePart], needed: Collection[str]) -> OpenTable:
-    """Return the rows of all parts, with the columns of the first. A column that a part lacks is empty, unless it is `needed`.
+    """Return the rows of all parts, with the columns of the first.
+
+    A column that a part lacks is empty, unless it is `needed`.
 
     Raises: DataError.
     """
@@ -50,13 +62,19 @@ def join(name: str, parts: Sequence[TablePart], needed: Collection[str]) -> Open
         _require_fit(table, first, needed)
         notes += [f"{table.name}: {note}" for note in table.header.notes]
         if extra := sorted({*table.names} - {*first.names}):
-            notes.append(f"{table.name}: columns that {first.name} lacks are left out: {list_columns(extra)}")
+            notes.append(
+                f"{table.name}: columns that {first.name} lacks are left out: {list_columns(extra)}"
+            )
 
-    def read(number: int, order: list[int], read_own: Callable[..., RowBlock], numeric: tuple[int, ...]) -> RowBlock:
+    def read(
+        number: int, order: list[int], read_own: Callable[..., RowBlock], numeric: tuple[int, ...]
+    ) -> RowBlock:
         block = read_own(tuple(order[i] for i in numeric if order[i] >= 0))
         source = tables[number].name.removeprefix(f"{name.removeprefix('csv:')}/")
         return RowBlock(
-            columns=[block.columns[i] if i >= 0 else cells.from_objects([""] * block.rows) for i in order],
+            columns=[
+                block.columns[i] if i >= 0 else cells.from_objects([""] * block.rows) for i in order
+            ],
             rows=block.rows,
             locate=lambda row: f"{source} {block.locate(row)}",
             notes=tuple(f"{source}: {note}" for note in block.notes),
@@ -70,7 +88,9 @@ def join(name: str, parts: Sequence[TablePart], needed: Collection[str]) -> Open
             for read_own in table.blocks():
                 yield PendingBlock(partial(read, number, order, read_own), is_last=False)
 
-    return first._replace(name=name, header=first.header._replace(notes=tuple(notes)), raw_blocks=blocks, rows="all")
+    return first._replace(
+        name=name, header=first.header._replace(notes=tuple(notes)), raw_blocks=blocks, rows="all"
+    )
 
 
 def _require_fit(table: OpenTable, first: OpenTable, needed: Collection[str]) -> None:
@@ -80,8 +100,11 @@ def _require_fit(table: OpenTable, first: OpenTable, needed: Collection[str]) ->
             f"{table.name} has no column {printable(absent[0])!r}, which {first.name} has; "
             f"its columns are {list_columns(table.names)}"
         )
-    if len({part.dialect is not None and part.dialect.delimiter == ";" for part in (table, first)}) > 1:
+    if (
+        len({part.dialect is not None and part.dialect.delimiter == ";" for part in (table, first)})
+        > 1
+    ):
         raise DataError(
-            f"expected one delimiter in {first.name} and {table.name}, got semicolons in only one, whose decimal mark may "
-            "differ too; save both alike"
+            f"expected one delimiter in {first.name} and {table.name}, got semicolons in only "
+            "one, whose decimal mark may differ too; save both alike"
         )

@@ -1,4 +1,6 @@
-"""Reads a table as a data set: its columns become features, and a model predicts one or more of them, the labels."""
+"""Reads a table as a data set: its columns become features, and a model predicts one or more of
+them, the labels.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,13 @@ from hpcai.core.xp import Array
 from hpcai.data.arrays import is_label_name
 from hpcai.data.dataset import Dataset
 from hpcai.data.options import SMALL_TABLE_ROWS, DataOptions
-from hpcai.data.preprocessing import MAX_ENCODED_COLUMNS, Targets, Task, joined_targets, label_columns
+from hpcai.data.preprocessing import (
+    MAX_ENCODED_COLUMNS,
+    Targets,
+    Task,
+    joined_targets,
+    label_columns,
+)
 from hpcai.data.sparse import CsrMatrix, RowSplit, sparse_dataset
 from hpcai.data.spec import DataSpec, class_positions
 from hpcai.data.table import columns, featurize, formats, guess, labels, parts, splits
@@ -26,7 +34,13 @@ from hpcai.data.table.guess import Guess, Problem
 from hpcai.data.table.layout import CHECKED_TOTAL, NO_TOTAL
 from hpcai.data.table.names import find_columns, list_columns, numbered
 from hpcai.data.table.parts import SplitFiles, TablePart
-from hpcai.data.table.roles import ColumnRoles, earlier_labels, expected_names, find_roles, named_like_model
+from hpcai.data.table.roles import (
+    ColumnRoles,
+    earlier_labels,
+    expected_names,
+    find_roles,
+    named_like_model,
+)
 from hpcai.data.table.split_record import ROWS, SplitRecord, checksum, signatures
 from hpcai.data.table.splits import SplitKeys
 from hpcai.data.validation import Validation, split_off_validation
@@ -45,7 +59,10 @@ def read_table(path: Path, options: DataOptions) -> Dataset:
 
 
 def read_tables(name: str, files: SplitFiles, options: DataOptions) -> Dataset:
-    """Read several files as one table. Without test files those for validation are for testing. Raises: DataError."""
+    """Read several files as one table. Without test files those for validation are for testing.
+
+    Raises: DataError.
+    """
     opened = parts.open_parts(files, partial(formats.open_file, reading=reading_of(options)))
     table = opened[0].table
     if not table.header.is_data:
@@ -55,8 +72,9 @@ def read_tables(name: str, files: SplitFiles, options: DataOptions) -> Dataset:
     if not re.fullmatch(r"column\d+", label):
         label = numbered(names.index(label) if label in names else len(names) - 1)
     text = (
-        f"it begins with {list_columns(names[:8])}, which look like data, not names of columns; add a first line with the names, "
-        f"or let the columns be called column1 to {numbered(len(names) - 1)}, and check which is the label"
+        f"it begins with {list_columns(names[:8])}, which look like data, not names of columns; "
+        "add a first line with the names, or let the columns be called column1 to "
+        f"{numbered(len(names) - 1)}, and check which is the label"
     )
     problem = Problem("", text, options=(("--no-header", ""), ("--label-column", label)))
     options = options._replace(label=label, has_header=False)
@@ -66,17 +84,24 @@ def read_tables(name: str, files: SplitFiles, options: DataOptions) -> Dataset:
     return _read_parts(name, opened, options, [problem])
 
 
-def _read_parts(name: str, opened: Sequence[TablePart], options: DataOptions, known: Sequence[Problem] = ()) -> Dataset:
+def _read_parts(
+    name: str, opened: Sequence[TablePart], options: DataOptions, known: Sequence[Problem] = ()
+) -> Dataset:
     """Return the data set of some files or DataFrames. known: see `table_dataset`."""
     opened = [part._replace(table=named_like_model(part.table, options)) for part in opened]
     roles = find_roles(opened[0].table, options)
     if roles.classes:
-        opened = [part._replace(table=part.table.with_class_names(roles.labels[0])) for part in opened]
+        opened = [
+            part._replace(table=part.table.with_class_names(roles.labels[0])) for part in opened
+        ]
     usable = [part for part in opened if parts.is_usable(part, roles.labels)]
     table = parts.join(name, usable, {*filter(roles.is_read, opened[0].table.names)})
     dataset = table_dataset(name, table, options, known)
     if unusable := [part.table.name for part in opened if not parts.is_usable(part, roles.labels)]:
-        warning = f"left out, for lack of the column {name_list(roles.labels)}: {printable(', '.join(unusable[:5]))}"
+        warning = (
+            f"left out, for lack of the column {name_list(roles.labels)}: "
+            f"{printable(', '.join(unusable[:5]))}"
+        )
         return dataset._replace(warnings=(warning, *dataset.warnings))
     return dataset
 
@@ -102,19 +127,28 @@ def read_frames(name: str, data: Sequence[Any], options: DataOptions) -> Dataset
         frames["test"] = formats.with_labels(name, data[2], data[3], label)
     names = {"train": "x" if "test" in frames else name, "test": "x_test"}
     reading = TableReading(rows="all")
-    opened = [TablePart(split, formats.open_frame(names[split], rows, reading)) for split, rows in frames.items()]
+    opened = [
+        TablePart(split, formats.open_frame(names[split], rows, reading))
+        for split, rows in frames.items()
+    ]
     return _read_parts(name, opened, options._replace(label=label))
 
 
 def reading_of(options: DataOptions) -> TableReading:
-    """Return how to find the table. A run of an earlier version took every row, so a run that continues it does too."""
+    """Return how to find the table.
+
+    A run of an earlier version took every row, so a run that continues it does too.
+    """
     like = options.like
-    if like is not None and "columns" not in like and DataSpec.parse(like).inputs:  # that run read no table
+    if like is not None and "columns" not in like and DataSpec.parse(like).inputs:
+        # that run read no table
         like = None
     is_older = like is not None and "missing" not in like
     by_name = like is not None and CHECKED_TOTAL not in like
     rows: Literal["all", "data"] = "all" if is_older else "data"
-    return TableReading(expected_names(options), options.encoding or "", options.has_header, rows, by_name)
+    return TableReading(
+        expected_names(options), options.encoding or "", options.has_header, rows, by_name
+    )
 
 
 def load(
@@ -136,14 +170,17 @@ load_csv = load
 """An earlier name of `load`."""
 
 
-def table_dataset(name: str, table: OpenTable, options: DataOptions, known: Sequence[Problem] = ()) -> Dataset:
+def table_dataset(
+    name: str, table: OpenTable, options: DataOptions, known: Sequence[Problem] = ()
+) -> Dataset:
     """Return a table as a data set, whose notes say how each column was read.
 
-    Numbers are standardized with the mean and deviation of the training rows, dates become numbers, and categories become
-    one-hot. A fifth of the rows is for testing (see splits.py), unless the table's parts give the split.
+    Numbers are standardized with the mean and deviation of the training rows, dates become numbers,
+    and categories become one-hot. A fifth of the rows is for testing (see splits.py), unless the
+    table's parts give the split.
 
-    Raises: one DataError with all that is wrong with the cells, and the options that help. known: problems that were
-    found before.
+    Raises: one DataError with all that is wrong with the cells, and the options that help. known:
+        problems that were found before.
     """
     table = named_like_model(table, options)
     roles = find_roles(table, options)
@@ -154,17 +191,23 @@ def table_dataset(name: str, table: OpenTable, options: DataOptions, known: Sequ
     if whole.rows < MIN_ROWS or len(read) <= len(roles.labels):
         raise DataError(
             f"{table.name} has {counted(whole.rows, 'row')} and {counted(len(read), 'column')}; "
-            f"expected at least {MIN_ROWS} rows (a fifth is for testing) and a feature beside the label"
+            f"expected at least {MIN_ROWS} rows (a fifth is for testing) and a feature beside the "
+            "label"
         )
     judged, problems = convert_columns(table, whole, roles, options)
     if problems := [*known, *problems]:
         places = columns.locate(table, [problem.row for problem in problems])
         raise guess.refusal(table.name, problems, places, options)
     if not judged.numbers and not judged.categories:
-        reasons = [f"{column} ({entry.reason})" for column, entry in judged.guesses.items() if entry.kind == "ignore"]
+        reasons = [
+            f"{column} ({entry.reason})"
+            for column, entry in judged.guesses.items()
+            if entry.kind == "ignore"
+        ]
         raise DataError(
             f"{table.name}: expected a feature beside the label, but all columns are left out: "
-            f"{printable(', '.join(reasons[:5])[:600])}; --columns NAME=category or NAME=number keeps a column"
+            f"{printable(', '.join(reasons[:5])[:600])}; --columns NAME=category or NAME=number "
+            "keeps a column"
         )
     try:
         split = _split(judged, roles, options, _given_split(whole.sizes, options))
@@ -175,13 +218,20 @@ def table_dataset(name: str, table: OpenTable, options: DataOptions, known: Sequ
     dataset = dataset._replace(notes=(dataset.notes[0], *dict.fromkeys(notes), *dataset.notes[1:]))
     if any(note.endswith(NO_TOTAL) for note in notes):
         dataset = dataset._replace(encoding=(dataset.encoding or {}) | {CHECKED_TOTAL: True})
-    if repeated := [name for name, count in Counter(table.header.names).items() if name and count > 1]:
-        return dataset._replace(encoding=(dataset.encoding or {}) | {"repeated": repeated[:MAX_ENCODED_COLUMNS]})
+    if repeated := [
+        name for name, count in Counter(table.header.names).items() if name and count > 1
+    ]:
+        return dataset._replace(
+            encoding=(dataset.encoding or {}) | {"repeated": repeated[:MAX_ENCODED_COLUMNS]}
+        )
     return dataset
 
 
 class FittedColumns(NamedTuple):
-    """encoding: a table's, without its label. width: the number of features; 0 if no column can be used."""
+    """encoding: a table's, without its label.
+
+    width: the number of features; 0 if no column can be used.
+    """
 
     encoding: dict[str, Any]
     width: int
@@ -190,10 +240,11 @@ class FittedColumns(NamedTuple):
 
 
 def fit_columns(name: str, frame: Mapping[str, Array], options: DataOptions) -> FittedColumns:
-    """Return the kinds, scales and categories that `table_dataset` finds if all these rows are for training.
+    """Return the kinds, scales and categories that `table_dataset` finds if all these rows are for
+    training.
 
-    frame: numpy columns, each (rows,), without the label. A column of objects that cannot be read is left out, unless the
-        options give its kind.
+    frame: numpy columns, each (rows,), without the label. A column of objects that cannot be read
+        is left out, unless the options give its kind.
     Raises: DataError.
     """
     arrays = formats.flat_arrays(frame)
@@ -201,7 +252,11 @@ def fit_columns(name: str, frame: Mapping[str, Array], options: DataOptions) -> 
     options = options._replace(label=(), group=None, time=None, weight=None, hash_bits=0)
     roles = find_roles(table, options)
     options = _with_earlier_marks(options, roles)
-    objects = {column: array for column, array in zip(table.names, arrays.values(), strict=True) if array.dtype == object}
+    objects = {
+        column: array
+        for column, array in zip(table.names, arrays.values(), strict=True)
+        if array.dtype == object
+    }
     for column, array in objects.items():
         if any(isinstance(cell, (bytes, list, np.ndarray)) for cell in array):
             roles.kinds.setdefault(column, ("ignore", "neither numbers nor texts"))
@@ -209,39 +264,57 @@ def fit_columns(name: str, frame: Mapping[str, Array], options: DataOptions) -> 
     whole = columns.read_columns(table, read, judge_of(table, roles, options))
     for column, entry in whole.guesses.items():
         if entry.problem and column in objects and column not in roles.kinds:
-            whole.guesses[column] = Guess("ignore", "unreadable cells", warning=f"it is left out: {entry.problem.text}")
+            whole.guesses[column] = Guess(
+                "ignore", "unreadable cells", warning=f"it is left out: {entry.problem.text}"
+            )
             whole.values.pop(column, None)
     judged, problems = convert_columns(table, whole, roles, options)
     if problems:
         raise guess.refusal(name, problems, {}, options)
-    x = featurize.dense_features(judged.numbers, judged.categories, RowSplit(np.arange(whole.rows), np.arange(0), 0))
+    x = featurize.dense_features(
+        judged.numbers, judged.categories, RowSplit(np.arange(whole.rows), np.arange(0), 0)
+    )
     encoding = {"columns": x.encoding} | _reading_fields(None, roles, options)
     notes = _list_columns(judged.guesses, x.reasons, roles)
-    return FittedColumns(encoding, len(x.names), tuple(notes), (*_column_warnings(judged.guesses), *x.warnings))
+    return FittedColumns(
+        encoding, len(x.names), tuple(notes), (*_column_warnings(judged.guesses), *x.warnings)
+    )
 
 
 def _with_earlier_marks(options: DataOptions, roles: ColumnRoles) -> DataOptions:
-    """Return the options with the earlier run's marks of missing values, unless they have their own."""
+    """Return the options with the earlier run's marks of missing values, unless they have their
+    own.
+    """
     if options.missing is None and roles.like and roles.like.get("missing"):
         return options._replace(missing=roles.like["missing"])
     return options
 
 
 def _column_warnings(guesses: Mapping[str, Guess]) -> list[str]:
-    warnings = [f"column {printable(column)!r}: {entry.warning}" for column, entry in guesses.items() if entry.warning]
+    warnings = [
+        f"column {printable(column)!r}: {entry.warning}"
+        for column, entry in guesses.items()
+        if entry.warning
+    ]
     if len(warnings) > 5:
         return [*warnings[:5], f"and such warnings for {counted(len(warnings) - 5, 'more column')}"]
     return warnings
 
 
 def _with_label_kind(options: DataOptions, roles: ColumnRoles) -> DataOptions:
-    """Return the options with the task that the kind of the label implies. Raises: DataError for several classes a row."""
+    """Return the options with the task that the kind of the label implies.
+
+    Raises: DataError for several classes a row.
+    """
     kinds = {roles.kinds.get(label, ("",))[0] for label in roles.labels}
     if any(kind.startswith("date") for kind in kinds):
-        raise DataError("a label cannot be a date; write it as a number, such as days since a start")
+        raise DataError(
+            "a label cannot be a date; write it as a number, such as days since a start"
+        )
     if len(roles.labels) > 1 and (options.task == "classification" or "category" in kinds):
         raise DataError(
-            f"several labels ({name_list(roles.labels)}) must be regression targets; train a model for each class column"
+            f"several labels ({name_list(roles.labels)}) must be regression targets; train a "
+            "model for each class column"
         )
     if len(roles.labels) > 1 or "number" in kinds:
         return options._replace(task="regression")
@@ -261,43 +334,66 @@ class _TableSplit(NamedTuple):
 
 
 def _given_split(sizes: Counter[str], options: DataOptions) -> list[int]:
-    """Return `given` of `splits.split_rows`. sizes: the rows of each split. Raises: DataError for options that split too."""
+    """Return `given` of `splits.split_rows`. sizes: the rows of each split.
+
+    Raises: DataError for options that split too.
+    """
     if len(sizes) == 1:
         return []
     if "train" not in sizes:
-        raise DataError("expected rows for training, got only files for testing and validation; add one, such as train.csv")
+        raise DataError(
+            "expected rows for training, got only files for testing and validation; add one, such "
+            "as train.csv"
+        )
     if options.group or options.time:
-        raise DataError("a test file or x_test gives the test rows; leave --group-column and --time-column out")
+        raise DataError(
+            "a test file or x_test gives the test rows; leave --group-column and --time-column out"
+        )
     if options.validation and sizes["test"] and sizes["validation"]:
         raise DataError("a file gives the validation rows; leave --validation out")
     return [sizes["train"], sizes["train"] + (sizes["test"] or sizes["validation"])]
 
 
-def _split(judged: JudgedTable, roles: ColumnRoles, options: DataOptions, given: list[int]) -> _TableSplit:
+def _split(
+    judged: JudgedTable, roles: ColumnRoles, options: DataOptions, given: list[int]
+) -> _TableSplit:
     present = np.logical_and.reduce([label.present for label in judged.labels])
     validation = options.validation
     has_validation = validation is not None or (given and given[1] < len(present))
     if not has_validation and 10 * MIN_ROWS <= np.count_nonzero(present) <= SMALL_TABLE_ROWS:
         few_keys = judged.keys is not None and len(np.unique(judged.keys.keys[present])) < 10
         validation = None if few_keys else options.validation_if_small
-    strata = _strata(judged.labels[0], roles, options) if validation and judged.keys is None else None
-    return _TableSplit(splits.split_rows(present, judged.keys, validation, strata, given), validation, strata, given)
+    strata = (
+        _strata(judged.labels[0], roles, options) if validation and judged.keys is None else None
+    )
+    return _TableSplit(
+        splits.split_rows(present, judged.keys, validation, strata, given),
+        validation,
+        strata,
+        given,
+    )
 
 
 def _strata(label: labels.Labels, roles: ColumnRoles, options: DataOptions) -> Array | None:
-    """Return the strata of the validation rows: as in the earlier run, which may have guessed the kind that it now gives."""
+    """Return the strata of the validation rows: as in the earlier run, which may have guessed the
+    kind that it now gives.
+    """
     like = roles.like or {}
     earlier = SplitRecord(**like.get(ROWS, {}))
     if earlier.strata is None or not like["label"]["kind"]:
         return None if options.task == "regression" else label.strata
     if label.names is not None and like["label"]["kind"] == "classes":
-        classes = np.array(class_positions(label.names.values, like["label"]["values"]))[label.names.codes]
+        classes = np.array(class_positions(label.names.values, like["label"]["values"]))[
+            label.names.codes
+        ]
         if (classes[label.present] >= 0).all():
             return earlier.strata_of(classes)
     return label.strata
 
 
-def _record(split: _TableSplit, x: featurize.TableFeatures, y: Targets, is_hashed: bool) -> SplitRecord:
+def _record(
+    split: _TableSplit, x: featurize.TableFeatures, y: Targets, is_hashed: bool
+) -> SplitRecord:
     """Return the record by which predictions find the rows of the split."""
     rows = split.rows
     train = signatures(x.train)
@@ -317,33 +413,52 @@ def _record(split: _TableSplit, x: featurize.TableFeatures, y: Targets, is_hashe
     )
 
 
-def _targets(table: str, judged: JudgedTable, rows: RowSplit, roles: ColumnRoles, options: DataOptions) -> Targets:
+def _targets(
+    table: str, judged: JudgedTable, rows: RowSplit, roles: ColumnRoles, options: DataOptions
+) -> Targets:
     """Encode the labels. Raises: DataError."""
     targets = list[Targets]()
     model = DataSpec.parse(options.like or {"label": {"kind": "classes", "values": roles.classes}})
-    earlier = {label["name"]: label for label in label_columns(roles.like["label"])} if roles.like else {}
+    earlier = (
+        {label["name"]: label for label in label_columns(roles.like["label"])} if roles.like else {}
+    )
     for name in roles.labels:
         try:
-            y = labels.encode_labels(judged.labels.pop(0), rows.train, rows.others, options, earlier.get(name, {}))
+            y = labels.encode_labels(
+                judged.labels.pop(0), rows.train, rows.others, options, earlier.get(name, {})
+            )
             y = labels.numbered_like(model, y)
         except DataError as error:
             raise DataError(f"{table} column {name!r}: {error}") from None
         entry = judged.guesses[name]
-        judged.guesses[name] = entry._replace(reason="; ".join(filter(None, (y.description, entry.reason))))
+        judged.guesses[name] = entry._replace(
+            reason="; ".join(filter(None, (y.description, entry.reason)))
+        )
         targets.append(
-            y._replace(encoding={"name": name} | y.encoding | (entry.notation.fields if entry.kind == "number" else {}))
+            y._replace(
+                encoding={"name": name}
+                | y.encoding
+                | (entry.notation.fields if entry.kind == "number" else {})
+            )
         )
     return targets[0] if len(targets) == 1 else joined_targets(targets)
 
 
 def _build_dataset(
-    name: str, table: str, judged: JudgedTable, split: _TableSplit, roles: ColumnRoles, options: DataOptions
+    name: str,
+    table: str,
+    judged: JudgedTable,
+    split: _TableSplit,
+    roles: ColumnRoles,
+    options: DataOptions,
 ) -> Dataset:
     rows = split.rows
     total = len(judged.labels[0].present)
     if options.hash_bits:
         is_raw = roles.like is not None and "missing" not in roles.like
-        x = featurize.hashed_features(judged.numbers, judged.categories, rows, total, options.hash_bits, is_raw)
+        x = featurize.hashed_features(
+            judged.numbers, judged.categories, rows, total, options.hash_bits, is_raw
+        )
     else:
         x = featurize.dense_features(judged.numbers, judged.categories, rows)
     y = _targets(table, judged, rows, roles, options)
@@ -353,10 +468,24 @@ def _build_dataset(
         dataset = sparse_dataset(name, matrix, y, rows, 1 << options.hash_bits)
         leaks = tuple[str, ...]()
     else:
-        dataset = Dataset(name, x.train, y.train, x.test, y.test, (x.train.shape[1],), y.classes, target_unit=y.unit)
+        dataset = Dataset(
+            name,
+            x.train,
+            y.train,
+            x.test,
+            y.test,
+            (x.train.shape[1],),
+            y.classes,
+            target_unit=y.unit,
+        )
         dataset = split_off_validation(dataset, rows.held)
-        leaks = featurize.leakage_warnings(x.train, y.train.reshape(len(y.train), -1)[:, 0], x.names, x.columns)
-    sizes = f"{counted(len(rows.train), 'row')} for training, {len(rows.others) - rows.held:,} for testing"
+        leaks = featurize.leakage_warnings(
+            x.train, y.train.reshape(len(y.train), -1)[:, 0], x.names, x.columns
+        )
+    sizes = (
+        f"{counted(len(rows.train), 'row')} for training, {len(rows.others) - rows.held:,} for "
+        "testing"
+    )
     sizes += f", {x.description}" + (f", {rows.held:,} for validation" if rows.held else "")
     notes = [f"{Path(table).name}: {sizes}"]
     if unlabelled := total - len(rows.train) - len(rows.others):
@@ -364,52 +493,106 @@ def _build_dataset(
     if judged.keys is not None and judged.keys.by == "time":
         notes.append(f"the test rows are the latest by {printable(judged.keys.column)!r}")
     warnings = _column_warnings(judged.guesses)
-    if (earlier := (roles.like or {}).get("split")) and earlier["name"].casefold() != (roles.group or roles.time).casefold():
+    if (earlier := (roles.like or {}).get("split")) and earlier["name"].casefold() != (
+        roles.group or roles.time
+    ).casefold():
         flag = f"--{earlier['by']}-column {quoted(earlier['name'])}"
-        warnings.insert(0, f"the checkpoint's run had {flag}; without it the test rows include rows that it learned from")
+        warnings.insert(
+            0,
+            f"the checkpoint's run had {flag}; without it the test rows include rows that it "
+            "learned from",
+        )
     encoding = featurize.table_encoding(x.encoding, y.encoding)
-    record = {ROWS: _record(split, x, y, bool(options.hash_bits))._asdict()} if encoding["columns"] else {}
+    record = (
+        {ROWS: _record(split, x, y, bool(options.hash_bits))._asdict()}
+        if encoding["columns"]
+        else {}
+    )
     return dataset._replace(
         warnings=(*warnings, *y.warnings, *x.warnings, *leaks),
         notes=(*notes, *_list_columns(judged.guesses, x.reasons, roles)),
         encoding=encoding | _reading_fields(judged.keys, roles, options) | record,
-        sample_weights=None if judged.weights is None else _normalized(table, judged.weights[rows.train]),
+        sample_weights=None
+        if judged.weights is None
+        else _normalized(table, judged.weights[rows.train]),
     )
 
 
 def _normalized(table: str, weights: Array) -> Array:
     """Return the weights of the training rows with the mean 1. Raises: DataError."""
     if not weights.any():
-        raise DataError(f"{table}: all training rows have the weight 0; expected at least one larger weight")
+        raise DataError(
+            f"{table}: all training rows have the weight 0; expected at least one larger weight"
+        )
     weights = weights / weights.max()
     return weights / weights.mean()
 
 
-def _reading_fields(keys: SplitKeys | None, roles: ColumnRoles, options: DataOptions) -> dict[str, Any]:
+def _reading_fields(
+    keys: SplitKeys | None, roles: ColumnRoles, options: DataOptions
+) -> dict[str, Any]:
     """Return the fields of an encoding by which predictions read and split a table as training did."""
-    fields: dict[str, Any] = {"hash_bits": options.hash_bits, "impute": options.impute, "split": keys and keys.fields}
+    fields: dict[str, Any] = {
+        "hash_bits": options.hash_bits,
+        "impute": options.impute,
+        "split": keys and keys.fields,
+    }
     fields |= {"no_header": not options.has_header, "text_encoding": options.encoding}
     is_older = roles.like is not None and "missing" not in roles.like and not options.missing
-    return {key: value for key, value in fields.items() if value} | ({} if is_older else {"missing": [*(options.missing or ())]})
+    return {key: value for key, value in fields.items() if value} | (
+        {} if is_older else {"missing": [*(options.missing or ())]}
+    )
 
 
-def _list_columns(guesses: Mapping[str, Guess], reasons: Mapping[str, str], roles: ColumnRoles) -> list[str]:
-    """Return a line for each column: its name, its kind, and the reason. A wide table's plain numbers share a line."""
+def _list_columns(
+    guesses: Mapping[str, Guess], reasons: Mapping[str, str], roles: ColumnRoles
+) -> list[str]:
+    """Return a line for each column: its name, its kind, and the reason.
+
+    A wide table's plain numbers share a line.
+    """
     rows = list[tuple[str, str, list[str]]]()
     for name, entry in guesses.items():
-        kind = "label" if name in roles.labels else "left out" if entry.kind == "ignore" else entry.kind
-        rows.append((printable(name if len(name) <= 40 else f"{name[:37]}..."), kind, [reasons.get(name, ""), entry.reason]))
+        kind = (
+            "label"
+            if name in roles.labels
+            else "left out"
+            if entry.kind == "ignore"
+            else entry.kind
+        )
+        rows.append(
+            (
+                printable(name if len(name) <= 40 else f"{name[:37]}..."),
+                kind,
+                [reasons.get(name, ""), entry.reason],
+            )
+        )
     lines = [(name, kind, "; ".join(filter(None, reason))) for name, kind, reason in rows]
-    plain = [name for name, kind, reason in lines if kind == "number" and reason in ("", "as in the checkpoint")]
+    plain = [
+        name
+        for name, kind, reason in lines
+        if kind == "number" and reason in ("", "as in the checkpoint")
+    ]
     if len(plain) > 20:
-        others = [line for line in lines if line[1] != "number" or line[2] not in ("", "as in the checkpoint")]
+        others = [
+            line
+            for line in lines
+            if line[1] != "number" or line[2] not in ("", "as in the checkpoint")
+        ]
         lines = [(counted(len(plain), "column"), "number", name_list(plain)), *others]
     if hidden := [line for line in lines[_LISTED_COLUMNS:] if line[1] != "label"]:
         kinds = ", ".join(
-            f"{sum(line[1] == kind for line in hidden):,} {kind}" for kind in dict.fromkeys(line[1] for line in hidden)
+            f"{sum(line[1] == kind for line in hidden):,} {kind}"
+            for kind in dict.fromkeys(line[1] for line in hidden)
         )
         labelled = [line for line in lines[_LISTED_COLUMNS:] if line[1] == "label"]
-        lines = [*lines[:_LISTED_COLUMNS], (counted(len(hidden), "more column"), "", kinds), *labelled]
-    lines.insert(0, ("column", "read as", "(--columns NAME=number, category, date or ignore changes this)"))
+        lines = [
+            *lines[:_LISTED_COLUMNS],
+            (counted(len(hidden), "more column"), "", kinds),
+            *labelled,
+        ]
+    lines.insert(
+        0, ("column", "read as", "(--columns NAME=number, category, date or ignore changes this)")
+    )
     width = max(len(name) for name, _, _ in lines)
     return [f"  {name:<{width}}  {kind:<8}  {reason}".rstrip() for name, kind, reason in lines]

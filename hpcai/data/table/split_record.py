@@ -1,4 +1,6 @@
-"""Records how training split a table, so that predictions find the same rows again, or notice that they cannot."""
+"""Records how training split a table, so that predictions find the same rows again, or notice that
+they cannot.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,8 @@ class SplitRecord(NamedTuple):
         train, test: the `checksum` of these rows; empty if it is unknown.
         given: see `split_rows`.
         validation: the fields of the Validation that drew some training rows; empty if none did.
-        strata: the stratum of each class in that draw; empty if the targets were the strata; None without strata.
+        strata: the stratum of each class in that draw; empty if the targets were the strata; None
+            without strata.
     """
 
     train: Sequence[float] = ()
@@ -45,10 +48,15 @@ class SplitRecord(NamedTuple):
             return None
         return np.array(self.strata)[targets] if self.strata else targets.reshape(-1)
 
-    def select(self, subset: str, present: Array, keys: SplitKeys | None, targets: Array | None) -> Array:
-        """Return the sorted rows for "train" or "test". A table with a given split may hold only that side.
+    def select(
+        self, subset: str, present: Array, keys: SplitKeys | None, targets: Array | None
+    ) -> Array:
+        """Return the sorted rows for "train" or "test".
 
-        present: whether each row has a label. Raises: DataError if the table is too small to be split.
+        A table with a given split may hold only that side.
+
+        present: whether each row has a label.
+        Raises: DataError if the table is too small to be split.
         """
         if self.given and len(present) < self.given[1]:
             if subset == "test" or len(present) != self.given[0]:
@@ -57,18 +65,28 @@ class SplitRecord(NamedTuple):
         if subset == "test":
             rows = split_rows(present, keys, None, None, self.given)
             return np.sort(rows.others[: len(rows.others) - rows.held])
-        validation = Validation(self.validation[0], int(self.validation[1])) if self.validation else None
+        validation = (
+            Validation(self.validation[0], int(self.validation[1])) if self.validation else None
+        )
         strata = None if targets is None else self.strata_of(targets)
         return np.sort(split_rows(present, keys, validation, strata, self.given).train)
 
 
 def signatures(x: Array) -> Array:
-    """Return a number from -1 to 1 for each row of features or of sparse cells. Unlike a hash it outlasts rounding."""
+    """Return a number from -1 to 1 for each row of features or of sparse cells.
+
+    Unlike a hash it outlasts rounding.
+    """
     if x.dtype.kind == "f":
         weights = np.sin(np.arange(1.0, x.shape[1] + 1) ** 2) / math.sqrt(x.shape[1])
         return np.sin(np.einsum("ij,j->i", x, weights.astype(x.dtype)) + 1)
     pieces = map(unpacked, np.array_split(x, 1 + x.size // _CELLS))
-    return np.concatenate([signatures(values * ((features & 0xFFFF).astype(np.float32) / 0x4000)) for features, values in pieces])
+    return np.concatenate(
+        [
+            signatures(values * ((features & 0xFFFF).astype(np.float32) / 0x4000))
+            for features, values in pieces
+        ]
+    )
 
 
 def checksum(row_signatures: Array) -> list[float]:
@@ -77,5 +95,10 @@ def checksum(row_signatures: Array) -> list[float]:
 
 
 def are_same_rows(expected: Sequence[float], actual: Sequence[float]) -> bool:
-    """Return whether two checksums agree. Those of different rows differ by about the root of their number."""
-    return expected[0] == actual[0] and abs(expected[1] - actual[1]) <= _TOLERANCE * (1 + math.sqrt(expected[0]))
+    """Return whether two checksums agree.
+
+    Those of different rows differ by about the root of their number.
+    """
+    return expected[0] == actual[0] and abs(expected[1] - actual[1]) <= _TOLERANCE * (
+        1 + math.sqrt(expected[0])
+    )

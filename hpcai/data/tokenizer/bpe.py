@@ -1,7 +1,9 @@
-"""Train a byte-level BPE tokenizer on text files or on a column of texts, and write it as a tokenizer.json.
+"""Train a byte-level BPE tokenizer on text files or on a column of texts, and write it as a
+tokenizer.json.
 
-Each rank counts the words of its part of the text. Rank 0 learns the merges from the sum of the counts. Vocabulary and merges
-equal those of Hugging Face's BpeTrainer with the ByteLevel pre-tokenizer, on any number of ranks.
+Each rank counts the words of its part of the text. Rank 0 learns the merges from the sum of the
+counts. Vocabulary and merges equal those of Hugging Face's BpeTrainer with the ByteLevel
+pre-tokenizer, on any number of ranks.
 """
 
 from __future__ import annotations
@@ -32,10 +34,15 @@ from hpcai.errors import DataError, UsageError
 MAX_VOCABULARY = 1 << 24
 
 MAX_WORD_BYTES = 1 << 29
-"""The limit of the distinct words' bytes. merges.py enters a byte into up to three lists, whose indices have 32 bits."""
+"""The limit of the distinct words' bytes.
+
+merges.py enters a byte into up to three lists, whose indices have 32 bits.
+"""
 
 COUNTING_COST, MERGING_COST = 24, 100
-"""The bytes of memory that a byte of the distinct words may take: on each rank, and on rank 0 during the merges."""
+"""The bytes of memory that a byte of the distinct words may take: on each rank, and on rank 0
+during the merges.
+"""
 
 COUNTING = "counting the words"
 
@@ -53,16 +60,27 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         nargs="+",
         type=local_path,
         metavar="TEXT",
-        help="files in UTF-8, also gz, bz2, xz or zip; folders of them; or a source with texts, as for shard",
+        help=(
+            "files in UTF-8, also gz, bz2, xz or zip; folders of them; or a source with texts, as "
+            "for shard"
+        ),
     )
     add("--columns", metavar="NAME", help="a source's column of texts (default: its only one)")
-    add("--output", type=local_path, default=FILE, metavar="FILE", help="the file to write (default: %(default)s)")
+    add(
+        "--output",
+        type=local_path,
+        default=FILE,
+        metavar="FILE",
+        help="the file to write (default: %(default)s)",
+    )
     add(
         "--vocab-size",
         type=integer_argument(256, MAX_VOCABULARY),
         default=32_000,
         metavar="N",
-        help="the number of tokens, with the 256 bytes and the special tokens (default: %(default)s)",
+        help=(
+            "the number of tokens, with the 256 bytes and the special tokens (default: %(default)s)"
+        ),
     )
     add(
         "--min-frequency",
@@ -71,11 +89,20 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         help="merge only pairs that occur at least N times (default: %(default)s)",
     )
-    add("--special-token", action="append", default=[], metavar="TOKEN", help="a token such as '<|endoftext|>'; may be repeated")
+    add(
+        "--special-token",
+        action="append",
+        default=[],
+        metavar="TOKEN",
+        help="a token such as '<|endoftext|>'; may be repeated",
+    )
 
 
 def run(arguments: argparse.Namespace, comm: Communicator) -> None:
-    """Train the tokenizer and write its file. Collective. Raises: UsageError, DataError, OSError, on all ranks."""
+    """Train the tokenizer and write its file. Collective.
+
+    Raises: UsageError, DataError, OSError, on all ranks.
+    """
     output = Path(arguments.output)
     special = arguments.special_token
     _check_special_tokens(special, arguments.vocab_size)
@@ -89,9 +116,14 @@ def run(arguments: argparse.Namespace, comm: Communicator) -> None:
         merges = _learn(counts, arguments.vocab_size - 256 - len(special), arguments.min_frequency)
         output.parent.mkdir(parents=True, exist_ok=True)
         with replacing(output) as temporary:
-            temporary.write_text(json.dumps(_document(merges, special), ensure_ascii=False), encoding="utf-8")
+            temporary.write_text(
+                json.dumps(_document(merges, special), ensure_ascii=False), encoding="utf-8"
+            )
         size = len(special) + 256 + len(merges)
-        print(f"{output}: {size:,} tokens from {counted(total, 'word')} ({distinct:,} distinct) in {counted(file_count, 'file')}")
+        print(
+            f"{output}: {size:,} tokens from {counted(total, 'word')} ({distinct:,} distinct) in "
+            f"{counted(file_count, 'file')}"
+        )
         if size < arguments.vocab_size:
             print(f"the text has too few frequent pairs for --vocab-size {arguments.vocab_size}")
 
@@ -101,12 +133,24 @@ def run(arguments: argparse.Namespace, comm: Communicator) -> None:
 def _check_special_tokens(special: Sequence[str], vocab_size: int) -> None:
     for token, count in Counter(special).items():
         # No word has both, so that no merge can spell the special token.
-        if not (re.search("[A-Za-z0-9]", token) and re.search(r"[!-&(-/:-@\[-`{-~]", token) and token.isprintable()):
-            raise UsageError(f"--special-token: expected letters and punctuation, as in '<s>', got {short_repr(token)}")
+        if not (
+            re.search("[A-Za-z0-9]", token)
+            and re.search(r"[!-&(-/:-@\[-`{-~]", token)
+            and token.isprintable()
+        ):
+            raise UsageError(
+                "--special-token: expected letters and punctuation, as in '<s>', got "
+                f"{short_repr(token)}"
+            )
         if count > 1:
-            raise UsageError(f"--special-token: expected each token once, got {short_repr(token)} {count} times")
+            raise UsageError(
+                f"--special-token: expected each token once, got {short_repr(token)} {count} times"
+            )
     if vocab_size < 256 + len(special):
-        raise UsageError(f"--vocab-size: expected at least {256 + len(special)} for bytes and special tokens, got {vocab_size}")
+        raise UsageError(
+            f"--vocab-size: expected at least {256 + len(special)} for bytes and special tokens, "
+            f"got {vocab_size}"
+        )
 
 
 def _checked_listing(arguments: argparse.Namespace, output: Path) -> corpus.Corpus:
@@ -117,22 +161,32 @@ def _checked_listing(arguments: argparse.Namespace, output: Path) -> corpus.Corp
 
 
 def count_words(ranks: CommunicatorRanks, texts: corpus.Corpus) -> tuple[Counter[str], int]:
-    """Return the count of each word on rank 0, or no counts on the other ranks, and the number of files. Collective.
+    """Return the count of each word on rank 0, or no counts on the other ranks, and the number of
+    files.
+
+    Collective.
 
     Raises: DataError on all ranks, also if the distinct words do not fit into memory.
     """
     comm = ranks.comm
-    limit = min(MAX_WORD_BYTES, available() // max(MERGING_COST, COUNTING_COST * comm.split_by_node().size))
+    limit = min(
+        MAX_WORD_BYTES, available() // max(MERGING_COST, COUNTING_COST * comm.split_by_node().size)
+    )
     counts = Counter[str]()
     known = 0
     nbytes = 0
 
     def check_size() -> None:
         nonlocal known, nbytes
-        nbytes += sum(len(word.encode()) + 1 for word in islice(reversed(counts), len(counts) - known))
+        nbytes += sum(
+            len(word.encode()) + 1 for word in islice(reversed(counts), len(counts) - known)
+        )
         known = len(counts)
         if nbytes > limit:
-            raise DataError(f"expected at most {limit:,} bytes of distinct words, got more; train on a part of the text")
+            raise DataError(
+                f"expected at most {limit:,} bytes of distinct words, got more; train on a part "
+                "of the text"
+            )
 
     def count(cells: list[str]) -> None:
         for text in words.joined(cells):
@@ -141,18 +195,23 @@ def count_words(ranks: CommunicatorRanks, texts: corpus.Corpus) -> tuple[Counter
             check_size()
 
     def count_text_files() -> None:
-        for text in words.texts(texts.text_files, comm.chunk(sum(size for _, size in texts.text_files))):
+        for text in words.texts(
+            texts.text_files, comm.chunk(sum(size for _, size in texts.text_files))
+        ):
             count([text])
 
     def add(text: Array, numbers: Array) -> None:
-        counts.update(dict(zip(text.tobytes().decode().split("\0")[:-1], numbers.tolist(), strict=True)))
+        counts.update(
+            dict(zip(text.tobytes().decode().split("\0")[:-1], numbers.tolist(), strict=True))
+        )
         check_size()
 
     file_count = len(texts.text_files)
     if texts.sources:
         file_count += corpus.read_sources(texts, ranks, count)
     ranks.on_all(count_text_files, COUNTING)
-    for distance in (1 << level for level in range((comm.size - 1).bit_length())):  # a binomial tree
+    # a binomial tree
+    for distance in (1 << level for level in range((comm.size - 1).bit_length())):
         received = _as_arrays(Counter())
         if comm.rank % (2 * distance) == distance:
             _send(comm, *_as_arrays(counts), comm.rank - distance)
@@ -165,7 +224,8 @@ def count_words(ranks: CommunicatorRanks, texts: corpus.Corpus) -> tuple[Counter
 
 
 def _send(comm: Communicator, text: Array, numbers: Array, destination: int) -> None:
-    for array in (np.array([len(text), len(numbers)]), text, *np.array_split(numbers, 8)):  # 2**30 bytes at most each
+    # 2**30 bytes at most each
+    for array in (np.array([len(text), len(numbers)]), text, *np.array_split(numbers, 8)):
         comm.isend(array, destination).wait()
 
 
@@ -180,7 +240,9 @@ def _receive(comm: Communicator, source: int) -> tuple[Array, Array]:
 
 def _as_arrays(counts: Counter[str]) -> tuple[Array, Array]:
     """Return the words' bytes, with a null byte after each word, and the words' counts."""
-    return np.frombuffer("\0".join([*counts, ""]).encode(), np.uint8), np.fromiter(counts.values(), np.int64, len(counts))
+    return np.frombuffer("\0".join([*counts, ""]).encode(), np.uint8), np.fromiter(
+        counts.values(), np.int64, len(counts)
+    )
 
 
 def _learn(counts: Counter[str], most: int, min_frequency: int) -> list[list[int]]:
@@ -193,21 +255,41 @@ def _learn(counts: Counter[str], most: int, min_frequency: int) -> list[list[int
     counts.clear()
     tokens = np.argsort(_BYTES).astype(np.int32)
     tokens[0] = merges.NONE
-    return [pair for step in merges.learn(tokens[text], numbers, most, min_frequency) for pair in step.tolist()]
+    return [
+        pair
+        for step in merges.learn(tokens[text], numbers, most, min_frequency)
+        for pair in step.tolist()
+    ]
 
 
 def _document(merges: Sequence[Sequence[int]], special: Sequence[str]) -> dict[str, Any]:
-    """Return the content of the tokenizer.json. Special tokens come first, then the bytes, then the merged tokens."""
+    """Return the content of the tokenizer.json.
+
+    Special tokens come first, then the bytes, then the merged tokens.
+    """
     tokens = list(ALPHABET)
     for left, right in merges:
         tokens.append(tokens[left] + tokens[right])
-    byte_level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": False, "use_regex": True}
-    flags = {"single_word": False, "lstrip": False, "rstrip": False, "normalized": False, "special": True}
+    byte_level = {
+        "type": "ByteLevel",
+        "add_prefix_space": False,
+        "trim_offsets": False,
+        "use_regex": True,
+    }
+    flags = {
+        "single_word": False,
+        "lstrip": False,
+        "rstrip": False,
+        "normalized": False,
+        "special": True,
+    }
     return {
         "version": "1.0",
         "truncation": None,
         "padding": None,
-        "added_tokens": [{"id": number, "content": token, **flags} for number, token in enumerate(special)],
+        "added_tokens": [
+            {"id": number, "content": token, **flags} for number, token in enumerate(special)
+        ],
         "normalizer": None,
         "pre_tokenizer": byte_level,
         "post_processor": byte_level,

@@ -1,4 +1,6 @@
-"""Tells text files from data sets with a column of texts, such as JSON lines, and reads the latter through the loader."""
+"""Tells text files from data sets with a column of texts, such as JSON lines, and reads the latter
+through the loader.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +19,26 @@ from hpcai.data.loading.ranks import LoaderRanks
 from hpcai.data.tokenizer import words
 from hpcai.errors import UsageError
 
-BINARY_SUFFIXES = {".parquet", ".pq", ".arrow", ".arrows", ".feather", ".ipc", ".tar", ".tgz", ".mds"}
+BINARY_SUFFIXES = {
+    ".parquet",
+    ".pq",
+    ".arrow",
+    ".arrows",
+    ".feather",
+    ".ipc",
+    ".tar",
+    ".tgz",
+    ".mds",
+}
 JSON_LINES_SUFFIXES = {".jsonl", ".ndjson"}
 COMPRESSED_SUFFIXES = {".gz", ".bz2", ".zst", ".zstd", ".lz4", ".br"}
 
 
 class Corpus(NamedTuple):
-    """text_files: with their sizes. sources: the places that the loader reads. column: theirs, if the user has named one."""
+    """text_files: with their sizes.
+
+    sources: the places that the loader reads. column: theirs, if the user has named one.
+    """
 
     text_files: list[tuple[Path, int]]
     sources: list[str]
@@ -31,21 +46,35 @@ class Corpus(NamedTuple):
 
 
 def listing(places: Sequence[str], column: str | None, output: Path) -> Corpus:
-    """Return what these places hold, and warn of JSON among the text files. Raises: UsageError, DataError, OSError."""
+    """Return what these places hold, and warn of JSON among the text files.
+
+    Raises: UsageError, DataError, OSError.
+    """
     corpus = Corpus([], [], column)
     for place in places:
-        is_path = os.path.exists(place) or not ("://" in place or "{" in place or glob.has_magic(place))
+        is_path = os.path.exists(place) or not (
+            "://" in place or "{" in place or glob.has_magic(place)
+        )
         sizes = words.listing([place]) if is_path else []
         if output.exists() and any(output.samefile(path) for path, _ in sizes):
-            raise UsageError(f"--output: expected a file that is not among the texts, got {output}; give another path")
+            raise UsageError(
+                f"--output: expected a file that is not among the texts, got {output}; give "
+                "another path"
+            )
         if not is_path or _is_data_set(sizes, column):
             corpus.sources.append(place)
         else:
             corpus.text_files.extend(sizes)
     if column and not corpus.sources:
-        raise UsageError("--columns: expected files with columns, such as JSON lines or Parquet, got text files; leave it out")
+        raise UsageError(
+            "--columns: expected files with columns, such as JSON lines or Parquet, got text "
+            "files; leave it out"
+        )
     if path := _first_json(corpus.text_files):
-        log.warn(f"{path} {text.JSON_AS_TEXT}; to learn its texts, give it by itself as JSON lines, named *.jsonl")
+        log.warn(
+            f"{path} {text.JSON_AS_TEXT}; to learn its texts, give it by itself as JSON lines, "
+            "named *.jsonl"
+        )
     return corpus
 
 
@@ -56,7 +85,10 @@ def _suffix(path: Path) -> str:
 
 
 def _is_data_set(sizes: Sequence[tuple[Path, int]], column: str | None) -> bool:
-    """Return whether the loader reads these files. A little JSON among texts, as in a folder of source code, is text too."""
+    """Return whether the loader reads these files.
+
+    A little JSON among texts, as in a folder of source code, is text too.
+    """
     if any(_suffix(path) in BINARY_SUFFIXES for path, _ in sizes):
         return True
     json_bytes = sum(size for path, size in sizes if _is_json_lines(path))
@@ -71,7 +103,10 @@ def _is_json_lines(path: Path) -> bool:
 
 
 def _first_json(sizes: Sequence[tuple[Path, int]]) -> Path | None:
-    """Return a file with JSON. Of those with other names only the largest is read, to spare the file system."""
+    """Return a file with JSON.
+
+    Of those with other names only the largest is read, to spare the file system.
+    """
     suspects = [path for path, _ in sizes if "json" in path.name.lower()]
     if sizes:
         suspects.append(max(sizes, key=operator.itemgetter(1))[0])
@@ -84,20 +119,32 @@ def _head(path: Path) -> bytes:
 
 
 def read_sources(corpus: Corpus, ranks: LoaderRanks, use: Callable[[list[str]], None]) -> int:
-    """Call `use` with this rank's texts of the sources, some at a time, and return the number of their files. Collective."""
-    from hpcai.data.loading.columns import cells_of  # here, since text files need none of these modules
+    """Call `use` with this rank's texts of the sources, some at a time, and return the number of
+    their files.
+
+    Collective.
+    """
+    # here, since text files need none of these modules
+    from hpcai.data.loading.columns import cells_of
     from hpcai.data.loading.loader import loader
     from hpcai.data.loading.survey import survey
 
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", UserWarning)  # they are printed below, as a command's warnings
-        index = loader(corpus.sources, 1, ranks, columns=corpus.column, split="all", shuffle=False, cache=False).feed.index
+        # they are printed below, as a command's warnings
+        warnings.simplefilter("ignore", UserWarning)
+        index = loader(
+            corpus.sources, 1, ranks, columns=corpus.column, split="all", shuffle=False, cache=False
+        ).feed.index
     for warning in index.warnings if ranks.rank == 0 else ():
         log.warn(warning)
-    columns = [column for column in index.columns if column.kind == "text" and column.name != "__key__"]
+    columns = [
+        column for column in index.columns if column.kind == "text" and column.name != "__key__"
+    ]
     if len(columns) != 1:
         names = name_list([column.name for column in columns]) or "none"
-        raise UsageError(f"{index.name}: expected one column of text, got {names}; name it with --columns")
+        raise UsageError(
+            f"{index.name}: expected one column of text, got {names}; name it with --columns"
+        )
 
     def use_rows(rows: Any, *_: Any) -> bool:
         use([cell for cell in cells_of(columns[0], rows[columns[0].name]) if cell])

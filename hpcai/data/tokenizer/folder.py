@@ -1,8 +1,9 @@
 """The files of a tokenizer, as transformers understands them.
 
-transformers spreads a tokenizer over several files, and its classes add special tokens and replace steps of tokenizer.json.
-`read` resolves all that into tokenizer.json and tokenizer_config.json, which transformers still reads alike. Runs store the
-resolved files, and a run's files count as they are: its tokens depend on no later version.
+transformers spreads a tokenizer over several files, and its classes add special tokens and replace
+steps of tokenizer.json. `read` resolves all that into tokenizer.json and tokenizer_config.json,
+which transformers still reads alike. Runs store the resolved files, and a run's files count as they
+are: its tokens depend on no later version.
 """
 
 from __future__ import annotations
@@ -36,7 +37,12 @@ _QWEN_WORDS = (
 
 def _byte_level(config: Json, use_regex: bool) -> Json:
     prefix = bool(config.get("add_prefix_space"))
-    return {"type": "ByteLevel", "add_prefix_space": prefix, "trim_offsets": True, "use_regex": use_regex}
+    return {
+        "type": "ByteLevel",
+        "add_prefix_space": prefix,
+        "trim_offsets": True,
+        "use_regex": use_regex,
+    }
 
 
 def _gpt2_steps(config: Json) -> Json:
@@ -48,9 +54,17 @@ def _neox_steps(config: Json) -> Json:
 
 
 def _qwen_steps(config: Json) -> Json:
-    words = {"type": "Split", "pattern": {"Regex": _QWEN_WORDS}, "behavior": "Isolated", "invert": False}
+    words = {
+        "type": "Split",
+        "pattern": {"Regex": _QWEN_WORDS},
+        "behavior": "Isolated",
+        "invert": False,
+    }
     steps = [words, _byte_level(config, use_regex=False)]
-    return {"normalizer": {"type": "NFC"}, "pre_tokenizer": {"type": "Sequence", "pretokenizers": steps}}
+    return {
+        "normalizer": {"type": "NFC"},
+        "pre_tokenizer": {"type": "Sequence", "pretokenizers": steps},
+    }
 
 
 def _llama_steps(config: Json) -> Json:
@@ -65,7 +79,12 @@ def _llama_steps(config: Json) -> Json:
         decoders.append({"type": "Strip", "content": " ", "start": 1, "stop": 0})
     return {
         "normalizer": None,
-        "pre_tokenizer": {"type": "Metaspace", "replacement": _BLANK, "prepend_scheme": scheme, "split": False},
+        "pre_tokenizer": {
+            "type": "Metaspace",
+            "replacement": _BLANK,
+            "prepend_scheme": scheme,
+            "split": False,
+        },
         "decoder": {"type": "Sequence", "decoders": decoders},
     }
 
@@ -73,7 +92,12 @@ def _llama_steps(config: Json) -> Json:
 def _gemma_steps(config: Json) -> Json:
     return {
         "normalizer": {"type": "Replace", "pattern": {"String": " "}, "content": _BLANK},
-        "pre_tokenizer": {"type": "Split", "pattern": {"String": " "}, "behavior": "MergedWithPrevious", "invert": False},
+        "pre_tokenizer": {
+            "type": "Split",
+            "pattern": {"String": " "},
+            "behavior": "MergedWithPrevious",
+            "invert": False,
+        },
     }
 
 
@@ -96,11 +120,19 @@ _GPT2_TOKENS = {"unk_token": _END, "bos_token": _END, "eos_token": _END}
 
 CLASSES = {
     "GPT2Tokenizer": TokenizerClass(_GPT2_TOKENS, _gpt2_steps, True),
-    "GPTNeoXTokenizer": TokenizerClass(_GPT2_TOKENS | {"pad_token": "<|padding|>"}, _neox_steps, True),
-    "Qwen2Tokenizer": TokenizerClass({"unk_token": _END, "eos_token": _END, "pad_token": _END}, _qwen_steps, True),
-    "LlamaTokenizer": TokenizerClass({"unk_token": "<unk>", "bos_token": "<s>", "eos_token": "</s>"}, _llama_steps, False),
+    "GPTNeoXTokenizer": TokenizerClass(
+        _GPT2_TOKENS | {"pad_token": "<|padding|>"}, _neox_steps, True
+    ),
+    "Qwen2Tokenizer": TokenizerClass(
+        {"unk_token": _END, "eos_token": _END, "pad_token": _END}, _qwen_steps, True
+    ),
+    "LlamaTokenizer": TokenizerClass(
+        {"unk_token": "<unk>", "bos_token": "<s>", "eos_token": "</s>"}, _llama_steps, False
+    ),
     "GemmaTokenizer": TokenizerClass(
-        {f"{name}_token": f"<{name}>" for name in ("unk", "bos", "eos", "pad", "mask")}, _gemma_steps, False
+        {f"{name}_token": f"<{name}>" for name in ("unk", "bos", "eos", "pad", "mask")},
+        _gemma_steps,
+        False,
     ),
 }
 
@@ -122,17 +154,25 @@ FIXED_CLASSES = {"qwen2": "Qwen2Tokenizer", "mistral": PLAIN_CLASS, "phi3": PLAI
 
 def of_checkpoint(checkpoint: str, names: Collection[str] = hub.BESIDE_WEIGHTS) -> dict[str, bytes]:
     """Return the files in a checkpoint's folder or above it, as `read` does."""
-    paths = {name: path for name in hub.BESIDE_WEIGHTS if (path := finding.find_file(checkpoint, name))}
+    paths = {
+        name: path for name in hub.BESIDE_WEIGHTS if (path := finding.find_file(checkpoint, name))
+    }
     folder = next((path.parent for path in paths.values()), None)
     return _resolved(folder, paths, names) if folder else {}
 
 
 def read(folder: Path, names: Collection[str] = hub.BESIDE_WEIGHTS) -> dict[str, bytes]:
-    """Return by name the contents of those files that a folder has. A file that needs no change keeps its bytes.
+    """Return by name the contents of those files that a folder has.
+
+    A file that needs no change keeps its bytes.
 
     Raises: CheckpointError for damaged settings; OSError.
     """
-    return _resolved(folder, {name: folder / name for name in hub.BESIDE_WEIGHTS if (folder / name).is_file()}, names)
+    return _resolved(
+        folder,
+        {name: folder / name for name in hub.BESIDE_WEIGHTS if (folder / name).is_file()},
+        names,
+    )
 
 
 def _resolved(folder: Path, paths: Mapping[str, Path], names: Collection[str]) -> dict[str, bytes]:
@@ -142,10 +182,13 @@ def _resolved(folder: Path, paths: Mapping[str, Path], names: Collection[str]) -
             files = _with_class_applied(folder, files, TOKENIZER in names)
         except (ValueError, TypeError, KeyError, AttributeError) as error:
             raise CheckpointError(
-                f"the {CONFIG} beside {folder / TOKENIZER} is damaged: {error!r:.200}; repair it, or download it again"
+                f"the {CONFIG} beside {folder / TOKENIZER} is damaged: {error!r:.200}; repair it, "
+                "or download it again"
             ) from None
     if named := sorted((folder / TEMPLATES).glob("*.jinja")):
-        sources = {"default": decoded(files[TEMPLATE], folder / TEMPLATE)} if TEMPLATE in files else {}
+        sources = (
+            {"default": decoded(files[TEMPLATE], folder / TEMPLATE)} if TEMPLATE in files else {}
+        )
         sources |= {path.stem: decoded(path.read_bytes(), path) for path in named}
         files = with_templates(files, sources)
     return {name: content for name, content in files.items() if name in names}
@@ -154,17 +197,23 @@ def _resolved(folder: Path, paths: Mapping[str, Path], names: Collection[str]) -
 def _is_of_a_run(folder: Path) -> bool:
     if (folder / hub.CONFIG).exists():
         return False
-    return any((folder / name).exists() for name in ("checkpoints", "events.jsonl", naming.MANIFEST)) or any(
-        folder.glob("step-*")
-    )
+    return any(
+        (folder / name).exists() for name in ("checkpoints", "events.jsonl", naming.MANIFEST)
+    ) or any(folder.glob("step-*"))
 
 
 def with_templates(files: Mapping[str, bytes], sources: Mapping[str, str]) -> dict[str, bytes]:
-    """Return the files with these chat templates, by name. Several go into tokenizer_config.json, so no subfolder is needed."""
+    """Return the files with these chat templates, by name.
+
+    Several go into tokenizer_config.json, so no subfolder is needed.
+    """
     if sources.keys() == {"default"}:
         return {**files, TEMPLATE: sources["default"].encode()}
     listed = [{"name": name, "template": source} for name, source in sources.items()]
-    return _with_settings({name: content for name, content in files.items() if name != TEMPLATE}, {"chat_template": listed})
+    return _with_settings(
+        {name: content for name, content in files.items() if name != TEMPLATE},
+        {"chat_template": listed},
+    )
 
 
 def with_special_tokens(files: Mapping[str, bytes], special: Mapping[str, str]) -> dict[str, bytes]:
@@ -174,12 +223,23 @@ def with_special_tokens(files: Mapping[str, bytes], special: Mapping[str, str]) 
         return dict(files)
     config = json_object(files.get(CONFIG), CONFIG)
     in_config = _named_tokens(config)
-    changes = {name: special.get(name) for name in {**present, **special} if in_config.get(name) != special.get(name)}
-    return _with_settings({name: content for name, content in files.items() if name != SPECIAL}, changes)
+    changes = {
+        name: special.get(name)
+        for name in {**present, **special}
+        if in_config.get(name) != special.get(name)
+    }
+    return _with_settings(
+        {name: content for name, content in files.items() if name != SPECIAL}, changes
+    )
 
 
-def special_tokens(files: Mapping[str, bytes], path_of: Callable[[str], str] = str) -> dict[str, str]:
-    """Return the special tokens of resolved files, by names such as eos_token. Raises: CheckpointError."""
+def special_tokens(
+    files: Mapping[str, bytes], path_of: Callable[[str], str] = str
+) -> dict[str, str]:
+    """Return the special tokens of resolved files, by names such as eos_token.
+
+    Raises: CheckpointError.
+    """
     older, config = (json_object(files.get(name), path_of(name)) for name in (SPECIAL, CONFIG))
     return _named_tokens(older) | _named_tokens(config)
 
@@ -201,31 +261,42 @@ def _with_settings(files: Mapping[str, bytes], changes: Json) -> dict[str, bytes
     return {**files, CONFIG: (json.dumps(config | changes, indent=2) + "\n").encode()}
 
 
-def _with_class_applied(folder: Path, files: dict[str, bytes], with_tokenizer: bool) -> dict[str, bytes]:
+def _with_class_applied(
+    folder: Path, files: dict[str, bytes], with_tokenizer: bool
+) -> dict[str, bytes]:
     """Return the files with all that the tokenizer's class would add to them or replace in them."""
     config = json_object(files.get(CONFIG), folder / CONFIG)
     if "added_tokens_decoder" not in config:
         config |= json_object(files.get(SPECIAL), folder / SPECIAL)
         added = _optional_object(folder / ADDED)
-        config["added_tokens_decoder"] = {number: {"content": text} for text, number in added.items()}
+        config["added_tokens_decoder"] = {
+            number: {"content": text} for text, number in added.items()
+        }
     if isinstance(config.get("extra_special_tokens"), dict):
         config |= config.pop("extra_special_tokens")
 
     model = _optional_object(folder / hub.CONFIG)
-    declared = (config.get("tokenizer_class") or model.get("tokenizer_class") or "").removesuffix("Fast")
+    declared = (config.get("tokenizer_class") or model.get("tokenizer_class") or "").removesuffix(
+        "Fast"
+    )
     model_type = model.get("model_type", "")
     name = FIXED_CLASSES.get(model_type) or declared or USUAL_CLASSES.get(model_type, "")
     is_byte_level = re.search(rb'"type":\s*"ByteLevel"', files.get(TOKENIZER, b"")) is not None
     if name == "LlamaTokenizer" and is_byte_level:
         name = PLAIN_CLASS
-    if declared in CLASSES and name != declared:  # the files may come to lie beside another config.json
+    if declared in CLASSES and name != declared:
+        # the files may come to lie beside another config.json
         files = _with_settings(files, {"tokenizer_class": name})
 
     kind = CLASSES.get(name)
     if kind:
         config = {**kind.special, **config}
     files = with_special_tokens(files, _named_tokens(config))
-    if with_tokenizer and TOKENIZER in files and (kind or CONFIG in files or config["added_tokens_decoder"] or SPECIAL in files):
+    if (
+        with_tokenizer
+        and TOKENIZER in files
+        and (kind or CONFIG in files or config["added_tokens_decoder"] or SPECIAL in files)
+    ):
         steps = kind.steps(config) if kind and kind.is_byte_level == is_byte_level else {}
         files[TOKENIZER] = _rebuilt(files[TOKENIZER], config, steps)
     return files
@@ -243,7 +314,11 @@ def _rebuilt(raw: bytes, config: Json, steps: Json) -> bytes:
         vocabulary = {piece: number for number, (piece, _) in enumerate(vocabulary)}
     changes: Json = {}
     if "merges" in model:
-        changes = {name: step for name, step in steps.items() if _essence(step) != _essence(fields.get(name))}
+        changes = {
+            name: step
+            for name, step in steps.items()
+            if _essence(step) != _essence(fields.get(name))
+        }
         if steps and model.get("ignore_merges"):
             changes["model"] = model | {"ignore_merges": False}
     present = fields.get("added_tokens") or []
@@ -263,12 +338,19 @@ def _essence(step: Any) -> Any:
 
 
 def _added_tokens(present: list[Json], config: Json, vocabulary: Mapping[str, int]) -> list[Json]:
-    """Return the `added_tokens` of a tokenizer.json with the listed and the special tokens of the settings."""
+    """Return the `added_tokens` of a tokenizer.json with the listed and the special tokens of the
+    settings.
+    """
     tokens = {token["content"]: token for token in present}
     extra = config.get("extra_special_tokens") or config.get("additional_special_tokens") or []
     special = [config[name] for name in _named_tokens(config)] + extra
     special_texts = [_content(token) for token in special]
-    listed = [token for _, token in sorted(config["added_tokens_decoder"].items(), key=lambda pair: int(pair[0]))]
+    listed = [
+        token
+        for _, token in sorted(
+            config["added_tokens_decoder"].items(), key=lambda pair: int(pair[0])
+        )
+    ]
     listed_texts = {token["content"] for token in listed}
     for token, text in zip(special, special_texts, strict=True):
         if text and text not in tokens and text not in listed_texts:
@@ -279,7 +361,10 @@ def _added_tokens(present: list[Json], config: Json, vocabulary: Mapping[str, in
         text = token["content"]
         if text not in tokens:
             is_special = token.get("special", text in special_texts)
-            flags = dict.fromkeys(_FLAGS, False) | {"normalized": not is_special, "special": is_special}
+            flags = dict.fromkeys(_FLAGS, False) | {
+                "normalized": not is_special,
+                "special": is_special,
+            }
             tokens[text] = {"id": vocabulary.get(text, next_id), "content": text, **flags}
             next_id = max(next_id, tokens[text]["id"] + 1)
         tokens[text] = tokens[text] | {flag: token[flag] for flag in _FLAGS if flag in token}
@@ -297,7 +382,9 @@ def json_object(raw: bytes | None, path: Path | str) -> Json:
     except (ValueError, RecursionError) as error:
         raise CheckpointError(f"{path} is not JSON: {error}") from None
     if not isinstance(content, dict):
-        raise CheckpointError(f"{path} is invalid: expected a JSON object, got {type(content).__name__}")
+        raise CheckpointError(
+            f"{path} is invalid: expected a JSON object, got {type(content).__name__}"
+        )
     return content
 
 

@@ -1,9 +1,11 @@
-"""The merges of byte-pair encoding: the most frequent pair of neighboring tokens becomes a new token, again and again.
+"""The merges of byte-pair encoding: the most frequent pair of neighboring tokens becomes a new
+token, again and again.
 
-The distinct words lie in one array, and each position knows the number of the pair that begins there. A merge visits only the
-positions of its pair. All pairs that a merge creates contain the new token, so no pair gains positions later: a pair's list of
-positions is written once, in rising order, and its count only falls. A heap holds counts that may be too high, and corrects a
-count when it comes to the top.
+The distinct words lie in one array, and each position knows the number of the pair that begins
+there. A merge visits only the positions of its pair. All pairs that a merge creates contain the new
+token, so no pair gains positions later: a pair's list of positions is written once, in rising
+order, and its count only falls. A heap holds counts that may be too high, and corrects a count when
+it comes to the top.
 Source: Sennrich et al., arXiv:1508.07909.
 """
 
@@ -22,8 +24,8 @@ BYTE_PAIRS = 256 * 256
 
 
 class _Positions(NamedTuple):
-    """For each byte of the words: the pair that begins there or NONE; where the tokens before and after its token begin, or
-    NONE; its token; and its word's count.
+    """For each byte of the words: the pair that begins there or NONE; where the tokens before and
+    after its token begin, or NONE; its token; and its word's count.
     """
 
     pair: Array
@@ -34,10 +36,12 @@ class _Positions(NamedTuple):
 
 
 class _Pairs(NamedTuple):
-    """For each pair: its tokens as left << 32 | right, its count, and the first and last entry of its list of positions.
+    """For each pair: its tokens as left << 32 | right, its count, and the first and last entry of
+    its list of positions.
 
-    entries: (position, next entry). heap: (count, tokens, pair). newest: for each token, its latest pair as the left token, and
-    as the right token. sizes: the numbers of pairs, of pairs that have entered the heap, of entries, and of the heap's rows.
+    entries: (position, next entry). heap: (count, tokens, pair). newest: for each token, its latest
+    pair as the left token, and as the right token. sizes: the numbers of pairs, of pairs that have
+    entered the heap, of entries, and of the heap's rows.
     """
 
     tokens: Array
@@ -52,11 +56,15 @@ class _Pairs(NamedTuple):
 def learn(text: Array, counts: Array, most: int, min_frequency: int) -> Iterator[Array]:
     """Yield the merges in order, some at a time, as (n, 2) tokens. Merge i makes the token 256 + i.
 
-    Of equally frequent pairs the one with the lowest tokens comes first, as in Hugging Face's trainer.
+    Of equally frequent pairs the one with the lowest tokens comes first, as in Hugging Face's
+    trainer.
 
-    Args:   text: the tokens from 0 to 255 of all distinct words, with NONE after each word; i32, 2**29 at most; overwritten.
-            counts: how often each word occurs; i64.
-            most: the number of merges; fewer if no further pair occurs `min_frequency` times (at least 1).
+    Args:
+        text: the tokens from 0 to 255 of all distinct words, with NONE after each word; i32, 2**29
+            at most; overwritten.
+        counts: how often each word occurs; i64.
+        most: the number of merges; fewer if no further pair occurs `min_frequency` times (at least
+            1).
 
     >>> [merges.tolist() for merges in learn(np.array([7, 7, 7, 9, NONE], np.int32), np.array([5]), 9, 1)]
     [[[7, 7], [7, 9], [256, 257]]]
@@ -68,7 +76,8 @@ def learn(text: Array, counts: Array, most: int, min_frequency: int) -> Iterator
     before[word_ends[:-1] + 1] = after[word_ends - 1] = after[word_ends] = NONE
     weight = np.repeat(counts, np.diff(word_ends, prepend=-1))
     positions = _Positions(np.full(size, NONE, np.int32), before, after, text, weight)
-    most, capacity = min(most, size), BYTE_PAIRS + 2 * size  # only the pages that are used take memory
+    # only the pages that are used take memory
+    most, capacity = min(most, size), BYTE_PAIRS + 2 * size
     pairs = _Pairs(
         tokens=np.zeros(capacity, np.int64),
         frequency=np.zeros(capacity, np.int64),
@@ -124,10 +133,17 @@ def _join(positions, pairs, at, token):
             positions.pair[old] = NONE
     positions.token[at], positions.after[at] = token, after
     if before != NONE:
-        _enter(positions, pairs, before, _new_pair(pairs, np.int64(positions.token[before]), token, token))
+        _enter(
+            positions,
+            pairs,
+            before,
+            _new_pair(pairs, np.int64(positions.token[before]), token, token),
+        )
     if after != NONE:
         positions.before[after] = at
-        _enter(positions, pairs, at, _new_pair(pairs, token, np.int64(positions.token[after]), token))
+        _enter(
+            positions, pairs, at, _new_pair(pairs, token, np.int64(positions.token[after]), token)
+        )
 
 
 @compiled
@@ -158,7 +174,9 @@ def _enter(positions, pairs, at, pair):
 
 @compiled
 def _pop_most_frequent(pairs, min_frequency):
-    """Put the new pairs into the heap, and take the best pair out; NONE if no pair is frequent enough."""
+    """Put the new pairs into the heap, and take the best pair out; NONE if no pair is frequent
+    enough.
+    """
     heap = pairs.heap
     sizes = pairs.sizes
     for pair in range(sizes[1], sizes[0]):
@@ -182,7 +200,9 @@ def _pop_most_frequent(pairs, min_frequency):
 
 @compiled
 def _sift(heap, size, row, count, tokens, pair):
-    """Put a pair into the heap in place of this row: move the gap down to a leaf, then up to the pair's place."""
+    """Put a pair into the heap in place of this row: move the gap down to a leaf, then up to the
+    pair's place.
+    """
     while 2 * row + 1 < size:
         child = 2 * row + 1
         if child + 1 < size and _precedes(heap[child + 1, 0], heap[child + 1, 1], heap, child):

@@ -1,4 +1,7 @@
-"""The words of text files, as GPT-2's pre-tokenizer splits each line. A rank reads only its own bytes, a piece at a time."""
+"""The words of text files, as GPT-2's pre-tokenizer splits each line.
+
+A rank reads only its own bytes, a piece at a time.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +25,9 @@ LONGEST_BYTES = 1 << 24
 """The longest text without a line break or a blank."""
 
 _CUT = re.compile(rb"(?<=\n)|(?= [^\s\xc2\xe1-\xe3])")
-"""Places where a cut changes no word: after a line, and before a blank that no white space follows. The excluded bytes begin the
-white space beyond ASCII.
+"""Places where a cut changes no word: after a line, and before a blank that no white space follows.
+
+The excluded bytes begin the white space beyond ASCII.
 """
 
 _UNKNOWN, _LETTER, _NUMBER, _OTHER, _SPACE, _END = range(6)
@@ -33,7 +37,10 @@ _KINDS[0] = _END
 
 
 def listing(paths: Sequence[str | Path]) -> list[tuple[Path, int]]:
-    """Return the files and their sizes. A folder means all files below it, except hidden ones. Raises: DataError, OSError."""
+    """Return the files and their sizes. A folder means all files below it, except hidden ones.
+
+    Raises: DataError, OSError.
+    """
     sizes = []
     for path in map(Path, paths):
         for file in _files_below(path) if path.is_dir() else [path]:
@@ -53,9 +60,12 @@ def _files_below(folder: Path) -> Iterator[Path]:
 
 
 def texts(sizes: Sequence[tuple[Path, int]], part: slice) -> Iterator[str]:
-    """Yield a part of the files' text in pieces that end with a word. Parts that cover all bytes yield each word once.
+    """Yield a part of the files' text in pieces that end with a word.
 
-    part: bytes of the files, one file after the other. A compressed file belongs to the part that has its middle byte.
+    Parts that cover all bytes yield each word once.
+
+    part: bytes of the files, one file after the other. A compressed file belongs to the part that
+    has its middle byte.
     Raises: DataError for a file that is not text in UTF-8.
     """
     end = 0
@@ -75,14 +85,19 @@ def texts(sizes: Sequence[tuple[Path, int]], part: slice) -> Iterator[str]:
                 yield from _pieces(path, file, start, stop)
                 continue
         if kind not in ("gz", "bz2", "xz", "zip"):
-            raise DataError(f"{path}: expected text in UTF-8, got {kind}; convert the file or leave it out")
+            raise DataError(
+                f"{path}: expected text in UTF-8, got {kind}; convert the file or leave it out"
+            )
         if start <= size // 2 < stop:
             with files.opened(path) as content:
                 yield from _pieces(path, content, 0, 1 << 62)
 
 
 def _next_cut(path: Path, file: BinaryIO, position: int) -> int:
-    """Return the first place for a cut from this byte on. The beginning and the end of the file are such places."""
+    """Return the first place for a cut from this byte on.
+
+    The beginning and the end of the file are such places.
+    """
     if position == 0:
         return 0
     file.seek(position)
@@ -112,8 +127,8 @@ def _pieces(path: Path, content: BinaryIO, start: int, stop: int) -> Iterator[st
 def _require_short(path: Path, raw: bytes, start: int) -> None:
     if len(raw) > LONGEST_BYTES + PIECE_BYTES:
         raise DataError(
-            f"{path}: expected a line break or a blank in every {LONGEST_BYTES:,} bytes, got none near byte {start:,}; "
-            "break the text into lines"
+            f"{path}: expected a line break or a blank in every {LONGEST_BYTES:,} bytes, got none "
+            f"near byte {start:,}; break the text into lines"
         )
 
 
@@ -125,13 +140,15 @@ def _decoded(path: Path, raw: bytes, start: int) -> str:
         except UnicodeDecodeError as error:
             wrong = error.start
     raise DataError(
-        f"{path}: expected text in UTF-8, got the byte {raw[wrong]:#04x} at position {start + wrong:,}; "
-        "convert the file (iconv -t UTF-8) or leave it out"
+        f"{path}: expected text in UTF-8, got the byte {raw[wrong]:#04x} at position "
+        f"{start + wrong:,}; convert the file (iconv -t UTF-8) or leave it out"
     )
 
 
 def joined(cells: Sequence[str]) -> Iterator[str]:
-    """Yield texts in pieces of about PIECE_BYTES, with null characters between them, since `split` is slow on short texts."""
+    """Yield texts in pieces of about PIECE_BYTES, with null characters between them, since `split`
+    is slow on short texts.
+    """
     start = 0
     length = 0
     for stop, cell in enumerate(cells, 1):
@@ -159,7 +176,9 @@ def split(text: str) -> list[str]:
     begins = np.zeros(len(points) + 3, bool)  # with room for the end of a contraction
     begins[0] = True
     begins[1:-3] = (kinds[1:] != kinds[:-1]) | (points[:-1] == ord("\n"))
-    last_spaces = np.flatnonzero((kinds[:-1] == _SPACE) & (kinds[1:] < _SPACE) & (points[:-1] != ord("\n")))
+    last_spaces = np.flatnonzero(
+        (kinds[:-1] == _SPACE) & (kinds[1:] < _SPACE) & (points[:-1] != ord("\n"))
+    )
     begins[last_spaces] = True
     begins[last_spaces[points[last_spaces] == ord(" ")] + 1] = False
     apostrophes = np.flatnonzero(begins[:-3] & (points == ord("'")))
@@ -169,7 +188,12 @@ def split(text: str) -> list[str]:
             matches = matches[points[matches + offset] == ord(letter)]
         begins[matches + 1] = False
         begins[matches + 1 + len(ending)] = True
-    return np.insert(points, np.flatnonzero(begins[1:-3]) + 1, 0).tobytes().decode("utf-32-le").split("\0")
+    return (
+        np.insert(points, np.flatnonzero(begins[1:-3]) + 1, 0)
+        .tobytes()
+        .decode("utf-32-le")
+        .split("\0")
+    )
 
 
 def _kinds(points: Array) -> Array:
@@ -179,6 +203,8 @@ def _kinds(points: Array) -> Array:
     for point in set(points[kinds == _UNKNOWN].tolist()):
         category = unicodedata.category(chr(point))[0]
         _KINDS[point] = (
-            _SPACE if chr(point) in "\t\n\v\f\r\x85" else {"L": _LETTER, "N": _NUMBER, "Z": _SPACE}.get(category, _OTHER)
+            _SPACE
+            if chr(point) in "\t\n\v\f\r\x85"
+            else {"L": _LETTER, "N": _NUMBER, "Z": _SPACE}.get(category, _OTHER)
         )
     return _KINDS.take(points)

@@ -1,7 +1,8 @@
 """Converts a checkpoint's model to the bytes of an ONNX file.
 
-A sequence of layers becomes nodes by each layer's `kind`, so a new model needs no code here. hpcai computes images as (batch,
-height, width, channels); in the graph they are (batch, channels, height, width).
+A sequence of layers becomes nodes by each layer's `kind`, so a new model needs no code here. hpcai
+computes images as (batch, height, width, channels); in the graph they are (batch, channels, height,
+width).
 """
 
 from __future__ import annotations
@@ -27,34 +28,52 @@ POOLS = {"max_pool": "MaxPool", "avg_pool": "AveragePool"}
 
 
 def content(weights: Weights, cached: bool = False) -> bytes:
-    """Return the file. Its metadata hold the checkpoint's `digest`, and as JSON the class names (`labels`) and the names of the
-    `columns` of `input`, if they have any.
+    """Return the file.
+
+    Its metadata hold the checkpoint's `digest`, and as JSON the class names (`labels`) and the
+    names of the `columns` of `input`, if they have any.
 
     cached: for a gpt that takes and returns keys and values (see gpt.build).
-    Raises: UsageError for a model that cannot be exported; CheckpointError if the file's outputs would differ from hpcai's.
+    Raises: UsageError for a model that cannot be exported; CheckpointError if the file's outputs
+        would differ from hpcai's.
     """
     model = weights.described.name
     if not weights.described.is_builtin:
         raise UsageError(
-            f"{weights.path} has model {model}; --to onnx is for {', '.join(name for name in table.MODELS if name != 'llama')}"
+            f"{weights.path} has model {model}; --to onnx is for "
+            f"{', '.join(name for name in table.MODELS if name != 'llama')}"
         )
     if model == "llama":
-        raise UsageError(f"{weights.path} has model llama, which --to onnx does not write; take --to hf")
+        raise UsageError(
+            f"{weights.path} has model llama, which --to onnx does not write; take --to hf"
+        )
     if cached and model != "gpt":
-        raise UsageError(f"{weights.path} has model {model}, which keeps no keys and values; take --to onnx")
+        raise UsageError(
+            f"{weights.path} has model {model}, which keeps no keys and values; take --to onnx"
+        )
     restored = restore(weights.path)
-    lacks_label = restored.encoding.get("label", ()) is None and "files" not in restored.encoding  # as of tokens in files
+    # as of tokens in files
+    lacks_label = restored.encoding.get("label", ()) is None and "files" not in restored.encoding
     if restored.encoding.get("columns", ()) is None or lacks_label:
-        raise UsageError(f"{weights.path} does not describe the columns of its data, which were too many; take --to safetensors")
+        raise UsageError(
+            f"{weights.path} does not describe the columns of its data, which were too many; take "
+            "--to safetensors"
+        )
     graph = Graph([column["name"] for column in restored.encoding.get("columns", ())])
     if model == "gpt":
         gpt.build(graph, weights, cached)
     else:
         encoding = restored.encoding
         sparse = bool(restored.inputs.features)
-        y = parameters.sparse_scores(graph, weights) if sparse else layer_scores(graph, weights, samples.read(graph, encoding))
+        y = (
+            parameters.sparse_scores(graph, weights)
+            if sparse
+            else layer_scores(graph, weights, samples.read(graph, encoding))
+        )
         samples.write(graph, encoding, y)
-    metadata = {"digest": restored.digest} | ({} if model == "gpt" else {"labels": class_names(restored)})
+    metadata = {"digest": restored.digest} | (
+        {} if model == "gpt" else {"labels": class_names(restored)}
+    )
     if "columns" not in restored.encoding and (names := DataSpec.parse(restored.encoding).inputs):
         metadata["columns"] = names
     serialized = graph.content(metadata)
@@ -63,7 +82,10 @@ def content(weights: Weights, cached: bool = False) -> bytes:
 
 
 def layer_scores(graph: Graph, weights: Weights, x: str) -> str:
-    """Add the model's layers, and return their outputs for samples x. Raises: UsageError for a layer of an unknown kind."""
+    """Add the model's layers, and return their outputs for samples x.
+
+    Raises: UsageError for a layer of an unknown kind.
+    """
     parameters = Parameters(graph, weights)
     is_image = False
     skipped = []
@@ -92,18 +114,33 @@ def layer_scores(graph: Graph, weights: Weights, x: str) -> str:
         elif layer.kind in ACTIVATIONS:
             x = graph.add(ACTIVATIONS[layer.kind], x)
         elif layer.kind == "reshape" and len(shape) == 1:
-            x = graph.add("Flatten", graph.add("Transpose", x, perm=[0, 2, 3, 1]) if is_image else x)
+            x = graph.add(
+                "Flatten", graph.add("Transpose", x, perm=[0, 2, 3, 1]) if is_image else x
+            )
             is_image = False
         elif layer.kind in ("reshape", "channels_last") and len(shape) == 3 and i == 0:
-            x = _images(graph, x, weights.described.inputs.shape, shape, layer.kind == "channels_last")
+            x = _images(
+                graph, x, weights.described.inputs.shape, shape, layer.kind == "channels_last"
+            )
             is_image = True
         else:
-            raise UsageError(f"{weights.path} has the layer {layer.name}, which --to onnx does not know; take --to safetensors")
+            raise UsageError(
+                f"{weights.path} has the layer {layer.name}, which --to onnx does not know; take "
+                "--to safetensors"
+            )
     return x
 
 
-def _images(graph: Graph, x: str, sample_shape: tuple[int, ...], shape: tuple[int, ...], channels_first: bool) -> str:
-    """Return samples, which the model reads as images of `shape`, as (batch, channels, height, width)."""
+def _images(
+    graph: Graph,
+    x: str,
+    sample_shape: tuple[int, ...],
+    shape: tuple[int, ...],
+    channels_first: bool,
+) -> str:
+    """Return samples, which the model reads as images of `shape`, as (batch, channels, height,
+    width).
+    """
     if shape == (*sample_shape, 1) and not channels_first:
         return graph.add("Unsqueeze", x, graph.constant(np.array([1])))
     if shape != sample_shape:

@@ -22,11 +22,16 @@ LARGEST = 2**31 - 1
 """The largest file, in bytes: protobuf's limit."""
 
 Dims = tuple[int | str, ...]
-"""The shape of an input or output. A name stands for a dynamic length, which is equal wherever the name occurs."""
+"""The shape of an input or output.
+
+A name stands for a dynamic length, which is equal wherever the name occurs.
+"""
 
 
 class Graph:
-    """An ONNX graph under construction, with its nodes in topological order. Methods take and return tensors as their names.
+    """An ONNX graph under construction, with its nodes in topological order.
+
+    Methods take and return tensors as their names.
 
     columns: the names of the data's columns, which are reserved for inputs.
     """
@@ -45,7 +50,10 @@ class Graph:
         return output
 
     def constant(self, value: Any, name: str = "") -> str:
-        """Add an initializer. Repeating a name returns the same initializer, so the array is stored once."""
+        """Add an initializer.
+
+        Repeating a name returns the same initializer, so the array is stored once.
+        """
         name = self._free(name or f"constant_{len(self._constants)}")
         self._constants.setdefault(name, np.asarray(value))
         return name
@@ -56,7 +64,10 @@ class Graph:
         return name
 
     def output(self, name: str, tensor: str, dtype: Any, *dims: int | str) -> None:
-        """Declare a tensor as an output. Its name gets a trailing `_` if a column has the same name."""
+        """Declare a tensor as an output.
+
+        Its name gets a trailing `_` if a column has the same name.
+        """
         name = self._free(name)
         self._nodes.append(helper.make_node("Identity", [tensor], [name]))
         self._outputs.append(helper.make_tensor_value_info(name, _type(dtype), dims))
@@ -67,25 +78,41 @@ class Graph:
         return name
 
     def content(self, metadata: dict[str, Any]) -> bytes:
-        """Return the file's bytes, after ONNX's full check. metadata: values that are not strings are stored as JSON.
+        """Return the file's bytes, after ONNX's full check.
+
+        metadata: values that are not strings are stored as JSON.
 
         Raises: UsageError if the model is too large for one file.
         """
         if (size := sum(array.nbytes for array in self._constants.values())) > LARGEST:
-            raise UsageError(f"the model has {size / 2**30:.1f} GiB, and a file of ONNX holds 2; take --to safetensors")
-        constants = [numpy_helper.from_array(array, name) for name, array in self._constants.items()]
+            raise UsageError(
+                f"the model has {size / 2**30:.1f} GiB, and a file of ONNX holds 2; take --to "
+                "safetensors"
+            )
+        constants = [
+            numpy_helper.from_array(array, name) for name, array in self._constants.items()
+        ]
         graph = helper.make_graph(self._nodes, "hpcai", self._inputs, self._outputs, constants)
         imports = [helper.make_opsetid("", OPSET)]
-        model = helper.make_model(graph, opset_imports=imports, ir_version=IR, producer_name="hpcai")
+        model = helper.make_model(
+            graph, opset_imports=imports, ir_version=IR, producer_name="hpcai"
+        )
         model.producer_version = __version__
-        properties = {key: value if isinstance(value, str) else json.dumps(value) for key, value in metadata.items()}
+        properties = {
+            key: value if isinstance(value, str) else json.dumps(value)
+            for key, value in metadata.items()
+        }
         helper.set_model_props(model, properties)
         checker.check_model(model, full_check=True)
         return bytes(model.SerializeToString())
 
 
 def _type(dtype: Any) -> int:
-    return int(onnx.TensorProto.STRING if dtype is object else helper.np_dtype_to_tensor_dtype(np.dtype(dtype)))
+    return int(
+        onnx.TensorProto.STRING
+        if dtype is object
+        else helper.np_dtype_to_tensor_dtype(np.dtype(dtype))
+    )
 
 
 def reference(content: bytes) -> Any:

@@ -1,4 +1,7 @@
-"""Checks that an ONNX file gives the same outputs as hpcai. This is the only module that imports the package onnxruntime."""
+"""Checks that an ONNX file gives the same outputs as hpcai.
+
+This is the only module that imports the package onnxruntime.
+"""
 
 from __future__ import annotations
 
@@ -23,22 +26,29 @@ BATCH_SIZES = (1, 7)
 TOLERANCES = {"f32": 1e-5, "f64": 1e-5, "f16": 1e-2, "bf16": 1e-1, "int4": 1e-4, "int8": 1 / 32}
 """Tolerances, relative to the largest score.
 
-For a 16-bit model hpcai rounds each layer's output and ONNX does not. With int4 weights hpcai rounds inputs to 16 bits. With
-int8, an input between two levels may round to either; the tolerance is 4 of 256 steps over the range of scores.
+For a 16-bit model hpcai rounds each layer's output and ONNX does not. With int4 weights hpcai
+rounds inputs to 16 bits. With int8, an input between two levels may round to either; the tolerance
+is 4 of 256 steps over the range of scores.
 """
 
 EXACT = ("session.x64quantprecision", "session.qdq_matmulnbits_accuracy_level")
-"""Options that keep onnxruntime from saturating int8 products to 16 bits on AVX2, and keep the inputs of int4 products f32."""
+"""Options that keep onnxruntime from saturating int8 products to 16 bits on AVX2, and keep the
+inputs of int4 products f32.
+"""
 
 Arrays = Mapping[str, Array]
 RunFile = Callable[[Arrays], Arrays]
 """Runs an ONNX file: maps inputs by name to outputs by name."""
 
 
-def require(content: bytes, restored: Restored, empty_cache: Callable[[int], Arrays] | None = None) -> None:
-    """Compare the outputs for random samples, using onnxruntime if it is installed, else ONNX's reference evaluator.
+def require(
+    content: bytes, restored: Restored, empty_cache: Callable[[int], Arrays] | None = None
+) -> None:
+    """Compare the outputs for random samples, using onnxruntime if it is installed, else ONNX's
+    reference evaluator.
 
-    empty_cache(rows): for a gpt with a key/value cache. Raises: CheckpointError if the outputs differ.
+    empty_cache(rows): for a gpt with a key/value cache.
+    Raises: CheckpointError if the outputs differ.
     """
     run = runner(content)
     rng = np.random.default_rng(0)
@@ -48,7 +58,11 @@ def require(content: bytes, restored: Restored, empty_cache: Callable[[int], Arr
     for rows in BATCH_SIZES:
         if described.inputs.context:
             tokens = rng.integers(0, described.inputs.classes, (rows, described.inputs.context))
-            actual = _in_two_parts(run, tokens, empty_cache(rows)) if empty_cache else run({"input_ids": tokens})["logits"]
+            actual = (
+                _in_two_parts(run, tokens, empty_cache(rows))
+                if empty_cache
+                else run({"input_ids": tokens})["logits"]
+            )
             expected = scores(restored, tokens).reshape(actual.shape)
         else:
             feeds = example(encoding, rows, rng)
@@ -57,8 +71,9 @@ def require(content: bytes, restored: Restored, empty_cache: Callable[[int], Arr
         error = np.abs(actual - expected).max() / np.abs(expected).max()
         if not error <= tolerance:
             raise CheckpointError(
-                f"{restored.path}: its answers in ONNX differ from hpcai's by {error:.1e} of the largest one, where "
-                f"{tolerance:.0e} is the limit; nothing is written. Please report this model"
+                f"{restored.path}: its answers in ONNX differ from hpcai's by {error:.1e} of the "
+                f"largest one, where {tolerance:.0e} is the limit; nothing is written. Please "
+                "report this model"
             )
 
 
@@ -66,7 +81,9 @@ def runner(content: bytes, threads: int = 0) -> RunFile:
     """Return a function that runs an ONNX file on this many threads; 0: the runtime's default."""
     if find_spec("onnxruntime") is None:
         evaluator = graph.reference(content)
-        return lambda feeds: dict(zip(evaluator.output_names, evaluator.run(None, dict(feeds)), strict=True))
+        return lambda feeds: dict(
+            zip(evaluator.output_names, evaluator.run(None, dict(feeds)), strict=True)
+        )
     import onnxruntime
 
     options = onnxruntime.SessionOptions()
@@ -91,7 +108,11 @@ def example(encoding: Encoding, rows: int, rng: np.random.Generator) -> dict[str
             mean, deviation, _ = scale_of(encoding["scales"])
             return {"input": (mean + deviation * rng.standard_normal(shape)).astype(np.float32)}
         bytes_ = encoding["scale"] != 1
-        return {"input": rng.integers(0, 256, shape, np.uint8) if bytes_ else rng.standard_normal(shape, np.float32)}
+        return {
+            "input": rng.integers(0, 256, shape, np.uint8)
+            if bytes_
+            else rng.standard_normal(shape, np.float32)
+        }
     feeds = dict[str, Array]()
     for column in encoding["columns"]:
         if column["kind"] == "number":
@@ -126,8 +147,16 @@ def answer(encoding: Encoding, outputs: Arrays) -> Array:
 
 
 def _in_two_parts(run: RunFile, tokens: Array, empty_cache: Arrays) -> Array:
-    """Return the logits from two calls: the first half of the tokens, then the second half with the cache."""
+    """Return the logits from two calls: the first half of the tokens, then the second half with the
+    cache.
+    """
     cut = tokens.shape[1] // 2
     first = run({"input_ids": tokens[:, :cut], **empty_cache})
-    past = {name.replace("present", "past_key_values"): array for name, array in first.items() if name != "logits"}
-    return np.concatenate([first["logits"], run({"input_ids": tokens[:, cut:], **past})["logits"]], 1)
+    past = {
+        name.replace("present", "past_key_values"): array
+        for name, array in first.items()
+        if name != "logits"
+    }
+    return np.concatenate(
+        [first["logits"], run({"input_ids": tokens[:, cut:], **past})["logits"]], 1
+    )

@@ -1,8 +1,8 @@
 """Checks an operation's arguments on a GPU once for each combination of types, dtypes and shapes.
 
-The host must launch kernels faster than the GPU runs them. So a call like an earlier one is checked only for what changes from
-step to step: the arrays' addresses, and the values of scalars with a range. A built-in model's pass over a batch of a known shape
-is not checked at all (`repeating`).
+The host must launch kernels faster than the GPU runs them. So a call like an earlier one is checked
+only for what changes from step to step: the arrays' addresses, and the values of scalars with a
+range. A built-in model's pass over a batch of a known shape is not checked at all (`repeating`).
 """
 
 from __future__ import annotations
@@ -24,8 +24,9 @@ Arguments = tuple[Any, ...]
 class Positions(NamedTuple):
     """Which arguments of an operation the check reads, by position.
 
-    arrays: all arrays. shaping: the scalars on which shapes depend. ranged: the scalars that must be from 0 to below a limit,
-    each with that limit. disjoint: the pairs of arrays that must not overlap, and whether they may be the same array.
+    arrays: all arrays. shaping: the scalars on which shapes depend. ranged: the scalars that must
+    be from 0 to below a limit, each with that limit. disjoint: the pairs of arrays that must not
+    overlap, and whether they may be the same array.
     """
 
     arrays: Sequence[int]
@@ -39,8 +40,8 @@ class _Accepted(NamedTuple):
 
     run: the function that runs it.
     itemsizes: of the arrays that are given, in their order.
-    conflicts: (first, second, lowest, highest, may_be_same), with numbers in that order: two arrays overlap if the second's
-        address minus the first's is between lowest and highest.
+    conflicts: (first, second, lowest, highest, may_be_same), with numbers in that order: two arrays
+        overlap if the second's address minus the first's is between lowest and highest.
     """
 
     run: Callable[..., Any]
@@ -55,7 +56,9 @@ _address = attrgetter("data.ptr")
 
 @contextlib.contextmanager
 def repeating(is_repeated: bool) -> Iterator[None]:
-    """If `is_repeated`, do not check this thread's GPU calls within the context: they have passed before, with equal shapes."""
+    """If `is_repeated`, do not check this thread's GPU calls within the context: they have passed
+    before, with equal shapes.
+    """
     token = _is_repeated.set(is_repeated)
     try:
         yield
@@ -64,11 +67,14 @@ def repeating(is_repeated: bool) -> Iterator[None]:
 
 
 def cached(check: Callable[[Arguments], Any], positions: Positions) -> Callable[[Arguments], Any]:
-    """Return a function with the results and errors of `check`, which returns a function if it accepts GPU arrays."""
+    """Return a function with the results and errors of `check`, which returns a function if it
+    accepts GPU arrays.
+    """
     array_positions, shaping, ranged, _ = positions
     first_array = array_positions[0]
     known: dict[tuple[Any, ...], _Accepted] = {}
-    by_dtype: dict[Any, Callable[..., Any]] = {}  # of the first array, which alone decides the function
+    # of the first array, which alone decides the function
+    by_dtype: dict[Any, Callable[..., Any]] = {}
 
     def cached_check(args: Arguments) -> Any:
         if type(args[first_array]) is np.ndarray:
@@ -119,11 +125,21 @@ def _accepted(run: Callable[..., Any], args: Arguments, positions: Positions) ->
         x_start, x_stop = _extent(x)
         y_start, y_stop = _extent(y)
         are_alike = x.dtype == y.dtype and x.shape == y.shape
-        conflicts.append((given.index(first), given.index(second), x_start - y_stop, x_stop - y_start, may_be_same and are_alike))
+        conflicts.append(
+            (
+                given.index(first),
+                given.index(second),
+                x_start - y_stop,
+                x_stop - y_start,
+                may_be_same and are_alike,
+            )
+        )
     return _Accepted(run, [args[at].itemsize for at in given], conflicts)
 
 
 def _extent(x: Any) -> tuple[int, int]:
     """Return where an array's memory starts and stops, in bytes from its first element."""
     reaches = [(length - 1) * stride for length, stride in zip(x.shape, x.strides, strict=True)]
-    return sum(reach for reach in reaches if reach < 0), sum(reach for reach in reaches if reach > 0) + x.itemsize
+    return sum(reach for reach in reaches if reach < 0), sum(
+        reach for reach in reaches if reach > 0
+    ) + x.itemsize

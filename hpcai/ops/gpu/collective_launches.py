@@ -1,7 +1,8 @@
-"""Launches of the kernels that the steps of collectives take (kernels/cuda/collectives.cu), on the current stream.
+"""Launches of the kernels that the steps of collectives take (kernels/cuda/collectives.cu), on the
+current stream.
 
-They work on addresses, which the schedules have laid out. `like` is any array on the current GPU. `bases` is an array there
-with an address for each rank of the node.
+They work on addresses, which the schedules have laid out. `like` is any array on the current GPU.
+`bases` is an array there with an address for each rank of the node.
 """
 
 from __future__ import annotations
@@ -34,27 +35,54 @@ def _lanes(nbytes: int) -> int:
     return (nbytes // (LANE_BYTES * WARP) + 1) * WARP
 
 
-def fold_pair(like: Array, out: int, left: int, right: int, nbytes: int, dtype: np.dtype, op: str, divisor: int) -> None:
+def fold_pair(
+    like: Array,
+    out: int,
+    left: int,
+    right: int,
+    nbytes: int,
+    dtype: np.dtype,
+    op: str,
+    divisor: int,
+) -> None:
     """out = (left OP right) / divisor."""
     arguments = out, left, right, nbytes // dtype.itemsize, np.int32(OPERATIONS[op]), divisor
     launch(like, FILE, f"fold_pair_{SHORT_NAMES[dtype]}", _threads(nbytes), *arguments)
 
 
-def fold_ranks(bases: Array, targets: range, offset: int, nbytes: int, dtype: np.dtype, op: str, divisor: int) -> None:
-    """Fold these bytes of all ranks in their order, divide, and write the result to the ranks `targets`."""
+def fold_ranks(
+    bases: Array, targets: range, offset: int, nbytes: int, dtype: np.dtype, op: str, divisor: int
+) -> None:
+    """Fold these bytes of all ranks in their order, divide, and write the result to the ranks
+    `targets`.
+    """
     outs = address(bases) + targets.start * bases.itemsize, np.int32(len(targets))
     sources = address(bases), np.int32(bases.size)
     elements = offset // dtype.itemsize, (offset + nbytes) // dtype.itemsize
     name = f"fold_ranks_{SHORT_NAMES[dtype]}"
-    launch(bases, "fold.cu", name, _threads(nbytes), *outs, *sources, np.int32(OPERATIONS[op]), divisor, *elements)
+    launch(
+        bases,
+        "fold.cu",
+        name,
+        _threads(nbytes),
+        *outs,
+        *sources,
+        np.int32(OPERATIONS[op]),
+        divisor,
+        *elements,
+    )
 
 
-def copy_spans(spans: Array, out: int, source: int, longest: int, cast: str, dtype: np.dtype) -> None:
+def copy_spans(
+    spans: Array, out: int, source: int, longest: int, cast: str, dtype: np.dtype
+) -> None:
     """Copy many spans.
 
-    Args:   spans: (count, 3) int64: the offset from `out`, the offset from `source`, and the bytes there.
-            longest: the most bytes of a span.
-            cast: "widen" from `dtype` to f32, "narrow" back, or empty.
+    Args:
+        spans: (count, 3) int64: the offset from `out`, the offset from `source`, and the bytes
+            there.
+        longest: the most bytes of a span.
+        cast: "widen" from `dtype` to f32, "narrow" back, or empty.
     """
     name = f"{cast}_spans_{SHORT_NAMES[dtype]}" if cast else "copy_spans"
     lanes = _lanes(longest)
@@ -68,7 +96,17 @@ def cast(like: Array, out: int, source: int, n: int, way: str, dtype: np.dtype) 
 
 def spread(bases: Array, source: int, offset: int, nbytes: int) -> None:
     """Copy these bytes from the rank `source` to all others."""
-    launch(bases, FILE, "spread", _threads(nbytes), address(bases), np.int32(bases.size), np.int32(source), offset, nbytes)
+    launch(
+        bases,
+        FILE,
+        "spread",
+        _threads(nbytes),
+        address(bases),
+        np.int32(bases.size),
+        np.int32(source),
+        offset,
+        nbytes,
+    )
 
 
 def swap_rows(bases: Array, rank: int, offset: int, row_bytes: int) -> None:

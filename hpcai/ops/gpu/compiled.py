@@ -1,7 +1,9 @@
-"""Compiles the CUDA kernels with NVRTC on the machine where they run, once a node, and caches them on disk.
+"""Compiles the CUDA kernels with NVRTC on the machine where they run, once a node, and caches them
+on disk.
 
-cupy.RawModule can compile source too. But it always flushes subnormal numbers to zero (cupy/cupy#9576), so a GPU would not give
-the CPU's bits, and its cache does not notice a changed header.
+cupy.RawModule can compile source too. But it always flushes subnormal numbers to zero
+(cupy/cupy#9576), so a GPU would not give the CPU's bits, and its cache does not notice a changed
+header.
 """
 
 from __future__ import annotations
@@ -19,7 +21,9 @@ from hpcai.core import files, node_disk
 from hpcai.core.version import PACKAGE_DIR
 
 FUSED = {"attention.cu"}
-"""Files compiled with fused multiply-add: they are bound by arithmetic, and need not give the CPU's bits."""
+"""Files compiled with fused multiply-add: they are bound by arithmetic, and need not give the CPU's
+bits.
+"""
 
 
 def source_folder() -> Path:
@@ -31,7 +35,12 @@ def source_folder() -> Path:
 def options(file: str) -> tuple[str, ...]:
     """Return NVRTC's options for a file of kernels/cuda."""
     folder = source_folder()
-    return "-std=c++17", f"--fmad={str(file in FUSED).lower()}", f"-I{folder / 'include'}", f"-I{folder / 'cuda'}"
+    return (
+        "-std=c++17",
+        f"--fmad={str(file in FUSED).lower()}",
+        f"-I{folder / 'include'}",
+        f"-I{folder / 'cuda'}",
+    )
 
 
 @functools.cache
@@ -40,26 +49,35 @@ def kernel(xp: Any, device: int, file: str, name: str) -> Any:
 
     Cost: seconds at the first use of a file on a machine.
     """
-    return _module(xp, file, xp.cuda.Device(device).compute_capability).get_function(name).kernel  # of this device
+    # of this device
+    return _module(xp, file, xp.cuda.Device(device).compute_capability).get_function(name).kernel
 
 
 @functools.cache
 def _module(xp: Any, file: str, capability: str) -> Any:
     folder = source_folder()
     flags = options(file)
-    headers = [path.read_bytes() for part in ("include", "cuda") for path in sorted((folder / part).rglob("*.hpp"))]
+    headers = [
+        path.read_bytes()
+        for part in ("include", "cuda")
+        for path in sorted((folder / part).rglob("*.hpp"))
+    ]
     source = (folder / "cuda" / file).read_text()
     cache_key = repr((capability, xp.cuda.nvrtc.getVersion(), flags, source, headers)).encode()
     name = f"hpcai-{Path(file).stem}-{hashlib.sha256(cache_key).hexdigest()[:24]}.cubin"
     cubin = Path(os.environ.get("CUPY_CACHE_DIR") or "~/.cupy/kernel_cache").expanduser() / name
     if not cubin.exists():
         with node_disk.turn_to_compile(f"nvrtc-{Path(file).stem}"):
-            cubin = _find_or_compile(cubin, lambda: xp.cuda.compiler.compile_using_nvrtc(source, flags, filename=file)[0])
+            cubin = _find_or_compile(
+                cubin, lambda: xp.cuda.compiler.compile_using_nvrtc(source, flags, filename=file)[0]
+            )
     return xp.RawModule(path=str(cubin))
 
 
 def _find_or_compile(preferred: Path, compile_source: Callable[[], bytes]) -> Path:
-    """Return the file of the compiled code: `preferred`, or one on the node's disk if the home is read-only or full."""
+    """Return the file of the compiled code: `preferred`, or one on the node's disk if the home is
+    read-only or full.
+    """
     places = [preferred]
     if scratch := node_disk.scratch_folder():
         places.append(scratch / "nvrtc" / preferred.name)

@@ -1,6 +1,8 @@
-"""Matrix products by cuBLAS's gemmEx, which takes 16-bit factors, sums in f32, and can write the sums as f32.
+"""Matrix products by cuBLAS's gemmEx, which takes 16-bit factors, sums in f32, and can write the
+sums as f32.
 
-cupy.matmul cannot write f32 from 16-bit factors or add to its output, and it chooses TF32 for a whole process.
+cupy.matmul cannot write f32 from 16-bit factors or add to its output, and it chooses TF32 for a
+whole process.
 """
 
 from __future__ import annotations
@@ -41,7 +43,10 @@ MAX_SIZE = 2**31 - 1
 
 
 class _Handle:
-    """One thread's cuBLAS handle for one GPU. cupy's own handle is left alone, since its modes belong to the user's program."""
+    """One thread's cuBLAS handle for one GPU.
+
+    cupy's own handle is left alone, since its modes belong to the user's program.
+    """
 
     def __init__(self, xp: Any, device: int):
         self.library = xp.cuda.cublas
@@ -53,7 +58,10 @@ class _Handle:
 
 
 class _Handles(threading.local):
-    """A thread's handles by device. A handle has one stream, which cupy sets before each call, so threads cannot share it."""
+    """A thread's handles by device.
+
+    A handle has one stream, which cupy sets before each call, so threads cannot share it.
+    """
 
     def __init__(self) -> None:
         self.by_device: dict[int, _Handle] = {}
@@ -63,9 +71,12 @@ _handles = _Handles()
 
 
 def gemm(out: Any, a: Any, b: Any, alpha: float = 1.0, beta: float = 0.0) -> Array:
-    """out = alpha a b + beta out, on the current GPU and stream. With beta = 0, out is not read. Returns out.
+    """out = alpha a b + beta out, on the current GPU and stream.
 
-    a, b: (m, k) and (k, n), of one dtype. A factor is copied only if neither its rows nor its columns are contiguous.
+    With beta = 0, out is not read. Returns out.
+
+    a, b: (m, k) and (k, n), of one dtype. A factor is copied only if neither its rows nor its
+    columns are contiguous.
     out: (m, n) with contiguous rows; of the factors' dtype, or f32 for 16-bit factors.
     Raises: ValueError for a size that cuBLAS does not take.
     """
@@ -86,13 +97,17 @@ def gemm(out: Any, a: Any, b: Any, alpha: float = 1.0, beta: float = 0.0) -> Arr
     b, b_operation, b_leading = _operand(b)
     out_leading = out.strides[0] // out.itemsize if m > 1 else n
     if max(m, n, k, a_leading, b_leading, out_leading) > MAX_SIZE:
-        raise ValueError(f"matmul: expected sizes and strides below 2**31 on a GPU, got {a.shape} times {b.shape}; split them")
+        raise ValueError(
+            f"matmul: expected sizes and strides below 2**31 on a GPU, got {a.shape} times "
+            f"{b.shape}; split them"
+        )
     for x in (out, a, b):
         if x.data.device_id != device:
             require_reachable(xp, x, device)
     compute_type = _compute_type(xp, handle, dtype)
     host_alpha, host_beta = _scalars(alpha, beta, compute_type)
-    # cuBLAS reads a matrix by columns, so it sees each array transposed and computes out^T = b^T a^T.
+    # cuBLAS reads a matrix by columns, so it sees each array transposed and computes out^T = b^T
+    # a^T.
     factor_type = DATA_TYPES[dtype]
     handle.library.gemmEx(
         handle.address,
@@ -118,7 +133,9 @@ def _scale(out: Array, beta: float) -> Array:
 
 
 def _operand(x: Any) -> tuple[Any, int, int]:
-    """Return a factor or its contiguous copy, whether cuBLAS transposes it, and its leading dimension."""
+    """Return a factor or its contiguous copy, whether cuBLAS transposes it, and its leading
+    dimension.
+    """
     rows, columns = x.shape
     row_stride, column_stride = x.strides
     size = x.itemsize
@@ -138,7 +155,11 @@ def _contiguous(x: Array) -> Array:
 def _compute_type(xp: Any, handle: _Handle, dtype: np.dtype) -> int:
     if dtype == F64:
         return COMPUTE_64F
-    if dtype == F32 and handle.is_ampere and (USE_TF32.get() or xp._core.get_compute_type(F32) == CUPY_COMPUTE_TYPE_TF32):
+    if (
+        dtype == F32
+        and handle.is_ampere
+        and (USE_TF32.get() or xp._core.get_compute_type(F32) == CUPY_COMPUTE_TYPE_TF32)
+    ):
         return COMPUTE_32F_FAST_TF32
     return COMPUTE_32F
 

@@ -1,4 +1,7 @@
-"""GPU arrays, and the choice of a rank's GPU. This module works without cupy; it imports dispatch.py only when a GPU is used."""
+"""GPU arrays, and the choice of a rank's GPU.
+
+This module works without cupy; it imports dispatch.py only when a GPU is used.
+"""
 
 from __future__ import annotations
 
@@ -20,15 +23,19 @@ BF16_NUMPY = "2.1.2"
 
 
 def check_array(title: str, rule: Rule, x: Any) -> tuple[np.dtype, tuple[int, ...]]:
-    """Check the memory of an array that is not numpy's, and return its dtype and shape. Raises: TypeError if it is no array."""
+    """Check the memory of an array that is not numpy's, and return its dtype and shape.
+
+    Raises: TypeError if it is no array.
+    """
     if namespace(x) is np:
         raise TypeError(f"{title}: expected {rule.name} as a numpy array, got {described(x)}")
     contiguous = x.flags.c_contiguous or rule.strided
     aligned = x.data.ptr % x.itemsize == 0
     if not (contiguous and aligned):
         raise ValueError(
-            f"{title}: expected {rule.name} to be contiguous and aligned, got an array of {x.dtype}{list(x.shape)} "
-            f"on a device, which is not {'aligned' if contiguous else 'contiguous'}; pass a copy"
+            f"{title}: expected {rule.name} to be contiguous and aligned, got an array of "
+            f"{x.dtype}{list(x.shape)} on a device, which is not "
+            f"{'aligned' if contiguous else 'contiguous'}; pass a copy"
         )
     return x.dtype, x.shape
 
@@ -36,7 +43,8 @@ def check_array(title: str, rule: Rule, x: Any) -> tuple[np.dtype, tuple[int, ..
 def implementation_for(
     operation: Callable[..., Any], names: Sequence[str], arrays: Sequence[Array | None]
 ) -> Callable[..., Any] | None:
-    """Return the function that runs an operation on these arrays if they are on a GPU; None for numpy arrays.
+    """Return the function that runs an operation on these arrays if they are on a GPU; None for
+    numpy arrays.
 
     Raises: TypeError if only some arrays are on a GPU.
     """
@@ -45,8 +53,8 @@ def implementation_for(
         return None
     if host := [name for name, xp in libraries.items() if xp is np]:
         raise TypeError(
-            f"{operation.__name__}: expected all arrays on one device, got {host[0]} in the host's memory; "
-            "pass cupy.asarray of it"
+            f"{operation.__name__}: expected all arrays on one device, got {host[0]} in the "
+            "host's memory; pass cupy.asarray of it"
         )
     from hpcai.ops.gpu.dispatch import implementation
 
@@ -56,7 +64,9 @@ def implementation_for(
 def require_host(title: str, x: Array) -> None:
     """Raise TypeError for a GPU array, in an operation that runs on CPUs only."""
     if namespace(x) is not np:
-        raise TypeError(f"{title}: expected numpy arrays, got arrays on a device; pass cupy.asnumpy of them")
+        raise TypeError(
+            f"{title}: expected numpy arrays, got arrays on a device; pass cupy.asnumpy of them"
+        )
 
 
 def overlap(x: Array, y: Array) -> bool:
@@ -76,7 +86,8 @@ def import_cupy() -> Any:
         from hpcai.ops.gpu.dispatch import library
     except ImportError as error:
         raise UsageError(
-            f"cupy cannot be imported ({one_line(error)}); pip install 'cupy-cuda13x[ctk]', or cupy-cuda12x for older drivers"
+            f"cupy cannot be imported ({one_line(error)}); pip install 'cupy-cuda13x[ctk]', or "
+            "cupy-cuda12x for older drivers"
         ) from None
     return library
 
@@ -84,38 +95,53 @@ def import_cupy() -> Any:
 def gpu(local_rank: int) -> Any:
     """Make this rank's GPU the current device, and return cupy.
 
-    Ranks take the visible devices in turn, by their number on the node. Nothing may have been allocated on a device before.
-    CUDA_VISIBLE_DEVICES is not changed. Raises: UsageError, with the reason, if no GPU works.
+    Ranks take the visible devices in turn, by their number on the node. Nothing may have been
+    allocated on a device before. CUDA_VISIBLE_DEVICES is not changed.
+    Raises: UsageError, with the reason, if no GPU works.
     """
     cupy = import_cupy()
     runtime = cupy.cuda.runtime
     if runtime.is_hip:
-        raise UsageError("expected cupy for NVIDIA's CUDA, got cupy for AMD's ROCm, on which hpcai's kernels do not run")
-    driver, built = (version() // 1000 for version in (runtime.driverGetVersion, runtime.runtimeGetVersion))
+        raise UsageError(
+            "expected cupy for NVIDIA's CUDA, got cupy for AMD's ROCm, on which hpcai's kernels "
+            "do not run"
+        )
+    driver, built = (
+        version() // 1000 for version in (runtime.driverGetVersion, runtime.runtimeGetVersion)
+    )
     if not driver:
         raise UsageError("there is no NVIDIA driver on this node")
     if driver < built:
         raise UsageError(
-            f"cupy is built for CUDA {built}, but this node's driver is for CUDA {driver}; pip install 'cupy-cuda{driver}x[ctk]'"
+            f"cupy is built for CUDA {built}, but this node's driver is for CUDA {driver}; pip "
+            f"install 'cupy-cuda{driver}x[ctk]'"
         )
     try:
         count = runtime.getDeviceCount()
         cupy.cuda.Device(local_rank % count).use()
         probe, capability = cupy.zeros(1), int(cupy.cuda.Device().compute_capability)
     except MemoryError as error:
-        raise UsageError(f"expected free memory on the GPU, got none ({one_line(error)}); nvidia-smi lists its users") from None
+        raise UsageError(
+            f"expected free memory on the GPU, got none ({one_line(error)}); nvidia-smi lists its "
+            "users"
+        ) from None
     except (runtime.CUDARuntimeError, ZeroDivisionError) as error:
-        raise UsageError(f"no GPU can be used ({one_line(error)}); is $CUDA_VISIBLE_DEVICES right?") from None
+        raise UsageError(
+            f"no GPU can be used ({one_line(error)}); is $CUDA_VISIBLE_DEVICES right?"
+        ) from None
     if built >= 13 and capability < 75:
         raise UsageError(
-            f"expected a GPU of compute capability 7.5 or later for CUDA {built}, got {capability / 10:.1f}; "
-            f"pip uninstall cupy-cuda{built}x, then pip install 'cupy-cuda12x[ctk]'"
+            f"expected a GPU of compute capability 7.5 or later for CUDA {built}, got "
+            f"{capability / 10:.1f}; pip uninstall cupy-cuda{built}x, then pip install "
+            "'cupy-cuda12x[ctk]'"
         )
     try:
         cupy.add(probe, 1)
-    except Exception as error:  # each missing library or header of CUDA raises another type of error
+    except Exception as error:
+        # each missing library or header of CUDA raises another type of error
         raise UsageError(
-            f"cupy cannot compile ({one_line(error)}); pip install 'cupy-cuda{built}x[ctk]' brings what it needs"
+            f"cupy cannot compile ({one_line(error)}); pip install 'cupy-cuda{built}x[ctk]' "
+            "brings what it needs"
         ) from None
     return cupy
 
@@ -124,11 +150,17 @@ def bf16_problem() -> str:
     """Return why cupy does not support bfloat16 in this environment; empty if it does."""
     if np.lib.NumpyVersion(np.__version__) >= BF16_NUMPY:
         return ""
-    return f"expected numpy {BF16_NUMPY} or later for bf16 on GPUs, got {np.__version__}; pip install 'numpy>={BF16_NUMPY}'"
+    return (
+        f"expected numpy {BF16_NUMPY} or later for bf16 on GPUs, got {np.__version__}; pip install "
+        f"'numpy>={BF16_NUMPY}'"
+    )
 
 
 def enable_peer_access(xp: Any, peer: int) -> bool:
-    """Let kernels on the current GPU address the memory of GPU `peer`. Return False if the hardware cannot."""
+    """Let kernels on the current GPU address the memory of GPU `peer`.
+
+    Return False if the hardware cannot.
+    """
     runtime = xp.cuda.runtime
     current = xp.cuda.get_device_id()
     if peer == current:
@@ -144,13 +176,17 @@ def enable_peer_access(xp: Any, peer: int) -> bool:
 
 
 def use_device_of(x: Array) -> None:
-    """Make the device of `x` this thread's current device; each thread starts with the first device."""
+    """Make the device of `x` this thread's current device; each thread starts with the first
+    device.
+    """
     if namespace(x) is not np:
         x.device.use()  # type: ignore[attr-defined]
 
 
 def synchronize(x: Array) -> None:
-    """Wait until the device of `x` has finished all its work, for example before a time is measured."""
+    """Wait until the device of `x` has finished all its work, for example before a time is
+    measured.
+    """
     if namespace(x) is not np:
         x.device.synchronize()  # type: ignore[attr-defined]
 
@@ -174,11 +210,15 @@ def describe(xp: Any) -> str:
     return f"{name}, device {device.id} of {counted(xp.cuda.runtime.getDeviceCount(), 'device')}"
 
 
-def fold_ranks_into(targets: Sequence[Array], sources: Sequence[Array], op: str, divisor: int) -> None:
-    """Set each of the targets to (sources[0] OP sources[1] OP ...) / divisor, in this order, on a GPU.
+def fold_ranks_into(
+    targets: Sequence[Array], sources: Sequence[Array], op: str, divisor: int
+) -> None:
+    """Set each of the targets to (sources[0] OP sources[1] OP ...) / divisor, in this order, on a
+    GPU.
 
-    All arrays are flat, with one length and one dtype; targets may be sources. 16-bit values are folded in f32 and rounded once.
-    CPU arrays use `native.fold_ranks_into`. Cost: reads each source and writes each target once.
+    All arrays are flat, with one length and one dtype; targets may be sources. 16-bit values are
+    folded in f32 and rounded once. CPU arrays use `native.fold_ranks_into`.
+    Cost: reads each source and writes each target once.
     """
     from hpcai.ops.gpu.dispatch import KERNELS
 

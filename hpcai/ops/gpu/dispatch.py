@@ -1,4 +1,5 @@
-"""Chooses how an operation runs on cupy arrays: by its CUDA kernel if one is registered in KERNELS, else by its reference.
+"""Chooses how an operation runs on cupy arrays: by its CUDA kernel if one is registered in KERNELS,
+else by its reference.
 
 Only this module imports cupy. All other modules ask an array for its library (xp.namespace).
 """
@@ -24,12 +25,16 @@ layers.ERF[cupy] = erf
 
 
 def implementation(operation: Callable[..., Any], dtype: np.dtype) -> Callable[..., Any]:
-    """Return the function that runs an operation on GPU arrays. An operation without a reference works with any library.
+    """Return the function that runs an operation on GPU arrays.
+
+    An operation without a reference works with any library.
 
     dtype: of the operation's first array.
     """
     name = operation.__name__
-    reference = next((getattr(module, name) for module in REFERENCES if hasattr(module, name)), operation)
+    reference = next(
+        (getattr(module, name) for module in REFERENCES if hasattr(module, name)), operation
+    )
     if name in layer_launches.F32_ONLY and dtype == np.float64:
         return reference
     return KERNELS.get(name, reference)

@@ -1,5 +1,6 @@
-"""Launches of the CUDA kernels of images.cu; see launches.py. Arrays are f32, bf16 or f16: dispatch.py gives f64 to the
-references.
+"""Launches of the CUDA kernels of images.cu; see launches.py.
+
+Arrays are f32, bf16 or f16: dispatch.py gives f64 to the references.
 
 A convolution copies its receptive fields into a matrix (im2col), and cuBLAS multiplies it.
 """
@@ -26,7 +27,9 @@ MIN_PART_PIXELS = 128
 """Pixels that a block sums at least."""
 
 MAX_BIAS_PARTS = 1024
-"""Partial sums of a bias's gradient: enough to occupy a GPU, and few enough for one block to add them."""
+"""Partial sums of a bias's gradient: enough to occupy a GPU, and few enough for one block to add
+them.
+"""
 
 MAX_THREAD_PIXELS = 16
 """A mean over an image of up to this many pixels is the work of one thread."""
@@ -40,14 +43,33 @@ def _launch_pieces(name: str, out: Array, *arguments: Any) -> None:
     """Launch a kernel that has a thread for each piece of `out`, its first argument."""
     if out.size:
         channels = out.shape[-1]
-        launch(out, "images.cu", typed(name, out), out.size // channels * _ceil_div(channels, PIECE), out, *arguments)
+        launch(
+            out,
+            "images.cu",
+            typed(name, out),
+            out.size // channels * _ceil_div(channels, PIECE),
+            out,
+            *arguments,
+        )
 
 
 @f32_kernel
 def gather_into(out: Array, rows: Array, index: Array, scale: float, shift: float) -> Array:  # noqa: D103
     name = "gather_u8" if rows.itemsize == 1 else typed("gather", rows)
     threads = len(out) * _ceil_div(out.shape[1], PIECE)
-    launch(out, "images.cu", name, threads, out, rows, index, len(out), *rows.shape, np.float32(scale), np.float32(shift))
+    launch(
+        out,
+        "images.cu",
+        name,
+        threads,
+        out,
+        rows,
+        index,
+        len(out),
+        *rows.shape,
+        np.float32(scale),
+        np.float32(shift),
+    )
     return out
 
 
@@ -55,8 +77,13 @@ def gather_into(out: Array, rows: Array, index: Array, scale: float, shift: floa
 
 
 @f32_kernel
-def im2col_into(cols: Array, x: Array, kernel: int, pad: int, stride: int, groups: int = 1) -> Array:
-    """Launch the operation's kernel, with the widest loads that the channels allow. The groups' matrices follow one another."""
+def im2col_into(
+    cols: Array, x: Array, kernel: int, pad: int, stride: int, groups: int = 1
+) -> Array:
+    """Launch the operation's kernel, with the widest loads that the channels allow.
+
+    The groups' matrices follow one another.
+    """
     group_bytes = x.shape[3] // groups * x.itemsize
     unit = gcd(16, group_bytes, address(x), address(cols))
     sizes = map(int, (groups, group_bytes // unit, kernel, pad, stride))
@@ -65,7 +92,9 @@ def im2col_into(cols: Array, x: Array, kernel: int, pad: int, stride: int, group
 
 
 @f32_kernel
-def col2im_into(dx: Array, cols: Array, kernel: int, pad: int, stride: int, groups: int = 1) -> Array:  # noqa: D103
+def col2im_into(  # noqa: D103
+    dx: Array, cols: Array, kernel: int, pad: int, stride: int, groups: int = 1
+) -> Array:
     sizes = map(int, (groups, dx.shape[3] // groups, kernel, pad, stride))
     by_group = dx.reshape(*dx.shape[:3], groups, dx.shape[3] // groups)
     _launch_pieces("col2im", by_group, cols, *dx.shape[:3], *sizes)
@@ -92,7 +121,12 @@ def conv2d_into(  # noqa: D103
     launch_rows(z, "rows.cu", typed("repeat_row", z), *outputs.shape, outputs, bias, *outputs.shape)
     fields = _fields(x, len(outputs), kernel, pad, stride, groups)
     for group in range(groups):
-        cublas.gemm(_columns(outputs, group, groups), fields[group], _columns(weight, group, groups), beta=1.0)
+        cublas.gemm(
+            _columns(outputs, group, groups),
+            fields[group],
+            _columns(weight, group, groups),
+            beta=1.0,
+        )
     if winner is not None:
         max_pool_into(y, winner, z, pool)
     return relu_into(y, y) if relu else y
@@ -115,9 +149,13 @@ def conv2d_gradients_into(  # noqa: D103
     slopes = _rows(_before_pooling(dy, x, kernel, pad, stride, pool, winner, rectified))
     fields = _fields(x, len(slopes), kernel, pad, stride, groups)
     for group in range(groups):
-        cublas.gemm(_columns(dweight, group, groups), fields[group].T, _columns(slopes, group, groups))
+        cublas.gemm(
+            _columns(dweight, group, groups), fields[group].T, _columns(slopes, group, groups)
+        )
     pixels, channels = slopes.shape
-    slabs = _ImageParts(1, pixels, channels, max(MIN_PART_PIXELS, _ceil_div(pixels, MAX_BIAS_PARTS)))
+    slabs = _ImageParts(
+        1, pixels, channels, max(MIN_PART_PIXELS, _ceil_div(pixels, MAX_BIAS_PARTS))
+    )
     _add_parts(_pixel_sums(slabs, slopes), dbias)
 
 
@@ -138,9 +176,12 @@ def conv2d_backward_into(  # noqa: D103
     if _is_pointwise(kernel, pad, stride, groups):
         cublas.gemm(_rows(dx), slopes, weight.T)
         return dx
-    fields = namespace(dx).empty((groups, len(slopes), len(weight)), np.float32)  # so that 16-bit sums are rounded once
+    # so that 16-bit sums are rounded once
+    fields = namespace(dx).empty((groups, len(slopes), len(weight)), np.float32)
     for group in range(groups):
-        cublas.gemm(fields[group], _columns(slopes, group, groups), _columns(weight, group, groups).T)
+        cublas.gemm(
+            fields[group], _columns(slopes, group, groups), _columns(weight, group, groups).T
+        )
     return col2im_into(dx, fields, kernel, pad, stride, groups)
 
 
@@ -173,7 +214,14 @@ def _unpooled(x: Array, channels: int, kernel: int, pad: int, stride: int) -> Ar
 
 
 def _before_pooling(
-    dy: Array, x: Array, kernel: int, pad: int, stride: int, pool: int, winner: Array | None, rectified: Array | None
+    dy: Array,
+    x: Array,
+    kernel: int,
+    pad: int,
+    stride: int,
+    pool: int,
+    winner: Array | None,
+    rectified: Array | None,
 ) -> Array:
     """Return the gradient of the convolution's own output."""
     require_winner(pool, winner)
@@ -218,7 +266,10 @@ def avg_pool_backward_into(dx: Array, dy: Array, rows: int, columns: int) -> Arr
 
 
 class _ImageParts(NamedTuple):
-    """How images are divided among blocks; the fields are arguments of the kernels. of_part: the pixels of a part."""
+    """How images are divided among blocks; the fields are arguments of the kernels.
+
+    of_part: the pixels of a part.
+    """
 
     images: int
     pixels: int
@@ -239,12 +290,16 @@ class _ImageParts(NamedTuple):
 
 
 def _slabs_of(x: Array) -> _ImageParts:
-    """Return parts that do not depend on the number of images, so that an image's result does not either.
+    """Return parts that do not depend on the number of images, so that an image's result does not
+    either.
 
-    Each block of a norm reads the partial sums of all parts of its image. With this size they are an eighth of its own pixels.
+    Each block of a norm reads the partial sums of all parts of its image. With this size they are
+    an eighth of its own pixels.
     """
     images, height, width, channels = x.shape
-    return _ImageParts(images, height * width, channels, max(MIN_PART_PIXELS, 4 * isqrt(height * width)))
+    return _ImageParts(
+        images, height * width, channels, max(MIN_PART_PIXELS, 4 * isqrt(height * width))
+    )
 
 
 def _pixel_sums(slabs: _ImageParts, x: Array) -> Array:
@@ -254,7 +309,9 @@ def _pixel_sums(slabs: _ImageParts, x: Array) -> Array:
 
 
 def _add_parts(parts: Array, *outs: Array, divisor: int = 1) -> None:
-    """Write to each of one or two `outs` its sums of `parts`, divided: a row for each image, or one row for all."""
+    """Write to each of one or two `outs` its sums of `parts`, divided: a row for each image, or one
+    row for all.
+    """
     if not parts.size:
         for out in outs:
             out.fill(0)
@@ -266,7 +323,17 @@ def _add_parts(parts: Array, *outs: Array, divisor: int = 1) -> None:
     count = parts.shape[1] * parts.shape[2] // rows
     threads = THREADS * len(outs) * rows * _ceil_div(channels, SLAB_CHANNELS)
     launch(
-        parts, "images.cu", typed("add_parts", first), threads, first, second, parts, rows, count, channels, np.float32(divisor)
+        parts,
+        "images.cu",
+        typed("add_parts", first),
+        threads,
+        first,
+        second,
+        parts,
+        rows,
+        count,
+        channels,
+        np.float32(divisor),
     )
 
 
@@ -274,17 +341,30 @@ def _add_parts(parts: Array, *outs: Array, divisor: int = 1) -> None:
 
 
 @f32_kernel
-def group_norm_into(y: Array, mean: Array, inverse: Array, x: Array, weight: Array, bias: Array, groups: int) -> Array:  # noqa: D103
+def group_norm_into(  # noqa: D103
+    y: Array, mean: Array, inverse: Array, x: Array, weight: Array, bias: Array, groups: int
+) -> Array:
     slabs = _slabs_of(x)
     parts = slabs.partial_sums(x, 2)
     launch(x, "images.cu", typed("group_moments", x), slabs.threads, parts, x, *slabs)
     arrays = y, mean, inverse, x, weight, bias, parts
-    launch(x, "images.cu", typed("group_norm", x), slabs.threads, *arrays, *slabs, int(groups), np.float32(EPSILON))
+    launch(
+        x,
+        "images.cu",
+        typed("group_norm", x),
+        slabs.threads,
+        *arrays,
+        *slabs,
+        int(groups),
+        np.float32(EPSILON),
+    )
     return y
 
 
 @f32_kernel
-def group_norm_gradients_into(dweight: Array, dbias: Array, dy: Array, x: Array, mean: Array, inverse: Array) -> None:  # noqa: D103
+def group_norm_gradients_into(  # noqa: D103
+    dweight: Array, dbias: Array, dy: Array, x: Array, mean: Array, inverse: Array
+) -> None:
     _add_parts(_group_slopes(_slabs_of(x), dy, x, mean, inverse), dweight, dbias)
 
 
@@ -299,12 +379,16 @@ def group_norm_backward_into(  # noqa: D103
 ) -> Array:
     slabs = _slabs_of(x)
     arrays = dx, dy, x, mean, inverse, weight, _group_slopes(slabs, dy, x, mean, inverse)
-    launch(x, "images.cu", typed("group_norm_backward", x), slabs.threads, *arrays, *slabs, int(groups))
+    launch(
+        x, "images.cu", typed("group_norm_backward", x), slabs.threads, *arrays, *slabs, int(groups)
+    )
     return dx
 
 
 def _group_slopes(slabs: _ImageParts, dy: Array, x: Array, mean: Array, inverse: Array) -> Array:
     """Return each part's gradients of weight and bias."""
     parts = slabs.partial_sums(x, 2)
-    launch(x, "images.cu", typed("group_slopes", x), slabs.threads, parts, dy, x, mean, inverse, *slabs)
+    launch(
+        x, "images.cu", typed("group_slopes", x), slabs.threads, parts, dy, x, mean, inverse, *slabs
+    )
     return parts

@@ -1,4 +1,6 @@
-"""Launches of the CUDA kernels of attention and of Llama-type models; see launches.py and layer_launches.py."""
+"""Launches of the CUDA kernels of attention and of Llama-type models; see launches.py and
+layer_launches.py.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,9 @@ from hpcai.ops.gpu.layer_launches import _floats, column_sums_into, f32_kernel, 
 from hpcai.ops.reference import gated, rows
 
 WIDTHS = 32, 64, 128, 256
-"""The head widths that have kernels; narrower heads are padded, and wider ones go to the references."""
+"""The head widths that have kernels; narrower heads are padded, and wider ones go to the
+references.
+"""
 
 STORED = {DTYPES[name]: np.int32(number) for number, name in enumerate(("f32", "bf16", "f16"))}
 """The number of each dtype, as in `Stored` of attention.cu."""
@@ -38,9 +42,11 @@ def _ints(*values: int) -> tuple[np.int32, ...]:
 
 
 class HeadLayout(NamedTuple):
-    """The heads in a row of attention's input, in the order of the fields of `Shape` in attention.cu.
+    """The heads in a row of attention's input, in the order of the fields of `Shape` in
+    attention.cu.
 
-    columns: of the row. between_heads: the columns from one key-value head's queries, key or value to the next one's.
+    columns: of the row. between_heads: the columns from one key-value head's queries, key or value
+    to the next one's.
     """
 
     kv_heads: int
@@ -56,7 +62,9 @@ def _side_by_side(x: Array, heads: int) -> HeadLayout:
     """Return the layout of rows with all queries, then all keys, then all values."""
     third = x.shape[1] // 3
     width = third // heads
-    return HeadLayout(heads, 1, width, x.shape[1], between_heads=width, first_key=third, first_value=2 * third)
+    return HeadLayout(
+        heads, 1, width, x.shape[1], between_heads=width, first_key=third, first_value=2 * third
+    )
 
 
 def _grouped(x: Array) -> HeadLayout:
@@ -64,7 +72,15 @@ def _grouped(x: Array) -> HeadLayout:
     _, kv_heads, members, width = x.shape
     group = members - 2
     between = members * width
-    return HeadLayout(kv_heads, group, width, kv_heads * between, between, first_key=group * width, first_value=between - width)
+    return HeadLayout(
+        kv_heads,
+        group,
+        width,
+        kv_heads * between,
+        between,
+        first_key=group * width,
+        first_value=between - width,
+    )
 
 
 class _AttentionKernels(NamedTuple):
@@ -95,8 +111,15 @@ class _AttentionKernels(NamedTuple):
         positions_of_block = block * ELEMENTS_OF_LANE // width
         blocks = sequences * heads * -(-context // positions_of_block)
         sizes = _ints(sequences, context, *self.layout, min(self.window or context, context))
-        shape = or_null(self.spans), *sizes, *_floats(1 / sqrt(self.layout.width), self.cap), STORED[self.x.dtype]
-        launch(self.x, "attention.cu", f"{name}_{width}", block * blocks, *arrays, *shape, block=block)
+        shape = (
+            or_null(self.spans),
+            *sizes,
+            *_floats(1 / sqrt(self.layout.width), self.cap),
+            STORED[self.x.dtype],
+        )
+        launch(
+            self.x, "attention.cu", f"{name}_{width}", block * blocks, *arrays, *shape, block=block
+        )
 
 
 def _in_f32(x: Array) -> Array:
@@ -117,12 +140,16 @@ def attention_backward_into(  # noqa: D103
 ) -> Array:
     layout = _side_by_side(x, int(heads))
     if layout.width > WIDTHS[-1]:
-        return rows.attention_backward_into(dx, _in_f32(dy), _in_f32(y), norms, _in_f32(x), heads, spans)
+        return rows.attention_backward_into(
+            dx, _in_f32(dy), _in_f32(y), norms, _in_f32(x), heads, spans
+        )
     return _AttentionKernels(norms, x, layout, spans).backward(dx, dy, y)
 
 
 @f32_kernel
-def gqa_into(y: Array, norms: Array, x: Array, spans: Array | None, window: int, cap: float) -> Array:  # noqa: D103
+def gqa_into(  # noqa: D103
+    y: Array, norms: Array, x: Array, spans: Array | None, window: int, cap: float
+) -> Array:
     if x.shape[3] > WIDTHS[-1]:
         return gated.gqa_into(y, norms, _in_f32(x), spans, window, cap)
     return _AttentionKernels(norms, x, _grouped(x), spans, window, cap).forward(y)
@@ -130,10 +157,19 @@ def gqa_into(y: Array, norms: Array, x: Array, spans: Array | None, window: int,
 
 @f32_kernel
 def gqa_backward_into(  # noqa: D103
-    dx: Array, dy: Array, y: Array, norms: Array, x: Array, spans: Array | None, window: int, cap: float
+    dx: Array,
+    dy: Array,
+    y: Array,
+    norms: Array,
+    x: Array,
+    spans: Array | None,
+    window: int,
+    cap: float,
 ) -> Array:
     if x.shape[3] > WIDTHS[-1]:
-        return gated.gqa_backward_into(dx, _in_f32(dy), _in_f32(y), norms, _in_f32(x), spans, window, cap)
+        return gated.gqa_backward_into(
+            dx, _in_f32(dy), _in_f32(y), norms, _in_f32(x), spans, window, cap
+        )
     return _AttentionKernels(norms, x, _grouped(x), spans, window, cap).backward(dx, dy, y)
 
 
@@ -143,7 +179,17 @@ def gqa_backward_into(  # noqa: D103
 @kernel
 def spans_into(spans: Array, target: Array) -> Array:  # noqa: D103
     windows, context = target.shape
-    launch(spans, "llama.cu", "spans", windows * -(-context // WARP) * WARP, spans, target, windows, context, END)
+    launch(
+        spans,
+        "llama.cu",
+        "spans",
+        windows * -(-context // WARP) * WARP,
+        spans,
+        target,
+        windows,
+        context,
+        END,
+    )
     return spans
 
 
@@ -163,7 +209,9 @@ def gate_into(y: Array, x: Array, gelu: bool) -> Array:  # noqa: D103
 @f32_kernel
 def gate_backward_into(dx: Array, dy: Array, x: Array, gelu: bool) -> Array:  # noqa: D103
     factors = _floats(*gated.GELU if gelu else gated.SILU)
-    launch_rows(dx, "llama.cu", typed("gate_backward", dx), *dy.shape, dx, dy, x, *dy.shape, *factors)
+    launch_rows(
+        dx, "llama.cu", typed("gate_backward", dx), *dy.shape, dx, dy, x, *dy.shape, *factors
+    )
     return dx
 
 
@@ -177,11 +225,26 @@ def _warp_a_head(x: Array) -> int:
 
 
 @f32_kernel
-def rotate_into(y: Array, x: Array, cos: Array, sin: Array, spans: Array | None, scale: float, back: bool) -> Array:  # noqa: D103
+def rotate_into(  # noqa: D103
+    y: Array, x: Array, cos: Array, sin: Array, spans: Array | None, scale: float, back: bool
+) -> Array:
     _, kv_heads, members, width = x.shape
     angles, half = cos.shape
-    arguments = y, x, cos, sin, or_null(spans), *_heads(x), angles, np.int32(half), np.float32(scale), np.bool_(back)
-    launch_rows(y, "llama.cu", typed("rotate", y), len(x), kv_heads * members * (width - half), *arguments)
+    arguments = (
+        y,
+        x,
+        cos,
+        sin,
+        or_null(spans),
+        *_heads(x),
+        angles,
+        np.int32(half),
+        np.float32(scale),
+        np.bool_(back),
+    )
+    launch_rows(
+        y, "llama.cu", typed("rotate", y), len(x), kv_heads * members * (width - half), *arguments
+    )
     return y
 
 
@@ -190,7 +253,17 @@ def head_norm_into(  # noqa: D103
     y: Array, inverse: Array, x: Array, query: Array, key: Array, offset: float, epsilon: float
 ) -> Array:
     launch(
-        y, "llama.cu", typed("head_norm", y), _warp_a_head(x), y, inverse, x, query, key, *_heads(x), *_floats(offset, epsilon)
+        y,
+        "llama.cu",
+        typed("head_norm", y),
+        _warp_a_head(x),
+        y,
+        inverse,
+        x,
+        query,
+        key,
+        *_heads(x),
+        *_floats(offset, epsilon),
     )
     return y
 
@@ -205,7 +278,9 @@ def head_norm_backward_into(  # noqa: D103
 
 
 @f32_kernel
-def head_norm_gradients_into(dquery: Array, dkey: Array, dy: Array, x: Array, inverse: Array) -> None:  # noqa: D103
+def head_norm_gradients_into(  # noqa: D103
+    dquery: Array, dkey: Array, dy: Array, x: Array, inverse: Array
+) -> None:
     count = -(-len(x) // ROWS_OF_PART) * x.shape[1]
     width = x.shape[3]
     of_query, of_key = namespace(x).empty((2, count, width), np.float32)

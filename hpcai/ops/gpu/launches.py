@@ -1,8 +1,10 @@
-"""Launches of the CUDA kernels of collectives and codecs; compiled.py compiles their source in kernels/cuda.
+"""Launches of the CUDA kernels of collectives and codecs; compiled.py compiles their source in
+kernels/cuda.
 
-Each function has the name and the arguments of its operation, and registers itself in KERNELS. The comment at the top of a .cu
-file lists its kernels' parameters. A C++ `long` is an int here, and a `double` is a float; all other numbers must be numpy
-scalars of the exact size. Kernels run asynchronously on the current device and stream.
+Each function has the name and the arguments of its operation, and registers itself in KERNELS. The
+comment at the top of a .cu file lists its kernels' parameters. A C++ `long` is an int here, and a
+`double` is a float; all other numbers must be numpy scalars of the exact size. Kernels run
+asynchronously on the current device and stream.
 """
 
 from __future__ import annotations
@@ -20,9 +22,11 @@ from hpcai.ops.native import OPERATIONS
 from hpcai.ops.reference import layers
 
 KERNELS: dict[str, Callable[..., Any]] = {}
-"""Operation's name -> the function that launches its kernel, with arguments that signature.py has checked.
+"""Operation's name -> the function that launches its kernel, with arguments that signature.py has
+checked.
 
-The values of indices are not checked, since that would wait for the device, so a kernel must check its own bounds.
+The values of indices are not checked, since that would wait for the device, so a kernel must check
+its own bounds.
 """
 
 THREADS = 256
@@ -41,8 +45,13 @@ def _resident(xp: Any, device: int) -> int:
     return BLOCKS * xp.cuda.Device(device).attributes["MultiProcessorCount"]
 
 
-def launch(like: Array, file: str, name: str, threads: int, *arguments: Any, block: int = THREADS) -> None:
-    """Launch a kernel with arrays of the library of `like`. threads: the number of work items; fewer threads loop over them."""
+def launch(
+    like: Array, file: str, name: str, threads: int, *arguments: Any, block: int = THREADS
+) -> None:
+    """Launch a kernel with arrays of the library of `like`.
+
+    threads: the number of work items; fewer threads loop over them.
+    """
     if threads <= 0:
         return
     xp = namespace(like)
@@ -65,7 +74,9 @@ def require_reachable(xp: Any, x: Any, device: int) -> None:
         )
 
 
-def launch_rows(like: Array, file: str, name: str, rows: int, columns: int, *arguments: Any) -> None:
+def launch_rows(
+    like: Array, file: str, name: str, rows: int, columns: int, *arguments: Any
+) -> None:
     """Launch a kernel in which each block takes a row, and each thread four columns at a time."""
     block = max(32, min(THREADS, -(-columns // 128) * 32))
     launch(like, file, name, rows * block, *arguments, block=block)
@@ -83,7 +94,9 @@ def typed(name: str, x: Array) -> str:
 
 
 def _pieces(x: Array) -> int:
-    """Return the number of threads for x at 16 bytes each, plus one for an array that is not aligned to 16 bytes."""
+    """Return the number of threads for x at 16 bytes each, plus one for an array that is not
+    aligned to 16 bytes.
+    """
     return x.nbytes // 16 + 1 if x.size else 0
 
 
@@ -92,20 +105,41 @@ def _pieces(x: Array) -> int:
 
 @kernel
 def fold_into(acc: Array, x: Array, op: str) -> Array:  # noqa: D103
-    launch(acc, "fold.cu", f"fold_{SHORT_NAMES[x.dtype]}", _pieces(acc), acc, x, acc.size, np.int32(OPERATIONS[op]))
+    launch(
+        acc,
+        "fold.cu",
+        f"fold_{SHORT_NAMES[x.dtype]}",
+        _pieces(acc),
+        acc,
+        x,
+        acc.size,
+        np.int32(OPERATIONS[op]),
+    )
     return acc
 
 
 @kernel
 def cast_into(out: Array, x: Array) -> Array:  # noqa: D103
-    name = f"narrow_{SHORT_NAMES[out.dtype]}" if out.itemsize == 2 else f"widen_{SHORT_NAMES[x.dtype]}"
-    launch(out, "fold.cu", name, _pieces(max(out, x, key=lambda array: array.itemsize)), out, x, out.size)
+    name = (
+        f"narrow_{SHORT_NAMES[out.dtype]}" if out.itemsize == 2 else f"widen_{SHORT_NAMES[x.dtype]}"
+    )
+    launch(
+        out,
+        "fold.cu",
+        name,
+        _pieces(max(out, x, key=lambda array: array.itemsize)),
+        out,
+        x,
+        out.size,
+    )
     return out
 
 
 @kernel
 def cast_keeping_into(out: Array, x: Array, memory: Array) -> Array:  # noqa: D103
-    launch(out, "fold.cu", f"cast_keeping_{SHORT_NAMES[out.dtype]}", _pieces(x), out, x, memory, x.size)
+    launch(
+        out, "fold.cu", f"cast_keeping_{SHORT_NAMES[out.dtype]}", _pieces(x), out, x, memory, x.size
+    )
     return out
 
 
@@ -123,17 +157,35 @@ def divide_into(x: Array, divisor: int) -> Array:  # noqa: D103
 
 
 @kernel
-def fold_ranks_into(targets: Sequence[Array], sources: Sequence[Array], op: str, divisor: int) -> None:  # noqa: D103
+def fold_ranks_into(  # noqa: D103
+    targets: Sequence[Array], sources: Sequence[Array], op: str, divisor: int
+) -> None:
     first = sources[0]
     outs, xs = (_table(first, *map(address, arrays)) for arrays in (targets, sources))
     name = f"fold_ranks_{SHORT_NAMES[first.dtype]}"
     counts = (np.int32(len(targets)), np.int32(len(sources)))
     code = np.int32(OPERATIONS[op])
-    launch(first, "fold.cu", name, _pieces(first), outs, counts[0], xs, counts[1], code, int(divisor), 0, first.size)
+    launch(
+        first,
+        "fold.cu",
+        name,
+        _pieces(first),
+        outs,
+        counts[0],
+        xs,
+        counts[1],
+        code,
+        int(divisor),
+        0,
+        first.size,
+    )
 
 
 def _table(like: Any, *numbers: int) -> Array:
-    """Return numbers, such as addresses, on the device of `like`. Gradients do not move, so one cached copy serves all steps."""
+    """Return numbers, such as addresses, on the device of `like`.
+
+    Gradients do not move, so one cached copy serves all steps.
+    """
     return _numbers(namespace(like), like.device.id, *numbers)
 
 
@@ -148,24 +200,58 @@ def _numbers(xp: Any, device: int, *numbers: int) -> Array:
 
 
 @kernel
-def encode_blocks_into(scales: Array, packed: Array, x: Array, form: str, memory: Array | None, key: int | None) -> Array:
+def encode_blocks_into(
+    scales: Array, packed: Array, x: Array, form: str, memory: Array | None, key: int | None
+) -> Array:
     """Launch the operation's kernel. The count of non-finite blocks stays on the device."""
     bad = namespace(x).zeros(1, np.uint32)
     rounding = np.bool_(key is not None), np.uint32(key or 0)
     residual = NULL if memory is None else memory
-    launch(x, "codecs.cu", f"encode_{form}", 32 * scales.size, x, residual, x.size, scales, packed, *rounding, bad)
+    launch(
+        x,
+        "codecs.cu",
+        f"encode_{form}",
+        32 * scales.size,
+        x,
+        residual,
+        x.size,
+        scales,
+        packed,
+        *rounding,
+        bad,
+    )
     return bad[0]
 
 
 @kernel
 def decode_blocks_into(out: Array, scales: Array, packed: Array, form: str, weight: float) -> Array:  # noqa: D103
-    launch(out, "codecs.cu", f"decode_{form}", 32 * scales.size, out, out.size, scales, packed, np.float32(weight))
+    launch(
+        out,
+        "codecs.cu",
+        f"decode_{form}",
+        32 * scales.size,
+        out,
+        out.size,
+        scales,
+        packed,
+        np.float32(weight),
+    )
     return out
 
 
 @kernel
 def add_blocks_into(acc: Array, scales: Array, packed: Array, form: str, weight: float) -> Array:  # noqa: D103
-    launch(acc, "codecs.cu", f"add_{form}", 32 * scales.size, acc, acc.size, scales, packed, np.float32(weight))
+    launch(
+        acc,
+        "codecs.cu",
+        f"add_{form}",
+        32 * scales.size,
+        acc,
+        acc.size,
+        scales,
+        packed,
+        np.float32(weight),
+    )
     return acc
 
 
@@ -181,14 +267,34 @@ def block_tops_into(tops: Array, x: Array, memory: Array) -> Array:  # noqa: D10
 @kernel
 def encode_lanes_into(lanes: Array, scales: Array, memory: Array, limit: int) -> Array:  # noqa: D103
     name = f"encode_u{8 * lanes.itemsize}"
-    launch(lanes, "integers.cu", name, 32 * scales.size, lanes, scales, memory, memory.size, np.int32(limit))
+    launch(
+        lanes,
+        "integers.cu",
+        name,
+        32 * scales.size,
+        lanes,
+        scales,
+        memory,
+        memory.size,
+        np.int32(limit),
+    )
     return lanes
 
 
 @kernel
 def decode_lanes_into(out: Array, lanes: Array, scales: Array, limit: int, ranks: int) -> Array:  # noqa: D103
     unit = np.int32(ranks * limit), np.float32(1) / np.float32(ranks)
-    launch(out, "integers.cu", f"decode_u{8 * lanes.itemsize}", 32 * scales.size, out, lanes, scales, out.size, *unit)
+    launch(
+        out,
+        "integers.cu",
+        f"decode_u{8 * lanes.itemsize}",
+        32 * scales.size,
+        out,
+        lanes,
+        scales,
+        out.size,
+        *unit,
+    )
     return out
 
 
@@ -232,15 +338,30 @@ def largest_into(index: Array, value: Array, x: Array, memory: Array | None) -> 
     source = x if memory is None else memory
     for level in range(3):
         residual = NULL if memory is None else memory
-        launch(x, "select.cu", "find_largest", _pieces(x), search, x, residual, n, k, np.int32(level))
+        launch(
+            x, "select.cu", "find_largest", _pieces(x), search, x, residual, n, k, np.int32(level)
+        )
     launch(x, "select.cu", "count_chosen", THREADS * tiles.size, search, source, tiles, n)
-    launch(x, "select.cu", "write_chosen", THREADS * tiles.size, search, source, tiles, n, index, value)
+    launch(
+        x, "select.cu", "write_chosen", THREADS * tiles.size, search, source, tiles, n, index, value
+    )
     return index, value
 
 
 @kernel
 def scatter_add_into(acc: Array, index: Array, value: Array, weight: float) -> Array:  # noqa: D103
-    launch(acc, "select.cu", "scatter_add", index.size, acc, acc.size, index, value, index.size, np.float32(weight))
+    launch(
+        acc,
+        "select.cu",
+        "scatter_add",
+        index.size,
+        acc,
+        acc.size,
+        index,
+        value,
+        index.size,
+        np.float32(weight),
+    )
     return acc
 
 
@@ -258,13 +379,34 @@ def gather_rows_into(rows: Array, x: Array, index: Array) -> Array:  # noqa: D10
 
 @kernel
 def scatter_add_rows_into(x: Array, rows: Array, index: Array, weight: float) -> Array:  # noqa: D103
-    launch(x, "select.cu", "scatter_add_rows", rows.size, x, x.size, rows, index, *rows.shape, np.float32(weight))
+    launch(
+        x,
+        "select.cu",
+        "scatter_add_rows",
+        rows.size,
+        x,
+        x.size,
+        rows,
+        index,
+        *rows.shape,
+        np.float32(weight),
+    )
     return x
 
 
 @kernel
 def scatter_zero_rows_into(x: Array, index: Array, width: int) -> Array:  # noqa: D103
-    launch(x, "select.cu", "scatter_zero_rows", index.size * width, x, x.size, index, index.size, int(width))
+    launch(
+        x,
+        "select.cu",
+        "scatter_zero_rows",
+        index.size * width,
+        x,
+        x.size,
+        index,
+        index.size,
+        int(width),
+    )
     return x
 
 

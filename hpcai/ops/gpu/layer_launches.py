@@ -1,4 +1,6 @@
-"""Launches of the CUDA kernels of layers; see launches.py. The kernels compute in f32: dispatch.py gives f64 to
+"""Launches of the CUDA kernels of layers; see launches.py.
+
+The kernels compute in f32: dispatch.py gives f64 to
 the references.
 """
 
@@ -106,17 +108,40 @@ def layer_norm_into(  # noqa: D103
     offset: float = 0.0,
 ) -> Array:
     arrays = y, mean, inverse, x, weight, NULL if bias is None else bias
-    launch_rows(y, "rows.cu", typed("layer_norm", y), *y.shape, *arrays, *y.shape, np.float32(epsilon), np.float32(offset))
+    launch_rows(
+        y,
+        "rows.cu",
+        typed("layer_norm", y),
+        *y.shape,
+        *arrays,
+        *y.shape,
+        np.float32(epsilon),
+        np.float32(offset),
+    )
     return y
 
 
 @f32_kernel
 def layer_norm_backward_into(  # noqa: D103
-    dx: Array, dy: Array, x: Array, mean: Array, inverse: Array, weight: Array, centred: bool, offset: float = 0.0
+    dx: Array,
+    dy: Array,
+    x: Array,
+    mean: Array,
+    inverse: Array,
+    weight: Array,
+    centred: bool,
+    offset: float = 0.0,
 ) -> Array:
     arrays = dx, dy, x, mean, inverse, weight
     launch_rows(
-        dx, "rows.cu", typed("layer_norm_backward", x), *dx.shape, *arrays, *dx.shape, np.bool_(centred), np.float32(offset)
+        dx,
+        "rows.cu",
+        typed("layer_norm_backward", x),
+        *dx.shape,
+        *arrays,
+        *dx.shape,
+        np.bool_(centred),
+        np.float32(offset),
     )
     return dx
 
@@ -131,18 +156,45 @@ def row_max_into(top: Array, x: Array) -> Array:  # noqa: D103
 def exponentials_into(  # noqa: D103
     out: Array, sums: Array, picked: Array, x: Array, top: Array, labels: Array, first: int
 ) -> None:
-    launch_rows(x, "rows.cu", typed("exponentials", x), *x.shape, out, sums, picked, x, top, labels, *x.shape, int(first))
+    launch_rows(
+        x,
+        "rows.cu",
+        typed("exponentials", x),
+        *x.shape,
+        out,
+        sums,
+        picked,
+        x,
+        top,
+        labels,
+        *x.shape,
+        int(first),
+    )
 
 
 @f32_kernel
-def cross_entropy_backward_into(out: Array, sums: Array, labels: Array, first: int, scale: float) -> Array:  # noqa: D103
+def cross_entropy_backward_into(  # noqa: D103
+    out: Array, sums: Array, labels: Array, first: int, scale: float
+) -> Array:
     more = int(first), np.float32(scale)
-    launch_rows(out, "rows.cu", typed("cross_entropy_backward", out), *out.shape, out, sums, labels, *out.shape, *more)
+    launch_rows(
+        out,
+        "rows.cu",
+        typed("cross_entropy_backward", out),
+        *out.shape,
+        out,
+        sums,
+        labels,
+        *out.shape,
+        *more,
+    )
     return out
 
 
 @f32_kernel
-def softmax_cross_entropy_into(dlogits: Array, logits: Array, labels: Array, scale: float) -> tuple[Array, Array]:  # noqa: D103
+def softmax_cross_entropy_into(  # noqa: D103
+    dlogits: Array, logits: Array, labels: Array, scale: float
+) -> tuple[Array, Array]:
     return _cross_entropy(dlogits, logits, labels, NULL, scale)
 
 
@@ -153,13 +205,23 @@ def weighted_softmax_cross_entropy_into(  # noqa: D103
     return _cross_entropy(dlogits, logits, labels, weights, scale)
 
 
-def _cross_entropy(dlogits: Array, logits: Array, labels: Array, weights: Any, scale: float) -> tuple[Array, Array]:
+def _cross_entropy(
+    dlogits: Array, logits: Array, labels: Array, weights: Any, scale: float
+) -> tuple[Array, Array]:
     xp = namespace(logits)
     rows = len(logits)
     losses = xp.empty(rows, np.float64)
     right = xp.empty(rows, np.int64)
     arrays = dlogits, logits, labels, weights, losses, right
-    launch_rows(logits, "rows.cu", typed("softmax_cross_entropy", logits), *logits.shape, *arrays, *logits.shape, float(scale))
+    launch_rows(
+        logits,
+        "rows.cu",
+        typed("softmax_cross_entropy", logits),
+        *logits.shape,
+        *arrays,
+        *logits.shape,
+        float(scale),
+    )
     return _totals("sum_losses", losses, right)
 
 
@@ -170,7 +232,9 @@ def cross_entropy_totals(sums: Array, picked: Array) -> tuple[Array, Array]:
 
 
 def _totals(name: str, first: Array, second: Array) -> tuple[Array, Array]:
-    """Return the sum of losses and the number of correct rows, which a kernel computes from two values of each row."""
+    """Return the sum of losses and the number of correct rows, which a kernel computes from two
+    values of each row.
+    """
     xp = namespace(first)
     total = xp.empty((), np.float64)
     correct = xp.empty((), np.int64)
@@ -199,7 +263,10 @@ def layer_norm_gradients_into(  # noqa: D103
 
 
 def _sum_columns(name: str, x: Array, totals: list[Array | None], *arrays: Any) -> None:
-    """Launch a kernel that writes `totals`, sums over the rows of x. arrays: the kernel's first arguments."""
+    """Launch a kernel that writes `totals`, sums over the rows of x.
+
+    arrays: the kernel's first arguments.
+    """
     count, columns = x.shape
     if count == 0:
         for total in totals:
@@ -214,11 +281,25 @@ def _sum_columns(name: str, x: Array, totals: list[Array | None], *arrays: Any) 
         xp = namespace(x)
         partial = xp.ndarray((len(totals), parts, columns), np.float32)
         ended = _counters.of_stream(xp, strips)
-    launch(x, "rows.cu", typed(name, x), THREADS * strips * parts, *arrays, count, columns, partial, ended, of_part)
+    launch(
+        x,
+        "rows.cu",
+        typed(name, x),
+        THREADS * strips * parts,
+        *arrays,
+        count,
+        columns,
+        partial,
+        ended,
+        of_part,
+    )
 
 
 class _Counters(threading.local):
-    """Counters that kernels leave at 0, which saves a memset for each launch. Streams may overlap, so each has its own."""
+    """Counters that kernels leave at 0, which saves a memset for each launch.
+
+    Streams may overlap, so each has its own.
+    """
 
     def __init__(self) -> None:
         self.by_stream: dict[tuple[int, int], Any] = {}
@@ -250,34 +331,80 @@ def windows(content: Array, index: Array, context: int, phase: int = 0) -> tuple
     x = xp.empty(shape, np.int64)
     target = xp.empty(shape, np.int64)
     name = f"windows_u{8 * content.itemsize}"
-    launch(x, "sequence.cu", name, x.size, x, target, content, index, content.size, *shape, int(phase))
+    launch(
+        x, "sequence.cu", name, x.size, x, target, content, index, content.size, *shape, int(phase)
+    )
     return x, target
 
 
 @f32_kernel
-def embed_into(y: Array, tokens: Array, table: Array, first: int, positions: Array | None, spans: Array | None) -> Array:  # noqa: D103
+def embed_into(  # noqa: D103
+    y: Array, tokens: Array, table: Array, first: int, positions: Array | None, spans: Array | None
+) -> Array:
     position_table, context = (NULL, 1) if positions is None else (positions, len(positions))
-    arguments = y, tokens, table, position_table, *y.shape, int(first), len(table), context, or_null(spans)
+    arguments = (
+        y,
+        tokens,
+        table,
+        position_table,
+        *y.shape,
+        int(first),
+        len(table),
+        context,
+        or_null(spans),
+    )
     launch_rows(y, "sequence.cu", typed("embed", y), *y.shape, *arguments)
     return y
 
 
 @f32_kernel
 def embed_gradients_into(  # noqa: D103
-    dtable: Array, dpositions: Array | None, dy: Array, tokens: Array, first: int, spans: Array | None
+    dtable: Array,
+    dpositions: Array | None,
+    dy: Array,
+    tokens: Array,
+    first: int,
+    spans: Array | None,
 ) -> None:
     order, ordered = _sorted(tokens)
     entries, columns = dtable.shape
     begin = namespace(dy).empty(entries + 1, np.int64)
-    launch(dy, "sequence.cu", "starts", entries + 1, begin, ordered, tokens.size, int(first), entries)
-    launch_rows(dy, "sequence.cu", typed("embed_gradients", dy), entries, columns, dtable, dy, order, begin, entries, columns)
+    launch(
+        dy, "sequence.cu", "starts", entries + 1, begin, ordered, tokens.size, int(first), entries
+    )
+    launch_rows(
+        dy,
+        "sequence.cu",
+        typed("embed_gradients", dy),
+        entries,
+        columns,
+        dtable,
+        dy,
+        order,
+        begin,
+        entries,
+        columns,
+    )
     if dpositions is not None:
         shape = dpositions.shape
-        launch_rows(dy, "sequence.cu", typed("position_gradients", dy), *shape, dpositions, dy, *shape, len(dy), or_null(spans))
+        launch_rows(
+            dy,
+            "sequence.cu",
+            typed("position_gradients", dy),
+            *shape,
+            dpositions,
+            dy,
+            *shape,
+            len(dy),
+            or_null(spans),
+        )
 
 
 def _sorted(tokens: Array) -> tuple[Array, Array]:
-    """Return the stable order of tokens, and the tokens in that order. cupy's sort takes several launches, and may wait."""
+    """Return the stable order of tokens, and the tokens in that order.
+
+    cupy's sort takes several launches, and may wait.
+    """
     xp = namespace(tokens)
     count = tokens.size
     if count > MAX_COUNTED_TOKENS:
@@ -291,6 +418,11 @@ def _sorted(tokens: Array) -> tuple[Array, Array]:
 
 @f32_kernel
 def dropout_into(y: Array, x: Array, key: int, first: int, rate: float) -> Array:  # noqa: D103
-    numbers = np.uint64(key), np.uint64(first), np.uint64(round(rate * 2**32)), np.float32(1 / (1 - rate))
+    numbers = (
+        np.uint64(key),
+        np.uint64(first),
+        np.uint64(round(rate * 2**32)),
+        np.float32(1 / (1 - rate)),
+    )
     launch(y, "sequence.cu", typed("dropout", x), _pieces(x), y, x, x.size, *numbers)
     return y

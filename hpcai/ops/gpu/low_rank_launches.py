@@ -1,4 +1,6 @@
-"""Launches of kernels/cuda/low_rank.cu: PowerSGD's products for all matrices of a flat array at once."""
+"""Launches of kernels/cuda/low_rank.cu: PowerSGD's products for all matrices of a flat array at
+once.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +23,23 @@ def _starts(lengths: Iterable[int]) -> list[int]:
 
 
 class LowRank:
-    """The matrices M of a flat array. Their factors P and Q are stacked in flat arrays of `p_size` and `q_size` elements.
+    """The matrices M of a flat array.
+
+    Their factors P and Q are stacked in flat arrays of `p_size` and `q_size` elements.
 
     `tail_size` elements are in no matrix; they follow the Q's in the same array.
     """
 
-    def __init__(self, matrices: Sequence[tuple[int, tuple[int, ...]]], unfactored: Sequence[slice], rank: int):
-        """matrices: the start and shape of each. unfactored: the other elements. rank: the columns of a factor."""
+    def __init__(
+        self,
+        matrices: Sequence[tuple[int, tuple[int, ...]]],
+        unfactored: Sequence[slice],
+        rank: int,
+    ):
+        """matrices: the start and shape of each.
+
+        unfactored: the other elements. rank: the columns of a factor.
+        """
         shapes = [shape for _, shape in matrices]
         self._rank = rank
         self._of_left = _starts(-(-rows // ROWS_OF_WARP) for rows, _ in shapes)
@@ -40,7 +52,13 @@ class LowRank:
         p_starts = _starts(rows * rank for rows, _ in shapes)
         self._matrices: list[int] = []
         for i, (start, shape) in enumerate(matrices):
-            self._matrices += [start, *shape, p_starts[i], self._of_right[i], self._of_slabs[i] * rank]
+            self._matrices += [
+                start,
+                *shape,
+                p_starts[i],
+                self._of_right[i],
+                self._of_slabs[i] * rank,
+            ]
         self.p_size = p_starts[-1]
         self.q_size = self._of_right[-1]
         self.tail_size = self._of_tail[-1]
@@ -50,7 +68,9 @@ class LowRank:
         self._launch("left_factors", self._of_left, WARP, p, residual, x, q)
 
     def right_factors(self, q: Array, residual: Array, x: Array, p: Array) -> None:
-        """Write Q = M^T P, followed by the other elements of x + residual, whose residual becomes zero."""
+        """Write Q = M^T P, followed by the other elements of x + residual, whose residual becomes
+        zero.
+        """
         slabs = namespace(x).empty(self._of_slabs[-1] * self._rank, x.dtype)
         self._launch("slab_products", self._of_slabs, 1, slabs, residual, p)
         self._launch("right_factors", self._of_right, 1, q, slabs)
@@ -65,15 +85,33 @@ class LowRank:
         """Copy each column of a Q that is not zero to `kept`."""
         self._launch("keep_columns", self._of_columns, WARP, kept, q)
 
-    def _launch(self, name: str, first_items: list[int], threads_per_item: int, *arrays: Array) -> None:
+    def _launch(
+        self, name: str, first_items: list[int], threads_per_item: int, *arrays: Array
+    ) -> None:
         if first_items[-1]:
             like = arrays[0]
             tables = _table(like, *self._matrices), _table(like, *first_items)
             launch(
-                like, "low_rank.cu", name, threads_per_item * first_items[-1], *tables, len(first_items) - 1, self._rank, *arrays
+                like,
+                "low_rank.cu",
+                name,
+                threads_per_item * first_items[-1],
+                *tables,
+                len(first_items) - 1,
+                self._rank,
+                *arrays,
             )
 
     def _launch_on_tail(self, name: str, q: Array, *arrays: Array) -> None:
         if self.tail_size:
             tables = _table(q, *self._unfactored), _table(q, *self._of_tail)
-            launch(q, "low_rank.cu", name, self.tail_size, *tables, len(self._unfactored), q[self.q_size :], *arrays)
+            launch(
+                q,
+                "low_rank.cu",
+                name,
+                self.tail_size,
+                *tables,
+                len(self._unfactored),
+                q[self.q_size :],
+                *arrays,
+            )

@@ -1,7 +1,10 @@
-"""Launches of the CUDA kernels that only reducers use. They have no twins for CPUs, where reducers work piece by piece in the
-cache, and they trust their arguments. None waits for the device.
+"""Launches of the CUDA kernels that only reducers use.
 
-`rows` is a contiguous matrix with one payload in each row; kernels/cuda/payloads.hpp says how an array is cut into rows.
+They have no twins for CPUs, where reducers work piece by piece in the cache, and they trust their
+arguments. None waits for the device.
+
+`rows` is a contiguous matrix with one payload in each row; kernels/cuda/payloads.hpp says how an
+array is cut into rows.
 """
 
 from __future__ import annotations
@@ -23,7 +26,9 @@ SPAN_BLOCKS = 1024
 
 
 def _matrix(rows: Array) -> tuple[Array, int, int]:
-    """Return the first arguments of a kernel on rows: the rows, their number, and the bytes of each."""
+    """Return the first arguments of a kernel on rows: the rows, their number, and the bytes of
+    each.
+    """
     count, columns = rows.shape
     return rows, count, columns * rows.itemsize
 
@@ -39,32 +44,81 @@ def _by_fours(x: Array) -> int:
 # codecs.cu and groups.cu
 
 
-def encode_rows(form: str, rows: Array, x: Array, residual: Array, feedback: bool, scale: float) -> None:
-    """Encode chunk r of x into row r, as `RowCoder.encode`. form: a format of blocks, "bf16" or "f16"."""
+def encode_rows(
+    form: str, rows: Array, x: Array, residual: Array, feedback: bool, scale: float
+) -> None:
+    """Encode chunk r of x into row r, as `RowCoder.encode`.
+
+    form: a format of blocks, "bf16" or "f16".
+    """
     source = x, residual, x.size, np.bool_(feedback), np.float32(scale)
     launch(x, "codecs.cu", f"encode_rows_{form}", _by_blocks(x), *_matrix(rows), *source)
 
 
 def encode_group_rows(
-    bits: int, gains: Sequence[float], rows: Array, x: Array, residual: Array, feedback: bool, scale: float
+    bits: int,
+    gains: Sequence[float],
+    rows: Array,
+    x: Array,
+    residual: Array,
+    feedback: bool,
+    scale: float,
 ) -> None:
-    """Encode chunk r of x into row r with `bits` bits an element, as `RowCoder.encode`. gains: of a block's 3rd to 8th bit."""
+    """Encode chunk r of x into row r with `bits` bits an element, as `RowCoder.encode`.
+
+    gains: of a block's 3rd to 8th bit.
+    """
     layout = *_matrix(rows), x.size, np.int32(bits)
     spans = -(-block_count(x.size) // (len(rows) * SPAN_BLOCKS))
-    launch(x, "groups.cu", "group_scales", _by_blocks(x), *layout, x, residual, np.bool_(feedback), np.float32(scale))
+    launch(
+        x,
+        "groups.cu",
+        "group_scales",
+        _by_blocks(x),
+        *layout,
+        x,
+        residual,
+        np.bool_(feedback),
+        np.float32(scale),
+    )
     launch(x, "groups.cu", "group_widths", THREADS * len(rows) * spans, *layout, spans, *gains)
     launch(x, "groups.cu", "group_planes", _by_blocks(x), *layout, residual, np.float32(scale))
 
 
 def decode_rows(form: str, out: Array, rows: Array, bits: int = 0) -> None:
-    """Decode row r into chunk r of `out`. form: as for `encode_rows`, or "groups" with their `bits`."""
-    launch(out, _file_of(form), f"decode_rows_{form}", _by_blocks(out), *_matrix(rows), out, out.size, np.int32(bits))
+    """Decode row r into chunk r of `out`.
+
+    form: as for `encode_rows`, or "groups" with their `bits`.
+    """
+    launch(
+        out,
+        _file_of(form),
+        f"decode_rows_{form}",
+        _by_blocks(out),
+        *_matrix(rows),
+        out,
+        out.size,
+        np.int32(bits),
+    )
 
 
 def average_rows(form: str, out: Array, rows: Array, bits: int = 0) -> None:
-    """Write the mean of the decoded rows, added in their order, to `out`. form, bits: as for `decode_rows`."""
+    """Write the mean of the decoded rows, added in their order, to `out`.
+
+    form, bits: as for `decode_rows`.
+    """
     weight = np.float32(1.0 / len(rows))
-    launch(out, _file_of(form), f"average_rows_{form}", _by_blocks(out), *_matrix(rows), out, out.size, np.int32(bits), weight)
+    launch(
+        out,
+        _file_of(form),
+        f"average_rows_{form}",
+        _by_blocks(out),
+        *_matrix(rows),
+        out,
+        out.size,
+        np.int32(bits),
+        weight,
+    )
 
 
 def _file_of(form: str) -> str:
@@ -74,20 +128,36 @@ def _file_of(form: str) -> str:
 # select.cu
 
 
-def encode_largest(row: Array, k: int, x: Array, residual: Array, feedback: bool, scale: float) -> None:
-    """Write the indices of the k largest elements to `row`, and then their values. Other arguments: as `RowCoder.encode`."""
+def encode_largest(
+    row: Array, k: int, x: Array, residual: Array, feedback: bool, scale: float
+) -> None:
+    """Write the indices of the k largest elements to `row`, and then their values.
+
+    Other arguments: as `RowCoder.encode`.
+    """
     words = row.view(np.uint32)
     index = words[:k]
     value = words[k : 2 * k].view(np.float32)
     if feedback and scale == 1:
         launches.largest_into(index, value, x, residual)
     else:
-        launch(x, "select.cu", "scaled_sum", _by_fours(x), residual, x, x.size, np.bool_(feedback), np.float32(scale))
+        launch(
+            x,
+            "select.cu",
+            "scaled_sum",
+            _by_fours(x),
+            residual,
+            x,
+            x.size,
+            np.bool_(feedback),
+            np.float32(scale),
+        )
         launches.largest_into(index, value, residual, None)
     if feedback:
         launches.scatter_zero_into(residual, index)
     else:
-        launches.scatter_add_into(residual, index, value, -1.0)  # a value that is not finite leaves NaN
+        # a value that is not finite leaves NaN
+        launches.scatter_add_into(residual, index, value, -1.0)
     if scale != 1:
         residual /= np.float32(scale)
 
@@ -96,7 +166,15 @@ def average_sparse_rows(out: Array, rows: Array, k: int) -> None:
     """Write the mean of rows from `encode_largest`, added in their order, to `out`."""
     tiles = -(-out.size // launches.TILE)
     launch(
-        out, "select.cu", "average_rows_sparse", THREADS * tiles, *_matrix(rows), out, out.size, k, np.float32(1.0 / len(rows))
+        out,
+        "select.cu",
+        "average_rows_sparse",
+        THREADS * tiles,
+        *_matrix(rows),
+        out,
+        out.size,
+        k,
+        np.float32(1.0 / len(rows)),
     )
 
 
@@ -115,29 +193,78 @@ def raise_to_largest_magnitude(largest: Array, x: Array) -> None:
 
 def to_fixed_below(sums: Array, x: Array, largest: Array, bits: int) -> None:
     """Write x to `sums`, i64, in units that lie `bits` bits below the power of two above `largest`."""
-    launch(x, "integers.cu", "to_fixed_below", _by_fours(x), sums, x, x.size, largest, np.int32(bits))
+    launch(
+        x, "integers.cu", "to_fixed_below", _by_fours(x), sums, x, x.size, largest, np.int32(bits)
+    )
 
 
 def mean_of_fixed(out: Array, sums: Array, largest: Array, bits: int, ranks: int) -> None:
-    """Write the mean of `ranks` summed results of `to_fixed_below` to `out`; NaN unless `largest` is finite."""
-    launch(out, "integers.cu", "mean_of_fixed", _by_fours(out), out, sums, out.size, largest, np.int32(bits), np.float32(ranks))
+    """Write the mean of `ranks` summed results of `to_fixed_below` to `out`; NaN unless `largest`
+    is finite.
+    """
+    launch(
+        out,
+        "integers.cu",
+        "mean_of_fixed",
+        _by_fours(out),
+        out,
+        sums,
+        out.size,
+        largest,
+        np.int32(bits),
+        np.float32(ranks),
+    )
 
 
 # rails.cu
 
 
 def pad_chunks(rows: Array, x: Array, chunks: Sequence[slice]) -> None:
-    """Copy chunk r of x to row r of `rows`, f32, and fill up with zeros. All chunks but the last are equally long."""
-    launch(x, "rails.cu", "pad_chunks", _by_fours(rows), rows, *rows.shape, x, x.size, len(chunks), chunks[0].stop)
+    """Copy chunk r of x to row r of `rows`, f32, and fill up with zeros.
+
+    All chunks but the last are equally long.
+    """
+    launch(
+        x,
+        "rails.cu",
+        "pad_chunks",
+        _by_fours(rows),
+        rows,
+        *rows.shape,
+        x,
+        x.size,
+        len(chunks),
+        chunks[0].stop,
+    )
 
 
 def unpad_chunks(x: Array, rows: Array, chunks: Sequence[slice]) -> None:
     """Undo `pad_chunks`."""
-    launch(x, "rails.cu", "unpad_chunks", _by_fours(x), rows, rows.shape[1], x, x.size, len(chunks), chunks[0].stop)
+    launch(
+        x,
+        "rails.cu",
+        "unpad_chunks",
+        _by_fours(x),
+        rows,
+        rows.shape[1],
+        x,
+        x.size,
+        len(chunks),
+        chunks[0].stop,
+    )
 
 
 def move_outside(source: Array, kept: slice, target: Array, weight: int) -> None:
     """As `move_outside` of reduce/by_node.py."""
     if kept.stop - kept.start < source.size:
         bounds = source.size, kept.start, kept.stop
-        launch(source, "rails.cu", "move_outside", _by_fours(source), source, target, *bounds, np.float32(weight))
+        launch(
+            source,
+            "rails.cu",
+            "move_outside",
+            _by_fours(source),
+            source,
+            target,
+            *bounds,
+            np.float32(weight),
+        )

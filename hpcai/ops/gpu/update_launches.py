@@ -1,6 +1,8 @@
-"""Launches of the CUDA kernels of optimizers.cu: the optimizers' passes, sums of squares, and the decision of a step.
+"""Launches of the CUDA kernels of optimizers.cu: the optimizers' passes, sums of squares, and the
+decision of a step.
 
-See launches.py. In the passes `scale` may be a `DeviceScale`, which the checks of operations refuse: call `.trusted`.
+See launches.py. In the passes `scale` may be a `DeviceScale`, which the checks of operations
+refuse: call `.trusted`.
 """
 
 from __future__ import annotations
@@ -23,7 +25,8 @@ class DeviceScale(NamedTuple):
     """The factor of the gradient in an update, which a GPU has computed and the host does not know.
 
     value: a 0-d f64 array. NaN means that the step is skipped: the update changes nothing.
-    rounded: None, or a 16-bit array that receives the updated parameters. The gradient then has that dtype too.
+    rounded: None, or a 16-bit array that receives the updated parameters. The gradient then has
+    that dtype too.
     """
 
     value: Array
@@ -41,10 +44,23 @@ def _numbers(p: Array, scale: Scale, *rates: float) -> list[Any]:
     return [number(scale), NULL, *map(number, rates)]
 
 
-def _update(name: str, p: Array, g: Array, state: Sequence[Array], scale: Scale, *rates: float) -> None:
+def _update(
+    name: str, p: Array, g: Array, state: Sequence[Array], scale: Scale, *rates: float
+) -> None:
     rounded = scale.rounded if isinstance(scale, DeviceScale) and g.itemsize == 2 else NULL
     assert rounded is not None, "a pass that reads 16-bit gradients writes 16-bit parameters"
-    launch(p, FILE, f"{name}_{SHORT_NAMES[g.dtype]}", _pieces(p), p, g, rounded, *state, p.size, *_numbers(p, scale, *rates))
+    launch(
+        p,
+        FILE,
+        f"{name}_{SHORT_NAMES[g.dtype]}",
+        _pieces(p),
+        p,
+        g,
+        rounded,
+        *state,
+        p.size,
+        *_numbers(p, scale, *rates),
+    )
 
 
 @kernel
@@ -53,20 +69,41 @@ def sgd_into(p: Array, g: Array, lr: float, scale: Scale, decay: float) -> None:
 
 
 @kernel
-def momentum_into(p: Array, g: Array, m: Array, lr: float, mu: float, scale: Scale, decay: float) -> None:  # noqa: D103
+def momentum_into(  # noqa: D103
+    p: Array, g: Array, m: Array, lr: float, mu: float, scale: Scale, decay: float
+) -> None:
     _update("momentum", p, g, [m], scale, lr, mu, decay)
 
 
 @kernel
-def nesterov_into(p: Array, g: Array, m: Array, lr: float, mu: float, scale: Scale, decay: float) -> None:  # noqa: D103
+def nesterov_into(  # noqa: D103
+    p: Array, g: Array, m: Array, lr: float, mu: float, scale: Scale, decay: float
+) -> None:
     _update("nesterov", p, g, [m], scale, lr, mu, decay)
 
 
 @kernel
-def adam_into(p: Array, g: Array, m: Array, v: Array, lr: float, beta1: float, beta2: float, *more: Any) -> None:  # noqa: D103
+def adam_into(  # noqa: D103
+    p: Array, g: Array, m: Array, v: Array, lr: float, beta1: float, beta2: float, *more: Any
+) -> None:
     eps, fix1, fix2, scale, decay, decoupled = more
     decays = (0.0, decay) if decoupled else (decay, 0.0)
-    _update("adam", p, g, [m, v], scale, lr, beta1, beta2, 1 - beta1, 1 - beta2, eps, fix1, fix2, *decays)
+    _update(
+        "adam",
+        p,
+        g,
+        [m, v],
+        scale,
+        lr,
+        beta1,
+        beta2,
+        1 - beta1,
+        1 - beta2,
+        eps,
+        fix1,
+        fix2,
+        *decays,
+    )
 
 
 @kernel
@@ -75,13 +112,27 @@ def lamb_direction_into(  # noqa: D103
 ) -> tuple[Array, Array]:
     eps, fix1, fix2, scale, decay = more
     numbers = _numbers(p, scale, beta1, beta2, 1 - beta1, 1 - beta2, eps, fix1, fix2, decay)
-    launch(p, FILE, f"lamb_direction_{SHORT_NAMES[p.dtype]}", _pieces(p), u, p, g, m, v, p.size, *numbers)
+    launch(
+        p,
+        FILE,
+        f"lamb_direction_{SHORT_NAMES[p.dtype]}",
+        _pieces(p),
+        u,
+        p,
+        g,
+        m,
+        v,
+        p.size,
+        *numbers,
+    )
     return sum_of_squares(p), sum_of_squares(u)
 
 
 @kernel
 def lamb_step_into(p: Array, u: Array, step: Scale) -> None:  # noqa: D103
-    launch(p, FILE, f"lamb_step_{SHORT_NAMES[p.dtype]}", _pieces(p), p, u, p.size, *_numbers(p, step))
+    launch(
+        p, FILE, f"lamb_step_{SHORT_NAMES[p.dtype]}", _pieces(p), p, u, p.size, *_numbers(p, step)
+    )
 
 
 @kernel
@@ -91,20 +142,42 @@ def sum_of_squares(x: Array) -> Array:
 
 
 def sum_squares_into(total: Array, arrays: Sequence[Array]) -> Array:
-    """Set `total`, one f64, to the sum of the squares in these flat arrays of floats. Returns total."""
+    """Set `total`, one f64, to the sum of the squares in these flat arrays of floats.
+
+    Returns total.
+    """
     parts = namespace(total).empty(sum(map(_parts, arrays)), np.float64)
     start = 0
     for x in arrays:
-        launch(x, FILE, f"sum_of_squares_{SHORT_NAMES[x.dtype]}", THREADS * _parts(x), parts[start:], x, x.size)
+        launch(
+            x,
+            FILE,
+            f"sum_of_squares_{SHORT_NAMES[x.dtype]}",
+            THREADS * _parts(x),
+            parts[start:],
+            x,
+            x.size,
+        )
         start += _parts(x)
     launch(total, FILE, "total", 1, total, parts, parts.size)
     return total
 
 
 def narrow_and_sum_squares_into(total: Array, out: Array, x: Array) -> None:
-    """Round the f32 array x into the 16-bit array `out`, and in the same pass set `total` to the sum of the squares of `out`."""
+    """Round the f32 array x into the 16-bit array `out`, and in the same pass set `total` to the
+    sum of the squares of `out`.
+    """
     parts = namespace(total).empty(_parts(x), np.float64)
-    launch(x, FILE, f"narrow_and_square_{SHORT_NAMES[out.dtype]}", THREADS * parts.size, parts, out, x, x.size)
+    launch(
+        x,
+        FILE,
+        f"narrow_and_square_{SHORT_NAMES[out.dtype]}",
+        THREADS * parts.size,
+        parts,
+        out,
+        x,
+        x.size,
+    )
     launch(total, FILE, "total", 1, total, parts, parts.size)
 
 
@@ -113,17 +186,39 @@ def _parts(x: Array) -> int:
 
 
 def decide_into(
-    decision: Array, sums: Array, targets: int, *, by_weight: bool, is_mean: bool, loss_scale: float, limit: float
+    decision: Array,
+    sums: Array,
+    targets: int,
+    *,
+    by_weight: bool,
+    is_mean: bool,
+    loss_scale: float,
+    limit: float,
 ) -> None:
     """Decide a step on the device.
 
-    Args:   decision: (3,) f64, receives the loss, the gradient's norm, and the value of the update's `DeviceScale`.
-            sums: (3,) f64, over all ranks: of the loss, of the targets' weights, and of the gradient's squares.
-            targets: their number in the global batch.
-            by_weight: whether targets have weights.
-            is_mean: whether the gradient is that of the mean loss, not of the sum.
-            loss_scale: by which the gradient was multiplied.
-            limit: of the gradient's norm; 0 for none.
+    Args:
+        decision: (3,) f64, receives the loss, the gradient's norm, and the value of the update's
+            `DeviceScale`.
+        sums: (3,) f64, over all ranks: of the loss, of the targets' weights, and of the gradient's
+            squares.
+        targets: their number in the global batch.
+        by_weight: whether targets have weights.
+        is_mean: whether the gradient is that of the mean loss, not of the sum.
+        loss_scale: by which the gradient was multiplied.
+        limit: of the gradient's norm; 0 for none.
     """
     flags = np.bool_(by_weight), np.bool_(is_mean)
-    launch(sums, FILE, "decide", 1, decision, sums, float(targets), *flags, float(loss_scale), float(limit), block=32)
+    launch(
+        sums,
+        FILE,
+        "decide",
+        1,
+        decision,
+        sums,
+        float(targets),
+        *flags,
+        float(loss_scale),
+        float(limit),
+        block=32,
+    )

@@ -1,7 +1,7 @@
 """References of the operations in blocks.py, groups.py and integers.py, on arrays of any library.
 
-kernels/include/hpcai/blocks.hpp, integers.hpp and kernels/cpu/groups.cpp do the same in C++. `memory` is the residual of error
-feedback.
+kernels/include/hpcai/blocks.hpp, integers.hpp and kernels/cpu/groups.cpp do the same in C++.
+`memory` is the residual of error feedback.
 """
 
 from __future__ import annotations
@@ -22,14 +22,18 @@ SMALLEST_SCALE = 2.0**-126
 
 
 def encode_blocks_into(scales, packed, x, form, memory, key):
-    """A block's scale maps its largest magnitude to the largest level; for sign, the scale is the mean magnitude."""
+    """A block's scale maps its largest magnitude to the largest level; for sign, the scale is the
+    mean magnitude.
+    """
     xp = namespace(x)
     with np.errstate(all="ignore"):
         t = x if memory is None else x + memory
         rows = in_blocks(t)
         finite = xp.isfinite(rows)
         if form == "sign":
-            s = _magnitude_sums(rows) / (_lengths(rows, x.size).astype(np.float32) * np.float32(2.0**-8))
+            s = _magnitude_sums(rows) / (
+                _lengths(rows, x.size).astype(np.float32) * np.float32(2.0**-8)
+            )
         else:
             s = xp.where(finite, abs(rows), np.float32(0)).max(1) / np.float32(LARGEST[form])
         s[s < np.float32(SMALLEST_SCALE)] = 0
@@ -47,7 +51,9 @@ def encode_blocks_into(scales, packed, x, form, memory, key):
 def decode_blocks_into(out, scales, packed, form, weight, add=False):
     """out = weight * scale * level, or out += that if `add`."""
     with np.errstate(all="ignore"):
-        value = np.float32(weight) * (namespace(out).repeat(scales, BLOCK)[: out.size] * _unpack(packed, out.size, form))
+        value = np.float32(weight) * (
+            namespace(out).repeat(scales, BLOCK)[: out.size] * _unpack(packed, out.size, form)
+        )
         out[...] = out + value if add else value
     return out
 
@@ -58,15 +64,27 @@ def add_blocks_into(acc, scales, packed, form, weight):
 
 
 def group_scales_into(tops, shares, x, memory):
-    """A block's top is its largest magnitude; a group's share is its own largest magnitude in 255ths of that, rounded up."""
+    """A block's top is its largest magnitude; a group's share is its own largest magnitude in
+    255ths of that, rounded up.
+    """
     xp = namespace(x)
     with np.errstate(all="ignore"):
         if memory is not None:
             memory += x
-        largest = abs(in_blocks(x if memory is None else memory)).reshape(len(tops), GROUPS, BLOCK // GROUPS).max(2)
+        largest = (
+            abs(in_blocks(x if memory is None else memory))
+            .reshape(len(tops), GROUPS, BLOCK // GROUPS)
+            .max(2)
+        )
         top = largest.max(1)
-        tops[...] = xp.where(xp.isfinite(top), xp.where(top < np.float32(SMALLEST_SCALE), np.float32(0), top), np.float32(np.nan))
-        shares[...] = xp.where(tops[:, None] > 0, xp.ceil(largest / tops[:, None] * np.float32(255)), 0).astype(np.uint8)
+        tops[...] = xp.where(
+            xp.isfinite(top),
+            xp.where(top < np.float32(SMALLEST_SCALE), np.float32(0), top),
+            np.float32(np.nan),
+        )
+        shares[...] = xp.where(
+            tops[:, None] > 0, xp.ceil(largest / tops[:, None] * np.float32(255)), 0
+        ).astype(np.uint8)
 
 
 def encode_groups_into(planes, tops, shares, widths, x, keep):
@@ -75,7 +93,9 @@ def encode_groups_into(planes, tops, shares, widths, x, keep):
     with np.errstate(all="ignore"):
         limits, steps = _group_steps(tops, shares, widths)
         scaled = xp.where(steps > 0, in_blocks(x) * (np.float32(1) / steps), np.float32(0))
-        stored = (xp.rint(xp.minimum(xp.maximum(scaled, -limits), limits)) + limits).astype(np.uint8)
+        stored = (xp.rint(xp.minimum(xp.maximum(scaled, -limits), limits)) + limits).astype(
+            np.uint8
+        )
         if keep:
             x -= (steps * (stored - limits)).reshape(-1)[: x.size]
     eight = xp.arange(8, dtype=np.uint8)
@@ -90,24 +110,40 @@ def decode_groups_into(out, planes, tops, shares, widths, weight, add):
     eight = xp.arange(8, dtype=np.uint8)
     padded = xp.zeros((len(tops), 8, PLANE_BYTES), np.uint8)
     padded[eight < widths[:, None]] = planes[: int(widths.sum())]
-    stored = ((padded[:, :, None] >> eight[:, None] & 1) << eight[:, None, None]).sum(1).astype(np.float32)
+    stored = (
+        ((padded[:, :, None] >> eight[:, None] & 1) << eight[:, None, None])
+        .sum(1)
+        .astype(np.float32)
+    )
     with np.errstate(all="ignore"):
         limits, steps = _group_steps(tops, shares, widths)
-        value = (np.float32(weight) * (steps * (stored.reshape(len(tops), BLOCK) - limits))).reshape(-1)[: out.size]
+        value = (
+            np.float32(weight) * (steps * (stored.reshape(len(tops), BLOCK) - limits))
+        ).reshape(-1)[: out.size]
         out[...] = out + value if add else value
     return out
 
 
 def _group_steps(tops, shares, widths):
-    """Return each block's largest level L, (blocks, 1), and the distance between the levels of each element, (blocks, BLOCK)."""
+    """Return each block's largest level L, (blocks, 1), and the distance between the levels of each
+    element, (blocks, BLOCK).
+    """
     xp = namespace(tops)
     limits = xp.maximum((1 << widths.astype(np.int32)) // 2 - 1, 0).astype(np.float32)[:, None]
-    steps = tops[:, None] / xp.maximum(limits, np.float32(1)) * (shares.astype(np.float32) / np.float32(255))
-    return limits, xp.repeat(xp.where(steps < np.float32(SMALLEST_SCALE), np.float32(0), steps), BLOCK // GROUPS, axis=1)
+    steps = (
+        tops[:, None]
+        / xp.maximum(limits, np.float32(1))
+        * (shares.astype(np.float32) / np.float32(255))
+    )
+    return limits, xp.repeat(
+        xp.where(steps < np.float32(SMALLEST_SCALE), np.float32(0), steps), BLOCK // GROUPS, axis=1
+    )
 
 
 def select_above(x, threshold, room, memory):
-    """Return the indices and values of the elements whose magnitude is at least `threshold`, and their number."""
+    """Return the indices and values of the elements whose magnitude is at least `threshold`, and
+    their number.
+    """
     if memory is not None:
         memory += x
         x = memory
@@ -116,13 +152,18 @@ def select_above(x, threshold, room, memory):
 
 
 def largest(x, k, memory):
-    """Return the k elements of largest magnitude, by ascending index. NaN counts as largest; ties go to the lowest index."""
+    """Return the k elements of largest magnitude, by ascending index.
+
+    NaN counts as largest; ties go to the lowest index.
+    """
     xp = namespace(x)
     if memory is not None:
         memory += x
         x = memory
     magnitude = abs(x)
-    index = xp.sort(xp.argsort(-xp.where(xp.isnan(magnitude), np.float32(np.inf), magnitude), kind="stable")[:k])
+    index = xp.sort(
+        xp.argsort(-xp.where(xp.isnan(magnitude), np.float32(np.inf), magnitude), kind="stable")[:k]
+    )
     return index.astype(np.uint32), x[index]
 
 
@@ -161,8 +202,12 @@ def scatter_zero_rows_into(x, index, width):
 
 
 def _elements(index, width, n):
-    """Return the positions of the elements of ascending rows; only the last row of the n elements can be shorter."""
-    positions = (index[:, None].astype(np.int64) * width + namespace(index).arange(width)).reshape(-1)
+    """Return the positions of the elements of ascending rows; only the last row of the n elements
+    can be shorter.
+    """
+    positions = (index[:, None].astype(np.int64) * width + namespace(index).arange(width)).reshape(
+        -1
+    )
     return positions[positions < n]
 
 
@@ -188,7 +233,9 @@ def _lengths(rows, n):
 
 
 def _magnitude_sums(rows):
-    """Return each row's sum of magnitudes divided by 256, which cannot overflow. 16 partial sums fix the order of additions."""
+    """Return each row's sum of magnitudes divided by 256, which cannot overflow. 16 partial sums
+    fix the order of additions.
+    """
     rows = abs(rows) * np.float32(2.0**-8)
     part = rows[:, :16]
     for start in range(16, BLOCK, 16):
@@ -204,8 +251,16 @@ def _levels(rows, s, form, key):
     y = rows * inverse
     if form == "sign":
         return xp.where(xp.signbit(rows), np.int8(-1), np.int8(1))
-    random = None if key is None else random_bits(key, xp.arange(rows.size, dtype=np.uint32)).reshape(rows.shape)
-    u = None if random is None else (random >> np.uint32(8)).astype(np.float32) * np.float32(2.0**-24)
+    random = (
+        None
+        if key is None
+        else random_bits(key, xp.arange(rows.size, dtype=np.uint32)).reshape(rows.shape)
+    )
+    u = (
+        None
+        if random is None
+        else (random >> np.uint32(8)).astype(np.float32) * np.float32(2.0**-24)
+    )
     if form == "fp8":
         return _fp8(y, random, u)
     top = np.float32(LARGEST[form])
@@ -214,8 +269,8 @@ def _levels(rows, s, form, key):
 
 
 def _fp8(y, random, u):
-    """Encode e4m3 with integer arithmetic, which every library has: add random bits below the mantissa's last bit, or round to
-    nearest even, then drop the lower bits.
+    """Encode e4m3 with integer arithmetic, which every library has: add random bits below the
+    mantissa's last bit, or round to nearest even, then drop the lower bits.
     """
     xp = namespace(y)
     bits = y.view(np.uint32)
@@ -240,7 +295,9 @@ def _pack(level, finite, form):
     level = xp.where(finite, level, np.int8(NOT_FINITE[form]))
     if form != "int4":
         return level.view(np.uint8)
-    nibbles = xp.concatenate([level, xp.zeros(level.size % 2, np.int8)]).view(np.uint8) & np.uint8(15)
+    nibbles = xp.concatenate([level, xp.zeros(level.size % 2, np.int8)]).view(np.uint8) & np.uint8(
+        15
+    )
     return nibbles[::2] | nibbles[1::2] << np.uint8(4)
 
 
@@ -271,7 +328,9 @@ def _from_fp8(code):
 
 
 def block_tops_into(tops, x, memory):
-    """memory += x; tops = the largest magnitude of memory in each block, NaN if a value is not finite."""
+    """memory += x; tops = the largest magnitude of memory in each block, NaN if a value is not
+    finite.
+    """
     xp = namespace(x)
     with np.errstate(all="ignore"):
         memory += x
@@ -281,7 +340,9 @@ def block_tops_into(tops, x, memory):
 
 
 def encode_lanes_into(lanes, scales, memory, limit):
-    """lanes = limit + round(memory / scale), clipped to 0..2 limit; the memory keeps the difference."""
+    """lanes = limit + round(memory / scale), clipped to 0..2 limit; the memory keeps the
+    difference.
+    """
     xp = namespace(memory)
     with np.errstate(all="ignore"):
         scale = xp.repeat(scales, BLOCK)[: memory.size]

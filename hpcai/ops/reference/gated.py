@@ -20,7 +20,12 @@ SILU = 1.0, 0.0
 def _gate(x, gelu):
     """Return gate, up, the gate's sigmoid, and the derivative of the sigmoid's argument."""
     (a, b), gate, up = GELU if gelu else SILU, x[:, : x.shape[1] // 2], x[:, x.shape[1] // 2 :]
-    return gate, up, 0.5 + 0.5 * namespace(x).tanh(0.5 * gate * (a + b * gate * gate)), a + 3 * b * gate * gate
+    return (
+        gate,
+        up,
+        0.5 + 0.5 * namespace(x).tanh(0.5 * gate * (a + b * gate * gate)),
+        a + 3 * b * gate * gate,
+    )
 
 
 def gate_into(y, x, gelu=False):
@@ -39,7 +44,9 @@ def gate_backward_into(dx, dy, x, gelu=False):
 
 
 def _rotated(x, cos, sin, spans=None):
-    """Return x (rows, kv_heads, any, d), with element i and element i + half of each head rotated by angle i."""
+    """Return x (rows, kv_heads, any, d), with element i and element i + half of each head rotated
+    by angle i.
+    """
     half = cos.shape[1]
     which = positions_of(x, len(cos), spans)
     y = x.copy()
@@ -86,9 +93,13 @@ def _head_weights(query, key, offset, members):
 
 
 def head_norm_into(y, inverse, x, query, key, offset, epsilon):
-    """y = x with the RMSNorm of each query and key; inverse = 1 / the root mean square of each head."""
+    """y = x with the RMSNorm of each query and key; inverse = 1 / the root mean square of each
+    head.
+    """
     inverse[...] = 1 / namespace(x).sqrt((x * x).mean(3) + epsilon)
-    y[:, :, :-1] = (x * inverse[..., None])[:, :, :-1] * _head_weights(query, key, offset, x.shape[2])
+    y[:, :, :-1] = (x * inverse[..., None])[:, :, :-1] * _head_weights(
+        query, key, offset, x.shape[2]
+    )
     y[:, :, -1] = x[:, :, -1]
     return y
 
@@ -134,7 +145,9 @@ def spans_into(spans, target):
     by_window = spans.reshape(len(target), context, 2)
     by_window[:, 0, 0] = 0
     by_window[:, 1:, 0] = np.maximum.accumulate(np.where(target == END, after, 0), 1)[:, :-1]
-    by_window[:, ::-1, 1] = np.minimum.accumulate(np.where(target == END, after, context)[:, ::-1], 1)
+    by_window[:, ::-1, 1] = np.minimum.accumulate(
+        np.where(target == END, after, context)[:, ::-1], 1
+    )
     return spans
 
 
@@ -161,7 +174,9 @@ def _outputs(y, x, context):
 
 
 def _scores(q, k, spans, window, cap):
-    """Return the scores, (sequences, kv_heads, group, queries, keys), and their derivative by q k^T."""
+    """Return the scores, (sequences, kv_heads, group, queries, keys), and their derivative by q
+    k^T.
+    """
     slope = 1 / sqrt(q.shape[4])
     scores = q @ k.swapaxes(3, 4) * slope
     if cap:

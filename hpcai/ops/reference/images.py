@@ -1,4 +1,7 @@
-"""References of the operations in images.py, on arrays of any library. Images are (images, height, width, channels)."""
+"""References of the operations in images.py, on arrays of any library.
+
+Images are (images, height, width, channels).
+"""
 
 from __future__ import annotations
 
@@ -10,34 +13,48 @@ from hpcai.ops.reference.rows import EPSILON
 
 
 def conv2d_into(y, x, weight, bias, kernel, pad, stride, groups=1, pool=1, winner=None, relu=False):
-    """y = the receptive fields of each group of x, as rows, times its columns of weight, plus bias; then pooling and ReLU."""
+    """y = the receptive fields of each group of x, as rows, times its columns of weight, plus bias;
+    then pooling and ReLU.
+    """
     xp = namespace(x)
     z = y if pool == 1 else _unpooled_like(x, y, kernel, pad, stride)
     if groups == 1:
         xp.matmul(_fields(x, z, kernel, pad, stride), weight, out=_rows(z))
     else:
         for inputs, outputs in _groups(x, z, groups):
-            _rows(z)[:, outputs] = xp.matmul(_fields(x[..., inputs], z, kernel, pad, stride), weight[:, outputs])
+            _rows(z)[:, outputs] = xp.matmul(
+                _fields(x[..., inputs], z, kernel, pad, stride), weight[:, outputs]
+            )
     z += bias
     if pool > 1:
         layers.max_pool_into(y, winner, z, pool)
     return layers.relu_into(y, y) if relu else y
 
 
-def conv2d_gradients_into(dweight, dbias, dy, x, kernel, pad, stride, groups=1, pool=1, winner=None, rectified=None):
+def conv2d_gradients_into(
+    dweight, dbias, dy, x, kernel, pad, stride, groups=1, pool=1, winner=None, rectified=None
+):
     """Write the gradients of weight and bias, summed over images."""
     dz = _before_pooling(dy, x, kernel, pad, stride, pool, winner, rectified)
     for inputs, outputs in _groups(x, dz, groups):
-        dweight[:, outputs] = namespace(x).matmul(_fields(x[..., inputs], dz, kernel, pad, stride).T, _rows(dz)[:, outputs])
+        dweight[:, outputs] = namespace(x).matmul(
+            _fields(x[..., inputs], dz, kernel, pad, stride).T, _rows(dz)[:, outputs]
+        )
     _rows(dz).sum(0, out=dbias)
 
 
-def conv2d_backward_into(dx, dy, weight, kernel, pad, stride, groups=1, pool=1, winner=None, rectified=None):
+def conv2d_backward_into(
+    dx, dy, weight, kernel, pad, stride, groups=1, pool=1, winner=None, rectified=None
+):
     """dx = the gradient of conv2d_into's input."""
     dz = _before_pooling(dy, dx, kernel, pad, stride, pool, winner, rectified)
     for inputs, outputs in _groups(dx, dz, groups):
         layers.col2im_into(
-            dx[..., inputs], namespace(dy).matmul(_rows(dz)[:, outputs], weight[:, outputs].T), kernel, pad, stride
+            dx[..., inputs],
+            namespace(dy).matmul(_rows(dz)[:, outputs], weight[:, outputs].T),
+            kernel,
+            pad,
+            stride,
         )
     return dx
 
@@ -45,7 +62,9 @@ def conv2d_backward_into(dx, dy, weight, kernel, pad, stride, groups=1, pool=1, 
 def require_winner(pool, winner):
     """Raise ValueError unless `winner` is given exactly if there is pooling."""
     if (winner is None) != (pool == 1):
-        raise ValueError(f"conv2d: expected {'no' if pool == 1 else 'an array as'} winner for a pool of {pool}")
+        raise ValueError(
+            f"conv2d: expected {'no' if pool == 1 else 'an array as'} winner for a pool of {pool}"
+        )
 
 
 def _groups(x, y, groups):
@@ -64,7 +83,13 @@ def _before_pooling(dy, x, kernel, pad, stride, pool, winner, rectified):
     """Return the gradient of the convolution's own output."""
     if rectified is not None:
         dy = layers.relu_backward_into(namespace(dy).empty_like(dy), dy, rectified)
-    return dy if pool == 1 else layers.max_pool_backward_into(_unpooled_like(x, dy, kernel, pad, stride), dy, winner, pool)
+    return (
+        dy
+        if pool == 1
+        else layers.max_pool_backward_into(
+            _unpooled_like(x, dy, kernel, pad, stride), dy, winner, pool
+        )
+    )
 
 
 def _rows(images):
@@ -77,7 +102,9 @@ def _fields(x, y, kernel, pad, stride):
 
 
 def group_norm_into(y, mean, inverse, x, weight, bias, groups):
-    """y = (x - mean) * inverse * weight + bias, with the mean and the variance of each group of channels in each image."""
+    """y = (x - mean) * inverse * weight + bias, with the mean and the variance of each group of
+    channels in each image.
+    """
     mean[...] = _group_means(x, groups)
     centred = x - _each_pixel(mean)
     inverse[...] = 1 / namespace(x).sqrt(_group_means(centred * centred, groups) + EPSILON)

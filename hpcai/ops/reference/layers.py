@@ -1,8 +1,8 @@
 """References of the operations in native.py, products.py and fused.py, on arrays of any library.
 
-Tests compare the fast implementations with these, bit for bit where the order of arithmetic is fixed. On a GPU a reference runs
-where there is no kernel; scalar results are 0-d arrays there, so that the host does not wait. The declarations of the fast
-implementations give shapes and dtypes.
+Tests compare the fast implementations with these, bit for bit where the order of arithmetic is
+fixed. On a GPU a reference runs where there is no kernel; scalar results are 0-d arrays there, so
+that the host does not wait. The declarations of the fast implementations give shapes and dtypes.
 """
 
 from __future__ import annotations
@@ -99,20 +99,27 @@ def gelu_backward_into(dx, dy, x):
 
 
 def softmax_cross_entropy_into(dlogits, logits, labels, scale):
-    """dlogits = (softmax(logits) - onehot(labels)) * scale; returns the sum of the losses and the count of correct rows."""
+    """dlogits = (softmax(logits) - onehot(labels)) * scale; returns the sum of the losses and the
+    count of correct rows.
+    """
     loss, correct = _cross_entropy(dlogits, logits, labels, scale)
     return loss.sum(), correct
 
 
 def weighted_softmax_cross_entropy_into(dlogits, logits, labels, weights, scale):
-    """As softmax_cross_entropy_into, with row i's loss and gradient multiplied by weights[labels[i]]."""
+    """As softmax_cross_entropy_into, with row i's loss and gradient multiplied by
+    weights[labels[i]].
+    """
     weight = weights[labels]
     loss, correct = _cross_entropy(dlogits, logits, labels, (weight * scale)[:, None])
     return (weight * loss).sum(), correct
 
 
 def _cross_entropy(dlogits, logits, labels, scale):
-    """Return each row's loss and the number of correct rows. A label out of range gives NaN as loss and gradient."""
+    """Return each row's loss and the number of correct rows.
+
+    A label out of range gives NaN as loss and gradient.
+    """
     xp = namespace(logits)
     wide = logits.astype(np.float64)
     classes = xp.arange(logits.shape[1])
@@ -121,18 +128,24 @@ def _cross_entropy(dlogits, logits, labels, scale):
     log_z = xp.log(xp.exp(wide - top).sum(1, keepdims=True)) + top
     known = xp.where(hit.any(1, keepdims=True), 1.0, np.nan)
     dlogits[...] = (xp.exp(wide - log_z) - hit) * known * scale
-    return ((log_z - xp.where(hit, wide, 0).sum(1, keepdims=True)) * known)[:, 0], (logits.argmax(1) == labels).sum()
+    return ((log_z - xp.where(hit, wide, 0).sum(1, keepdims=True)) * known)[:, 0], (
+        logits.argmax(1) == labels
+    ).sum()
 
 
 def mean_squared_error_into(dy, y, target, scale):
-    """dy = 2 (y - target) / columns * scale; returns the sum over rows of the mean squared error, and 0."""
+    """dy = 2 (y - target) / columns * scale; returns the sum over rows of the mean squared error,
+    and 0.
+    """
     difference = y.astype(np.float64) - target
     dy[...] = 2 * difference / y.shape[1] * scale
     return (difference * difference).mean(1).sum(), 0
 
 
 def im2col_into(cols, x, kernel, pad, stride=1):
-    """cols = the receptive field of each output pixel as a row: (pixels, kernel*kernel*c) from x (n, h, w, c)."""
+    """cols = the receptive field of each output pixel as a row: (pixels, kernel*kernel*c) from x
+    (n, h, w, c).
+    """
     n, h, w, c = x.shape
     out_h = (h + 2 * pad - kernel) // stride + 1
     out_w = (w + 2 * pad - kernel) // stride + 1
@@ -140,12 +153,16 @@ def im2col_into(cols, x, kernel, pad, stride=1):
     fields = cols.reshape(n, out_h, out_w, kernel, kernel, c)
     for i in range(kernel):
         for j in range(kernel):
-            fields[:, :, :, i, j] = padded[:, i : i + out_h * stride : stride, j : j + out_w * stride : stride]
+            fields[:, :, :, i, j] = padded[
+                :, i : i + out_h * stride : stride, j : j + out_w * stride : stride
+            ]
     return cols
 
 
 def col2im_into(dx, cols, kernel, pad, stride=1):
-    """The transpose of im2col_into: dx = the sums over rows at the pixels from which im2col_into reads them."""
+    """The transpose of im2col_into: dx = the sums over rows at the pixels from which im2col_into
+    reads them.
+    """
     n, h, w, c = dx.shape
     out_h = (h + 2 * pad - kernel) // stride + 1
     out_w = (w + 2 * pad - kernel) // stride + 1
@@ -153,13 +170,17 @@ def col2im_into(dx, cols, kernel, pad, stride=1):
     fields = cols.reshape(n, out_h, out_w, kernel, kernel, c)
     for i in range(kernel):
         for j in range(kernel):
-            padded[:, i : i + out_h * stride : stride, j : j + out_w * stride : stride] += fields[:, :, :, i, j]
+            padded[:, i : i + out_h * stride : stride, j : j + out_w * stride : stride] += fields[
+                :, :, :, i, j
+            ]
     dx[...] = padded[:, pad : pad + h, pad : pad + w]
     return dx
 
 
 def max_pool_into(out, winner, x, size):
-    """out = maximum over size x size tiles of x (n, h, w, c); winner = the index of the (first) maximum in the tile."""
+    """out = maximum over size x size tiles of x (n, h, w, c); winner = the index of the (first)
+    maximum in the tile.
+    """
     n, h, w, c = out.shape
     tiles = x[:, : h * size, : w * size].reshape(n, h, size, w, size, c).transpose(0, 1, 3, 5, 2, 4)
     tiles = tiles.reshape(n, h, w, c, size * size)
@@ -195,10 +216,16 @@ def orthonormalise_into(p, lengths):
 
 
 def starts(lengths, n):
-    """Return the first row of each matrix in a stack of n rows, followed by n. Raises: ValueError if the lengths do not fit."""
+    """Return the first row of each matrix in a stack of n rows, followed by n.
+
+    Raises: ValueError if the lengths do not fit.
+    """
     first_rows = [0, *accumulate(lengths)]
     if first_rows[-1] != n or min(lengths, default=0) < 0:
-        raise ValueError(f"orthonormalise_into: expected lengths with the sum {n}, the rows of p, got {list(lengths)}")
+        raise ValueError(
+            f"orthonormalise_into: expected lengths with the sum {n}, the rows of p, got "
+            f"{list(lengths)}"
+        )
     return first_rows
 
 
@@ -244,7 +271,9 @@ def nesterov_into(p, g, m, lr, mu, scale, decay):
 
 
 def adam_into(p, g, m, v, lr, beta1, beta2, eps, fix1, fix2, scale, decay, decoupled):
-    """Update p, m and v by Adam, or by AdamW if `decoupled`; fix1 and fix2 are 1 - beta**t at step t, from 1."""
+    """Update p, m and v by Adam, or by AdamW if `decoupled`; fix1 and fix2 are 1 - beta**t at step
+    t, from 1.
+    """
     g = scale * g if decoupled else scale * g + decay * p
     m[...] = beta1 * m + (1 - beta1) * g
     v[...] = beta2 * v + (1 - beta2) * g * g

@@ -1,15 +1,17 @@
 """References of the operations in lossless.py. kernels/cpu/lossless.hpp writes the same bytes.
 
-A payload is a sequence of blocks of 256 elements. A block begins with a byte of flags. ZERO: all its bits are 0, and nothing
-follows. RAW: its own bytes follow, since coding would not shorten them. Otherwise these parts follow:
+A payload is a sequence of blocks of 256 elements. A block begins with a byte of flags. ZERO: all
+its bits are 0, and nothing follows. RAW: its own bytes follow, since coding would not shorten them.
+Otherwise these parts follow:
 
-1. If MASKED, 32 bytes with a bit for each element that is not +0. The other parts then hold only these elements.
+1. If MASKED, 32 bytes with a bit for each element that is not +0. The other parts then hold only
+these elements.
 2. The *center*, an exponent near the mean of the exponents.
 3. A byte for each element: the sign and the upper 7 bits of the mantissa.
 4. Unless SHORT, the lower 16 bits of each mantissa.
-5. The exponents, in up to 5 levels of one 2-bit digit. At level L the digits 0, 1 and 2 stand for center - 2L, center - 2L - 1
-   and center + L + 1, and 3 refers to the next level. For 64 elements at a time, each level has the low bits of its digits and
-   then their high bits.
+5. The exponents, in up to 5 levels of one 2-bit digit. At level L the digits 0, 1 and 2 stand for
+   center - 2L, center - 2L - 1 and center + L + 1, and 3 refers to the next level. For 64 elements
+   at a time, each level has the low bits of its digits and then their high bits.
 6. The exponents that no level holds, a byte each.
 
 The exponents of normally distributed values take 2.6 bits; their entropy is 2.55 bits.
@@ -35,7 +37,9 @@ FEW_ZEROS = 5
 def encode_lossless_into(payload: Array, x: Array) -> int:
     """Write the payload of x, and return its length."""
     bits = x.view(f"u{x.itemsize}")
-    coded = b"".join(_encode_block(bits[start : start + BLOCK]) for start in range(0, x.size, BLOCK))
+    coded = b"".join(
+        _encode_block(bits[start : start + BLOCK]) for start in range(0, x.size, BLOCK)
+    )
     payload[: len(coded)] = np.frombuffer(coded, np.uint8)
     return len(coded)
 
@@ -62,7 +66,11 @@ def _encode_block(block: Array) -> bytes:
     if not present.any():
         return bytes([ZERO])
     masked = block.size - present.sum() > FEW_ZEROS
-    mask = np.packbits(present, bitorder="little").tobytes().ljust(BLOCK // 8, b"\0") if masked else b""
+    mask = (
+        np.packbits(present, bitorder="little").tobytes().ljust(BLOCK // 8, b"\0")
+        if masked
+        else b""
+    )
     values = (block[present] if masked else block).astype(np.uint32) << (32 - 8 * block.itemsize)
     exponents = values >> 23 & 255
     low = values.astype("<u2")
@@ -73,7 +81,11 @@ def _encode_block(block: Array) -> bytes:
     for start in range(0, values.size, GROUP):
         left = exponents[start : start + GROUP]
         for level in range(LEVELS):
-            digits = np.select([left == exponent for exponent in _exponents_at(level, centre)], list(np.arange(3)), 3)
+            digits = np.select(
+                [left == exponent for exponent in _exponents_at(level, centre)],
+                list(np.arange(3)),
+                3,
+            )
             planes += [digits & 1, digits >> 1]
             left = left[digits == 3]
         outliers += left.tolist()
@@ -109,14 +121,20 @@ def _decode_block(block: Array, reader: _PayloadReader) -> None:
     block[:] = reader.take(block.nbytes).view(block.dtype) if flags == RAW else 0
     if flags in (RAW, ZERO):
         return
-    where = np.flatnonzero(np.unpackbits(reader.take(BLOCK // 8), bitorder="little")) if flags & MASKED else np.arange(block.size)
+    where = (
+        np.flatnonzero(np.unpackbits(reader.take(BLOCK // 8), bitorder="little"))
+        if flags & MASKED
+        else np.arange(block.size)
+    )
     if flags > MASKED | SHORT or (where >= block.size).any():
         raise ValueError
     centre = int(reader.take(1)[0])
     upper = reader.take(where.size).astype(np.uint32)
     low = 0 if flags & SHORT or block.itemsize == 2 else reader.take(2 * where.size).view("<u2")
     exponents = _decode_exponents(where.size, centre, reader)
-    block[where] = ((upper & 128) << 24 | exponents << 23 | (upper & 127) << 16 | low) >> (32 - 8 * block.itemsize)
+    block[where] = ((upper & 128) << 24 | exponents << 23 | (upper & 127) << 16 | low) >> (
+        32 - 8 * block.itemsize
+    )
 
 
 def _decode_exponents(count: int, centre: int, reader: _PayloadReader) -> Array:

@@ -1,7 +1,8 @@
 """References of the operations in packed.py, on numpy arrays.
 
-The order of a row's sums does not depend on the other rows or on their number. So the f32 product adds its terms one by one,
-whereas numpy's BLAS would choose an order by the shape. The int4 and int8 products give the same bits as the kernels.
+The order of a row's sums does not depend on the other rows or on their number. So the f32 product
+adds its terms one by one, whereas numpy's BLAS would choose an order by the shape. The int4 and
+int8 products give the same bits as the kernels.
 """
 
 from __future__ import annotations
@@ -17,10 +18,13 @@ SMALLEST = np.finfo(np.float32).tiny
 """The smallest scale of the inputs of an int4 product."""
 
 STRIP = 8
-"""In pruned weights: the columns that take a step together, and the inputs among which each column chooses one."""
+"""In pruned weights: the columns that take a step together, and the inputs among which each column
+chooses one.
+"""
 
 BITS = np.arange(0, 3 * STRIP, 3, dtype=np.int32)
-"""In pruned weights: the first bit of each column's input offset in a step's element of `places`."""
+"""In pruned weights: the first bit of each column's input offset in a step's element of `places`.
+"""
 
 
 # f32 weights, and attention.
@@ -42,15 +46,23 @@ def packed_product_into(out, x, packed, bias=None):
 
 
 def paged_attention_into(y, keys, values, x, slots, positions, tables):
-    """Write each row's key and value into the cache, then y = softmax(q k^T / sqrt(each)) v over the keys up to its position."""
+    """Write each row's key and value into the cache, then y = softmax(q k^T / sqrt(each)) v over
+    the keys up to its position.
+    """
     heads, each = keys.shape[1:3]
-    for out, (q, k, v), slot, position in zip(y, x.reshape(len(x), 3, heads, each), slots, positions, strict=True):
+    for out, (q, k, v), slot, position in zip(
+        y, x.reshape(len(x), 3, heads, each), slots, positions, strict=True
+    ):
         page, offset = divmod(position, PAGE)
         keys[tables[slot, page], :, :, offset] = k
         values[tables[slot, page], :, offset, :each] = v
         pages = tables[slot, : page + 1]
         seen_keys = keys[pages].transpose(1, 2, 0, 3).reshape(heads, each, -1)[..., : position + 1]
-        seen_values = values[pages].transpose(1, 0, 2, 3).reshape(heads, len(pages) * PAGE, -1)[:, : position + 1, :each]
+        seen_values = (
+            values[pages]
+            .transpose(1, 0, 2, 3)
+            .reshape(heads, len(pages) * PAGE, -1)[:, : position + 1, :each]
+        )
         scores = (q[:, :, None] * seen_keys).sum(1) / np.float32(sqrt(each))
         p = np.exp(scores - scores.max(1, keepdims=True))
         out[...] = ((p / p.sum(1, keepdims=True))[..., None] * seen_values).sum(1).reshape(-1)
@@ -63,17 +75,21 @@ def paged_attention_into(y, keys, values, x, slots, positions, tables):
 def pack_int4_into(packed, levels, scales, group):
     """packed = the matrix, in panels of 16 columns: of each group 16 scales, then the levels.
 
-    Levels are stored plus 8, two in a byte. Each 8 inputs of a column are 4 bytes: inputs 0 and 2, 4 and 6, 1 and 3, 5 and 7, the
-    first of a pair in the low bits.
+    Levels are stored plus 8, two in a byte. Each 8 inputs of a column are 4 bytes: inputs 0 and 2,
+    4 and 6, 1 and 3, 5 and 7, the first of a pair in the low bits.
     """
     (panels, groups, _), (k, n) = packed.shape, levels.shape
     padded_levels = np.full((groups * group, panels * 16), 8, np.uint8)
     padded_levels[:k, :n] += levels.view(np.uint8)
-    parts = padded_levels.reshape(groups, group // 8, 2, 2, 2, panels, 16).transpose(5, 0, 1, 6, 4, 2, 3)
+    parts = padded_levels.reshape(groups, group // 8, 2, 2, 2, panels, 16).transpose(
+        5, 0, 1, 6, 4, 2, 3
+    )
     packed[:, :, 64:] = (parts[..., 0] | parts[..., 1] << 4).reshape(panels, groups, -1)
     padded = np.zeros((groups, panels * 16), np.float32)
     padded[:, :n] = scales
-    packed[:, :, :64] = np.ascontiguousarray(padded.reshape(groups, panels, 16).transpose(1, 0, 2)).view(np.uint8)
+    packed[:, :, :64] = np.ascontiguousarray(
+        padded.reshape(groups, panels, 16).transpose(1, 0, 2)
+    ).view(np.uint8)
     return packed
 
 
@@ -81,20 +97,31 @@ def _unpacked(packed, group):
     """Return the levels (groups, group, columns), as f64, and the scales (groups, columns)."""
     panels, groups, _ = packed.shape
     pairs = packed[:, :, 64:].reshape(panels, groups, group // 8, 16, 2, 2)
-    levels = np.stack([pairs & 15, pairs >> 4], -1).transpose(1, 2, 5, 6, 4, 0, 3).reshape(groups, group, -1)
+    levels = (
+        np.stack([pairs & 15, pairs >> 4], -1)
+        .transpose(1, 2, 5, 6, 4, 0, 3)
+        .reshape(groups, group, -1)
+    )
     scales = np.ascontiguousarray(packed[:, :, :64]).view(np.float32)
     return levels.astype(np.float64) - 8, scales.transpose(1, 0, 2).reshape(groups, -1)
 
 
 def int4_product_into(out, x, packed, group, bias=None):
-    """out = x weight + bias. The inputs of a group are rounded to int16, so that its sums are exact."""
+    """out = x weight + bias.
+
+    The inputs of a group are rounded to int16, so that its sums are exact.
+    """
     levels, scales = _unpacked(packed, group)
     out[...] = 0
     for i in range(len(levels)):
         inputs = x[:, i * group : (i + 1) * group]
         top = np.abs(inputs).max(1, keepdims=True)
-        scale = np.where(np.isfinite(top), np.maximum(top / np.float32(32767), SMALLEST), np.float32(np.nan))
-        integers = np.rint(np.where(np.isfinite(top), inputs, 0) / np.where(np.isfinite(top), scale, np.float32(1)))
+        scale = np.where(
+            np.isfinite(top), np.maximum(top / np.float32(32767), SMALLEST), np.float32(np.nan)
+        )
+        integers = np.rint(
+            np.where(np.isfinite(top), inputs, 0) / np.where(np.isfinite(top), scale, np.float32(1))
+        )
         sums = integers.astype(np.float64) @ levels[i, : inputs.shape[1], : out.shape[1]]
         out += sums.astype(np.float32) * (scale * scales[i, : out.shape[1]])
     if bias is not None:
@@ -106,7 +133,11 @@ def int4_product_into(out, x, packed, group, bias=None):
 
 
 def round_to_levels(x, scale, zero):
-    """Return x as levels from 0 to 255, as ONNX's QuantizeLinear: x / scale, rounded to even, plus zero. NaN becomes 0."""
+    """Return x as levels from 0 to 255, as ONNX's QuantizeLinear: x / scale, rounded to even, plus
+    zero.
+
+    NaN becomes 0.
+    """
     with np.errstate(over="ignore"):
         levels = np.rint(x / np.float32(scale)) + np.float32(zero)
     return np.fmin(np.fmax(levels, 0), 255).astype(np.uint8)
@@ -134,11 +165,12 @@ def level_product_into(out, x, packed, scales, scale, zero, bias=None):
 def pack_pruned(weight):
     """Return (ends, starts, places, values) of a matrix (k, n) that is mostly zero, k >= 8.
 
-    ends: where each strip's steps end. For each step, starts has its first input, places the offsets of its 8 inputs from there
-    (3 bits each), and values its 8 weights.
+    ends: where each strip's steps end. For each step, starts has its first input, places the
+    offsets of its 8 inputs from there (3 bits each), and values its 8 weights.
 
-    All strips of 8 columns go down the rows at the same time. A step begins at the first input for which a column of its strip
-    still has a weight. A column without a weight among the next 8 inputs adds 0 times the first input.
+    All strips of 8 columns go down the rows at the same time. A step begins at the first input for
+    which a column of its strip still has a weight. A column without a weight among the next 8
+    inputs adds 0 times the first input.
     """
     k, n = weight.shape
     padded = np.zeros((k + 1, -(-n // STRIP) * STRIP), np.float32)

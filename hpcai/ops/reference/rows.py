@@ -13,11 +13,15 @@ EPSILON = 1e-5
 """Added to the variance of a row in norms."""
 
 MAX_HITS = 1 << 26
-"""Limits the elements of the one-hot matrix of embedding gradients; a larger table is done in parts."""
+"""Limits the elements of the one-hot matrix of embedding gradients; a larger table is done in
+parts.
+"""
 
 
 def bias_gelu_into(y, slope, bias, by_tanh=False):
-    """y = gelu(y + bias), slope = the derivative of gelu at y + bias; by_tanh: of its approximation by tanh."""
+    """y = gelu(y + bias), slope = the derivative of gelu at y + bias; by_tanh: of its approximation
+    by tanh.
+    """
     y += bias
     if by_tanh:
         return _gelu_by_tanh_into(y, slope)
@@ -52,7 +56,9 @@ def row_max_into(top, x):
 
 
 def exponentials_into(out, sums, picked, x, top, labels, first=0):
-    """out = e**(x - top); sums = row sums of out; picked = x[label] - top if the label is one of these columns, else 0."""
+    """out = e**(x - top); sums = row sums of out; picked = x[label] - top if the label is one of
+    these columns, else 0.
+    """
     xp = namespace(x)
     out[...] = xp.exp(x - top[:, None])
     sums[...] = xp.where(labels < 0, np.inf, out.sum(1, dtype=np.float64))
@@ -68,7 +74,9 @@ def cross_entropy_totals(sums, picked):
 
 
 def layer_norm_into(y, mean, inverse, x, weight, bias=None, epsilon=EPSILON, offset=0.0):
-    """y = (x - mean) * inverse * (weight + offset) + bias of each row; without a bias the mean counts as 0."""
+    """y = (x - mean) * inverse * (weight + offset) + bias of each row; without a bias the mean
+    counts as 0.
+    """
     weight = weight + offset if offset else weight
     wide = x.astype(np.float64)
     middle = wide.mean(1) if bias is not None else namespace(x).zeros(len(x))
@@ -102,7 +110,9 @@ def layer_norm_gradients_into(dweight, dbias, dy, x, mean, inverse):
 
 
 def attention_into(y, norms, x, heads, spans=None):
-    """y = softmax(q k^T / sqrt(width / heads)) v for each head; a query sees only keys up to its own position."""
+    """y = softmax(q k^T / sqrt(width / heads)) v for each head; a query sees only keys up to its
+    own position.
+    """
     if not x.size:
         return y
     xp = namespace(x)
@@ -168,7 +178,9 @@ def masked(scores, spans=None, window=0):
 
 
 def embed_into(y, tokens, table, first=0, positions=None, spans=None):
-    """y[i] = table[tokens[i] - first] (0 for a token that is not in the table) + positions[i modulo context]."""
+    """y[i] = table[tokens[i] - first] (0 for a token that is not in the table) + positions[i modulo
+    context].
+    """
     xp = namespace(y)
     row = tokens - first
     inside = (row >= 0) & (row < len(table))
@@ -179,14 +191,19 @@ def embed_into(y, tokens, table, first=0, positions=None, spans=None):
 
 
 def embed_gradients_into(dtable, dpositions, dy, tokens, first=0, spans=None):
-    """Write the gradients of table and positions: for each of their rows, the sum of the rows of dy that used it."""
+    """Write the gradients of table and positions: for each of their rows, the sum of the rows of dy
+    that used it.
+    """
     _sums_into(dtable, dy, tokens - first)
     if dpositions is not None:
         _sums_into(dpositions, dy, positions_of(dy, len(dpositions), spans))
 
 
 def _sums_into(out, dy, index):
-    """out[i] = the sum of the rows of dy whose index is i. A product adds in a fixed order, which atomic additions do not."""
+    """out[i] = the sum of the rows of dy whose index is i.
+
+    A product adds in a fixed order, which atomic additions do not.
+    """
     xp = namespace(out)
     step = max(1, MAX_HITS // max(1, len(dy)))
     for start in range(0, len(out), step):
@@ -214,5 +231,7 @@ def dropout_into(y, x, key, first, rate):
 def cross_entropy_backward_into(out, sums, labels, first, scale):
     """out = scale (softmax - onehot), in place of the exponentials in out."""
     out *= (scale / sums).astype(out.dtype)[:, None]
-    out -= (namespace(out).arange(first, first + out.shape[1]) == labels[:, None]) * out.dtype.type(scale)
+    out -= (namespace(out).arange(first, first + out.shape[1]) == labels[:, None]) * out.dtype.type(
+        scale
+    )
     return out

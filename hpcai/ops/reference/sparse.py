@@ -1,7 +1,8 @@
 """The format of sparse samples, and the references of the operations in sparse.py.
 
-A *cell* is an i64 with a feature's number in the upper 32 bits and its f32 value in the lower 32. So a sample's cells are an
-ordinary integer array, and a cell of zeros has no effect. Rows are in CSR form: row r has the cells starts[r] to starts[r + 1].
+A *cell* is an i64 with a feature's number in the upper 32 bits and its f32 value in the lower 32.
+So a sample's cells are an ordinary integer array, and a cell of zeros has no effect. Rows are in
+CSR form: row r has the cells starts[r] to starts[r + 1].
 """
 
 from __future__ import annotations
@@ -43,9 +44,11 @@ def features_of(cells: Array) -> Array:
 
 
 def frequent_features(features: Array, slots: int) -> Array:
-    """Return a table (slots,) with the most frequent features, each at its number modulo `slots`, and -1 elsewhere.
+    """Return a table (slots,) with the most frequent features, each at its number modulo `slots`,
+    and -1 elsewhere.
 
-    Only half as many features as slots are tried, so that few collide. Slot 0 stays free. slots: a power of two.
+    Only half as many features as slots are tried, so that few collide. Slot 0 stays free. slots: a
+    power of two.
 
     >>> frequent_features(np.array([5, 5, 9, 9, 9, 6, 8, 8]), 4)  # 5 and 9 collide, 9 wins; 8 would be in slot 0
     array([-1,  9, -1, -1])
@@ -61,7 +64,9 @@ def frequent_features(features: Array, slots: int) -> Array:
 
 
 def put_first_into(cells: Array, heads: Array, starts: Array, kept: Array) -> None:
-    """Move the cells of the features in `kept` to the front of each row, in stable order, and write their number to `heads`."""
+    """Move the cells of the features in `kept` to the front of each row, in stable order, and write
+    their number to `heads`.
+    """
     features = cells >> 32
     others = kept[features % len(kept)] != features
     rows = np.repeat(np.arange(len(heads)), np.diff(starts))
@@ -86,19 +91,23 @@ def sparse_steps_into(
     share: int,
     factors: Array | None = None,
 ) -> None:
-    """Make one SGD step for each row in `rows`, on the loss log(1 + exp(-z)) for label 1 and log(1 + exp(z)) for label 0.
+    """Make one SGD step for each row in `rows`, on the loss log(1 + exp(-z)) for label 1 and log(1
+    + exp(z)) for label 0.
 
-    z = bias + sum of weight[feature] * value. With `factors` (f, k), of a factorization machine, z also has the product of each
-    pair of values times the dot product of their features' factors. The rows up to ends[i] use the learning rate rates[i], and
-    add their losses before the step to losses[i].
+    z = bias + sum of weight[feature] * value. With `factors` (f, k), of a factorization machine, z
+    also has the product of each pair of values times the dot product of their features' factors.
+    The rows up to ends[i] use the learning rate rates[i], and add their losses before the step to
+    losses[i].
 
-    shared (slots, 1 + k) holds the bias, in slot 0, and the parameters of frequent features: those of a row's first `heads`
-    cells, each at its feature's number modulo `slots`. Each rank updates its own copy. After every `share` steps it adds its
-    changes to `shared` and copies the table again. taken (1,): the number of rows that all ranks have taken so far.
+    shared (slots, 1 + k) holds the bias, in slot 0, and the parameters of frequent features: those
+    of a row's first `heads` cells, each at its feature's number modulo `slots`. Each rank updates
+    its own copy. After every `share` steps it adds its changes to `shared` and copies the table
+    again. taken (1,): the number of rows that all ranks have taken so far.
 
-    For a rare feature, the updates of the `ranks` ranks add up. For a frequent feature all ranks have learned the same, so the
-    sum would overshoot, and only a part of it is added. `curvature` tells the two cases apart: rate * share * curvature is how
-    far one rank moves towards a parameter's optimum.
+    For a rare feature, the updates of the `ranks` ranks add up. For a frequent feature all ranks
+    have learned the same, so the sum would overshoot, and only a part of it is added. `curvature`
+    tells the two cases apart: rate * share * curvature is how far one rank moves towards a
+    parameter's optimum.
     """
     count = ends[-1] if len(ends) else 0
     while (first := int(taken[0])) < count:
@@ -113,7 +122,15 @@ def sparse_steps_into(
         shared += (1 + pull) / (1 + ranks * pull) * (own - shared)
 
 
-def _step(weight: Array, factors: Array | None, own: Array, cells: Array, head: int, label: int, rate: float) -> float:
+def _step(
+    weight: Array,
+    factors: Array | None,
+    own: Array,
+    cells: Array,
+    head: int,
+    label: int,
+    rate: float,
+) -> float:
     """Make the step of one sample, and return its loss before the step."""
     features, values = unpacked(cells)
     copied = features[:head] % len(own)

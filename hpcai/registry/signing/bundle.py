@@ -1,9 +1,11 @@
 """Signatures of models as in OpenSSF Model Signing v1.0, in its key mode, which needs no server.
 
-A statement (in-toto) lists the files of a model with their SHA-256. An envelope (DSSE) has the statement and its signature. A
-bundle (Sigstore) has the envelope and the fingerprint of the key. The package `model-signing` reads and writes the same.
+A statement (in-toto) lists the files of a model with their SHA-256. An envelope (DSSE) has the
+statement and its signature. A bundle (Sigstore) has the envelope and the fingerprint of the key.
+The package `model-signing` reads and writes the same.
 
-Source: https://github.com/ossf/model-signing-spec, v1.0; https://github.com/secure-systems-lab/dsse, protocol v1.
+Source: https://github.com/ossf/model-signing-spec, v1.0;
+    https://github.com/secure-systems-lab/dsse, protocol v1.
 """
 
 from __future__ import annotations
@@ -24,7 +26,9 @@ PREDICATE = "https://model_signing/signature/v1.0"
 
 
 class SignedFiles(NamedTuple):
-    """The content of a bundle: the SHA-256 of each file by name, and the files that the signature ignores."""
+    """The content of a bundle: the SHA-256 of each file by name, and the files that the signature
+    ignores.
+    """
 
     files: dict[str, str]
     ignored: tuple[str, ...]
@@ -37,35 +41,52 @@ def sign(files: Mapping[str, str], name: str, key: str) -> tuple[bytes, str]:
     """
     payload = json.dumps(_statement(files, name)).encode()
     signature, fingerprint = keys.sign(key, _signed_bytes(payload))
-    envelope = {"payload": _base64(payload), "payloadType": PAYLOAD, "signatures": [{"sig": _base64(signature), "keyid": ""}]}
+    envelope = {
+        "payload": _base64(payload),
+        "payloadType": PAYLOAD,
+        "signatures": [{"sig": _base64(signature), "keyid": ""}],
+    }
     material = {"publicKey": {"hint": fingerprint}, "tlogEntries": []}
-    return json.dumps({"mediaType": MEDIA, "verificationMaterial": material, "dsseEnvelope": envelope}).encode(), fingerprint
+    return json.dumps(
+        {"mediaType": MEDIA, "verificationMaterial": material, "dsseEnvelope": envelope}
+    ).encode(), fingerprint
 
 
 def verify(raw: bytes, key: str) -> SignedFiles:
     """Return the content of a bundle after checking that the key in the file `key` signed it.
 
-    Raises: CheckpointError if the bundle is damaged, of another kind, or signed by another key; UsageError for no public key.
+    Raises: CheckpointError if the bundle is damaged, of another kind, or signed by another key;
+        UsageError for no public key.
     """
     fingerprint = keys.fingerprint(key)
     payload, signature, hint = _unpack_bundle(raw)
     if hint not in (None, fingerprint):
-        raise CheckpointError(f"another key than that in {key} signed it (its fingerprint is {str(hint)[:64]})")
+        raise CheckpointError(
+            f"another key than that in {key} signed it (its fingerprint is {str(hint)[:64]})"
+        )
     keys.verify(key, _signed_bytes(payload), signature)
     return statement(payload)
 
 
 def require_form(raw: bytes) -> None:
-    """Raise CheckpointError unless the bytes are a model's bundle, signed by one of the standard's three methods."""
+    """Raise CheckpointError unless the bytes are a model's bundle, signed by one of the standard's
+    three methods.
+    """
     try:
         fields = json.loads(raw)
         material = fields["verificationMaterial"]
-        method = next(name for name in ("publicKey", "x509CertificateChain", "certificate") if name in material)
+        method = next(
+            name
+            for name in ("publicKey", "x509CertificateChain", "certificate")
+            if name in material
+        )
         logged = method != "certificate" or bool(material["tlogEntries"])
     except (ValueError, LookupError, TypeError, StopIteration, RecursionError):
         raise CheckpointError("the signature is not a bundle of OpenSSF Model Signing") from None
     if not logged:
-        raise CheckpointError("the signature has a certificate of Sigstore, but no entry of its log")
+        raise CheckpointError(
+            "the signature has a certificate of Sigstore, but no entry of its log"
+        )
     statement(_unpack_envelope(fields)[0])
 
 
@@ -75,7 +96,9 @@ def statement(payload: bytes) -> SignedFiles:
         fields = json.loads(payload)
         predicate = fields["predicate"]
         serialization, resources = predicate["serialization"], predicate["resources"]
-        files = {str(resource["name"]): bytes.fromhex(resource["digest"]).hex() for resource in resources}
+        files = {
+            str(resource["name"]): bytes.fromhex(resource["digest"]).hex() for resource in resources
+        }
         subjects = [subject["digest"]["sha256"] for subject in fields["subject"]]
         kinds = fields["_type"], fields["predicateType"]
         ignored = tuple(map(str, serialization.get("ignore_paths", ())))
@@ -86,19 +109,29 @@ def statement(payload: bytes) -> SignedFiles:
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
         raise CheckpointError("the signature has no statement about a model's files") from None
     if kinds != (STATEMENT, PREDICATE):
-        raise CheckpointError(f"the signature is about something else than a model: {str(kinds[1])[:80]!r}")
+        raise CheckpointError(
+            f"the signature is about something else than a model: {str(kinds[1])[:80]!r}"
+        )
     if not supported:
-        raise CheckpointError("the signature is of another form: expected the SHA-256 of whole files")
-    if len(files) != len(resources) or subjects != [_root(resource["digest"] for resource in resources)]:
+        raise CheckpointError(
+            "the signature is of another form: expected the SHA-256 of whole files"
+        )
+    if len(files) != len(resources) or subjects != [
+        _root(resource["digest"] for resource in resources)
+    ]:
         raise CheckpointError("the signature contradicts itself: its files do not make its digest")
     return SignedFiles(files, ignored)
 
 
 def _statement(files: Mapping[str, str], name: str) -> dict[str, Any]:
-    resources = [{"name": file, "algorithm": "sha256", "digest": files[file]} for file in sorted(files)]
+    resources = [
+        {"name": file, "algorithm": "sha256", "digest": files[file]} for file in sorted(files)
+    ]
     return {
         "_type": STATEMENT,
-        "subject": [{"name": name, "digest": {"sha256": _root(files[file] for file in sorted(files))}}],
+        "subject": [
+            {"name": name, "digest": {"sha256": _root(files[file] for file in sorted(files))}}
+        ],
         "predicateType": PREDICATE,
         "predicate": {
             "serialization": {"method": "files", "hash_type": "sha256", "allow_symlinks": False},
@@ -113,12 +146,16 @@ def _root(digests: Any) -> str:
 
 
 def _unpack_bundle(raw: bytes) -> tuple[bytes, bytes, str | None]:
-    """Return payload, signature and the key's fingerprint, if there is one, of a bundle that was signed with a key."""
+    """Return payload, signature and the key's fingerprint, if there is one, of a bundle that was
+    signed with a key.
+    """
     require_form(raw)
     fields = json.loads(raw)
     public = fields["verificationMaterial"].get("publicKey")
     if not isinstance(public, dict) or fields.get("mediaType") != MEDIA:
-        raise CheckpointError("the signature was not made with a key alone, or is of another version")
+        raise CheckpointError(
+            "the signature was not made with a key alone, or is of another version"
+        )
     payload, signature = _unpack_envelope(fields)
     return payload, signature, public.get("hint")
 
@@ -127,7 +164,10 @@ def _unpack_envelope(fields: dict[str, Any]) -> tuple[bytes, bytes]:
     try:
         envelope = fields["dsseEnvelope"]
         (signature,) = envelope["signatures"]
-        decoded = base64.b64decode(envelope["payload"], validate=True), base64.b64decode(signature["sig"], validate=True)
+        decoded = (
+            base64.b64decode(envelope["payload"], validate=True),
+            base64.b64decode(signature["sig"], validate=True),
+        )
         kind = envelope["payloadType"]
     except (ValueError, LookupError, TypeError):
         raise CheckpointError("the signature has no envelope with one signature") from None

@@ -1,7 +1,8 @@
-"""Signatures with elliptic-curve keys in PEM files: NIST's P-256, P-384 and P-521, each with the hash function of its length.
+"""Signatures with elliptic-curve keys in PEM files: NIST's P-256, P-384 and P-521, each with the
+hash function of its length.
 
-A token is a short text from which a P-256 key derives, so a policy holds only public keys. There a public key is a text too: the
-lines of its PEM file, joined.
+A token is a short text from which a P-256 key derives, so a policy holds only public keys. There a
+public key is a text too: the lines of its PEM file, joined.
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ from typing import Any
 from hpcai.core.text import one_line
 from hpcai.errors import CheckpointError, UsageError
 
-KEYGEN = "openssl ecparam -name prime256v1 -genkey -noout -out key.pem; openssl ec -in key.pem -pubout -out key.pub"
+KEYGEN = (
+    "openssl ecparam -name prime256v1 -genkey -noout -out key.pem; openssl ec -in key.pem -pubout "
+    "-out key.pub"
+)
 """The commands that generate a key pair."""
 
 TOKEN = re.compile(r"hpcai_[0-9a-f]{64}")
@@ -26,7 +30,9 @@ _PUBLIC_TEXT = re.compile(r"[A-Za-z0-9+/]{120,212}={0,2}")
 
 
 class Credential:
-    """A user's private key, from a file with a key in PEM or with a token. public: its public key as text.
+    """A user's private key, from a file with a key in PEM or with a token.
+
+    public: its public key as text.
 
     Raises: UsageError.
     """
@@ -41,7 +47,10 @@ class Credential:
 
 
 def make_token(name: str) -> tuple[str, str]:
-    """Write a new token to NAME.token, which only its owner can read, and its public key to NAME.pub. Return both paths.
+    """Write a new token to NAME.token, which only its owner can read, and its public key to
+    NAME.pub.
+
+    Return both paths.
 
     Raises: UsageError if either file exists; OSError.
     """
@@ -50,7 +59,9 @@ def make_token(name: str) -> tuple[str, str]:
     public = _pem(_key_of_token(token).public_key())
     if taken := [path for path in paths if os.path.lexists(path)]:
         raise UsageError(f"{taken[0]} exists already; choose another name, or remove the file")
-    for path, content, mode in zip(paths, (f"{token}\n".encode(), public), (0o600, 0o666), strict=True):
+    for path, content, mode in zip(
+        paths, (f"{token}\n".encode(), public), (0o600, 0o666), strict=True
+    ):
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
             file.write(content)
     return paths
@@ -62,12 +73,20 @@ def public_text_of_token(token: str) -> str:
 
 
 def public_text(key: str, folder: Path) -> str:
-    """Return a public key as text. key: such a text, or the path of a PEM file from `folder`. Raises: UsageError, ValueError."""
-    return _as_text(_of_text(key) if _PUBLIC_TEXT.fullmatch(key) else _read(str(folder / key), "public"))
+    """Return a public key as text. key: such a text, or the path of a PEM file from `folder`.
+
+    Raises: UsageError, ValueError.
+    """
+    return _as_text(
+        _of_text(key) if _PUBLIC_TEXT.fullmatch(key) else _read(str(folder / key), "public")
+    )
 
 
 def has_signed(public: str, message: bytes, signature: str) -> bool:
-    """Return whether this public key verifies the signature. Raises: ValueError for a text that is no key or no signature."""
+    """Return whether this public key verifies the signature.
+
+    Raises: ValueError for a text that is no key or no signature.
+    """
     key = _of_text(public)
     from cryptography.exceptions import InvalidSignature
 
@@ -79,7 +98,8 @@ def has_signed(public: str, message: bytes, signature: str) -> bool:
 
 
 def sign(path: str, message: bytes) -> tuple[bytes, str]:
-    """Return the signature of a message by the private key in that file, and the fingerprint of its public key.
+    """Return the signature of a message by the private key in that file, and the fingerprint of its
+    public key.
 
     Raises: UsageError if the file holds no such key.
     """
@@ -94,12 +114,17 @@ def require_private(path: str) -> None:
 
 
 def fingerprint(path: str) -> str:
-    """Return the SHA-256 of a public key's PEM text, by which bundles name keys. Raises: UsageError."""
+    """Return the SHA-256 of a public key's PEM text, by which bundles name keys.
+
+    Raises: UsageError.
+    """
     return _fingerprint(_read(path, "public"))
 
 
 def verify(path: str, message: bytes, signature: bytes) -> None:
-    """Raise CheckpointError unless the public key in `path` verifies the signature; UsageError if the file holds no key."""
+    """Raise CheckpointError unless the public key in `path` verifies the signature; UsageError if
+    the file holds no key.
+    """
     from cryptography.exceptions import InvalidSignature
 
     key = _read(path, "public")
@@ -115,13 +140,17 @@ def _library() -> tuple[Any, Any]:
         from cryptography.hazmat.primitives import serialization
         from cryptography.hazmat.primitives.asymmetric import ec
     except ImportError:
-        raise UsageError("signatures need the package cryptography: pip install cryptography") from None
+        raise UsageError(
+            "signatures need the package cryptography: pip install cryptography"
+        ) from None
     return serialization, ec
 
 
 def _key_of_token(token: str) -> Any:
     ec = _library()[1]
-    return ec.derive_private_key(1 + (int.from_bytes(hashlib.sha256(token.encode()).digest()) >> 1), ec.SECP256R1())
+    return ec.derive_private_key(
+        1 + (int.from_bytes(hashlib.sha256(token.encode()).digest()) >> 1), ec.SECP256R1()
+    )
 
 
 @functools.lru_cache(1024)
@@ -140,7 +169,10 @@ def _as_text(key: Any) -> str:
 def _read(path: str, kind: str, tokens: bool = False) -> Any:
     serialization, ec = _library()
     if Path(path).exists() and not Path(path).is_file():
-        raise UsageError(f"the {kind} key {path} is no regular file; it is read more than once, so it cannot be a pipe")
+        raise UsageError(
+            f"the {kind} key {path} is no regular file; it is read more than once, so it cannot "
+            "be a pipe"
+        )
     try:
         raw = Path(path).read_bytes()
     except OSError as error:
@@ -148,12 +180,21 @@ def _read(path: str, kind: str, tokens: bool = False) -> Any:
     if tokens and TOKEN.fullmatch(token := raw.decode("latin-1").strip()):
         return _key_of_token(token)
     try:
-        key = serialization.load_pem_private_key(raw, None) if kind == "private" else serialization.load_pem_public_key(raw)
+        key = (
+            serialization.load_pem_private_key(raw, None)
+            if kind == "private"
+            else serialization.load_pem_public_key(raw)
+        )
     except (ValueError, TypeError, UnicodeError) as error:  # TypeError: the key has a password
         reason = "a private key" if kind == "public" and b"PRIVATE KEY" in raw else one_line(error)
-        raise UsageError(f"{path} is not a {kind} key in PEM without a password ({reason}); make a pair: {KEYGEN}") from None
+        raise UsageError(
+            f"{path} is not a {kind} key in PEM without a password ({reason}); make a pair: "
+            f"{KEYGEN}"
+        ) from None
     if not isinstance(getattr(key, "curve", None), (ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)):
-        raise UsageError(f"{path} is not an elliptic-curve key of P-256, P-384 or P-521; make a pair: {KEYGEN}")
+        raise UsageError(
+            f"{path} is not an elliptic-curve key of P-256, P-384 or P-521; make a pair: {KEYGEN}"
+        )
     return key
 
 
@@ -162,7 +203,9 @@ def _algorithm(key: Any) -> Any:
     from cryptography.hazmat.primitives import hashes
     from cryptography.hazmat.primitives.asymmetric import ec
 
-    return ec.ECDSA({256: hashes.SHA256(), 384: hashes.SHA384(), 521: hashes.SHA512()}[key.curve.key_size])
+    return ec.ECDSA(
+        {256: hashes.SHA256(), 384: hashes.SHA384(), 521: hashes.SHA512()}[key.curve.key_size]
+    )
 
 
 def _fingerprint(key: Any) -> str:
@@ -171,4 +214,6 @@ def _fingerprint(key: Any) -> str:
 
 def _pem(key: Any) -> bytes:
     serialization = _library()[0]
-    return key.public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
+    return key.public_bytes(
+        serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo
+    )

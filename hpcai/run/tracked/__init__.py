@@ -1,5 +1,6 @@
 """The state that a program gives to `Run.track`.
 
-kinds.py takes a value apart into a tree (tree.py), and puts it together again. writing.py and reading.py store trees in a
-checkpoint, resuming.py and recovering.py fit them to other ranks, and state.py joins these parts.
+kinds.py takes a value apart into a tree (tree.py), and puts it together again. writing.py and
+reading.py store trees in a checkpoint, resuming.py and recovering.py fit them to other ranks, and
+state.py joins these parts.
 """

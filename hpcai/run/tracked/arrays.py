@@ -1,4 +1,7 @@
-"""The arrays of numpy, cupy, PyTorch and JAX. A library is looked up in sys.modules: whoever has its array has imported it."""
+"""The arrays of numpy, cupy, PyTorch and JAX.
+
+A library is looked up in sys.modules: whoever has its array has imported it.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +19,13 @@ from hpcai.errors import CheckpointError
 class ArrayLibrary(NamedTuple):
     """What tracking needs of a library's arrays.
 
-    traits(x): what a new array must know besides its values. Raises: TypeError, with the reason, if `x` cannot be saved.
-    dtype(x): as numpy's.
+    traits(x): what a new array must know besides its values.
+    Raises: TypeError, with the reason, if `x` cannot be saved. dtype(x): as numpy's.
     host(x): the values as a numpy array, which may be a view.
-    copy(x, spare): a copy in the same library; spare is None, or an earlier copy of the same shape and dtype.
-    write(x, values): put numpy's values into `x`, and return whether that is possible.
-    make(values, traits, like): a new array with numpy's values; like is None, or an array on whose device it belongs.
+    copy(x, spare): a copy in the same library; spare is None, or an earlier copy of the same shape
+    and dtype. write(x, values): put numpy's values into `x`, and return whether that is possible.
+    make(values, traits, like): a new array with numpy's values; like is None, or an array on whose
+    device it belongs.
     """
 
     module: str
@@ -35,7 +39,10 @@ class ArrayLibrary(NamedTuple):
 
 
 def is_of(cls: type, module: str, name: str) -> bool:
-    """Return whether a class derives from this class of a module. It does not if the module is not imported."""
+    """Return whether a class derives from this class of a module.
+
+    It does not if the module is not imported.
+    """
     base = getattr(sys.modules.get(module), name, None)
     return base is not None and issubclass(cls, base)
 
@@ -52,7 +59,9 @@ def dtype_name(dtype: np.dtype) -> str:
 
 def _numpy_traits(x: Array) -> list[str]:
     if isinstance(x, np.ndarray) and type(x) not in (np.ndarray, np.memmap):
-        raise TypeError(f"a {type(x).__name__}, which is more than its elements; track plain arrays")
+        raise TypeError(
+            f"a {type(x).__name__}, which is more than its elements; track plain arrays"
+        )
     if x.dtype.hasobject or x.dtype.type is np.void:
         raise TypeError(f"an array of dtype {x.dtype}; track a list, or an array for each field")
     return []
@@ -81,7 +90,10 @@ def _cupy_make(values: Array, traits: Sequence[str], like: Any) -> Any:
 def _torch_traits(x: Any) -> list[str]:
     torch = sys.modules["torch"]
     if type(x) not in (torch.Tensor, torch.nn.Parameter):
-        raise TypeError(f"a {type(x).__name__}; track plain tensors, and the local part of a DTensor by hpcai.sharded")
+        raise TypeError(
+            f"a {type(x).__name__}; track plain tensors, and the local part of a DTensor by "
+            "hpcai.sharded"
+        )
     if x.layout != torch.strided or x.is_quantized or x.is_meta or x.is_nested:
         raise TypeError("a sparse, quantized, nested or meta tensor; track dense tensors")
     _torch_dtype(x.dtype)
@@ -93,7 +105,9 @@ def _torch_dtype(dtype: Any) -> np.dtype:
     try:
         return np.dtype(str(dtype).removeprefix("torch."))
     except TypeError:
-        raise TypeError(f"a tensor of {dtype}, which numpy does not have; track a view of it as integers") from None
+        raise TypeError(
+            f"a tensor of {dtype}, which numpy does not have; track a view of it as integers"
+        ) from None
 
 
 def _torch_host(x: Any) -> Array:
@@ -115,15 +129,20 @@ def _tensor_of(values: Array) -> Any:
     copy = np.array(values, order="C")
     if values.dtype.isbuiltin == 1:
         return torch.from_numpy(copy)
-    return torch.from_numpy(copy.view(f"i{values.itemsize}")).view(getattr(torch, values.dtype.name))
+    return torch.from_numpy(copy.view(f"i{values.itemsize}")).view(
+        getattr(torch, values.dtype.name)
+    )
 
 
 def _torch_write(x: Any, values: Array) -> bool:
-    is_expanded = any(stride == 0 and length > 1 for stride, length in zip(x.stride(), x.shape, strict=True))
+    is_expanded = any(
+        stride == 0 and length > 1 for stride, length in zip(x.stride(), x.shape, strict=True)
+    )
     if (is_expanded and x.numel()) or x.is_inference():
         return False
     x.detach().copy_(_tensor_of(values))
-    if x.is_leaf and x.grad is not None:  # a step that is made again must not add to the gradient of its first attempt
+    if x.is_leaf and x.grad is not None:
+        # a step that is made again must not add to the gradient of its first attempt
         x.grad.detach().zero_()
     return True
 
@@ -142,9 +161,14 @@ def require_present(x: Any) -> None:
     if isinstance(x, sys.modules["jax"].core.Tracer):
         raise TypeError("a tracer of JAX; call track outside of jit")
     if x.is_deleted():
-        raise TypeError("an array that JAX has deleted, as after a donation; give its successor to run.track in each step")
+        raise TypeError(
+            "an array that JAX has deleted, as after a donation; give its successor to run.track "
+            "in each step"
+        )
     if not x.is_fully_addressable:
-        raise TypeError("an array of JAX that spans processes; track its local part by hpcai.sharded")
+        raise TypeError(
+            "an array of JAX that spans processes; track its local part by hpcai.sharded"
+        )
 
 
 def _jax_traits(x: Any) -> list[str]:
@@ -170,14 +194,46 @@ LIBRARIES = {
     library.module: library
     for library in (
         ArrayLibrary(
-            "numpy", "ndarray", _numpy_traits, _own_dtype, np.asarray, _numpy_copy, _numpy_write, lambda x, *_: np.array(x)
+            "numpy",
+            "ndarray",
+            _numpy_traits,
+            _own_dtype,
+            np.asarray,
+            _numpy_copy,
+            _numpy_write,
+            lambda x, *_: np.array(x),
         ),
-        ArrayLibrary("cupy", "ndarray", _numpy_traits, _own_dtype, to_host, _numpy_copy, _numpy_write, _cupy_make),
         ArrayLibrary(
-            "torch", "Tensor", _torch_traits, lambda x: _torch_dtype(x.dtype), _torch_host, _torch_copy, _torch_write, _torch_make
+            "cupy",
+            "ndarray",
+            _numpy_traits,
+            _own_dtype,
+            to_host,
+            _numpy_copy,
+            _numpy_write,
+            _cupy_make,
+        ),
+        ArrayLibrary(
+            "torch",
+            "Tensor",
+            _torch_traits,
+            lambda x: _torch_dtype(x.dtype),
+            _torch_host,
+            _torch_copy,
+            _torch_write,
+            _torch_make,
         ),
         # JAX's arrays do not change, but a step may donate them.
-        ArrayLibrary("jax", "Array", _jax_traits, _own_dtype, np.asarray, lambda x, _: x.copy(), lambda *_: False, _jax_make),
+        ArrayLibrary(
+            "jax",
+            "Array",
+            _jax_traits,
+            _own_dtype,
+            np.asarray,
+            lambda x, _: x.copy(),
+            lambda *_: False,
+            _jax_make,
+        ),
     )
 }
 
@@ -185,7 +241,14 @@ LIBRARIES = {
 @functools.lru_cache(256)
 def library_of(cls: type) -> ArrayLibrary | None:
     """Return the library whose arrays have this class; None if there is none."""
-    return next((library for library in LIBRARIES.values() if is_of(cls, library.module, library.array_class)), None)
+    return next(
+        (
+            library
+            for library in LIBRARIES.values()
+            if is_of(cls, library.module, library.array_class)
+        ),
+        None,
+    )
 
 
 def _library(x: Any) -> ArrayLibrary:
@@ -212,11 +275,18 @@ def as_bytes(values: Array) -> Array:
 
 def copied(x: Any, spare: Any) -> Any:
     """Return a copy of an array. spare: None or an earlier copy, whose memory is used if it fits."""
-    fits = spare is not None and _library(spare) is _library(x) and (spare.shape, spare.dtype) == (x.shape, x.dtype)
+    fits = (
+        spare is not None
+        and _library(spare) is _library(x)
+        and (spare.shape, spare.dtype) == (x.shape, x.dtype)
+    )
     return _library(x).copy(x, spare if fits else None)
 
 
 def require_imported(module: str, path: str) -> None:
     """Raise CheckpointError unless arrays of this library can be made."""
     if module not in sys.modules:
-        raise CheckpointError(f"{path}: expected {module} to be imported, since the checkpoint has an array of it; import it")
+        raise CheckpointError(
+            f"{path}: expected {module} to be imported, since the checkpoint has an array of it; "
+            "import it"
+        )

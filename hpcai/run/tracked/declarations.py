@@ -1,4 +1,6 @@
-"""How state is spread over the ranks: replicated, unless `sharded` or `per_rank` declares otherwise."""
+"""How state is spread over the ranks: replicated, unless `sharded` or `per_rank` declares
+otherwise.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,9 @@ class Declaration(NamedTuple):
 
     @property
     def is_own(self) -> bool:
-        """Whether each rank has a whole value of its own, which is not compared with that of others."""
+        """Whether each rank has a whole value of its own, which is not compared with that of
+        others.
+        """
         return self.spread in ("per rank", "a reducer")
 
 
@@ -40,20 +44,26 @@ class Declared:
 
 @runtime_checkable
 class ShardedObject(Protocol):
-    """An object that is sharded without a declaration: its `state_dict` has this rank's parts among the ranks of `comm`."""
+    """An object that is sharded without a declaration: its `state_dict` has this rank's parts among
+    the ranks of `comm`.
+    """
 
     comm: Communicator
     sharded_axis: int
 
 
 def sharded(value: Any, axis: int = 0) -> Declared:
-    """Declare for `Run.track` that each rank has a part of an array. The parts follow each other in the order of the ranks.
+    """Declare for `Run.track` that each rank has a part of an array.
 
-    Parts may be uneven or empty. At a resume each rank gives an array of the length that it wants then, on any number of ranks;
-    the lengths must have the same sum as in the checkpoint.
+    The parts follow each other in the order of the ranks.
 
-    Args:   value: an array, or a nest of arrays. Its numbers, texts and arrays without dimensions are replicated.
-            axis: along which the arrays are cut.
+    Parts may be uneven or empty. At a resume each rank gives an array of the length that it wants
+    then, on any number of ranks; the lengths must have the same sum as in the checkpoint.
+
+    Args:
+        value: an array, or a nest of arrays. Its numbers, texts and arrays without dimensions are
+            replicated.
+        axis: along which the arrays are cut.
     Raises: UsageError.
     """
     require(axis=(axis, integer(-MAX_DIMS, MAX_DIMS - 1)))
@@ -61,18 +71,21 @@ def sharded(value: Any, axis: int = 0) -> Declared:
 
 
 def per_rank(value: Any, merge: MergeRule | None = None) -> Declared:
-    """Declare for `Run.track` that each rank has a value of its own. On the same number of ranks each gets its value back.
+    """Declare for `Run.track` that each rank has a value of its own.
 
-    Arrays that are equal on all ranks, such as the weights beside the buffers of a BatchNorm, are stored once.
+    On the same number of ranks each gets its value back.
 
-    Args:   value: anything that `Run.track` takes.
-            merge: what a resume on another number of ranks does with each number and each element of an array.
-                "sum": the values are spread over the new ranks, so that their total stays.
-                "mean", "max", "min": all ranks get that of the former ranks.
-                "first": all ranks get the value of the former rank 0.
-                "reset": the value stays as the program has made it.
-                None: such a resume is refused, unless the value has only random generators.
-                Under every rule, random generators and JAX's typed keys then get a new seed for each rank.
+    Arrays that are equal on all ranks, such as the weights beside the buffers of a BatchNorm, are
+    stored once.
+
+    Args:
+        value: anything that `Run.track` takes.
+        merge: what a resume on another number of ranks does with each number and each element of an
+            array. "sum": the values are spread over the new ranks, so that their total stays.
+            "mean", "max", "min": all ranks get that of the former ranks. "first": all ranks get the
+            value of the former rank 0. "reset": the value stays as the program has made it. None:
+            such a resume is refused, unless the value has only random generators. Under every rule,
+            random generators and JAX's typed keys then get a new seed for each rank.
     Raises: UsageError.
     """
     require(merge=(merge, one_of(None, "sum", "mean", "max", "min", "first", "reset")))

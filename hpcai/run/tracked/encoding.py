@@ -1,4 +1,7 @@
-"""Trees as JSON, without their arrays' values. Nothing in it names code, so reading a checkpoint runs none."""
+"""Trees as JSON, without their arrays' values.
+
+Nothing in it names code, so reading a checkpoint runs none.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +21,17 @@ SHARED = "state.shared"
 """The checkpoint's array of bytes that all ranks have: arrays, and then the index."""
 
 PARTS = "state.parts"
-"""The checkpoint's array of bytes that single ranks have: sharded arrays, and the records of per-rank state."""
+"""The checkpoint's array of bytes that single ranks have: sharded arrays, and the records of
+per-rank state.
+"""
 
 RECORD = "record"
 """Stands for the record of a rank, in an ArrayAddress."""
 
 RECORD_FIELDS = 3
-"""A rank's row in a table of records has three int64: where its record starts, where its JSON starts, and where both stop."""
+"""A rank's row in a table of records has three int64: where its record starts, where its JSON
+starts, and where both stop.
+"""
 
 MIN_JSON_BYTES = 256
 
@@ -32,8 +39,8 @@ MIN_JSON_BYTES = 256
 class ArrayAddress(NamedTuple):
     """Where an array is stored.
 
-    area: SHARED or RECORD, where `at` counts from the first byte of its name or record; or PARTS, where the array has the axis
-        first along which it is cut.
+    area: SHARED or RECORD, where `at` counts from the first byte of its name or record; or PARTS,
+        where the array has the axis first along which it is cut.
     shape: of the whole array.
     """
 
@@ -56,12 +63,18 @@ def encode(tree: StateNode, path: str, addresses: dict[str, ArrayAddress]) -> li
     """Return a tree as JSON values. addresses: of its arrays, by path."""
     if tree.kind == ARRAY:
         return [ARRAY, addresses[path], tree.traits]
-    members = [[_encode_plain(key), encode(member, path_of(path, key), addresses)] for key, member in tree.members.items()]
+    members = [
+        [_encode_plain(key), encode(member, path_of(path, key), addresses)]
+        for key, member in tree.members.items()
+    ]
     return [tree.kind, _encode_plain(tree.content), members]
 
 
 def decode(encoded: list[Any], content_at: Callable[[ArrayAddress], Any]) -> StateNode:
-    """Return the tree of `encode`, with content_at(address) for each array. Raises: ValueError, TypeError or LookupError."""
+    """Return the tree of `encode`, with content_at(address) for each array.
+
+    Raises: ValueError, TypeError or LookupError.
+    """
     kind, content, rest = encoded
     if kind == ARRAY:
         if rest[0] not in arrays.LIBRARIES:
@@ -71,13 +84,22 @@ def decode(encoded: list[Any], content_at: Callable[[ArrayAddress], Any]) -> Sta
         return StateNode(ARRAY, content_at(address), traits=tuple(rest))
     if kind != PLAIN and kind not in KINDS:
         raise ValueError(f"a value of the kind {kind!r}")
-    return StateNode(kind, _decode_plain(content), {_decode_plain(key): decode(member, content_at) for key, member in rest})
+    return StateNode(
+        kind,
+        _decode_plain(content),
+        {_decode_plain(key): decode(member, content_at) for key, member in rest},
+    )
 
 
 def json_bytes(value: Any) -> Array:
-    """Return JSON as bytes. Spaces pad it to a power of two, so that most checkpoints reuse the memory of the one before."""
+    """Return JSON as bytes.
+
+    Spaces pad it to a power of two, so that most checkpoints reuse the memory of the one before.
+    """
     text = json.dumps(value, separators=(",", ":")).encode()
-    return np.frombuffer(text.ljust(max(MIN_JSON_BYTES, 1 << (len(text) - 1).bit_length())), np.int8)
+    return np.frombuffer(
+        text.ljust(max(MIN_JSON_BYTES, 1 << (len(text) - 1).bit_length())), np.int8
+    )
 
 
 def _dtype(name: str) -> np.dtype:

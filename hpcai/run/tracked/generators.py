@@ -9,7 +9,10 @@ import numpy as np
 
 
 class GeneratorType(NamedTuple):
-    """A class of generators. algorithm(generator): its name, since the state of one does not fit another."""
+    """A class of generators.
+
+    algorithm(generator): its name, since the state of one does not fit another.
+    """
 
     module: str
     name: str
@@ -36,7 +39,9 @@ GENERATORS = (
         algorithm=lambda generator: type(generator.bit_generator).__name__,
         get_state=lambda generator: generator.bit_generator.state,
         set_state=_set_numpy_state,
-        seed=lambda generator, seed: _set_numpy_state(generator, type(generator.bit_generator)(seed).state),
+        seed=lambda generator, seed: _set_numpy_state(
+            generator, type(generator.bit_generator)(seed).state
+        ),
     ),
     GeneratorType(
         "numpy.random",

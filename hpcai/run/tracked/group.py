@@ -20,7 +20,9 @@ class StateRanks(CommunicatorRanks):
     """All methods are collective. `on_all` raises the same error on all ranks."""
 
     def on_all(self, work: Callable[[], T], activity: str = "") -> T:
-        """As for a loader, but without a heartbeat, since a user's `state_dict` may call collectives."""
+        """As for a loader, but without a heartbeat, since a user's `state_dict` may call
+        collectives.
+        """
         if self.size == 1:
             return work()
         try:
@@ -35,7 +37,10 @@ class StateRanks(CommunicatorRanks):
         return result
 
     def offsets(self, lengths: Sequence[int]) -> tuple[list[int], list[int]]:
-        """Return for each of these lengths its sum over the lower ranks, and over all ranks. Costs log P messages."""
+        """Return for each of these lengths its sum over the lower ranks, and over all ranks.
+
+        Costs log P messages.
+        """
         own = np.array(lengths, np.int64)
         sums = own.copy()
         received = np.empty_like(own)
@@ -56,7 +61,9 @@ class StateRanks(CommunicatorRanks):
         return (sums - own).tolist(), totals.tolist()
 
     def difference(self, digests: Mapping[str, str]) -> str:
-        """Name a path whose digest differs between rank 0 and another rank, and that rank; empty if there is none."""
+        """Name a path whose digest differs between rank 0 and another rank, and that rank; empty if
+        there is none.
+        """
         own = digest_of_all(digests)
         if not votes.any_true(self.comm, self.comm.broadcast_object(own) != own):
             return ""
@@ -65,7 +72,10 @@ class StateRanks(CommunicatorRanks):
         if not paths:
             return votes.first(self.comm, "") or ""
         more = f" (as {counted(len(paths) - 1, 'more member')})" if paths[1:] else ""
-        found = f"{paths[0]}: expected the same on all ranks, got another value on rank {self.rank} than on rank 0{more}"
+        found = (
+            f"{paths[0]}: expected the same on all ranks, got another value on rank {self.rank} "
+            f"than on rank 0{more}"
+        )
         return votes.first(self.comm, found) or ""
 
     def common(self, digests: Mapping[str, str]) -> set[str]:

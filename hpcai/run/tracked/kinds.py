@@ -1,4 +1,6 @@
-"""The kinds of values that a run can track: how each is taken apart into a tree, and put together again."""
+"""The kinds of values that a run can track: how each is taken apart into a tree, and put together
+again.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,10 @@ Parts = tuple[Any, Members]
 """A value's content, and its members by key."""
 
 _PLAIN_TYPES = frozenset({type(None), bool, int, float, complex, str, bytes})
-_DICT_TYPES: dict[str, type] = {"OrderedDict": collections.OrderedDict, "Counter": collections.Counter}
+_DICT_TYPES: dict[str, type] = {
+    "OrderedDict": collections.OrderedDict,
+    "Counter": collections.Counter,
+}
 
 KEY = "key"
 LOADER = "loader"
@@ -41,8 +46,10 @@ class StateKind(NamedTuple):
     """A kind of value that has members.
 
     matches(cls): whether values of a class have this kind.
-    split(value): its parts. Raises: TypeError, with the reason, if it cannot be saved.
-    join(source, content, members): the value with these parts: `source` itself if that can be changed. None: there is none.
+    split(value): its parts.
+    Raises: TypeError, with the reason, if it cannot be saved.
+    join(source, content, members): the value with these parts: `source` itself if that can be
+    changed. None: there is none.
     needs_source: whether only the program can make such a value.
     exports: whether the members are a copy of the value's state, which is loaded as a whole.
     is_random: whether its content may be a NewSeed.
@@ -122,7 +129,9 @@ def _split_deque(value: collections.deque[Any]) -> Parts:
 
 
 def _join_deque(source: Any, maxlen: int | None, members: Members) -> Any:
-    return _refilled(collections.deque(maxlen=maxlen) if source is None else source, members["items"])
+    return _refilled(
+        collections.deque(maxlen=maxlen) if source is None else source, members["items"]
+    )
 
 
 def _split_set(value: set[Any]) -> Parts:
@@ -168,7 +177,9 @@ def _is_pytree(cls: type) -> bool:
 def _children(pytree: Any) -> tuple[dict[Hashable, Any], Any]:
     """Return the children of a registered node of JAX by name, and its definition."""
     tree_util = sys.modules["jax"].tree_util
-    children, definition = tree_util.tree_flatten_with_path(pytree, is_leaf=lambda node: node is not pytree)
+    children, definition = tree_util.tree_flatten_with_path(
+        pytree, is_leaf=lambda node: node is not pytree
+    )
     return {tree_util.keystr(path).lstrip("."): child for path, child in children}, definition
 
 
@@ -226,17 +237,25 @@ def _has_state_dict(cls: type) -> bool:
 
 def _split_object(value: Any) -> Parts:
     if isinstance(value, GradientReducer):
-        raise TypeError("a GradientReducer inside of other state; track it under a name of its own, as it is")
+        raise TypeError(
+            "a GradientReducer inside of other state; track it under a name of its own, as it is"
+        )
     members: dict[Hashable, Any] = {"state_dict": value.state_dict()}
-    if arrays.is_of(type(value), "torch.optim", "Optimizer"):  # its state meets the parameters by position, unchecked
-        members[PARAMETERS] = [str(tuple(x.shape)) for group in value.param_groups for x in group["params"]]
+    if arrays.is_of(type(value), "torch.optim", "Optimizer"):
+        # its state meets the parameters by position, unchecked
+        members[PARAMETERS] = [
+            str(tuple(x.shape)) for group in value.param_groups for x in group["params"]
+        ]
     return None, members
 
 
 def _join_object(source: Any, content: None, members: Members) -> Any:
     source.load_state_dict(members["state_dict"])
-    if arrays.is_of(type(source), "torch.nn", "Module") or arrays.is_of(type(source), "torch.optim", "Optimizer"):
-        source.zero_grad(set_to_none=False)  # a step that is made again must not add to the gradients of its first attempt
+    if arrays.is_of(type(source), "torch.nn", "Module") or arrays.is_of(
+        type(source), "torch.optim", "Optimizer"
+    ):
+        # a step that is made again must not add to the gradients of its first attempt
+        source.zero_grad(set_to_none=False)
     return source
 
 
@@ -245,21 +264,42 @@ def _subclass_of(base: type) -> Callable[[type], bool]:
 
 
 KINDS: dict[str, StateKind] = {
-    KEY: StateKind(lambda cls: cls.__name__ == "PRNGKeyArray", _split_key, _join_key, exports=True, is_random=True),
-    LOADER: StateKind(_subclass_of(Loader), lambda value: (None, value.state()), _join_loader, needs_source=True, exports=True),
-    **{f"{generator.module}.{generator.name}": _generator_kind(generator) for generator in GENERATORS},
-    OBJECT: StateKind(_has_state_dict, _split_object, _join_object, needs_source=True, exports=True),
+    KEY: StateKind(
+        lambda cls: cls.__name__ == "PRNGKeyArray",
+        _split_key,
+        _join_key,
+        exports=True,
+        is_random=True,
+    ),
+    LOADER: StateKind(
+        _subclass_of(Loader),
+        lambda value: (None, value.state()),
+        _join_loader,
+        needs_source=True,
+        exports=True,
+    ),
+    **{
+        f"{generator.module}.{generator.name}": _generator_kind(generator)
+        for generator in GENERATORS
+    },
+    OBJECT: StateKind(
+        _has_state_dict, _split_object, _join_object, needs_source=True, exports=True
+    ),
     **{name: _dict_kind(cls) for name, cls in _DICT_TYPES.items()},
     "dict": _dict_kind(dict),
     "namedtuple": StateKind(
-        lambda cls: issubclass(cls, tuple) and hasattr(cls, "_fields"), lambda value: (None, value._asdict()), _join_named_tuple
+        lambda cls: issubclass(cls, tuple) and hasattr(cls, "_fields"),
+        lambda value: (None, value._asdict()),
+        _join_named_tuple,
     ),
     "tuple": StateKind(_subclass_of(tuple), _split_sequence, _join_tuple),
     "list": StateKind(_subclass_of(list), _split_sequence, _join_list),
     "deque": StateKind(_subclass_of(collections.deque), _split_deque, _join_deque),
     "set": StateKind(_subclass_of(set), _split_set, _join_set),
     "pytree": StateKind(_is_pytree, _split_pytree, _join_pytree, needs_source=True),
-    "dataclass": StateKind(dataclasses.is_dataclass, _split_dataclass, _join_dataclass, needs_source=True),
+    "dataclass": StateKind(
+        dataclasses.is_dataclass, _split_dataclass, _join_dataclass, needs_source=True
+    ),
 }
 """A value has the first kind that matches. Checkpoints hold these names."""
 
@@ -272,22 +312,31 @@ def _kind_of(cls: type) -> str:
     if _is_plain_type(cls):
         return PLAIN
     if cls is Declared:
-        raise TypeError("hpcai.sharded or hpcai.per_rank inside of other state; track it under a name of its own")
+        raise TypeError(
+            "hpcai.sharded or hpcai.per_rank inside of other state; track it under a name of its "
+            "own"
+        )
     if not KINDS[KEY].matches(cls) and arrays.library_of(cls) is not None:
         return ARRAY
     for name, kind in KINDS.items():
         if kind.matches(cls):
             return name
     raise TypeError(
-        f"a value of type {cls.__name__}; track arrays, numbers, texts, nests of these, or objects with state_dict and "
-        "load_state_dict"
+        f"a value of type {cls.__name__}; track arrays, numbers, texts, nests of these, or "
+        "objects with state_dict and load_state_dict"
     )
 
 
 def describe(value: Any, name: str, keys: KeyPath = ()) -> StateNode:
-    """Return the tree of a value, which shares its arrays. Raises: UsageError, which names the member that cannot be saved."""
+    """Return the tree of a value, which shares its arrays.
+
+    Raises: UsageError, which names the member that cannot be saved.
+    """
     if len(keys) > MAX_DEPTH:
-        raise UsageError(f"{name}: expected at most {MAX_DEPTH} levels of state, got more; does it contain itself?")
+        raise UsageError(
+            f"{name}: expected at most {MAX_DEPTH} levels of state, got more; does it contain "
+            "itself?"
+        )
     cls: type = type(value)
     try:
         kind = _kind_of(cls)
@@ -296,34 +345,51 @@ def describe(value: Any, name: str, keys: KeyPath = ()) -> StateNode:
         if kind == ARRAY:
             library = arrays.library_of(cls)
             assert library is not None
-            return StateNode(ARRAY, value, NO_MEMBERS, value, (library.module, *library.traits(value)))
+            return StateNode(
+                ARRAY, value, NO_MEMBERS, value, (library.module, *library.traits(value))
+            )
         content, members = KINDS[kind].split(value)
     except (TypeError, NotImplementedError) as error:
-        raise UsageError(f"{spelled(name, keys)}: expected state that can be saved, got {one_line(error)}") from None
-    return StateNode(kind, content, {key: describe(member, name, (*keys, key)) for key, member in members.items()}, value)
+        raise UsageError(
+            f"{spelled(name, keys)}: expected state that can be saved, got {one_line(error)}"
+        ) from None
+    return StateNode(
+        kind,
+        content,
+        {key: describe(member, name, (*keys, key)) for key, member in members.items()},
+        value,
+    )
 
 
 def restore(own: StateNode | None, saved: StateNode, in_place: bool = True) -> Any:
     """Return the value of a saved tree, in the program's objects as far as they can be changed.
 
     own: the program's tree at this path; None if it has nothing there.
-    in_place: False within what an object exports, which may share containers and arrays with the object.
+    in_place: False within what an object exports, which may share containers and arrays with the
+    object.
     """
     if saved.kind == PLAIN:
         return saved.content
     if saved.kind == ARRAY:
-        return _restore_array(own if own is not None and own.kind == ARRAY else None, saved, in_place)
+        return _restore_array(
+            own if own is not None and own.kind == ARRAY else None, saved, in_place
+        )
     kind = KINDS[saved.kind]
     own_members = NO_MEMBERS if own is None else own.members
     keys = list(saved.members)
     if saved.kind != "OrderedDict":
         keys = _in_own_order(own_members, keys)
-    members = {key: restore(own_members.get(key), saved.members[key], in_place and not kind.exports) for key in keys}
+    members = {
+        key: restore(own_members.get(key), saved.members[key], in_place and not kind.exports)
+        for key in keys
+    }
     return kind.join(_source_for(own, saved, in_place), saved.content, members)
 
 
 def _in_own_order(own_members: Members, keys: list[Hashable]) -> list[Hashable]:
-    """Return the saved keys; in the program's order if it has the same, since it may pair two dicts by their order."""
+    """Return the saved keys; in the program's order if it has the same, since it may pair two dicts
+    by their order.
+    """
     return list(own_members) if own_members.keys() == set(keys) else keys
 
 
@@ -333,7 +399,8 @@ def _source_for(own: StateNode | None, saved: StateNode, in_place: bool) -> Any:
         return None
     if in_place or KINDS[saved.kind].exports:
         return own.source
-    return copy.copy(own.source)  # keeps a defaultdict's factory, and the attributes of PyTorch's state dicts
+    # keeps a defaultdict's factory, and the attributes of PyTorch's state dicts
+    return copy.copy(own.source)
 
 
 def _restore_array(own: StateNode | None, saved: StateNode, in_place: bool) -> Any:
@@ -341,6 +408,10 @@ def _restore_array(own: StateNode | None, saved: StateNode, in_place: bool) -> A
     if own is None:
         return arrays.LIBRARIES[saved.traits[0]].make(values, saved.traits, None)
     library = arrays.LIBRARIES[own.traits[0]]
-    if in_place and arrays.form(own.source) == arrays.form(values) and library.write(own.source, values):
+    if (
+        in_place
+        and arrays.form(own.source) == arrays.form(values)
+        and library.write(own.source, values)
+    ):
         return own.source
     return library.make(values, saved.traits, own.source)

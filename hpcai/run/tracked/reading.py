@@ -1,7 +1,8 @@
 """Reads a checkpoint of tracked state, each byte once.
 
-The ranks read and check all of it when the first name is tracked, and hold it in portions until the steps begin. So a damaged
-checkpoint is skipped before anything is restored, however many calls of `track` follow. These get their bytes by messages.
+The ranks read and check all of it when the first name is tracked, and hold it in portions until the
+steps begin. So a damaged checkpoint is skipped before anything is restored, however many calls of
+`track` follow. These get their bytes by messages.
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ PIECE_BYTES = 1 << 26
 
 
 class DealtBytes:
-    """An array of a checkpoint in equal portions, each on one rank. Making it is not collective, and raises BrokenCheckpoint."""
+    """An array of a checkpoint in equal portions, each on one rank.
+
+    Making it is not collective, and raises BrokenCheckpoint.
+    """
 
     def __init__(self, reader: CheckpointReader, array: str, ranks: StateRanks):
         spans = reader.spans(array, 0)
@@ -42,13 +46,21 @@ class DealtBytes:
         self._portion = max(1, ceil_div(self.nbytes, self._holders))
         number = ceil_div(ranks.rank * self._holders, ranks.size)
         self._start = min(number * self._portion, self.nbytes)
-        length = min(self._portion, self.nbytes - self._start) if self._holder(number) == ranks.rank else 0
+        length = (
+            min(self._portion, self.nbytes - self._start)
+            if self._holder(number) == ranks.rank
+            else 0
+        )
         try:
             self._held = np.empty(length, np.int8)
         except MemoryError:
-            raise CheckpointError(f"expected {in_bytes(length)} of memory on each rank for {reader.path}; take more") from None
+            raise CheckpointError(
+                f"expected {in_bytes(length)} of memory on each rank for {reader.path}; take more"
+            ) from None
         if length:
-            reader.read_into(self._held, array, 0, [slice(self._start, self._start + length)], offset=self._start)
+            reader.read_into(
+                self._held, array, 0, [slice(self._start, self._start + length)], offset=self._start
+            )
 
     def broadcast(self, start: int, stop: int) -> Array:
         """Return the same bytes on all ranks. Collective."""
@@ -75,8 +87,12 @@ class DealtBytes:
                     targets[holder].append(content[begin - start : end - start])
         if self._ranks.size == 1:
             return contents
-        requests = self._ranks.alltoall({holder: np.array(pieces, np.int64).tobytes() for holder, pieces in wanted.items()})
-        answers = self._ranks.alltoall({asker: self._answer(request) for asker, request in requests.items()})
+        requests = self._ranks.alltoall(
+            {holder: np.array(pieces, np.int64).tobytes() for holder, pieces in wanted.items()}
+        )
+        answers = self._ranks.alltoall(
+            {asker: self._answer(request) for asker, request in requests.items()}
+        )
         for holder, answer in answers.items():
             at = 0
             for target in targets[holder]:
@@ -85,10 +101,16 @@ class DealtBytes:
         return contents
 
     def _answer(self, request: Array) -> bytes:
-        return b"".join(self._own(begin, end).data for begin, end in request.view(np.int64).reshape(-1, 2).tolist())
+        return b"".join(
+            self._own(begin, end).data
+            for begin, end in request.view(np.int64).reshape(-1, 2).tolist()
+        )
 
     def _holder(self, portion: int) -> int:
-        """Return the rank that holds a portion. The holders are spread over all ranks, and so over their nodes."""
+        """Return the rank that holds a portion.
+
+        The holders are spread over all ranks, and so over their nodes.
+        """
         return portion * self._ranks.size // self._holders
 
     def _own(self, start: int, stop: int) -> Array:
@@ -104,7 +126,10 @@ class DealtBytes:
 
 
 class SavedTree(NamedTuple):
-    """A name's tree in a checkpoint, or a rank's. beginnings: see structure.py. common: the arrays that are stored once."""
+    """A name's tree in a checkpoint, or a rank's.
+
+    beginnings: see structure.py. common: the arrays that are stored once.
+    """
 
     tree: StateNode
     beginnings: list[str]
@@ -119,7 +144,10 @@ class SavedState:
     """
 
     def __init__(self, reader: CheckpointReader, ranks: StateRanks):
-        """Read and check the whole checkpoint. Raises: BrokenCheckpoint; CheckpointError for one of another kind."""
+        """Read and check the whole checkpoint.
+
+        Raises: BrokenCheckpoint; CheckpointError for one of another kind.
+        """
         reader.require_kind("state")
         self.path = reader.path
         self.step = reader.step
@@ -155,8 +183,8 @@ class SavedState:
         return self._parts.fetch(ranges)
 
     def records(self, name: str) -> tuple[SavedTree, list[SavedTree]]:
-        """Return per-rank state: that of the former rank 0 (on as many ranks, this rank's), and those of the former ranks
-        rank, rank + size, and so on.
+        """Return per-rank state: that of the former rank 0 (on as many ranks, this rank's), and
+        those of the former ranks rank, rank + size, and so on.
         """
         entry = self.index[name]
         group = self._group
@@ -166,7 +194,10 @@ class SavedState:
             table = entry["table"]
             _require_within(self._parts, table, table + self.ranks * row_bytes)
         starts = [table + rank * row_bytes for rank in range(group.rank, self.ranks, group.size)]
-        rows = [row.view(np.int64).tolist() for row in self._parts.fetch([(start, start + row_bytes) for start in starts])]
+        rows = [
+            row.view(np.int64).tolist()
+            for row in self._parts.fetch([(start, start + row_bytes) for start in starts])
+        ]
 
         def check_rows() -> None:
             with self._decoding():
@@ -175,7 +206,9 @@ class SavedState:
 
         group.on_all(check_rows)
         contents = self._parts.fetch([(start, stop) for start, _, stop in rows])
-        own = group.on_all(lambda: [self._record(*pair, shared) for pair in zip(rows, contents, strict=True)])
+        own = group.on_all(
+            lambda: [self._record(*pair, shared) for pair in zip(rows, contents, strict=True)]
+        )
         if self.ranks == group.size:
             return own[0], own
         row = group.broadcast_object(rows[0] if rows else None)
@@ -194,7 +227,9 @@ class SavedState:
         start, text_start, _ = row
         with self._decoding():
             fields = json.loads(content[text_start - start :].tobytes())
-            return SavedTree(encoding.decode(fields["tree"], content_at), fields["beginnings"], common)
+            return SavedTree(
+                encoding.decode(fields["tree"], content_at), fields["beginnings"], common
+            )
 
     @contextlib.contextmanager
     def _decoding(self) -> Iterator[None]:
@@ -202,7 +237,8 @@ class SavedState:
             yield
         except (ValueError, TypeError, LookupError, AttributeError, RecursionError) as error:
             raise BrokenCheckpoint(
-                f"checkpoint {self.path} is corrupt or of a newer version: its index cannot be read ({one_line(error)})"
+                f"checkpoint {self.path} is corrupt or of a newer version: its index cannot be "
+                f"read ({one_line(error)})"
             ) from None
 
 

@@ -18,9 +18,18 @@ _RESUME = "start the job again to resume from its last checkpoint"
 
 
 class StateCopy:
-    """The tracked values at the start of a step, with the objects that held them. size: the number of ranks then."""
+    """The tracked values at the start of a step, with the objects that held them.
 
-    def __init__(self, values: Mapping[str, Any], declarations: Mapping[str, Declaration], size: int, before: StateCopy | None):
+    size: the number of ranks then.
+    """
+
+    def __init__(
+        self,
+        values: Mapping[str, Any],
+        declarations: Mapping[str, Declaration],
+        size: int,
+        before: StateCopy | None,
+    ):
         """Copy the values, into the arrays of the copy `before` where they fit. Not collective."""
         self.size = size
         self._declarations = declarations
@@ -37,14 +46,19 @@ class StateCopy:
                 self._trees[name] = _copied(kinds.describe(value, name), spares.get(name))
 
     def restore(self, ranks: StateRanks) -> dict[str, Any]:
-        """Return the values, restored and bound to these ranks. Collective. The copy stays as it is.
+        """Return the values, restored and bound to these ranks.
+
+        Collective. The copy stays as it is.
 
         Raises: RanksLost, on all ranks.
         """
         if self._loaders is None:  # before they are bound to other ranks
             self._loaders = self._find_loaders()
         if unbound := votes.first(ranks.comm, self._unbound):
-            raise RanksLost(f"{unbound} cannot go on with other ranks; track an hpcai.data.loader of the run's ranks; {_RESUME}")
+            raise RanksLost(
+                f"{unbound} cannot go on with other ranks; track an hpcai.data.loader of the "
+                f"run's ranks; {_RESUME}"
+            )
         try:
             trees = {name: self._for_survivors(name, ranks) for name in sorted(self._trees)}
             ranks.on_all(lambda: self._rebind_loaders(ranks))
@@ -52,21 +66,27 @@ class StateCopy:
             raise RanksLost(f"the ranks that are left cannot go on: {error}") from None
         for reducer in self._reducers.values():
             reducer.recover(ranks.comm)
-        return self._reducers | {name: kinds.restore(self._trees[name], tree) for name, tree in trees.items()}
+        return self._reducers | {
+            name: kinds.restore(self._trees[name], tree) for name, tree in trees.items()
+        }
 
     def _rebind_loaders(self, ranks: StateRanks) -> None:
         for loader in self._loaders or ():
             loader.rebind(ranks.comm)
 
     def _find_loaders(self) -> list[Loader]:
-        """Return the loaders that all ranks share, and note one that cannot be bound to other ranks."""
+        """Return the loaders that all ranks share, and note one that cannot be bound to other
+        ranks.
+        """
         found = []
         for name, tree in self._trees.items():
             for path, node in nodes(tree, name):
                 loader = node.source if node.kind == kinds.LOADER else None
                 if node.kind == kinds.OBJECT:
                     loader = loader_within(node.source)
-                    if loader is None and arrays.is_of(type(node.source), "torch.utils.data", "DataLoader"):
+                    if loader is None and arrays.is_of(
+                        type(node.source), "torch.utils.data", "DataLoader"
+                    ):
                         self._unbound = path
                 if loader is not None and loader.feed.ranks.size == self.size:
                     found.append(loader)
@@ -80,23 +100,34 @@ class StateCopy:
         if spread == "replicated" or ranks.size == self.size or rule == "reset":
             return tree
         if spread == "sharded":
-            raise RanksLost(f"the ranks that failed had the only copy of their part of {name}; {_RESUME}")
+            raise RanksLost(
+                f"the ranks that failed had the only copy of their part of {name}; {_RESUME}"
+            )
         if rule is None:
             if not votes.all_true(ranks.comm, merging.is_only_random(tree)):
-                raise RanksLost(f"the ranks that failed had their own {name}, and hpcai.per_rank got no merge; {_RESUME}")
+                raise RanksLost(
+                    f"the ranks that failed had their own {name}, and hpcai.per_rank got no "
+                    f"merge; {_RESUME}"
+                )
             return tree
         if rule == "sum":
             if ranks.rank == 0:
-                log.warn(f"the sum of {name} over the ranks lacks the values of the ranks that failed")
+                log.warn(
+                    f"the sum of {name} over the ranks lacks the values of the ranks that failed"
+                )
             return tree
         if rule == "first":
             return merging.of_first(ranks, tree)
         on_host = with_arrays(tree, name, lambda _, x: arrays.host(x))
-        return merging.reduced(ranks, rule, [on_host], on_host, name, ranks.common(digests(on_host, name)))
+        return merging.reduced(
+            ranks, rule, [on_host], on_host, name, ranks.common(digests(on_host, name))
+        )
 
 
 def loader_within(value: Any) -> Loader | None:
-    """Return the loader of an object that wraps one, as the data sets and loaders of hpcai.torch.data do."""
+    """Return the loader of an object that wraps one, as the data sets and loaders of
+    hpcai.torch.data do.
+    """
     for holder in (value, getattr(value, "dataset", None)):
         if isinstance(loader := getattr(holder, "loader", None), Loader):
             return loader
@@ -105,7 +136,9 @@ def loader_within(value: Any) -> Loader | None:
 
 def _copied(node: StateNode, spare: StateNode | None) -> StateNode:
     if node.kind == ARRAY:
-        copy = arrays.copied(node.content, spare.content if spare is not None and spare.kind == ARRAY else None)
+        copy = arrays.copied(
+            node.content, spare.content if spare is not None and spare.kind == ARRAY else None
+        )
         return StateNode(ARRAY, copy, node.members, node.source, node.traits)
     if not node.members:
         return node

@@ -21,8 +21,17 @@ def describe(reducer: GradientReducer, name: str) -> StateNode:
     return kinds.describe({"meta": meta, "shared": saved.shared, "own": saved.own}, name)
 
 
-def read(reducer: GradientReducer, ranks: StateRanks, first: StateNode, records: Sequence[StateNode]) -> Any:
-    """Return what `reducer.restore` takes. first, records: as SavedState.records gives them. Raises: CheckpointError."""
+def read(
+    reducer: GradientReducer, ranks: StateRanks, first: StateNode, records: Sequence[StateNode]
+) -> Any:
+    """Return what `reducer.restore` takes. first, records: as SavedState.records gives them.
+
+    Raises: CheckpointError.
+    """
     state = kinds.restore(None, first)
     meta = json.loads(state["meta"].tobytes())
-    return reducer.read(meta, state["shared"], lambda rank: kinds.restore(None, records[rank // ranks.size].members["own"]))
+    return reducer.read(
+        meta,
+        state["shared"],
+        lambda rank: kinds.restore(None, records[rank // ranks.size].members["own"]),
+    )

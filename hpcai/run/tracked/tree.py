@@ -19,7 +19,8 @@ NO_MEMBERS: Mapping[Hashable, StateNode] = MappingProxyType({})
 class StateNode(NamedTuple):
     """A value, or a member of one.
 
-    content: an array of any library; a plain value; or a list of these, for a container that has nothing else.
+    content: an array of any library; a plain value; or a list of these, for a container that has
+    nothing else.
     source: the program's object; None in a tree from a checkpoint.
     traits: of an array: its library's name, and then ArrayLibrary.traits.
     """
@@ -55,7 +56,12 @@ def with_arrays(tree: StateNode, path: str, change: Callable[[str, Any], Any]) -
         return tree._replace(content=change(path, tree.content))
     if not tree.members:
         return tree
-    return tree._replace(members={key: with_arrays(member, path_of(path, key), change) for key, member in tree.members.items()})
+    return tree._replace(
+        members={
+            key: with_arrays(member, path_of(path, key), change)
+            for key, member in tree.members.items()
+        }
+    )
 
 
 def is_cut(array: Any, axis: int | None) -> bool:
@@ -64,7 +70,8 @@ def is_cut(array: Any, axis: int | None) -> bool:
 
 
 def array_form(array: Any, axis: int | None = None) -> str:
-    """Return an array's dtype and shape in words, without the length of the axis along which it is cut.
+    """Return an array's dtype and shape in words, without the length of the axis along which it is
+    cut.
 
     >>> import numpy as np
     >>> array_form(np.zeros((2, 3)), axis=0)
@@ -83,7 +90,10 @@ def digest_of_text(text: str) -> str:
 
 
 def digests(tree: StateNode, path: str, axis: int | None = None) -> dict[str, str]:
-    """Return a digest of each node by path. That of a rank's part of an array covers only what all parts have in common."""
+    """Return a digest of each node by path.
+
+    That of a rank's part of an array covers only what all parts have in common.
+    """
     found = {}
     for at, node in nodes(tree, path):
         if node.kind != ARRAY:
@@ -91,7 +101,9 @@ def digests(tree: StateNode, path: str, axis: int | None = None) -> dict[str, st
         elif is_cut(node.content, axis):
             found[at] = array_form(node.content, axis)
         else:
-            found[at] = f"{array_form(node.content)} {checksum(arrays.as_bytes(arrays.host(node.content)))}"
+            found[at] = (
+                f"{array_form(node.content)} {checksum(arrays.as_bytes(arrays.host(node.content)))}"
+            )
     return found
 
 

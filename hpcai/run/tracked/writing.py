@@ -1,4 +1,7 @@
-"""Lays out the tracked names in the two arrays of bytes of a checkpoint. docs/notes/training.md describes them."""
+"""Lays out the tracked names in the two arrays of bytes of a checkpoint.
+
+docs/notes/training.md describes them.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,10 @@ from hpcai.run.tracked.tree import StateNode, array_leaves, is_cut
 
 
 class StateLayout:
-    """One checkpoint, to which all ranks add the same names in the same order. The trees have numpy's arrays."""
+    """One checkpoint, to which all ranks add the same names in the same order.
+
+    The trees have numpy's arrays.
+    """
 
     def __init__(self, ranks: StateRanks):
         self._ranks = ranks
@@ -30,25 +36,44 @@ class StateLayout:
         self._parts: list[ArrayRun] = []
         self._parts_bytes = 0
 
-    def add_tree(self, name: str, declaration: Declaration, tree: StateNode, beginnings: list[str]) -> None:
+    def add_tree(
+        self, name: str, declaration: Declaration, tree: StateNode, beginnings: list[str]
+    ) -> None:
         """Add replicated or sharded state. Collective. beginnings: see structure.py."""
         leaves = array_leaves(tree, name)
         cut = {path: x for path, x in leaves.items() if is_cut(x, declaration.axis)}
-        addresses = self._add_shared(name, declaration, {path: x for path, x in leaves.items() if path not in cut})
+        addresses = self._add_shared(
+            name, declaration, {path: x for path, x in leaves.items() if path not in cut}
+        )
         if declaration.axis is not None:
             addresses |= self._add_cut(cut, declaration.axis)
         if self._ranks.rank == 0:
-            self._index[name] |= {"tree": encoding.encode(tree, name, addresses), "beginnings": beginnings}
+            self._index[name] |= {
+                "tree": encoding.encode(tree, name, addresses),
+                "beginnings": beginnings,
+            }
 
     def add_records(
-        self, name: str, declaration: Declaration, tree: StateNode, beginnings: list[str], common: Collection[str]
+        self,
+        name: str,
+        declaration: Declaration,
+        tree: StateNode,
+        beginnings: list[str],
+        common: Collection[str],
     ) -> None:
-        """Add state of which each rank has its own. Collective. common: the paths of what is equal on all ranks."""
+        """Add state of which each rank has its own.
+
+        Collective. common: the paths of what is equal on all ranks.
+        """
         leaves = array_leaves(tree, name)
-        addresses = self._add_shared(name, declaration, {path: x for path, x in leaves.items() if path in common})
+        addresses = self._add_shared(
+            name, declaration, {path: x for path, x in leaves.items() if path in common}
+        )
         own = {path: x for path, x in leaves.items() if path not in common}
         addresses |= _in_a_row(RECORD, own)
-        text = encoding.json_bytes({"tree": encoding.encode(tree, name, addresses), "beginnings": beginnings})
+        text = encoding.json_bytes(
+            {"tree": encoding.encode(tree, name, addresses), "beginnings": beginnings}
+        )
         array_bytes = sum(x.nbytes for x in own.values())
         (before,), (total,) = self._ranks.offsets([array_bytes + text.nbytes])
 
@@ -64,7 +89,9 @@ class StateLayout:
         self._parts_bytes += self._ranks.size * row.nbytes
 
     def capture(self, step: int, rebound: Collection[str], has_nan: bool) -> Capture:
-        """Return this rank's runs: a chunk of the shared bytes, and its own parts. Rank 0 adds the index.
+        """Return this rank's runs: a chunk of the shared bytes, and its own parts.
+
+        Rank 0 adds the index.
 
         rebound: the names that the program has given another object.
         has_nan: whether an array of any rank has a NaN.
@@ -88,11 +115,17 @@ class StateLayout:
         }
         return Capture(Manifest("state", step, meta, [FlatLayout(0, ())]), runs + self._parts)
 
-    def _add_shared(self, name: str, declaration: Declaration, leaves: Mapping[str, Array]) -> dict[str, ArrayAddress]:
+    def _add_shared(
+        self, name: str, declaration: Declaration, leaves: Mapping[str, Array]
+    ) -> dict[str, ArrayAddress]:
         start = self._shared_bytes
         self._shared += leaves.values()
         self._shared_bytes += sum(x.nbytes for x in leaves.values())
-        self._index[name] = {"spread": declaration.spread, "axis": declaration.axis, "shared": [start, self._shared_bytes]}
+        self._index[name] = {
+            "spread": declaration.spread,
+            "axis": declaration.axis,
+            "shared": [start, self._shared_bytes],
+        }
         return _in_a_row(SHARED, leaves)
 
     def _add_cut(self, leaves: Mapping[str, Array], axis: int) -> dict[str, ArrayAddress]:
@@ -103,8 +136,12 @@ class StateLayout:
             row_bytes = math.prod(rows.shape[1:]) * x.itemsize
             shape = list(x.shape)
             shape[axis] = total
-            addresses[path] = ArrayAddress(PARTS, self._parts_bytes, arrays.dtype_name(x.dtype), shape)
-            self._parts.append(ArrayRun(PARTS, self._parts_bytes + start * row_bytes, arrays.as_bytes(rows)))
+            addresses[path] = ArrayAddress(
+                PARTS, self._parts_bytes, arrays.dtype_name(x.dtype), shape
+            )
+            self._parts.append(
+                ArrayRun(PARTS, self._parts_bytes + start * row_bytes, arrays.as_bytes(rows))
+            )
             self._parts_bytes += total * row_bytes
         return addresses
 

@@ -1,8 +1,9 @@
-"""Gossip: after each step a replica mixes its parameters with those of a few peers, and no sum over all ranks is needed.
+"""Gossip: after each step a replica mixes its parameters with those of a few peers, and no sum over
+all ranks is needed.
 
-Source: D-PSGD, Lian et al., arXiv:1705.09056. In the paper a replica mixes first and then adds its update. Here it updates first,
-    so that gossip on the complete graph equals synchronous training. The periodic mean over all replicas is Gossip-PGA (Chen et
-    al., arXiv:2105.09080).
+Source: D-PSGD, Lian et al., arXiv:1705.09056. In the paper a replica mixes first and then adds its
+    update. Here it updates first, so that gossip on the complete graph equals synchronous training.
+    The periodic mean over all replicas is Gossip-PGA (Chen et al., arXiv:2105.09080).
 """
 
 from __future__ import annotations
@@ -16,14 +17,24 @@ from hpcai.compress.codec import Codec, add_decoded
 from hpcai.core.xp import Array, namespace
 from hpcai.strategies.decentralised.replicas import DivergedReplicas
 from hpcai.strategies.decentralised.topology import TOPOLOGIES, Round, Topology
-from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, Wrapped, get_state, wrapping
+from hpcai.strategies.strategy import (
+    PersistentArray,
+    Setup,
+    State,
+    Strategy,
+    Wrapped,
+    get_state,
+    wrapping,
+)
 
 CHUNK_ELEMENTS = 1 << 20
 """The number of parameters that are sent and mixed at a time."""
 
 
 class Peer(NamedTuple):
-    """One term of a round for one rank: the weight, the rank to receive parameters from, and the rank to send parameters to."""
+    """One term of a round for one rank: the weight, the rank to receive parameters from, and the
+    rank to send parameters to.
+    """
 
     weight: float
     source: int
@@ -32,7 +43,11 @@ class Peer(NamedTuple):
 
 def peers(terms: Round, rank: int) -> list[Peer]:
     """Return the terms of a round in which this rank receives the parameters of other ranks."""
-    return [Peer(w, int(sources[rank]), int((sources == rank).argmax())) for w, sources in terms if sources[rank] != rank]
+    return [
+        Peer(w, int(sources[rank]), int((sources == rank).argmax()))
+        for w, sources in terms
+        if sources[rank] != rank
+    ]
 
 
 def gossip(inner: Strategy, topology: Topology, seed: int, global_every: int = 0) -> Strategy:
@@ -46,9 +61,16 @@ def gossip(inner: Strategy, topology: Topology, seed: int, global_every: int = 0
         params = state.buffers.params
         if replica.local_steps > 0:
             # A round of the complete graph would have P terms of P sources each.
-            is_global = _is_global(replica.local_steps, global_every) or topology is TOPOLOGIES["complete"]
-            terms = [] if is_global else topology.round(replica.across.size, replica.local_steps - 1, seed)
-            if is_global or len(terms) == replica.across.size:  # among few replicas other topologies are complete too
+            is_global = (
+                _is_global(replica.local_steps, global_every) or topology is TOPOLOGIES["complete"]
+            )
+            terms = (
+                []
+                if is_global
+                else topology.round(replica.across.size, replica.local_steps - 1, seed)
+            )
+            if is_global or len(terms) == replica.across.size:
+                # among few replicas other topologies are complete too
                 replica.across.allreduce(params, "mean", algorithm=replica.algorithm)
             else:
                 mix_into(params, replica.across, peers(terms, replica.across.rank))
@@ -62,7 +84,10 @@ def _is_global(done: int, every: int) -> bool:
 
 
 def mix_into(params: Array, comm: Communicator, others: Sequence[Peer]) -> None:
-    """Replace `params` by their weighted sum with the peers' parameters. The peers make the matching calls."""
+    """Replace `params` by their weighted sum with the peers' parameters.
+
+    The peers make the matching calls.
+    """
     own_weight = 1 - sum(other.weight for other in others)
     for start in range(0, params.size if others else 0, CHUNK_ELEMENTS):
         chunk = params[start : start + CHUNK_ELEMENTS]
@@ -72,10 +97,16 @@ def mix_into(params: Array, comm: Communicator, others: Sequence[Peer]) -> None:
             chunk += other.weight * peer_params
 
 
-def exchange(arrays: Sequence[Array], comm: Communicator, others: Sequence[Peer]) -> list[list[Array]]:
+def exchange(
+    arrays: Sequence[Array], comm: Communicator, others: Sequence[Peer]
+) -> list[list[Array]]:
     """Send these arrays to the peers; return each peer's arrays, which have the same shapes."""
     received = [[namespace(array).empty_like(array) for array in arrays] for _ in others]
-    requests = [comm.irecv(array, other.source) for other, into in zip(others, received, strict=True) for array in into]
+    requests = [
+        comm.irecv(array, other.source)
+        for other, into in zip(others, received, strict=True)
+        for array in into
+    ]
     requests += [comm.isend(request, other.to) for other in others for request in arrays]
     for array in requests:
         array.wait()
@@ -86,8 +117,8 @@ def exchange(arrays: Sequence[Array], comm: Communicator, others: Sequence[Peer]
 class Choco(Wrapped):
     """The state of `choco`.
 
-    public: the parameters of this replica as other ranks know them; known: the public parameters of its peers; coding: the state
-    of the codec.
+    public: the parameters of this replica as other ranks know them; known: the public parameters of
+    its peers; coding: the state of the codec.
     """
 
     public: Array
@@ -95,15 +126,18 @@ class Choco(Wrapped):
     coding: Any
 
 
-def choco(inner: Strategy, topology: Topology, codec: Codec, rate: float, global_every: int = 0) -> Strategy:
-    """Return `inner`, which is made by `diverging`, with compressed gossip, for a topology that is the same in all rounds.
+def choco(
+    inner: Strategy, topology: Topology, codec: Codec, rate: float, global_every: int = 0
+) -> Strategy:
+    """Return `inner`, which is made by `diverging`, with compressed gossip, for a topology that is
+    the same in all rounds.
 
-    A replica sends the compressed difference between its parameters and their public copy. Every holder of the copy adds the
-    decoded difference. Then each replica moves by `rate` towards the public copies of its peers. The compression error stays in
-    the difference, and is sent later.
+    A replica sends the compressed difference between its parameters and their public copy. Every
+    holder of the copy adds the decoded difference. Then each replica moves by `rate` towards the
+    public copies of its peers. The compression error stays in the difference, and is sent later.
 
-    Source: CHOCO-SGD, Koloskova et al., arXiv:1902.00340. In the paper public copies start at zero, here at the initial
-        parameters.
+    Source: CHOCO-SGD, Koloskova et al., arXiv:1902.00340. In the paper public copies start at zero,
+        here at the initial parameters.
     """
 
     def init(inner_state: State, setup: Setup) -> Choco:
@@ -117,7 +151,8 @@ def choco(inner: Strategy, topology: Topology, codec: Codec, rate: float, global
     def publish(state: Choco) -> None:
         replica = get_state(state, DivergedReplicas)
         params = state.buffers.params
-        if replica.local_steps == 0:  # replicas diverge after this step, and still know each other's parameters
+        if replica.local_steps == 0:
+            # replicas diverge after this step, and still know each other's parameters
             for copy in (state.public, *state.known):
                 copy[...] = params
         elif replica.local_steps > 0:
@@ -128,7 +163,12 @@ def choco(inner: Strategy, topology: Topology, codec: Codec, rate: float, global
 
     def restored(state: Choco) -> None:
         inner.restored(state.inner)
-        state.known = [copy for (copy,) in exchange([state.public], get_state(state, DivergedReplicas).across, around(state))]
+        state.known = [
+            copy
+            for (copy,) in exchange(
+                [state.public], get_state(state, DivergedReplicas).across, around(state)
+            )
+        ]
 
     def persistent(state: Choco) -> list[PersistentArray]:
         def put(counter: Any) -> None:
@@ -144,11 +184,15 @@ def choco(inner: Strategy, topology: Topology, codec: Codec, rate: float, global
     return wrapping(inner, init)._replace(publish=publish, persistent=persistent, restored=restored)
 
 
-def _approach(state: Choco, codec: Codec, rate: float, comm: Communicator, others: Sequence[Peer]) -> None:
+def _approach(
+    state: Choco, codec: Codec, rate: float, comm: Communicator, others: Sequence[Peer]
+) -> None:
     """Publish this replica's change, and move towards the public copies of the peers."""
     params = state.buffers.params
     payload, state.coding = codec.encode(params - state.public, state.coding)
     add_decoded(codec, state.public, payload, 1.0)
-    for other, copy, received in zip(others, state.known, exchange(payload, comm, others), strict=True):
+    for other, copy, received in zip(
+        others, state.known, exchange(payload, comm, others), strict=True
+    ):
         add_decoded(codec, copy, tuple(received), 1.0)
         params += rate * other.weight * (copy - state.public)

@@ -1,13 +1,16 @@
-"""Local SGD and DiLoCo: replicas make H local steps. An outer optimizer then applies the mean of their changes, and all
-replicas continue from its result.
+"""Local SGD and DiLoCo: replicas make H local steps.
+
+An outer optimizer then applies the mean of their changes, and all replicas continue from its
+result.
 
     anchor   the outer parameters, the same on all ranks
     change   anchor - parameters of a replica, which serves as the gradient of the outer step
 
-An outer step of SGD with learning rate 1 gives the mean of the replicas (local SGD, Stich, arXiv:1805.09767). DiLoCo takes
-Nesterov's momentum (Douillard et al., arXiv:2311.08105). With fragments, the flat arrays are cut into F slices that are sent in
-turn, spread over the round. With a delay, a thread sends a fragment while the replicas make that many more steps; the result is
-then mixed with each replica's current fragment (Douillard et al., arXiv:2501.18512).
+An outer step of SGD with learning rate 1 gives the mean of the replicas (local SGD, Stich,
+arXiv:1805.09767). DiLoCo takes Nesterov's momentum (Douillard et al., arXiv:2311.08105). With
+fragments, the flat arrays are cut into F slices that are sent in turn, spread over the round. With
+a delay, a thread sends a fragment while the replicas make that many more steps; the result is then
+mixed with each replica's current fragment (Douillard et al., arXiv:2501.18512).
 """
 
 from __future__ import annotations
@@ -24,16 +27,26 @@ from hpcai.optim.optimizers import Optimizer
 from hpcai.optim.optimizers import State as OptimizerState
 from hpcai.reduce.bucket import BucketReducer
 from hpcai.strategies.decentralised.replicas import DivergedReplicas
-from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, Wrapped, find_state, get_state, wrapping
+from hpcai.strategies.strategy import (
+    PersistentArray,
+    Setup,
+    State,
+    Strategy,
+    Wrapped,
+    find_state,
+    get_state,
+    wrapping,
+)
 from hpcai.strategies.wrappers.compressed import CompressionState, reduce_into, with_reducers
 
 
 class ExchangePlan(NamedTuple):
     """The schedule on which fragments are exchanged.
 
-    every: the steps of a round, H. fragments: slices of the flat layout, one after the other. delay: steps between the start of a
-    fragment's exchange and its outer step, below `every`. alpha: the weight of a replica's own parameters in the mixture
-    afterwards (0: none; 1 would ignore the other replicas).
+    every: the steps of a round, H. fragments: slices of the flat layout, one after the other.
+    delay: steps between the start of a fragment's exchange and its outer step, below `every`.
+    alpha: the weight of a replica's own parameters in the mixture afterwards (0: none; 1 would
+    ignore the other replicas).
     """
 
     every: int
@@ -54,9 +67,9 @@ class ExchangePlan(NamedTuple):
 class Outer(Wrapped):
     """The state of `outer`.
 
-    replicas: the state of `diverging`; anchor: the outer parameters; sent: changes, which an exchange replaces by their means;
-    optimizer: the outer optimizer's state; under_way: for each fragment, whether its outer step is pending; gaps: the padding of
-    the layout.
+    replicas: the state of `diverging`; anchor: the outer parameters; sent: changes, which an
+    exchange replaces by their means; optimizer: the outer optimizer's state; under_way: for each
+    fragment, whether its outer step is pending; gaps: the padding of the layout.
     """
 
     replicas: DivergedReplicas
@@ -68,7 +81,11 @@ class Outer(Wrapped):
 
 
 def outer(
-    inner: Strategy, plan: ExchangePlan, optimizer: Optimizer, lr: float, reducers: Sequence[BucketReducer] = ()
+    inner: Strategy,
+    plan: ExchangePlan,
+    optimizer: Optimizer,
+    lr: float,
+    reducers: Sequence[BucketReducer] = (),
 ) -> Strategy:
     """Return `inner`, which is made by `diverging`, with outer steps by this plan.
 
@@ -81,11 +98,20 @@ def outer(
         replica = get_state(inner_state, DivergedReplicas)
         buffers = inner_state.buffers
         anchor = buffers.params.copy()
-        # Changes can reuse the gradients' buffer between steps, but not with a delay, when steps run during the exchange.
+        # Changes can reuse the gradients' buffer between steps, but not with a delay, when steps
+        # run during the exchange.
         free = plan.delay == 0 and buffers.grads.dtype == anchor.dtype
         sent = buffers.grads if free else namespace(anchor).zeros_like(anchor)
         under_way = [False] * len(plan.fragments)
-        return Outer(inner_state, replica, anchor, sent, optimizer.init(anchor), under_way, arena.gaps(setup.model.layout))
+        return Outer(
+            inner_state,
+            replica,
+            anchor,
+            sent,
+            optimizer.init(anchor),
+            under_way,
+            arena.gaps(setup.model.layout),
+        )
 
     def publish(state: Outer) -> None:
         done = state.replicas.local_steps
@@ -101,7 +127,8 @@ def outer(
         inner.publish(state.inner)
 
     return wrapping(inner, init)._replace(
-        publish=publish, persistent=lambda state: [*inner.persistent(state.inner), *_persistent(state, plan)]
+        publish=publish,
+        persistent=lambda state: [*inner.persistent(state.inner), *_persistent(state, plan)],
     )
 
 
@@ -127,7 +154,8 @@ def _apply(state: Outer, plan: ExchangePlan, i: int, optimizer: Optimizer, lr: f
     """Make the outer step of fragment i, and mix its result with this replica's parameters."""
     where = plan.fragments[i]
     for gap in state.gaps:
-        if where.start <= gap.start < where.stop:  # decoding may write to elements that belong to no parameter
+        if where.start <= gap.start < where.stop:
+            # decoding may write to elements that belong to no parameter
             state.sent[gap] = 0
     anchor = state.anchor[where]
     params = state.buffers.params[where]
@@ -142,15 +170,24 @@ def _apply(state: Outer, plan: ExchangePlan, i: int, optimizer: Optimizer, lr: f
 
 
 def _persistent(state: Outer, plan: ExchangePlan) -> list[PersistentArray]:
-    """Return the outer parameters and momentum, and with a delay the changes whose outer step is pending."""
+    """Return the outer parameters and momentum, and with a delay the changes whose outer step is
+    pending.
+    """
     arrays = [PersistentArray("outer.params", "replicated", state.anchor, fallback="params")]
-    arrays += [PersistentArray(f"outer.{name}", "replicated", array) for name, array in state.optimizer.items()]
+    arrays += [
+        PersistentArray(f"outer.{name}", "replicated", array)
+        for name, array in state.optimizer.items()
+    ]
     if not plan.delay:
         return arrays
     same_plan = [plan.every, plan.delay, len(plan.fragments)]
 
     def put(counter: Any) -> None:
-        if isinstance(counter, list) and counter[:-1] == same_plan and len(counter[-1]) == len(plan.fragments):
+        if (
+            isinstance(counter, list)
+            and counter[:-1] == same_plan
+            and len(counter[-1]) == len(plan.fragments)
+        ):
             state.under_way[:] = counter[-1]
 
     counter = [*same_plan, list(state.under_way)]
@@ -162,7 +199,8 @@ def _persistent(state: Outer, plan: ExchangePlan) -> list[PersistentArray]:
 
 
 def fragment_layout(layout: Layout, count: int) -> tuple[Layout, list[slice]]:
-    """Cut a flat layout into `count` slices of nearly equal length, between rows of arrays; into fewer if there are fewer rows.
+    """Cut a flat layout into `count` slices of nearly equal length, between rows of arrays; into
+    fewer if there are fewer rows.
 
     Returns: the layout with arrays cut at the same positions, and the slices.
 
@@ -170,16 +208,26 @@ def fragment_layout(layout: Layout, count: int) -> tuple[Layout, list[slice]]:
     >>> cuts, [(slot.name, slot.shape) for slot in where.slots]
     ([slice(0, 64, None), slice(64, 112, None)], [('weight', (4, 16)), ('weight', (2, 16)), ('bias', (16,))])
     """
-    ends = sorted({_row_near(layout, i * layout.size // count) for i in range(1, count)} - {0, layout.size})
+    ends = sorted(
+        {_row_near(layout, i * layout.size // count) for i in range(1, count)} - {0, layout.size}
+    )
     slots = [piece for slot in layout.slots for piece in _cut(slot, ends)]
-    return Layout(tuple(slots), layout.size), [slice(a, b) for a, b in itertools.pairwise([0, *ends, layout.size])]
+    return Layout(tuple(slots), layout.size), [
+        slice(a, b) for a, b in itertools.pairwise([0, *ends, layout.size])
+    ]
 
 
 def _row_near(layout: Layout, position: int) -> int:
-    """Return the position nearest to `position` at which a row of an array begins, or an array with its padding ends."""
+    """Return the position nearest to `position` at which a row of an array begins, or an array with
+    its padding ends.
+    """
     starts = [*(slot.start for slot in layout.slots[1:]), layout.size]
-    slot, end = next((slot, end) for slot, end in zip(layout.slots, starts, strict=True) if position < end)
-    row = max(1, (slot.stop - slot.start) // slot.shape[0]) if slot.shape else slot.stop - slot.start
+    slot, end = next(
+        (slot, end) for slot, end in zip(layout.slots, starts, strict=True) if position < end
+    )
+    row = (
+        max(1, (slot.stop - slot.start) // slot.shape[0]) if slot.shape else slot.stop - slot.start
+    )
     nearest = slot.start + round((position - slot.start) / row) * row
     return end if nearest >= slot.stop else nearest
 
@@ -190,4 +238,7 @@ def _cut(slot: Slot, ends: Sequence[int]) -> list[Slot]:
     if len(inside) == 2:
         return [slot]
     row = (slot.stop - slot.start) // slot.shape[0]
-    return [Slot(slot.name, ((b - a) // row, *slot.shape[1:]), a, b) for a, b in itertools.pairwise(inside)]
+    return [
+        Slot(slot.name, ((b - a) // row, *slot.shape[1:]), a, b)
+        for a, b in itertools.pairwise(inside)
+    ]

@@ -37,7 +37,8 @@ class IncomingParameters(NamedTuple):
 class GossipChannel:
     """This replica's parameters and their weight, and the messages that carry both.
 
-    A replica sends to the ranks 1, 2, 4, ... further, in turn. paused: set while no thread handles messages.
+    A replica sends to the ranks 1, 2, 4, ... further, in turn. paused: set while no thread handles
+    messages.
     """
 
     def __init__(self, comm: Communicator, params: Array):
@@ -47,7 +48,10 @@ class GossipChannel:
         self.weight = 1.0
         self.paused = threading.Event()
         self._receivers = deque((comm.rank + distance) % comm.size for distance in distances)
-        self._peers = {*self._receivers, *((comm.rank - distance) % comm.size for distance in distances)}
+        self._peers = {
+            *self._receivers,
+            *((comm.rank - distance) % comm.size for distance in distances),
+        }
         self._inbox = Inbox(comm, "the receive of parameters from another replica", HEADERS)
         self._headers = {peer: np.zeros(1) for peer in self._peers}
         self._header = np.zeros(1)
@@ -74,7 +78,11 @@ class GossipChannel:
 
     def absorb(self) -> None:
         """Take the weighted mean with the parameters that have arrived."""
-        for source in [peer for peer, incoming in self._incoming.items() if all(part.done() for part in incoming.parts)]:
+        for source in [
+            peer
+            for peer, incoming in self._incoming.items()
+            if all(part.done() for part in incoming.parts)
+        ]:
             weight, received, _ = self._incoming.pop(source)
             self.weight += weight
             received -= self.params
@@ -86,10 +94,14 @@ class GossipChannel:
     def send_half(self) -> None:
         """Send half of the weight, with the parameters, to the next rank that can receive them.
 
-        Send nothing if the weight is below 1, so that every replica keeps at least a half, or if the previous send is not
-        complete.
+        Send nothing if the weight is below 1, so that every replica keeps at least a half, or if
+        the previous send is not complete.
         """
-        free = [peer for peer in self._receivers if peer not in self._unacknowledged and peer not in self._ended]
+        free = [
+            peer
+            for peer in self._receivers
+            if peer not in self._unacknowledged and peer not in self._ended
+        ]
         if not free or self.weight < 1 or not all(part.done() for part in self._outgoing):
             return
         self._receivers.remove(free[0])
@@ -101,7 +113,9 @@ class GossipChannel:
         self._outgoing = start_send(self.comm, self._copy, free[0])
 
     def end(self) -> None:
-        """Stop sending, and absorb parameters until all peers have ended and no message is in flight."""
+        """Stop sending, and absorb parameters until all peers have ended and no message is in
+        flight.
+        """
         for peer in self._peers:
             self._send(peer, END)
         while self._inbox.expected:
@@ -120,8 +134,12 @@ class GossipChannel:
             elif header == END:
                 self._ended.add(peer)
             else:
-                buffer = self._free_buffers.pop() if self._free_buffers else np.empty_like(self.params)
-                self._incoming[peer] = IncomingParameters(header, buffer, start_receive(self.comm, buffer, peer))
+                buffer = (
+                    self._free_buffers.pop() if self._free_buffers else np.empty_like(self.params)
+                )
+                self._incoming[peer] = IncomingParameters(
+                    header, buffer, start_receive(self.comm, buffer, peer)
+                )
             if peer not in self._ended or peer in self._unacknowledged:
                 self._inbox.expect(self._headers[peer], peer)
 

@@ -1,15 +1,18 @@
-"""Gossip in which no replica waits for another: after each step a replica sends half of its weight to a peer.
+"""Gossip in which no replica waits for another: after each step a replica sends half of its weight
+to a peer.
 
-Each replica has a weight, 1 at first. A peer receives half of it, with a copy of the parameters, and takes the weighted mean of
-both replicas. So only the optimizers' steps change the sum over replicas of weight times parameters, messages in flight included,
-however late a message is. The learning rate is divided by the weight, so that each gradient changes the sum alike. No replica
+Each replica has a weight, 1 at first. A peer receives half of it, with a copy of the parameters,
+and takes the weighted mean of both replicas. So only the optimizers' steps change the sum over
+replicas of weight times parameters, messages in flight included, however late a message is. The
+learning rate is divided by the weight, so that each gradient changes the sum alike. No replica
 needs an answer, so replicas cannot deadlock.
 
-Replicas that wait for nobody make unequal numbers of steps. The batches up to the next sync point are therefore cut into parts,
-one for each replica and step, and the parts are assigned by the replicas' speeds. At the sync point all replicas take their
-weighted mean.
+Replicas that wait for nobody make unequal numbers of steps. The batches up to the next sync point
+are therefore cut into parts, one for each replica and step, and the parts are assigned by the
+replicas' speeds. At the sync point all replicas take their weighted mean.
 
-Source: stochastic gradient push, Assran et al., arXiv:1811.10792, without its rounds, as in GoSGD, Blot et al., arXiv:1611.09726.
+Source: stochastic gradient push, Assran et al., arXiv:1811.10792, without its rounds, as in GoSGD,
+    Blot et al., arXiv:1611.09726.
 """
 
 from __future__ import annotations
@@ -27,7 +30,18 @@ from hpcai.errors import HpcaiError, RankFailed, StallError
 from hpcai.strategies.decentralised.messages import GossipChannel
 from hpcai.strategies.decentralised.replicas import DivergedReplicas
 from hpcai.strategies.parameter_server.ledger import BatchPart
-from hpcai.strategies.strategy import Role, Setup, State, StepReport, Strategy, Totals, Trainer, Wrapped, get_state, wrapping
+from hpcai.strategies.strategy import (
+    Role,
+    Setup,
+    State,
+    StepReport,
+    Strategy,
+    Totals,
+    Trainer,
+    Wrapped,
+    get_state,
+    wrapping,
+)
 from hpcai.strategies.sync_points import LocalSums, run_to_sync_point, train_step
 
 
@@ -35,8 +49,8 @@ from hpcai.strategies.sync_points import LocalSums, run_to_sync_point, train_ste
 class PushSum(Wrapped):
     """The state of `push_sum`.
 
-    replicas: the state of `diverging`; channel: this replica's weight and its messages; part_s: for each replica, the seconds
-    that a part took before the last sync point; task: the current part.
+    replicas: the state of `diverging`; channel: this replica's weight and its messages; part_s: for
+    each replica, the seconds that a part took before the last sync point; task: the current part.
     """
 
     replicas: DivergedReplicas
@@ -45,7 +59,10 @@ class PushSum(Wrapped):
     task: BatchPart
 
     def make_steps(self, steps: range, compute: Callable[[int], StepReport]) -> LocalSums:
-        """Make these steps with the other replicas. compute(step): makes a step on the part `task` of the batch. Collective."""
+        """Make these steps with the other replicas.
+
+        compute(step): makes a step on the part `task` of the batch. Collective.
+        """
         began = perf_counter()
         comm = self.replicas.across
         sums = np.zeros((len(steps), 2))
@@ -68,7 +85,10 @@ class PushSum(Wrapped):
 
     @contextlib.contextmanager
     def _gossiping(self) -> Iterator[None]:
-        """Return a context in which replicas make their own steps. All replicas have the same parameters afterwards."""
+        """Return a context in which replicas make their own steps.
+
+        All replicas have the same parameters afterwards.
+        """
         self.channel.begin()
         self.resume_messages()
         try:
@@ -96,9 +116,11 @@ class PushSum(Wrapped):
 
 
 def push_sum(inner: Strategy) -> Strategy:
-    """Return `inner`, which is made by `diverging` with a background thread, with asynchronous gossip.
+    """Return `inner`, which is made by `diverging` with a background thread, with asynchronous
+    gossip.
 
-    Cost: a replica sends its parameters once a step at most, and receives those of log2(replicas) others at most.
+    Cost: a replica sends its parameters once a step at most, and receives those of log2(replicas)
+        others at most.
     """
 
     def init(inner_state: State, setup: Setup) -> PushSum:
@@ -121,7 +143,9 @@ def push_sum(inner: Strategy) -> Strategy:
         state.resume_messages()
 
     def role(state: PushSum) -> Role:
-        return inner.role(state.inner)._replace(portion=(state.task.part, state.replicas.across.size), asynchronous=True)
+        return inner.role(state.inner)._replace(
+            portion=(state.task.part, state.replicas.across.size), asynchronous=True
+        )
 
     def run(state: PushSum, trainer: Trainer) -> bool:
         if trainer.step < state.replicas.warmup:
@@ -137,13 +161,19 @@ def push_sum(inner: Strategy) -> Strategy:
         return True
 
     return wrapping(inner, init)._replace(
-        update=update, publish=publish, agreed=lambda state: contextlib.nullcontext(), role=role, run=run
+        update=update,
+        publish=publish,
+        agreed=lambda state: contextlib.nullcontext(),
+        role=role,
+        run=run,
     )
 
 
 def assign_parts(first: int, count: int, part_s: Sequence[float]) -> list[list[BatchPart]]:
-    """Return each replica's parts of the batches of `count` steps. Each replica gets one part, and each further part goes to the
-    replica that would finish it first. part_s: for each replica, the seconds that a part takes.
+    """Return each replica's parts of the batches of `count` steps.
+
+    Each replica gets one part, and each further part goes to the replica that would finish it
+    first. part_s: for each replica, the seconds that a part takes.
 
     >>> [len(parts) for parts in assign_parts(0, 11, [1.0, 1.0, 2.0, 4.0])]
     [16, 16, 8, 4]

@@ -1,8 +1,9 @@
-"""Replicas that diverge: each makes steps on its own samples, and a wrapper decides when and how they agree.
+"""Replicas that diverge: each makes steps on its own samples, and a wrapper decides when and how
+they agree.
 
-The gradient of a replica is the sum over its samples, divided by the size of the global batch and multiplied by the number of
-replicas. So its mean over replicas is the gradient of the global batch, however samples are divided, and the learning rate is
-that of synchronous training.
+The gradient of a replica is the sum over its samples, divided by the size of the global batch and
+multiplied by the number of replicas. So its mean over replicas is the gradient of the global batch,
+however samples are divided, and the learning rate is that of synchronous training.
 """
 
 from __future__ import annotations
@@ -39,8 +40,8 @@ from hpcai.strategies.strategy import (
 class LocalProgress:
     """The steps that a replica has made since the last sync point.
 
-    reports: one for each step, of the replica's own samples; exchange_pending: whether the exchange after the last step is still
-    to be made; failure: the error that stopped the replica.
+    reports: one for each step, of the replica's own samples; exchange_pending: whether the exchange
+    after the last step is still to be made; failure: the error that stopped the replica.
     """
 
     reports: list[StepReport] = field(default_factory=list)
@@ -52,10 +53,11 @@ class LocalProgress:
 class DivergedReplicas(Wrapped):
     """The state of `diverging`.
 
-    world, replica: all ranks, and the ranks of this replica; across: one rank of each replica, all with the same part of the
-    model; buckets: see Setup; warmup: see `diverging`; carrier: runs collectives beside the steps; local_params: a copy of this
-    replica's parameters while `buffers` has the agreed ones, and until a checkpoint is read; elastic: whether the run continues
-    without ranks that fail; step: the current step.
+    world, replica: all ranks, and the ranks of this replica; across: one rank of each replica, all
+    with the same part of the model; buckets: see Setup; warmup: see `diverging`; carrier: runs
+    collectives beside the steps; local_params: a copy of this replica's parameters while `buffers`
+    has the agreed ones, and until a checkpoint is read; elastic: whether the run continues without
+    ranks that fail; step: the current step.
     """
 
     world: Communicator
@@ -77,20 +79,34 @@ class DivergedReplicas(Wrapped):
 
     @property
     def role(self) -> Role:
-        """This rank's role. All ranks sum gradients and losses during the warm-up, afterwards only the ranks of a replica."""
+        """This rank's role.
+
+        All ranks sum gradients and losses during the warm-up, afterwards only the ranks of a
+        replica.
+        """
         group = self.replica if self.local_steps > 0 else self.world
-        return Role(group, self.world.size / group.size, (self.across.rank, self.across.size), lockstep=False)
+        return Role(
+            group,
+            self.world.size / group.size,
+            (self.across.rank, self.across.size),
+            lockstep=False,
+        )
 
     def together(self) -> AbstractContextManager[None]:
         """See Strategy.together."""
         return all_or_none(self.world.transport) if self.elastic else contextlib.nullcontext()
 
 
-def diverging(inner: Strategy, warmup: int = 0, background: bool = False, elastic: bool = False) -> Strategy:
-    """Return `inner` within each replica: its ranks sum gradients among themselves, not with other replicas.
+def diverging(
+    inner: Strategy, warmup: int = 0, background: bool = False, elastic: bool = False
+) -> Strategy:
+    """Return `inner` within each replica: its ranks sum gradients among themselves, not with other
+    replicas.
 
-    warmup: in the first `warmup` steps gradients are summed over all replicas (post-local SGD, Lin et al., arXiv:1808.07217).
-    background: whether a thread runs a wrapper's collectives while the replica computes. elastic: see DivergedReplicas.
+    warmup: in the first `warmup` steps gradients are summed over all replicas (post-local SGD, Lin
+    et al., arXiv:1808.07217).
+    background: whether a thread runs a wrapper's collectives while the replica computes. elastic:
+    see DivergedReplicas.
     """
 
     def init(setup: Setup) -> DivergedReplicas:
@@ -98,10 +114,23 @@ def diverging(inner: Strategy, warmup: int = 0, background: bool = False, elasti
         local = replica_mesh(setup.mesh)
         inner_state = inner.init(setup._replace(mesh=local))
         across = whole.dp
-        carrier = Background() if background and votes.all_true(across, across.transport.serves_threads()) else Deferred()
+        carrier = (
+            Background()
+            if background and votes.all_true(across, across.transport.serves_threads())
+            else Deferred()
+        )
         params = inner_state.buffers.params.copy()
         return DivergedReplicas(
-            inner_state, whole.world, local.world, across, setup.buckets, setup.algorithm, warmup, carrier, params, elastic
+            inner_state,
+            whole.world,
+            local.world,
+            across,
+            setup.buckets,
+            setup.algorithm,
+            warmup,
+            carrier,
+            params,
+            elastic,
         )
 
     def scale(state: DivergedReplicas, step: int) -> float:
@@ -146,9 +175,11 @@ def diverging(inner: Strategy, warmup: int = 0, background: bool = False, elasti
 
 
 def _run(state: DivergedReplicas, trainer: Trainer) -> bool:
-    """Make steps on this replica's samples up to the next sync point, unless the warm-up still lasts.
+    """Make steps on this replica's samples up to the next sync point, unless the warm-up still
+    lasts.
 
-    Raises: NonFiniteError, on all ranks alike, if the loss or a gradient of any replica is NaN or infinite.
+    Raises: NonFiniteError, on all ranks alike, if the loss or a gradient of any replica is NaN or
+        infinite.
     """
     if trainer.step < state.warmup:
         return False
@@ -158,15 +189,19 @@ def _run(state: DivergedReplicas, trainer: Trainer) -> bool:
             _local_step(state, trainer, step)
     state.carrier.wait()
     with state.together():
-        reports, step_s = sync_points.sum_reports(trainer.mesh, progress.reports, state.across.size, progress.failure)
+        reports, step_s = sync_points.sum_reports(
+            trainer.mesh, progress.reports, state.across.size, progress.failure
+        )
     trainer.complete(reports, step_s)
     state.progress = LocalProgress()
     return True
 
 
 def _local_step(state: DivergedReplicas, trainer: Trainer, step: int) -> None:
-    """Make a step, and record its report. A replica that has failed computes no more. It still takes part in the exchanges up to
-    the next sync point, since the other replicas wait for it.
+    """Make a step, and record its report.
+
+    A replica that has failed computes no more. It still takes part in the exchanges up to the next
+    sync point, since the other replicas wait for it.
     """
     progress = state.progress
     # Ranks fetch from files together, and a failure there must find them all at the same step.
@@ -179,15 +214,19 @@ def _local_step(state: DivergedReplicas, trainer: Trainer, step: int) -> None:
             report = trainer.compute_and_update(batch)
         except NonFiniteError as error:
             progress.failure = error
-    progress.reports.append(report._replace(targets=len(batch.x) * trainer.dataset.targets_a_sample))
+    progress.reports.append(
+        report._replace(targets=len(batch.x) * trainer.dataset.targets_a_sample)
+    )
     progress.exchange_pending = True
     progress.reports[-1] = trainer.publish(progress.reports[-1])
     progress.exchange_pending = False
 
 
 def _hand_over(state: DivergedReplicas, new_state: State, trainer: Trainer) -> list[StepReport]:
-    """Make the exchange that a failure prevented, if any, among the surviving ranks. Return the reports since the last sync
-    point, summed over these ranks. `state` does not change. Raises: as `_run`.
+    """Make the exchange that a failure prevented, if any, among the surviving ranks.
+
+    Return the reports since the last sync point, summed over these ranks. `state` does not change.
+    Raises: as `_run`.
     """
     progress = state.progress
     mesh = trainer.mesh
@@ -214,5 +253,8 @@ def _persistent(state: DivergedReplicas, inner: list[PersistentArray]) -> list[P
     return (
         arrays
         if state.local_params is None
-        else [*arrays, PersistentArray("replica.params", "per_rank", state.local_params, fallback="params")]
+        else [
+            *arrays,
+            PersistentArray("replica.params", "per_rank", state.local_params, fallback="params"),
+        ]
     )

@@ -1,8 +1,9 @@
 """Gossip topologies: which ranks average their parameters in a round.
 
-A round is a list of terms, each a weight and a permutation of the ranks: rank r gets `weight` times the parameters of rank
-`sources[r]`. Weights add up to 1, so that the matrix, the weighted sum of the permutations, is doubly stochastic and the mean of
-all ranks stays as it is. In each term a rank sends one message and receives one.
+A round is a list of terms, each a weight and a permutation of the ranks: rank r gets `weight` times
+the parameters of rank `sources[r]`. Weights add up to 1, so that the matrix, the weighted sum of
+the permutations, is doubly stochastic and the mean of all ranks stays as it is. In each term a rank
+sends one message and receives one.
 """
 
 from __future__ import annotations
@@ -30,7 +31,10 @@ Round = list[Term]
 
 
 class Topology(NamedTuple):
-    """round(ranks, number, seed) returns a round. period(ranks): the number of rounds in a cycle; 0 if rounds are random."""
+    """round(ranks, number, seed) returns a round.
+
+    period(ranks): the number of rounds in a cycle; 0 if rounds are random.
+    """
 
     about: str
     round: Callable[[int, int, int], Round]
@@ -78,7 +82,10 @@ def _complete(ranks: int, number: int, seed: int) -> Round:
 TOPOLOGIES = {
     "ring": Topology("the mean with both neighbors", _ring, lambda ranks: 1),
     "exp": Topology(
-        "the mean with the rank 1, 2, 4, ... further, in turn", _exponential, _doublings, source="Ying et al., arXiv:2110.13363"
+        "the mean with the rank 1, 2, 4, ... further, in turn",
+        _exponential,
+        _doublings,
+        source="Ying et al., arXiv:2110.13363",
     ),
     "matching": Topology("the mean with a random rank, in pairs", _matching, lambda ranks: 0),
     "complete": Topology("the mean of all ranks", _complete, lambda ranks: 1),
@@ -87,7 +94,9 @@ TOPOLOGIES = {
 
 
 def matrix(terms: Round) -> Array:
-    """Return the matrix (P, P) of a round: row r has the weights with which rank r mixes the parameters of all ranks."""
+    """Return the matrix (P, P) of a round: row r has the weights with which rank r mixes the
+    parameters of all ranks.
+    """
     ranks = len(terms[0].sources)
     mixing = np.zeros((ranks, ranks))
     for weight, sources in terms:
@@ -96,9 +105,11 @@ def matrix(terms: Round) -> Array:
 
 
 def spectral_gap(topology: Topology, ranks: int, seed: int = 0) -> float:
-    """Return the fraction by which a round shrinks the ranks' distance from their mean: the worst case, averaged over a period.
+    """Return the fraction by which a round shrinks the ranks' distance from their mean: the worst
+    case, averaged over a period.
 
-    For one matrix W that repeats this is 1 - |second eigenvalue|; 1 means that ranks have the exact mean after a period.
+    For one matrix W that repeats this is 1 - |second eigenvalue|; 1 means that ranks have the exact
+    mean after a period.
 
     >>> [round(spectral_gap(TOPOLOGIES[name], 8), 3) for name in ("ring", "exp", "complete")]
     [0.195, 1.0, 1.0]

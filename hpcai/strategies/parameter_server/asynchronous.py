@@ -1,19 +1,20 @@
 """A parameter server whose workers do not wait for each other.
 
-The batch of a step is cut into as many parts as there are workers. A worker takes the next part that nobody has taken, pulls the
-parameters, and pushes the gradient of the part, which servers apply at once. So each part is used once, a slow worker takes fewer
-of them, and it delays nobody.
+The batch of a step is cut into as many parts as there are workers. A worker takes the next part
+that nobody has taken, pulls the parameters, and pushes the gradient of the part, which servers
+apply at once. So each part is used once, a slow worker takes fewer of them, and it delays nobody.
 
-Such a gradient is *stale*: other gradients were applied since its worker pulled. The more there were, the less it counts (Zhang
-et al., arXiv:1511.05950): the learning rate is divided by their number plus one, but at least by the number of workers, since a
-step has that many updates. With a bound S (Ho et al., NeurIPS 2013) parameters for step t have all gradients of steps before
-t - S.
+Such a gradient is *stale*: other gradients were applied since its worker pulled. The more there
+were, the less it counts (Zhang et al., arXiv:1511.05950): the learning rate is divided by their
+number plus one, but at least by the number of workers, since a step has that many updates. With a
+bound S (Ho et al., NeurIPS 2013) parameters for step t have all gradients of steps before t - S.
 
     worker -> server   PULL a part, or from the first server any part; PUSH; SKIP a part without a gradient; END
     server -> worker   the step and part, then the server's slices of the parameters, copied directly if ranks share memory
 
-worker.py and server.py have the two sides. A run may continue without ranks that fail: another server then mirrors a server's
-slices (replicas.py), and ledger.py records which gradients are applied. The answer to a worker's next pull acknowledges its push.
+worker.py and server.py have the two sides. A run may continue without ranks that fail: another
+server then mirrors a server's slices (replicas.py), and ledger.py records which gradients are
+applied. The answer to a worker's next pull acknowledges its push.
 """
 
 from __future__ import annotations
@@ -41,7 +42,12 @@ from hpcai.parallel.zero import Piece
 from hpcai.strategies.parameter_server.ledger import Applied, Ledger, PartMetrics, merge_ledgers
 from hpcai.strategies.parameter_server.replicas import ServerMirror
 from hpcai.strategies.parameter_server.server import Server
-from hpcai.strategies.parameter_server.sparse_rows import RowIndex, RowServer, RowWorker, ignores_zero_gradients
+from hpcai.strategies.parameter_server.sparse_rows import (
+    RowIndex,
+    RowServer,
+    RowWorker,
+    ignores_zero_gradients,
+)
 from hpcai.strategies.parameter_server.synchronous import ParameterServerState, pull_parameters
 from hpcai.strategies.parameter_server.worker import ParameterWorker
 from hpcai.strategies.sharded import Sharded, sharded
@@ -67,8 +73,9 @@ from hpcai.strategies.sync_points import LocalSums, run_to_sync_point, train_ste
 class Stale(Wrapped):
     """The state of `asynchronous_servers`.
 
-    local: a worker's arrays as a single replica, whose optimizer is the push; group: this rank alone; side: this rank's worker or
-    server; ledger: see Ledger; elastic: whether the run continues without ranks that fail.
+    local: a worker's arrays as a single replica, whose optimizer is the push; group: this rank
+    alone; side: this rank's worker or server; ledger: see Ledger; elastic: whether the run
+    continues without ranks that fail.
     """
 
     served: ParameterServerState
@@ -80,10 +87,20 @@ class Stale(Wrapped):
 
     @property
     def role(self) -> Role:
-        """This rank's role. Each worker is a group of its own; a server's part of a batch is empty, behind the last."""
+        """This rank's role.
+
+        Each worker is a group of its own; a server's part of a batch is empty, behind the last.
+        """
         parts = self.ledger.parts
         part = self.side.task.part if isinstance(self.side, ParameterWorker) else parts
-        return Role(self.group, parts, (part, parts), self.served.role.servers, lockstep=False, asynchronous=True)
+        return Role(
+            self.group,
+            parts,
+            (part, parts),
+            self.served.role.servers,
+            lockstep=False,
+            asynchronous=True,
+        )
 
     @property
     def mirror(self) -> ServerMirror | None:
@@ -92,23 +109,34 @@ class Stale(Wrapped):
 
     @property
     def applied(self) -> dict[int, Applied]:
-        """The gradients applied to the slices that this rank has, as their server or as a mirror, by server."""
-        own = {self.served.cluster.comm.rank: self.side.applied} if isinstance(self.side, Server) else {}
+        """The gradients applied to the slices that this rank has, as their server or as a mirror,
+        by server.
+        """
+        own = (
+            {self.served.cluster.comm.rank: self.side.applied}
+            if isinstance(self.side, Server)
+            else {}
+        )
         return own if self.mirror is None else {self.mirror.left: self.mirror.applied, **own}
 
     def together(self) -> AbstractContextManager[None]:
         """See Strategy.together."""
-        return all_or_none(self.served.cluster.comm.transport) if self.elastic else contextlib.nullcontext()
+        return (
+            all_or_none(self.served.cluster.comm.transport)
+            if self.elastic
+            else contextlib.nullcontext()
+        )
 
     def begin(self, first: int, count: int) -> None:
         """Start `count` steps at step `first`."""
         self.ledger.begin(first, count, self.served.cluster.workers)
 
     def make_steps(self, compute: Callable[[int], object]) -> LocalSums:
-        """Make the ledger's steps with the other ranks: workers take parts of batches until none are left, and servers serve.
+        """Make the ledger's steps with the other ranks: workers take parts of batches until none
+        are left, and servers serve.
 
-        compute(step): makes a step on the part that this worker has taken. A worker that fails gives its part up. The servers
-        then hand out no more parts.
+        compute(step): makes a step on the part that this worker has taken. A worker that fails
+        gives its part up. The servers then hand out no more parts.
         """
         sums = np.zeros((self.ledger.count, 2))
         if isinstance(self.side, ParameterWorker):
@@ -116,17 +144,22 @@ class Stale(Wrapped):
             sums[0, 0] = math.nan if failure else 0.0
             return LocalSums(sums, waited_s, failure)
         self.side.serve()
-        if self.served.cluster.comm.rank == self.served.cluster.workers:  # the first server reports the metrics of all parts
-            for task, metrics in itertools.chain(self.ledger.done.items(), self.side.applied.items()):
+        if self.served.cluster.comm.rank == self.served.cluster.workers:
+            # the first server reports the metrics of all parts
+            for task, metrics in itertools.chain(
+                self.ledger.done.items(), self.side.applied.items()
+            ):
                 sums[task.step - self.ledger.first] += metrics
         return LocalSums(sums)
 
 
-def asynchronous_servers(inner: Strategy, bound: float = math.inf, mirrored: bool = False, elastic: bool = False) -> Strategy:
+def asynchronous_servers(
+    inner: Strategy, bound: float = math.inf, mirrored: bool = False, elastic: bool = False
+) -> Strategy:
     """Return `inner`, which is made by `synchronous_servers`, without waits for other workers.
 
-    bound: by how many steps parameters may lack gradients; see above. mirrored: whether servers mirror each other's slices, if
-    there are several. elastic: see Stale.
+    bound: by how many steps parameters may lack gradients; see above. mirrored: whether servers
+    mirror each other's slices, if there are several. elastic: see Stale.
     """
     replica = sharded(0)
 
@@ -136,7 +169,11 @@ def asynchronous_servers(inner: Strategy, bound: float = math.inf, mirrored: boo
         own_mesh = replica_mesh(setup.mesh)
         segments = [UpdateSlices(whole, whole, whole, whole)]
         ledger = Ledger(parts=served.cluster.workers)
-        group = setup.mesh.dp.split(0 if served.cluster.own else None) if mirrored and len(served.cluster.pieces) > 1 else None
+        group = (
+            setup.mesh.dp.split(0 if served.cluster.own else None)
+            if mirrored and len(served.cluster.pieces) > 1
+            else None
+        )
         mirror = None if group is None else ServerMirror(served, setup, group, ledger)
         side: ParameterWorker | Server
         if (
@@ -146,9 +183,17 @@ def asynchronous_servers(inner: Strategy, bound: float = math.inf, mirrored: boo
             and ignores_zero_gradients(setup.optimizer)
         ):
             rows = RowIndex(setup.model.layout, served.cluster.pieces)
-            side = RowServer(served, bound, ledger, rows) if served.cluster.own else RowWorker(served, ledger, rows)
+            side = (
+                RowServer(served, bound, ledger, rows)
+                if served.cluster.own
+                else RowWorker(served, ledger, rows)
+            )
         else:
-            side = Server(served, bound, ledger, mirror) if served.cluster.own else ParameterWorker(served, ledger)
+            side = (
+                Server(served, bound, ledger, mirror)
+                if served.cluster.own
+                else ParameterWorker(served, ledger)
+            )
         local = replace(
             base,
             setup=setup._replace(mesh=own_mesh),
@@ -184,11 +229,22 @@ def asynchronous_servers(inner: Strategy, bound: float = math.inf, mirrored: boo
 
     def persistent(state: Stale) -> list[PersistentArray]:
         ledger = (
-            [PersistentArray("server.ledger", "counter", counter=state.ledger.to_json(), put=state.ledger.load_json)]
+            [
+                PersistentArray(
+                    "server.ledger",
+                    "counter",
+                    counter=state.ledger.to_json(),
+                    put=state.ledger.load_json,
+                )
+            ]
             if elastic
             else []
         )
-        return [*inner.persistent(state.served), *(state.mirror.persistent() if state.mirror else []), *ledger]
+        return [
+            *inner.persistent(state.served),
+            *(state.mirror.persistent() if state.mirror else []),
+            *ledger,
+        ]
 
     def restored(state: Stale) -> None:
         inner.restored(state.served)
@@ -212,7 +268,10 @@ def asynchronous_servers(inner: Strategy, bound: float = math.inf, mirrored: boo
 
 
 def _run(state: Stale, trainer: Trainer) -> bool:
-    """Make the steps up to the next sync point. After a failure of ranks, first complete the steps that were under way."""
+    """Make the steps up to the next sync point.
+
+    After a failure of ranks, first complete the steps that were under way.
+    """
     ledger = state.ledger
     if not ledger.count:
         state.begin(trainer.step, len(trainer.next_steps()))
@@ -227,15 +286,24 @@ def _run(state: Stale, trainer: Trainer) -> bool:
 
     if isinstance(state.side, RowWorker):
         state.side.features_of_step = lambda step: features_of(batch(step, state.role.portion).x)
-    run_to_sync_point(trainer, range(ledger.first, ledger.first + ledger.count), work, ledger.parts, state.together)
+    run_to_sync_point(
+        trainer,
+        range(ledger.first, ledger.first + ledger.count),
+        work,
+        ledger.parts,
+        state.together,
+    )
     ledger.end()
     return True
 
 
-def _work(worker: ParameterWorker, compute: Callable[[int], object]) -> tuple[Exception | None, float]:
+def _work(
+    worker: ParameterWorker, compute: Callable[[int], object]
+) -> tuple[Exception | None, float]:
     """Compute parts of batches until none are left.
 
-    Returns: the error that stopped this worker, or None; and the seconds for which the worker waited for parameters.
+    Returns: the error that stopped this worker, or None; and the seconds for which the worker
+        waited for parameters.
     """
     failure: Exception | None = None
     waited_s = 0.0
@@ -256,8 +324,13 @@ def _work(worker: ParameterWorker, compute: Callable[[int], object]) -> tuple[Ex
 
 
 def _hand_over(state: Stale, new_state: State, trainer: Trainer) -> list[StepReport]:
-    """Merge the surviving ranks' records of applied gradients into the new ledger. The next `run` completes the steps."""
-    survivors = dict(trainer.mesh.dp.allgather_object((state.served.cluster.comm.rank, state.applied)))
+    """Merge the surviving ranks' records of applied gradients into the new ledger.
+
+    The next `run` completes the steps.
+    """
+    survivors = dict(
+        trainer.mesh.dp.allgather_object((state.served.cluster.comm.rank, state.applied))
+    )
     applied = {
         server: parts
         for rank, records in survivors.items()
@@ -265,14 +338,18 @@ def _hand_over(state: Stale, new_state: State, trainer: Trainer) -> list[StepRep
         if server == rank or server not in survivors  # a copy counts only if its server has failed
     }
     pieces = {server: state.served.base.owned_by(server) for server in applied}
-    get_state(new_state, Stale).ledger.load_json(merge_ledgers(state.ledger, applied, pieces).to_json())
+    get_state(new_state, Stale).ledger.load_json(
+        merge_ledgers(state.ledger, applied, pieces).to_json()
+    )
     return []
 
 
 def _pushing(side: ParameterWorker | Server) -> Optimizer:
     """Return an optimizer that leaves the update to the servers."""
 
-    def update(params: Array, grads: Array, state: dict[str, Array], step: int, lr: float, scale: float) -> None:
+    def update(
+        params: Array, grads: Array, state: dict[str, Array], step: int, lr: float, scale: float
+    ) -> None:
         assert isinstance(side, ParameterWorker)
         side.push(lr, scale)
 

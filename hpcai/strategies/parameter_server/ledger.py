@@ -1,8 +1,10 @@
-"""The record of which parts of batches asynchronous parameter servers have applied (see asynchronous.py).
+"""The record of which parts of batches asynchronous parameter servers have applied (see
+asynchronous.py).
 
-Servers record each gradient that they apply to their slices of the parameters. If ranks fail, the survivors merge these records.
-A gradient that all slices have is done. A gradient that only some slices have is computed again, and then changes only the slices
-that lack it. So each part counts exactly once for every parameter.
+Servers record each gradient that they apply to their slices of the parameters. If ranks fail, the
+survivors merge these records. A gradient that all slices have is done. A gradient that only some
+slices have is computed again, and then changes only the slices that lack it. So each part counts
+exactly once for every parameter.
 """
 
 from __future__ import annotations
@@ -37,11 +39,12 @@ Applied = dict[BatchPart, PartMetrics]
 
 @dataclass
 class Ledger:
-    """The parts of the batches of `count` steps from step `first` on, up to the next sync point; equal on all ranks.
+    """The parts of the batches of `count` steps from step `first` on, up to the next sync point;
+    equal on all ranks.
 
-    parts: the number of parts of each batch; done: the parts whose gradient all parameters had at the last failure; partial: for
-    each part whose gradient only some parameters had then, the slices of the flat layout that had it. count is 0 after a sync
-    point.
+    parts: the number of parts of each batch; done: the parts whose gradient all parameters had at
+    the last failure; partial: for each part whose gradient only some parameters had then, the
+    slices of the flat layout that had it. count is 0 after a sync point.
     """
 
     first: int = 0
@@ -64,7 +67,9 @@ class Ledger:
 
     def remaining(self) -> Iterator[BatchPart]:
         """Return the parts that are still to be handed out, in order."""
-        tasks = (BatchPart(self.first + i, part) for i in range(self.count) for part in range(self.parts))
+        tasks = (
+            BatchPart(self.first + i, part) for i in range(self.count) for part in range(self.parts)
+        )
         return (task for task in tasks if task not in self.done)
 
     def missing(self, task: BatchPart, pieces: Sequence[Piece]) -> list[Piece]:
@@ -81,14 +86,22 @@ class Ledger:
     def to_json(self) -> list[Any]:
         """Return the ledger as JSON."""
         done = [[*task, *metrics] for task, metrics in self.done.items()]
-        partial = [[*task, [[run.start, run.stop] for run in slices]] for task, slices in self.partial.items()]
+        partial = [
+            [*task, [[run.start, run.stop] for run in slices]]
+            for task, slices in self.partial.items()
+        ]
         return [self.first, self.count, self.parts, done, partial]
 
     def load_json(self, fields: list[Any]) -> None:
         """Replace the ledger by one that `to_json` returned."""
         self.begin(*fields[:3])
-        self.done |= {BatchPart(step, part): PartMetrics(*metrics) for step, part, *metrics in fields[3]}
-        self.partial |= {BatchPart(step, part): [slice(*bounds) for bounds in slices] for step, part, slices in fields[4]}
+        self.done |= {
+            BatchPart(step, part): PartMetrics(*metrics) for step, part, *metrics in fields[3]
+        }
+        self.partial |= {
+            BatchPart(step, part): [slice(*bounds) for bounds in slices]
+            for step, part, slices in fields[4]
+        }
 
 
 def subtract_slices(run: slice, holes: Sequence[slice]) -> list[slice]:
@@ -105,11 +118,13 @@ def subtract_slices(run: slice, holes: Sequence[slice]) -> list[slice]:
     return [part for part in [*parts, slice(start, run.stop)] if part.start < part.stop]
 
 
-def merge_ledgers(ledger: Ledger, records: Mapping[int, Applied], pieces: Mapping[int, Sequence[Piece]]) -> Ledger:
+def merge_ledgers(
+    ledger: Ledger, records: Mapping[int, Applied], pieces: Mapping[int, Sequence[Piece]]
+) -> Ledger:
     """Return the ledger after a failure.
 
-    ledger: the ledger before; records: for each server, the gradients that its slices have, from the server or its mirror;
-    pieces: the slices of each server.
+    ledger: the ledger before; records: for each server, the gradients that its slices have, from
+    the server or its mirror; pieces: the slices of each server.
     """
     done = dict(ledger.done)
     seen = {task: metrics for applied in records.values() for task, metrics in applied.items()}
@@ -120,5 +135,7 @@ def merge_ledgers(ledger: Ledger, records: Mapping[int, Applied], pieces: Mappin
             done[task] = metrics
             partial.pop(task, None)
         else:
-            partial.setdefault(task, []).extend(piece.flat for server in having for piece in pieces[server])
+            partial.setdefault(task, []).extend(
+                piece.flat for server in having for piece in pieces[server]
+            )
     return Ledger(ledger.first, ledger.count, ledger.parts, done, partial)

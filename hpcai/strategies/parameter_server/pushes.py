@@ -1,7 +1,8 @@
 """The transfer of gradients from workers to servers (see synchronous.py).
 
-If ranks share memory, a server reads the gradients in place. Otherwise a worker sends each server its piece of a bucket, encoded
-if there is a codec, and a server has a buffer for one gradient of every worker.
+If ranks share memory, a server reads the gradients in place. Otherwise a worker sends each server
+its piece of a bucket, encoded if there is a codec, and a server has a buffer for one gradient of
+every worker.
 """
 
 from __future__ import annotations
@@ -32,7 +33,8 @@ HEADERS, ARRAYS = 0, 1
 class ServerCluster(NamedTuple):
     """The division of `comm` into servers, which are its last ranks, and workers.
 
-    pieces: for each server, its slice of each bucket; the slices of all servers cover the flat layout once.
+    pieces: for each server, its slice of each bucket; the slices of all servers cover the flat
+    layout once.
     """
 
     comm: Communicator
@@ -54,7 +56,8 @@ class ServerCluster(NamedTuple):
 
 
 def divide_buckets(buckets: Sequence[slice], servers: int) -> list[list[slice]]:
-    """Divide every bucket among the servers, at cache lines, so that all servers work on each bucket.
+    """Divide every bucket among the servers, at cache lines, so that all servers work on each
+    bucket.
 
     >>> divide_buckets([slice(64, 112), slice(0, 64)], 2)
     [[slice(64, 80, None), slice(0, 32, None)], [slice(80, 112, None), slice(32, 64, None)]]
@@ -62,13 +65,17 @@ def divide_buckets(buckets: Sequence[slice], servers: int) -> list[list[slice]]:
 
     def piece(bucket: slice, server: int) -> slice:
         cut = schedule.split(-(-(bucket.stop - bucket.start) // ALIGN), servers, server)
-        return slice(*(min(bucket.stop, bucket.start + ALIGN * end) for end in (cut.start, cut.stop)))
+        return slice(
+            *(min(bucket.stop, bucket.start + ALIGN * end) for end in (cut.start, cut.stop))
+        )
 
     return [[piece(bucket, server) for bucket in buckets] for server in range(servers)]
 
 
 class PushCompression(NamedTuple):
-    """How pushes are encoded. smallest: pieces with fewer elements are sent as they are. feedback: whether a worker keeps the
+    """How pushes are encoded.
+
+    smallest: pieces with fewer elements are sent as they are. feedback: whether a worker keeps the
     residual for its next push.
     """
 
@@ -80,8 +87,9 @@ class PushCompression(NamedTuple):
 class Pushes:
     """The pushes of all workers, bucket by bucket.
 
-    in_memory: whether servers read gradients in place; then nothing is sent, and a server may read a worker's gradient after a
-    message from that worker. gradients: on a server, for each worker and bucket, the worker's gradient of this server's piece.
+    in_memory: whether servers read gradients in place; then nothing is sent, and a server may read
+    a worker's gradient after a message from that worker. gradients: on a server, for each worker
+    and bucket, the worker's gradient of this server's piece.
     """
 
     def __init__(self, cluster: ServerCluster, grads: Array, coding: PushCompression | None):
@@ -91,13 +99,25 @@ class Pushes:
         self.coding = coding
         self.in_memory = parts is not None
         size = sum(run.stop - run.start for run in cluster.own)
-        self._sources = parts or [np.zeros(size, grads.dtype) for _ in range(cluster.workers if cluster.own else 0)]
+        self._sources = parts or [
+            np.zeros(size, grads.dtype) for _ in range(cluster.workers if cluster.own else 0)
+        ]
         ends = list(itertools.accumulate((run.stop - run.start for run in cluster.own), initial=0))
-        pieces = [Piece(run, slice(*cut)) for run, cut in zip(cluster.own, itertools.pairwise(ends), strict=True)]
-        self.gradients = [[self.of(worker, piece) for piece in pieces] for worker in range(cluster.workers if cluster.own else 0)]
-        self.residual = np.zeros_like(grads) if coding and coding.feedback and not cluster.own else None
+        pieces = [
+            Piece(run, slice(*cut))
+            for run, cut in zip(cluster.own, itertools.pairwise(ends), strict=True)
+        ]
+        self.gradients = [
+            [self.of(worker, piece) for piece in pieces]
+            for worker in range(cluster.workers if cluster.own else 0)
+        ]
+        self.residual = (
+            np.zeros_like(grads) if coding and coding.feedback and not cluster.own else None
+        )
         count = len(cluster.pieces[0])
-        self.states = [coding.codec.init(grads) if coding else None for _ in range(count * len(cluster.pieces))]
+        self.states = [
+            coding.codec.init(grads) if coding else None for _ in range(count * len(cluster.pieces))
+        ]
         self._incoming: dict[tuple[int, int], tuple[Payload, list[Pending]]] = {}
         self._payloads: dict[tuple[int, int], Payload] = {}
 
@@ -106,7 +126,10 @@ class Pushes:
         return self._sources[worker][piece.flat if self.in_memory else piece.shard]
 
     def send(self, i: int) -> None:
-        """On a worker: send bucket i of its gradient to the servers. Returns when the bucket may be written again."""
+        """On a worker: send bucket i of its gradient to the servers.
+
+        Returns when the bucket may be written again.
+        """
         if self.in_memory:
             return
         requests = []
@@ -120,8 +143,16 @@ class Pushes:
         """On a server: start to receive bucket i of a worker's gradient."""
         if not self.in_memory:
             into = self.gradients[worker][i]
-            payload = self._payloads.setdefault((worker, i), self._empty_payload(into)) if self._encodes(into.size) else (into,)
-            pending = [request for array in payload for request in start_receive(self.cluster.comm, array, worker)]
+            payload = (
+                self._payloads.setdefault((worker, i), self._empty_payload(into))
+                if self._encodes(into.size)
+                else (into,)
+            )
+            pending = [
+                request
+                for array in payload
+                for request in start_receive(self.cluster.comm, array, worker)
+            ]
             self._incoming[worker, i] = payload, pending
 
     def wait(self, worker: int, i: int) -> None:
@@ -141,19 +172,26 @@ class Pushes:
             return []
 
         def put(counter: Any) -> None:
-            if isinstance(counter, list) and [type(state) for state in counter] == [type(state) for state in self.states]:
+            if isinstance(counter, list) and [type(state) for state in counter] == [
+                type(state) for state in self.states
+            ]:
                 self.states = counter
 
         entries = [PersistentArray("server.coding", "counter", counter=list(self.states), put=put)]
         if self.residual is not None:
-            entries.append(PersistentArray("memory", "per_rank", self.residual, among=self.cluster.workers))
+            entries.append(
+                PersistentArray("memory", "per_rank", self.residual, among=self.cluster.workers)
+            )
         return entries
 
     def _encodes(self, size: int) -> bool:
         return self.coding is not None and size >= max(1, self.coding.smallest)
 
     def _encoded(self, where: slice, index: int) -> Payload:
-        """Return the arrays to send for a slice of the gradient. index: of the codec's state for this slice."""
+        """Return the arrays to send for a slice of the gradient.
+
+        index: of the codec's state for this slice.
+        """
         x = self.grads[where]
         if self.coding is None or not self._encodes(x.size):
             return (x,)
@@ -181,7 +219,10 @@ def cast_into(out: Array, x: Array) -> None:
 
 
 def start_send(comm: Communicator, x: Array, to: int) -> list[Pending]:
-    """Start to send an array of any length without a header. The caller must keep the array until the sends complete."""
+    """Start to send an array of any length without a header.
+
+    The caller must keep the array until the sends complete.
+    """
     return [message.send_bare(comm, part, to, ARRAYS) for part in _parts(x)]
 
 

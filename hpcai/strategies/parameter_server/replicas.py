@@ -1,7 +1,9 @@
-"""Mirrors of the slices of asynchronous parameter servers (see asynchronous.py), so that a run survives the loss of a server.
+"""Mirrors of the slices of asynchronous parameter servers (see asynchronous.py), so that a run
+survives the loss of a server.
 
-Each server mirrors its left neighbor's slices. The neighbor forwards every gradient, and answers its worker only when the
-mirror has the gradient too. Both make the same updates in the same order, so that the mirror has the same bits.
+Each server mirrors its left neighbor's slices. The neighbor forwards every gradient, and answers
+its worker only when the mirror has the gradient too. Both make the same updates in the same order,
+so that the mirror has the same bits.
 
     server -> right neighbor   COPY an update; LAST, when no more will come
     server -> left neighbor    COPIED, with the worker whose gradient has arrived
@@ -17,7 +19,14 @@ from hpcai.parallel.zero import Backup, Piece
 from hpcai.strategies.parameter_server.ledger import Applied, Ledger, PartMetrics
 from hpcai.strategies.parameter_server.pushes import start_receive, start_send
 from hpcai.strategies.parameter_server.synchronous import ParameterServerState
-from hpcai.strategies.parameter_server.worker import COPIED, COPY, LAST, ServerRequest, request_buffer, send_request
+from hpcai.strategies.parameter_server.worker import (
+    COPIED,
+    COPY,
+    LAST,
+    ServerRequest,
+    request_buffer,
+    send_request,
+)
 from hpcai.strategies.sharded import named_arrays
 from hpcai.strategies.strategy import PersistentArray, Setup
 
@@ -25,16 +34,21 @@ from hpcai.strategies.strategy import PersistentArray, Setup
 class ServerMirror:
     """One server's mirror of its left neighbor, and its messages to both neighbors.
 
-    applied: the gradients that the mirror has; unacknowledged: workers whose last gradient the right neighbour may still lack.
+    applied: the gradients that the mirror has; unacknowledged: workers whose last gradient the
+    right neighbour may still lack.
     """
 
-    def __init__(self, served: ParameterServerState, setup: Setup, group: Communicator, ledger: Ledger):
+    def __init__(
+        self, served: ParameterServerState, setup: Setup, group: Communicator, ledger: Ledger
+    ):
         """group: the servers."""
         first = served.cluster.workers
         self.served = served
         self.cluster = served.cluster
         self.ledger = ledger
-        self.backup = Backup(lambda server: served.base.owned_by(first + server), group, setup.optimizer, setup.dtype)
+        self.backup = Backup(
+            lambda server: served.base.owned_by(first + server), group, setup.optimizer, setup.dtype
+        )
         self.left, self.right = first + self.backup.left, first + self.backup.right
         self.applied = Applied()
         self.unacknowledged = set[int]()
@@ -45,7 +59,10 @@ class ServerMirror:
         self._outgoing = dict[int, list[Pending]]()
 
     def begin(self, expect: Callable[[int], None]) -> None:
-        """Start a new range of steps. expect(server): starts to receive a server's next request, unless already begun."""
+        """Start a new range of steps.
+
+        expect(server): starts to receive a server's next request, unless already begun.
+        """
         self.applied.clear()
         self._sent_last = self._received_last = False
         self._expect = expect
@@ -55,10 +72,16 @@ class ServerMirror:
         """Send the right neighbor an update that this server is about to make."""
         worker = int(request.worker)
         pushes = self.served.pushes
-        send_request(self.cluster.comm, self.right, request._replace(kind=COPY), self._header).wait()
+        send_request(
+            self.cluster.comm, self.right, request._replace(kind=COPY), self._header
+        ).wait()
         if not pushes.in_memory:
             gradient = [pushes.of(worker, piece) for piece in self.served.base.owned]
-            self._outgoing[worker] = [send for array in gradient for send in start_send(self.cluster.comm, array, self.right)]
+            self._outgoing[worker] = [
+                send
+                for array in gradient
+                for send in start_send(self.cluster.comm, array, self.right)
+            ]
         self.unacknowledged.add(worker)
         self._expect(self.right)
 
@@ -72,17 +95,25 @@ class ServerMirror:
                 pending.wait()
         else:
             self._received_last = True
-        if (source == self.left and not self._received_last) or (source == self.right and self.unacknowledged):
+        if (source == self.left and not self._received_last) or (
+            source == self.right and self.unacknowledged
+        ):
             self._expect(source)
 
     def end(self) -> None:
-        """Tell the right neighbor that no more updates follow, once it has acknowledged all. May be called again."""
+        """Tell the right neighbor that no more updates follow, once it has acknowledged all.
+
+        May be called again.
+        """
         if not self.unacknowledged and not self._sent_last:
             send_request(self.cluster.comm, self.right, ServerRequest(LAST), self._header).wait()
             self._sent_last = True
 
     def _follow(self, request: ServerRequest) -> None:
-        """Make the left neighbor's update. The worker may continue once its gradient has arrived here."""
+        """Make the left neighbor's update.
+
+        The worker may continue once its gradient has arrived here.
+        """
         backup = self.backup
         pushes = self.served.pushes
         receives = list[Pending]()
@@ -93,7 +124,9 @@ class ServerMirror:
                 receives += start_receive(self.cluster.comm, backup.grads[piece.shard], self.left)
         for pending in receives:
             pending.wait()
-        answer = send_request(self.cluster.comm, self.left, request._replace(kind=COPIED), self._answer)
+        answer = send_request(
+            self.cluster.comm, self.left, request._replace(kind=COPIED), self._answer
+        )
         pieces = self.ledger.missing(request.task, backup.owned)
         optimizer = self.served.base.optimizer
         params = self.served.buffers.params
@@ -106,6 +139,8 @@ class ServerMirror:
         backup = self.backup
         whole = [Piece(piece.flat, piece.flat) for piece in self.backup.owned]
         return [
-            PersistentArray(name, "mirror", array, whole if name == "params" else backup.owned, self.left)
+            PersistentArray(
+                name, "mirror", array, whole if name == "params" else backup.owned, self.left
+            )
             for name, array in named_arrays(self.served.buffers.params, backup.state)
         ]

@@ -11,7 +11,13 @@ from hpcai.comm import message
 from hpcai.comm.message import Inbox
 from hpcai.comm.protocols import Pending
 from hpcai.core.xp import Array
-from hpcai.strategies.parameter_server.ledger import NO_PART, Applied, BatchPart, Ledger, PartMetrics
+from hpcai.strategies.parameter_server.ledger import (
+    NO_PART,
+    Applied,
+    BatchPart,
+    Ledger,
+    PartMetrics,
+)
 from hpcai.strategies.parameter_server.pushes import HEADERS, cast_into, start_send
 from hpcai.strategies.parameter_server.replicas import ServerMirror
 from hpcai.strategies.parameter_server.synchronous import ParameterServerState
@@ -21,12 +27,18 @@ from hpcai.strategies.parameter_server.worker import END, PULL, PUSH, ServerRequ
 class Server:
     """A server, which handles the workers' requests in the order of their arrival.
 
-    behind: the first step that lacks gradients; updates: the number of gradients applied in the run; read: for each worker,
-    `updates` at its last pull; applied: the gradients applied since the last sync point or failure; mirror: None if servers do
-    not mirror each other.
+    behind: the first step that lacks gradients; updates: the number of gradients applied in the
+    run; read: for each worker, `updates` at its last pull; applied: the gradients applied since the
+    last sync point or failure; mirror: None if servers do not mirror each other.
     """
 
-    def __init__(self, served: ParameterServerState, bound: float, ledger: Ledger, mirror: ServerMirror | None):
+    def __init__(
+        self,
+        served: ParameterServerState,
+        bound: float,
+        ledger: Ledger,
+        mirror: ServerMirror | None,
+    ):
         self.served = served
         self.cluster = served.cluster
         self.bound = bound
@@ -52,10 +64,14 @@ class Server:
         for worker in workers:
             self._expect(worker)
         while self._inbox.expected:
-            for source, request in [(rank, ServerRequest(*self._headers[rank].tolist())) for rank in self._inbox.wait()]:
+            for source, request in [
+                (rank, ServerRequest(*self._headers[rank].tolist())) for rank in self._inbox.wait()
+            ]:
                 self._handle(source, request)
             for worker, task in list(self._pulls.items()):
-                if task.step - self.behind <= self.bound and not (self.mirror and worker in self.mirror.unacknowledged):
+                if task.step - self.behind <= self.bound and not (
+                    self.mirror and worker in self.mirror.unacknowledged
+                ):
                     self.answer(worker, self._pulls.pop(worker))
             if self.mirror and not any(worker in self._inbox.expected for worker in workers):
                 self.mirror.end()
@@ -96,7 +112,10 @@ class Server:
         self._pulls[worker] = request.task if request.step >= 0 else next(self._tasks, NO_PART)
 
     def take(self, worker: int, request: ServerRequest) -> None:
-        """Apply a worker's gradient of a part. If the worker skips the part, only count the part as finished."""
+        """Apply a worker's gradient of a part.
+
+        If the worker skips the part, only count the part as finished.
+        """
         self._wait_for_gradient(worker, request)
         if request.kind == PUSH:
             rate = request.rate / max(self.ledger.parts, 1 + self.updates - self.read[worker])
@@ -121,7 +140,14 @@ class Server:
         for piece in self.ledger.missing(request.task, base.owned):
             state = {name: array[piece.shard] for name, array in base.buffers.optimizer.items()}
             gradient = self.served.pushes.of(int(request.worker), piece)
-            base.optimizer.update(self.params[piece.flat], gradient, state, int(request.update), request.rate, request.factor)
+            base.optimizer.update(
+                self.params[piece.flat],
+                gradient,
+                state,
+                int(request.update),
+                request.rate,
+                request.factor,
+            )
 
     def answer(self, worker: int, task: BatchPart) -> None:
         """Send a worker its part and the current parameters."""
@@ -136,17 +162,25 @@ class Server:
         message.send_bare(self.cluster.comm, self._header, worker, HEADERS).wait()
 
     def _send_parameters(self, worker: int) -> None:
-        """Expect the worker's gradient, and send copies of the slices, so that the slices can be updated during the send."""
+        """Expect the worker's gradient, and send copies of the slices, so that the slices can be
+        updated during the send.
+        """
         for i in range(len(self.cluster.own)):
             self.served.pushes.expect(worker, i)
         if self._in_memory:
             return
         if worker not in self._copies:
-            self._copies[worker] = [np.empty(run.stop - run.start, self.served.sent_as) for run in self.cluster.own]
+            self._copies[worker] = [
+                np.empty(run.stop - run.start, self.served.sent_as) for run in self.cluster.own
+            ]
         self._wait_for_sends(worker)
         for copy, run in zip(self._copies[worker], self.cluster.own, strict=True):
             cast_into(copy, self.params[run])
-        self._outgoing[worker] = [send for copy in self._copies[worker] for send in start_send(self.cluster.comm, copy, worker)]
+        self._outgoing[worker] = [
+            send
+            for copy in self._copies[worker]
+            for send in start_send(self.cluster.comm, copy, worker)
+        ]
 
     def _wait_for_sends(self, worker: int) -> None:
         """Wait until the last sends to a worker are complete."""

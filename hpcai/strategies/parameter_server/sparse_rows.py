@@ -1,8 +1,10 @@
-"""Parameter servers for sparse samples: workers pull and push the parameters of only their features, not whole slices.
+"""Parameter servers for sparse samples: workers pull and push the parameters of only their
+features, not whole slices.
 
-A *table* is an array with a row for every feature. Other arrays, such as the bias, are sent with every part. A worker takes a
-part, finds the features of its samples, and sends each server the features of which that server has parameters. The optimizer
-must leave parameters without a gradient unchanged; the results then equal those of whole slices.
+A *table* is an array with a row for every feature. Other arrays, such as the bias, are sent with
+every part. A worker takes a part, finds the features of its samples, and sends each server the
+features of which that server has parameters. The optimizer must leave parameters without a gradient
+unchanged; the results then equal those of whole slices.
 
     worker -> server   PULL any part (first server); PULL this part, with features; PUSH their gradients; SKIP; END
     server -> worker   the step and part; the features' parameters
@@ -23,14 +25,21 @@ from hpcai.strategies.parameter_server.ledger import NO_PART, Ledger
 from hpcai.strategies.parameter_server.pushes import start_receive, start_send
 from hpcai.strategies.parameter_server.server import Server
 from hpcai.strategies.parameter_server.synchronous import ParameterServerState
-from hpcai.strategies.parameter_server.worker import PULL, PUSH, SKIP, ParameterWorker, ServerRequest
+from hpcai.strategies.parameter_server.worker import (
+    PULL,
+    PUSH,
+    SKIP,
+    ParameterWorker,
+    ServerRequest,
+)
 
 FEATURE_DTYPE = np.int32
 """The dtype in which feature indices are sent; ops/reference/sparse.py has their limit."""
 
 
 class RowIndex:
-    """The positions of the features' parameters in the flat layout, and the server of each position.
+    """The positions of the features' parameters in the flat layout, and the server of each
+    position.
 
     >>> from hpcai.core.arena import layout
     >>> index = RowIndex(layout({"a.weight": (99,), "a.bias": (1,)}), [[slice(0, 50)], [slice(50, 128)]])
@@ -44,24 +53,37 @@ class RowIndex:
         self._rows = [(slot.start, (slot.stop - slot.start) // slot.shape[0]) for slot in tables]
         others = [np.arange(slot.start, slot.stop) for slot in layout.slots if slot not in tables]
         self._always = np.concatenate([np.zeros(0, np.int64), *others])
-        owned = sorted((run.start, server) for server, runs in enumerate(pieces) for run in runs if run.start < run.stop)
+        owned = sorted(
+            (run.start, server)
+            for server, runs in enumerate(pieces)
+            for run in runs
+            if run.start < run.stop
+        )
         self._starts, self._servers = np.array(owned).T
 
     def features(self, features: Array, server: int) -> Array:
         """Return the features of which a server has any parameters."""
         owned = [
-            self._on_server(start + width * features[:, None] + np.arange(width), server).any(1) for start, width in self._rows
+            self._on_server(start + width * features[:, None] + np.arange(width), server).any(1)
+            for start, width in self._rows
         ]
         return features[np.logical_or.reduce(owned)]
 
     def of(self, features: Array, server: int) -> Array:
-        """Return, in order, the positions of a server's parameters that are sent with these features."""
-        rows = [(start + width * features[:, None] + np.arange(width)).reshape(-1) for start, width in self._rows]
+        """Return, in order, the positions of a server's parameters that are sent with these
+        features.
+        """
+        rows = [
+            (start + width * features[:, None] + np.arange(width)).reshape(-1)
+            for start, width in self._rows
+        ]
         positions = np.concatenate([*rows, self._always])
         return positions[self._on_server(positions, server)]
 
     def _on_server(self, positions: Array, server: int) -> Array:
-        owned: Array = self._servers[np.searchsorted(self._starts, positions, "right") - 1] == server
+        owned: Array = (
+            self._servers[np.searchsorted(self._starts, positions, "right") - 1] == server
+        )
         return owned
 
 
@@ -74,7 +96,10 @@ def ignores_zero_gradients(optimizer: Optimizer) -> bool:
 
 
 class RowWorker(ParameterWorker):
-    """A worker that pulls and pushes rows. features_of_step(step): returns the distinct features of its current part."""
+    """A worker that pulls and pushes rows.
+
+    features_of_step(step): returns the distinct features of its current part.
+    """
 
     features_of_step: Callable[[int], Array]
 
@@ -110,13 +135,17 @@ class RowWorker(ParameterWorker):
 
     def push(self, lr: float, factor: float) -> None:
         """Have the servers apply the gradient."""
-        for indices, server in zip(self._indices, range(self.cluster.workers, self.cluster.comm.size), strict=True):
+        for indices, server in zip(
+            self._indices, range(self.cluster.workers, self.cluster.comm.size), strict=True
+        ):
             self._send([server], ServerRequest(PUSH, *self.task, lr, factor, *self.metrics))
             _wait_all(start_send(self.cluster.comm, self.served.buffers.grads[indices], server))
 
     def skip(self) -> None:
         """Give the part up."""
-        self._send(range(self.cluster.workers, self.cluster.comm.size), ServerRequest(SKIP, *self.task))
+        self._send(
+            range(self.cluster.workers, self.cluster.comm.size), ServerRequest(SKIP, *self.task)
+        )
 
 
 class RowServer(Server):
@@ -134,7 +163,9 @@ class RowServer(Server):
             return
         features = np.empty(int(request.features), FEATURE_DTYPE)
         _wait_all(start_receive(self.cluster.comm, features, worker))
-        self._indices[worker] = self._index.of(features.astype(np.int64), self.cluster.comm.rank - self.cluster.workers)
+        self._indices[worker] = self._index.of(
+            features.astype(np.int64), self.cluster.comm.rank - self.cluster.workers
+        )
         self._pulls[worker] = request.task
 
     def _send_parameters(self, worker: int) -> None:
@@ -150,7 +181,9 @@ class RowServer(Server):
     def _update(self, request: ServerRequest) -> None:
         indices = self._indices[int(request.worker)]
         rows = self.params[indices]
-        self.served.base.optimizer.update(rows, self._received, {}, int(request.update), request.rate, request.factor)
+        self.served.base.optimizer.update(
+            rows, self._received, {}, int(request.update), request.rate, request.factor
+        )
         self.params[indices] = rows
 
 

@@ -1,7 +1,9 @@
-"""A parameter server: some ranks keep the parameters and the optimizer's state in slices, the others compute gradients.
+"""A parameter server: some ranks keep the parameters and the optimizer's state in slices, the
+others compute gradients.
 
-In a step the workers *push* their gradients. Each server sums its slices of them and updates its slices of the parameters; then
-all ranks *pull* these. So a server is a rank whose part of a batch is empty, and the step is that of train/step.py.
+In a step the workers *push* their gradients. Each server sums its slices of them and updates its
+slices of the parameters; then all ranks *pull* these. So a server is a rank whose part of a batch
+is empty, and the step is that of train/step.py.
 Source: Li et al., OSDI 2014. asynchronous.py is for workers that do not wait for each other.
 """
 
@@ -14,7 +16,12 @@ import numpy as np
 
 from hpcai.core.xp import Array
 from hpcai.parallel.zero import Piece
-from hpcai.strategies.parameter_server.pushes import PushCompression, Pushes, ServerCluster, divide_buckets
+from hpcai.strategies.parameter_server.pushes import (
+    PushCompression,
+    Pushes,
+    ServerCluster,
+    divide_buckets,
+)
 from hpcai.strategies.sharded import Sharded, sharded
 from hpcai.strategies.strategy import Role, Setup, Strategy, Wrapped, wrapping
 
@@ -23,8 +30,8 @@ from hpcai.strategies.strategy import Role, Setup, Strategy, Wrapped, wrapping
 class ParameterServerState(Wrapped):
     """The state of `synchronous_servers`.
 
-    base: the innermost state, in which servers own pieces; cluster: the servers and workers; sent_as: the dtype in which
-    parameters go over the network to asynchronous workers.
+    base: the innermost state, in which servers own pieces; cluster: the servers and workers;
+    sent_as: the dtype in which parameters go over the network to asynchronous workers.
     """
 
     base: Sharded
@@ -34,12 +41,15 @@ class ParameterServerState(Wrapped):
     role: Role
 
 
-def synchronous_servers(servers: int, coding: PushCompression | None = None, sent_as: np.dtype | None = None) -> Strategy:
+def synchronous_servers(
+    servers: int, coding: PushCompression | None = None, sent_as: np.dtype | None = None
+) -> Strategy:
     """Return a strategy in which the last `servers` ranks keep parameters for the others.
 
-    coding: how pushes are encoded; by default not at all. sent_as: see ParameterServerState; by default the parameters' dtype.
-    Cost: without shared memory a worker sends its gradient once and receives the parameters once; a server receives its slices
-    from every worker.
+    coding: how pushes are encoded; by default not at all. sent_as: see ParameterServerState; by
+    default the parameters' dtype.
+    Cost: without shared memory a worker sends its gradient once and receives the parameters once; a
+        server receives its slices from every worker.
     """
 
     def owned(setup: Setup, rank: int) -> list[Piece]:
@@ -53,14 +63,21 @@ def synchronous_servers(servers: int, coding: PushCompression | None = None, sen
 
     def init(base: Sharded, setup: Setup) -> ParameterServerState:
         cluster = ServerCluster(setup.mesh.dp, divide_buckets(setup.buckets, servers))
-        portion = min(cluster.comm.rank, cluster.workers), cluster.workers  # a server's part is empty, behind the last
+        # a server's part is empty, behind the last
+        portion = min(cluster.comm.rank, cluster.workers), cluster.workers
         role = base.role._replace(portion=portion, servers=servers)
         return ParameterServerState(
-            base, base, cluster, Pushes(cluster, base.buffers.grads, coding), sent_as or base.buffers.params.dtype, role
+            base,
+            base,
+            cluster,
+            Pushes(cluster, base.buffers.grads, coding),
+            sent_as or base.buffers.params.dtype,
+            role,
         )
 
     def scale(state: ParameterServerState, step: int) -> float:
-        return state.cluster.workers if coding else 1.0  # residuals are those of a mean of gradients, as in compressed.py
+        # residuals are those of a mean of gradients, as in compressed.py
+        return state.cluster.workers if coding else 1.0
 
     inner = sharded(1, owned=owned)
     return wrapping(inner, init)._replace(
@@ -77,7 +94,8 @@ def _push_bucket(state: ParameterServerState, i: int) -> None:
     """Push bucket i, or on a server sum its piece of the bucket."""
     cluster = state.cluster
     pushes = state.pushes
-    cluster.comm.barrier()  # compares the ranks' calls, so that a server does not wait for a worker that has failed
+    # compares the ranks' calls, so that a server does not wait for a worker that has failed
+    cluster.comm.barrier()
     if not cluster.own:
         pushes.send(i)
         return

@@ -1,4 +1,6 @@
-"""The worker of the asynchronous parameter server strategy (see asynchronous.py), and the requests that ranks send to servers."""
+"""The worker of the asynchronous parameter server strategy (see asynchronous.py), and the requests
+that ranks send to servers.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +24,9 @@ PULL, PUSH, SKIP, END, COPY, COPIED, LAST = range(7)
 class ServerRequest(NamedTuple):
     """A request to a server: a kind and its arguments.
 
-    step, part: of a batch; rate: the learning rate; factor: for the gradient; loss_sum, grad_norm: of the part; worker: the owner
-    of the gradient; update: the number of the server's update; features: how many feature indices follow (see sparse_rows.py).
+    step, part: of a batch; rate: the learning rate; factor: for the gradient; loss_sum, grad_norm:
+    of the part; worker: the owner of the gradient; update: the number of the server's update;
+    features: how many feature indices follow (see sparse_rows.py).
     """
 
     kind: float
@@ -55,7 +58,10 @@ def send_request(comm: Communicator, server: int, request: ServerRequest, buffer
 
 
 class ParameterWorker:
-    """A worker, which pulls parameters from the servers and pushes gradients. task: the current part; metrics: of that part."""
+    """A worker, which pulls parameters from the servers and pushes gradients.
+
+    task: the current part; metrics: of that part.
+    """
 
     def __init__(self, served: ParameterServerState, ledger: Ledger):
         self.served = served
@@ -91,14 +97,18 @@ class ParameterWorker:
     def push(self, lr: float, factor: float) -> None:
         """Have the servers apply the gradient, which must not change before the next `pull`."""
         self._send(
-            range(self.cluster.workers, self.cluster.comm.size), ServerRequest(PUSH, *self.task, lr, factor, *self.metrics)
+            range(self.cluster.workers, self.cluster.comm.size),
+            ServerRequest(PUSH, *self.task, lr, factor, *self.metrics),
         )
 
     def skip(self) -> None:
         """Give the part up. The servers then hand out no more parts."""
-        for i in range(self._filled, len(self.cluster.pieces[0])):  # the servers wait for these buckets
+        # the servers wait for these buckets
+        for i in range(self._filled, len(self.cluster.pieces[0])):
             self.served.pushes.send(i)
-        self._send(range(self.cluster.workers, self.cluster.comm.size), ServerRequest(SKIP, *self.task))
+        self._send(
+            range(self.cluster.workers, self.cluster.comm.size), ServerRequest(SKIP, *self.task)
+        )
 
     def end(self) -> None:
         """Tell the servers that this worker has finished."""
@@ -116,7 +126,9 @@ class ParameterWorker:
             if self._shared is not None:
                 self.params[run] = self._shared[server][run]
             else:
-                receives.append((run, start_receive(self.cluster.comm, self._received[run], server)))
+                receives.append(
+                    (run, start_receive(self.cluster.comm, self._received[run], server))
+                )
         for run, parts in receives:
             for pending in parts:
                 pending.wait()

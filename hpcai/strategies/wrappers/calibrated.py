@@ -1,8 +1,9 @@
-"""Calibration, during training, of the ranges to which a model quantizes the inputs of its matrices.
+"""Calibration, during training, of the ranges to which a model quantizes the inputs of its
+matrices.
 
-In each step ranks take the maximum of their observed ranges. A maximum is exact in any order. So the ranges have the same bits on
-all ranks, and depend only on the batch, not on its division among ranks. With --robust a rank's ranges count only up to a
-multiple of the ranks' median.
+In each step ranks take the maximum of their observed ranges. A maximum is exact in any order. So
+the ranges have the same bits on all ranks, and depend only on the batch, not on its division among
+ranks. With --robust a rank's ranges count only up to a multiple of the ranks' median.
 """
 
 from __future__ import annotations
@@ -15,7 +16,14 @@ import numpy as np
 from hpcai.comm.communicator import Communicator
 from hpcai.errors import NonFiniteError
 from hpcai.nn.quantising import Ranges
-from hpcai.strategies.strategy import PersistentArray, Strategy, Totals, Wrapped, find_state, wrapping
+from hpcai.strategies.strategy import (
+    PersistentArray,
+    Strategy,
+    Totals,
+    Wrapped,
+    find_state,
+    wrapping,
+)
 from hpcai.strategies.wrappers.robust import Robust, bounded
 
 
@@ -27,13 +35,16 @@ class Calibrated(Wrapped):
 
 
 def calibrated(inner: Strategy, ranges: Ranges) -> Strategy:
-    """Return `inner` with ranges that follow the inputs on all ranks. ranges: of the model that is trained.
+    """Return `inner` with ranges that follow the inputs on all ranks.
+
+    ranges: of the model that is trained.
 
     Cost: an all-reduce of two numbers for each matrix in each step.
     """
 
     def scale(state: Calibrated, step: int) -> float:
-        ranges.seen[...] = 0  # here, so that neither the guard's replays nor an abandoned step leave ranges behind
+        # here, so that neither the guard's replays nor an abandoned step leave ranges behind
+        ranges.seen[...] = 0
         return inner.scale(state.inner, step)
 
     def finalize(state: Calibrated, totals: Totals) -> Totals:
@@ -56,7 +67,10 @@ def calibrated(inner: Strategy, ranges: Ranges) -> Strategy:
             ranges.known[...] = [counter[name] for name in ranges.names]
 
         known = dict(zip(ranges.names, ranges.known.tolist(), strict=True))
-        return [*inner.persistent(state.inner), PersistentArray("ranges", "counter", counter=known, put=put)]
+        return [
+            *inner.persistent(state.inner),
+            PersistentArray("ranges", "counter", counter=known, put=put),
+        ]
 
     strategy = wrapping(inner, lambda inner_state, setup: Calibrated(inner_state, setup.mesh.world))
     return strategy._replace(scale=scale, finalize=finalize, update=update, persistent=persistent)

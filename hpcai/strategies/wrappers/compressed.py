@@ -1,5 +1,6 @@
-"""Strategy wrappers for --compress: `compressed` sends each bucket of gradients through its `BucketReducer`, and `reproducible`
-keeps the state of sums that have the same bits for any number of ranks.
+"""Strategy wrappers for --compress: `compressed` sends each bucket of gradients through its
+`BucketReducer`, and `reproducible` keeps the state of sums that have the same bits for any number
+of ranks.
 """
 
 from __future__ import annotations
@@ -15,12 +16,22 @@ from hpcai.core.xp import Array
 from hpcai.reduce.bucket import BucketPart, BucketReducer
 from hpcai.reduce.combine import MAX_GATHERING, owner_chunk
 from hpcai.strategies.sharded import Sharded
-from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, Totals, Wrapped, wrapping
+from hpcai.strategies.strategy import (
+    PersistentArray,
+    Setup,
+    State,
+    Strategy,
+    Totals,
+    Wrapped,
+    wrapping,
+)
 
 
 @dataclass
 class CompressionState(Wrapped):
-    """The state of `with_reducers`: the buckets and their reducers. gaps: slices of the layout that belong to no parameter.
+    """The state of `with_reducers`: the buckets and their reducers.
+
+    gaps: slices of the layout that belong to no parameter.
 
     nodes, rank: the layout of the data-parallel ranks on nodes, and this rank among them.
     """
@@ -32,8 +43,12 @@ class CompressionState(Wrapped):
     rank: int
 
 
-def with_reducers(inner: Strategy, reducers: Sequence[BucketReducer], buckets: Sequence[slice] | None = None) -> Strategy:
-    """Return `inner` with a reducer for each bucket, whose state outlives a step. The caller reduces arrays by `reduce_into`.
+def with_reducers(
+    inner: Strategy, reducers: Sequence[BucketReducer], buckets: Sequence[slice] | None = None
+) -> Strategy:
+    """Return `inner` with a reducer for each bucket, whose state outlives a step.
+
+    The caller reduces arrays by `reduce_into`.
 
     buckets: slices of the flat layout; by default the buckets of the gradient.
     """
@@ -44,25 +59,37 @@ def with_reducers(inner: Strategy, reducers: Sequence[BucketReducer], buckets: S
         for reducer, cut in zip(reducers, cuts, strict=True):
             reducer.init(grads[cut])
         dp = setup.mesh.dp
-        return CompressionState(inner_state, cuts, reducers, arena.gaps(setup.model.layout), dp.layout, dp.rank)
+        return CompressionState(
+            inner_state, cuts, reducers, arena.gaps(setup.model.layout), dp.layout, dp.rank
+        )
 
-    return wrapping(inner, init)._replace(persistent=lambda state: [*inner.persistent(state.inner), *_persistent(state)])
+    return wrapping(inner, init)._replace(
+        persistent=lambda state: [*inner.persistent(state.inner), *_persistent(state)]
+    )
 
 
-def reduce_into(state: CompressionState, i: int, x: Array, comm: Collectives, algorithm: str) -> None:
-    """Replace x, an array like bucket i, by its mean over the ranks of `comm`, as the bucket's reducer computes it."""
+def reduce_into(
+    state: CompressionState, i: int, x: Array, comm: Collectives, algorithm: str
+) -> None:
+    """Replace x, an array like bucket i, by its mean over the ranks of `comm`, as the bucket's
+    reducer computes it.
+    """
     state.reducers[i].reduce_and_record(x, comm, algorithm)
 
 
 def compressed(inner: Strategy, reducers: Sequence[BucketReducer]) -> Strategy:
-    """Return `inner` with compressed gradients: reducer i replaces bucket i by its mean over data-parallel ranks, not by the sum.
+    """Return `inner` with compressed gradients: reducer i replaces bucket i by its mean over
+    data-parallel ranks, not by the sum.
 
-    To make up for that, `scale` multiplies the loss's gradient by the number of data-parallel ranks.
+    To make up for that, `scale` multiplies the loss's gradient by the number of data-parallel
+    ranks.
     """
 
     def filled(state: CompressionState, i: int) -> None:
         base: Sharded = state.inner
-        reduce_into(state, i, base.buffers.grads[state.buckets[i]], base.collectives, base.setup.algorithm)
+        reduce_into(
+            state, i, base.buffers.grads[state.buckets[i]], base.collectives, base.setup.algorithm
+        )
 
     def finalize(state: CompressionState, totals: Totals) -> Totals:
         for gap in state.gaps:  # decoding may write to elements that belong to no parameter
@@ -85,7 +112,13 @@ def _persistent(state: CompressionState) -> list[PersistentArray]:
         for k, array in enumerate(reducer.shared_arrays()):
             entries.append(PersistentArray(f"reducer.{i}.{k}", "global", array, early=True))
         entries.append(
-            PersistentArray(f"reducer.{i}", "counter", counter=reducer.counters(), put=reducer.load_counters, early=True)
+            PersistentArray(
+                f"reducer.{i}",
+                "counter",
+                counter=reducer.counters(),
+                put=reducer.load_counters,
+                early=True,
+            )
         )
     return entries
 
@@ -93,7 +126,8 @@ def _persistent(state: CompressionState) -> list[PersistentArray]:
 def _residuals(part: BucketPart, start: int, nodes: NodeLayout, rank: int) -> list[PersistentArray]:
     """Return the residuals of a part that begins at `start`.
 
-    Their names in checkpoints are "memory" for a rank's residual, "residual" for a node's, and "owed" for the chunk owners'.
+    Their names in checkpoints are "memory" for a rank's residual, "residual" for a node's, and
+    "owed" for the chunk owners'.
     """
     if part.residual is None:
         return []
@@ -101,22 +135,31 @@ def _residuals(part: BucketPart, start: int, nodes: NodeLayout, rank: int) -> li
     if chunk is None:
         residual = PersistentArray("memory", "per_rank", part.residual, start=start, early=True)
     else:
-        residual = PersistentArray("residual", "per_node", part.residual[chunk], start=start + chunk.start, early=True)
+        residual = PersistentArray(
+            "residual", "per_node", part.residual[chunk], start=start + chunk.start, early=True
+        )
     nodes_gather = chunk is not None and len(nodes.nodes) <= MAX_GATHERING
     if part.owner_residual is None or nodes_gather:
         return [residual]
     owned = owner_chunk(nodes, part.residual.size, rank)
-    owed = PersistentArray("owed", "owner_share", part.owner_residual[owned], start=start + owned.start, early=True)
+    owed = PersistentArray(
+        "owed", "owner_share", part.owner_residual[owned], start=start + owned.start, early=True
+    )
     return [residual._replace(has_owners=True), owed]
 
 
 LARGEST_EXPONENT = 256
-"""The largest magnitude of a restored exponent: more than any f32 gradient gives, with the margin of train/grains.py."""
+"""The largest magnitude of a restored exponent: more than any f32 gradient gives, with the margin
+of train/grains.py.
+"""
 
 
 @dataclass
 class ReproducibleState(Wrapped):
-    """The state of `reproducible`. exponent: the next step's gradients are expected below 2^exponent; None before the first."""
+    """The state of `reproducible`.
+
+    exponent: the next step's gradients are expected below 2^exponent; None before the first.
+    """
 
     exponent: int | None = None
 
@@ -124,7 +167,8 @@ class ReproducibleState(Wrapped):
 def reproducible(inner: Strategy) -> Strategy:
     """Return `inner` with the persistent exponent of --compress reproducible.
 
-    train/grains.py computes and sums these gradients before `finalize`, so `filled` is never called.
+    train/grains.py computes and sums these gradients before `finalize`, so `filled` is never
+    called.
     """
 
     def persistent(state: ReproducibleState) -> list[PersistentArray]:
@@ -137,4 +181,6 @@ def reproducible(inner: Strategy) -> Strategy:
             PersistentArray("exponent", "counter", counter=state.exponent, put=put, early=True),
         ]
 
-    return wrapping(inner, lambda inner_state, setup: ReproducibleState(inner_state))._replace(persistent=persistent)
+    return wrapping(inner, lambda inner_state, setup: ReproducibleState(inner_state))._replace(
+        persistent=persistent
+    )

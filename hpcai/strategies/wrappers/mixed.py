@@ -1,7 +1,9 @@
-"""Mixed precision: parameters, gradients and activations in 16 bits, arithmetic and a master copy of the parameters in f32.
+"""Mixed precision: parameters, gradients and activations in 16 bits, arithmetic and a master copy
+of the parameters in f32.
 
-A GPU computes with the 16-bit arrays (nn/half.py). A CPU computes with f32 copies, rounded where a GPU keeps 16 bits
-(nn/rounding.py). Gradients and gathered parameters are sent in 16 bits. Source: Micikevicius et al., arXiv:1710.03740.
+A GPU computes with the 16-bit arrays (nn/half.py). A CPU computes with f32 copies, rounded where a
+GPU keeps 16 bits (nn/rounding.py). Gradients and gathered parameters are sent in 16 bits.
+Source: Micikevicius et al., arXiv:1710.03740.
 """
 
 from __future__ import annotations
@@ -16,15 +18,31 @@ from hpcai import ops
 from hpcai.errors import NonFiniteError
 from hpcai.parallel.zero import GatheredParameters
 from hpcai.strategies.sharded import Sharded
-from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, Totals, Wrapped, find_state, get_state, wrapping
+from hpcai.strategies.strategy import (
+    PersistentArray,
+    Setup,
+    State,
+    Strategy,
+    Totals,
+    Wrapped,
+    find_state,
+    get_state,
+    wrapping,
+)
 
 FIRST_SCALE, GROW_AFTER = 2.0**15, 1000
-"""The scale of the loss with f16: its first value, and after how many steps without overflow it doubles. Overflow halves it."""
+"""The scale of the loss with f16: its first value, and after how many steps without overflow it
+doubles.
+
+Overflow halves it.
+"""
 
 
 @dataclass
 class Mixed(Wrapped):
-    """The state of `mixed`. scale: of the loss; finite_steps: with finite gradients, since the scale changed; is_rounded:
+    """The state of `mixed`.
+
+    scale: of the loss; finite_steps: with finite gradients, since the scale changed; is_rounded:
     whether the last update has written the 16-bit parameters too.
     """
 
@@ -33,7 +51,9 @@ class Mixed(Wrapped):
     is_rounded: bool = False
 
     def adapt_scale(self, finite: bool, step: int) -> bool:
-        """Adapt f16's scale after a step; return whether the gradients can be used. bf16 has f32's range, so its scale stays 1.
+        """Adapt f16's scale after a step; return whether the gradients can be used.
+
+        bf16 has f32's range, so its scale stays 1.
 
         Raises: NonFiniteError if the scale falls below 2^-14.
         """
@@ -44,7 +64,8 @@ class Mixed(Wrapped):
             self.scale /= 2
             if self.scale < 2.0**-14:
                 raise NonFiniteError(
-                    f"gradients in f16 overflow even at the smallest scale of the loss, in step {step + 1}; try --dtype bf16"
+                    "gradients in f16 overflow even at the smallest scale of the loss, in step "
+                    f"{step + 1}; try --dtype bf16"
                 )
         elif self.finite_steps == GROW_AFTER:
             self.scale = min(2 * self.scale, 2.0**24)
@@ -53,7 +74,8 @@ class Mixed(Wrapped):
 
 
 def mixed(inner: Strategy) -> Strategy:
-    """Return `inner` with parameters and gradients stored and sent in the 16-bit dtype `setup.storage`.
+    """Return `inner` with parameters and gradients stored and sent in the 16-bit dtype
+    `setup.storage`.
 
     With f16 a step whose gradient is not finite is skipped, and the scale of the loss halves.
     """
@@ -75,7 +97,8 @@ def mixed(inner: Strategy) -> Strategy:
 
     def update(state: Mixed, totals: Totals, step: int, lr: float) -> None:
         state.is_rounded = totals.on_device is not None and totals.on_device.rounded is not None
-        if totals.on_device is not None:  # the GPU skips an overflow, and the scale adapts when the step is settled
+        if totals.on_device is not None:
+            # the GPU skips an overflow, and the scale adapts when the step is settled
             inner.update(state.inner, totals, step, lr)
             return
         get_state(state, Sharded).unscale = 1.0 / state.scale
@@ -86,7 +109,10 @@ def mixed(inner: Strategy) -> Strategy:
         buffers = state.buffers
         for segment in [] if state.is_rounded else buffers.segments:
             flat = not isinstance(buffers.weights, GatheredParameters)
-            ops.cast_into(buffers.stored[segment.flat if flat else segment.state], buffers.params[segment.params])
+            ops.cast_into(
+                buffers.stored[segment.flat if flat else segment.state],
+                buffers.params[segment.params],
+            )
         exchange(state.inner)
         if buffers.computed is not None:
             ops.cast_into(buffers.computed, buffers.stored)
@@ -102,7 +128,9 @@ def mixed(inner: Strategy) -> Strategy:
 
         return [
             *inner.persistent(state.inner),
-            PersistentArray("loss_scale", "counter", counter=[state.scale, state.finite_steps], put=put),
+            PersistentArray(
+                "loss_scale", "counter", counter=[state.scale, state.finite_steps], put=put
+            ),
         ]
 
     return wrapping(inner, init)._replace(
@@ -117,6 +145,8 @@ def mixed(inner: Strategy) -> Strategy:
 
 
 def skips_overflow(state: State) -> bool:
-    """Return whether a step whose gradient is not finite is skipped and the loss scaled down: true with f16 storage."""
+    """Return whether a step whose gradient is not finite is skipped and the loss scaled down: true
+    with f16 storage.
+    """
     mixed_state = find_state(state, Mixed)
     return mixed_state is not None and mixed_state.buffers.stored.dtype == np.float16

@@ -1,10 +1,13 @@
-"""Muon on ranks: each hidden matrix is orthogonalized by one rank, wherever its elements are updated.
+"""Muon on ranks: each hidden matrix is orthogonalized by one rank, wherever its elements are
+updated.
 
-Each rank keeps the momentum of the elements that it updates: of whole matrices, of tensor-parallel parts, or of shards (ZeRO).
-A matrix has an owner among the ranks of its pipeline stage. The other ranks send the owner their elements of Nesterov's
-momentum, and the owner broadcasts the orthogonalized matrix. So results are the same on any mesh, and copies get the same bits.
+Each rank keeps the momentum of the elements that it updates: of whole matrices, of tensor-parallel
+parts, or of shards (ZeRO). A matrix has an owner among the ranks of its pipeline stage. The other
+ranks send the owner their elements of Nesterov's momentum, and the owner broadcasts the
+orthogonalized matrix. So results are the same on any mesh, and copies get the same bits.
 
-Cost per step: one message for the elements that an owner lacks (none without shards), and a broadcast of each matrix.
+Cost per step: one message for the elements that an owner lacks (none without shards), and a
+broadcast of each matrix.
 """
 
 from __future__ import annotations
@@ -17,9 +20,26 @@ from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array, namespace
 from hpcai.optim import orthogonal
 from hpcai.optim.scale import as_operand, unless_skipped
-from hpcai.parallel.matrices import Elements, HiddenMatrix, Message, gather_messages, nearest_offers, offers, owners
+from hpcai.parallel.matrices import (
+    Elements,
+    HiddenMatrix,
+    Message,
+    gather_messages,
+    nearest_offers,
+    offers,
+    owners,
+)
 from hpcai.strategies.sharded import Sharded, update_scale, widen
-from hpcai.strategies.strategy import Setup, State, Strategy, Totals, UpdateSlices, Wrapped, get_state, wrapping
+from hpcai.strategies.strategy import (
+    Setup,
+    State,
+    Strategy,
+    Totals,
+    UpdateSlices,
+    Wrapped,
+    get_state,
+    wrapping,
+)
 
 MAX_MESSAGE_ELEMENTS = 1 << 27
 """The most elements of a message: 2**30 bytes of f64."""
@@ -29,8 +49,9 @@ MAX_MESSAGE_ELEMENTS = 1 << 27
 class Orthogonalised(Wrapped):
     """The state of `orthogonalised`.
 
-    base: the innermost state; comm: the ranks of this pipeline stage; segments: for each matrix, this rank's elements and their
-    segments; owned_by: the owner of each matrix; messages: this rank's, which bring matrices to their owners.
+    base: the innermost state; comm: the ranks of this pipeline stage; segments: for each matrix,
+    this rank's elements and their segments; owned_by: the owner of each matrix; messages: this
+    rank's, which bring matrices to their owners.
     """
 
     base: Sharded
@@ -40,10 +61,13 @@ class Orthogonalised(Wrapped):
     messages: list[Message]
 
 
-def orthogonalised(inner: Strategy, matrices: Sequence[HiddenMatrix], mu: float, weight_decay: float) -> Strategy:
+def orthogonalised(
+    inner: Strategy, matrices: Sequence[HiddenMatrix], mu: float, weight_decay: float
+) -> Strategy:
     """Return `inner` with steps of Muon for these matrices; `inner` updates all other arrays.
 
-    Unlike that of other strategies, `update` is collective here. So it cannot be repeated after a rank has failed.
+    Unlike that of other strategies, `update` is collective here. So it cannot be repeated after a
+    rank has failed.
     """
 
     def init(inner_state: State, setup: Setup) -> Orthogonalised:
@@ -54,13 +78,18 @@ def orthogonalised(inner: Strategy, matrices: Sequence[HiddenMatrix], mu: float,
         segments, base.updated = split_segments(base.buffers.segments, matrices)
         owned_by = owners([matrix.shape for matrix in matrices], comm.size)
         held = [elements for of_matrix in segments for elements in of_matrix]
-        nearest = comm.allreduce_object(offers(held, comm.rank, comm.size, owned_by), nearest_offers)
+        nearest = comm.allreduce_object(
+            offers(held, comm.rank, comm.size, owned_by), nearest_offers
+        )
         all_messages = gather_messages(nearest, comm.size, owned_by)
-        messages = [message for message in all_messages if comm.rank in (message.source, message.to)]
+        messages = [
+            message for message in all_messages if comm.rank in (message.source, message.to)
+        ]
         return Orthogonalised(inner_state, base, comm, segments, owned_by, messages)
 
     def update(state: Orthogonalised, totals: Totals, step: int, lr: float) -> None:
-        inner.update(state.inner, totals, step, lr)  # raises, before anything has changed, if the gradient is not finite
+        # raises, before anything has changed, if the gradient is not finite
+        inner.update(state.inner, totals, step, lr)
         buffers = state.buffers
         scale = update_scale(state.base, totals)
         factor = as_operand(scale, buffers.params.dtype)
@@ -69,7 +98,10 @@ def orthogonalised(inner: Strategy, matrices: Sequence[HiddenMatrix], mu: float,
             with unless_skipped(scale, mean):
                 orthogonal.momentum_into(mean, widen(buffers.grads[segment.grads]), mu, factor)
         whole = _gather_momentum(state, matrices, mu, factor)
-        directions = {i: orthogonal.orthogonalised(x.reshape(matrices[i].shape)).reshape(-1) for i, x in whole.items()}
+        directions = {
+            i: orthogonal.orthogonalised(x.reshape(matrices[i].shape)).reshape(-1)
+            for i, x in whole.items()
+        }
         for i, matrix in enumerate(matrices):
             direction = (
                 directions.pop(i)
@@ -86,13 +118,21 @@ def orthogonalised(inner: Strategy, matrices: Sequence[HiddenMatrix], mu: float,
     return wrapping(inner, init)._replace(update=update)
 
 
-def _gather_momentum(state: Orthogonalised, matrices: Sequence[HiddenMatrix], mu: float, scale: float) -> dict[int, Array]:
-    """Return Nesterov's momentum of the matrices that this rank owns, flat, by their indices. Collective."""
+def _gather_momentum(
+    state: Orthogonalised, matrices: Sequence[HiddenMatrix], mu: float, scale: float
+) -> dict[int, Array]:
+    """Return Nesterov's momentum of the matrices that this rank owns, flat, by their indices.
+
+    Collective.
+    """
     comm = state.comm
     buffers = state.buffers
     pending = []
     owned = [i for i, owner in enumerate(state.owned_by) if owner == comm.rank]
-    momenta = {i: namespace(buffers.params).empty(prod(matrices[i].shape), buffers.params.dtype) for i in owned}
+    momenta = {
+        i: namespace(buffers.params).empty(prod(matrices[i].shape), buffers.params.dtype)
+        for i in owned
+    }
     for elements, source, owner in state.messages:
         if comm.rank == source:
             segment = state.segments[elements.matrix][elements]
@@ -104,7 +144,9 @@ def _gather_momentum(state: Orthogonalised, matrices: Sequence[HiddenMatrix], mu
             else:
                 pending.append(comm.isend(heading, owner))
         elif comm.rank == owner:
-            pending.append(comm.irecv(momenta[elements.matrix][elements.start : elements.stop], source))
+            pending.append(
+                comm.irecv(momenta[elements.matrix][elements.start : elements.stop], source)
+            )
     for message in pending:
         message.wait()
     return momenta
@@ -113,7 +155,10 @@ def _gather_momentum(state: Orthogonalised, matrices: Sequence[HiddenMatrix], mu
 def split_segments(
     segments: Sequence[UpdateSlices], matrices: Sequence[HiddenMatrix]
 ) -> tuple[list[dict[Elements, UpdateSlices]], list[UpdateSlices]]:
-    """Split segments into the elements of each matrix, and the rest. matrices: in the order of the layout."""
+    """Split segments into the elements of each matrix, and the rest.
+
+    matrices: in the order of the layout.
+    """
     inside = [dict[Elements, UpdateSlices]() for _ in matrices]
     rest = list[UpdateSlices]()
     for segment in segments:

@@ -1,4 +1,7 @@
-"""The weights of a model that may be pruned, on whichever ranks they are. Pruning selects the same weights on any mesh."""
+"""The weights of a model that may be pruned, on whichever ranks they are.
+
+Pruning selects the same weights on any mesh.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +21,10 @@ from hpcai.strategies.strategy import UpdateSlices
 class PrunedArray(NamedTuple):
     """This rank's part of an array that is pruned.
 
-    name: of the whole array; box: the part of it that this rank would have without shards; start: of that part in the flat
-    layout. group: of the weights that are ranked together. present: the segments that this rank has; updated: the segments
-    that it updates; counted: the segments that it counts in the ranking.
+    name: of the whole array; box: the part of it that this rank would have without shards; start:
+    of that part in the flat layout. group: of the weights that are ranked together. present: the
+    segments that this rank has; updated: the segments that it updates; counted: the segments that
+    it counts in the ranking.
     """
 
     name: str
@@ -35,8 +39,9 @@ class PrunedArray(NamedTuple):
 class Prunable(NamedTuple):
     """This rank's parts of the arrays that are pruned.
 
-    matrices: the whole arrays by name, with their shapes and whether the last dim numbers inputs; empty unless inputs that follow
-    each other are compared. groups: their number; local: whether this rank ranks all weights without other ranks.
+    matrices: the whole arrays by name, with their shapes and whether the last dim numbers inputs;
+    empty unless inputs that follow each other are compared. groups: their number; local: whether
+    this rank ranks all weights without other ranks.
     """
 
     base: Sharded
@@ -47,37 +52,69 @@ class Prunable(NamedTuple):
 
 
 def prunable(
-    base: Sharded, whole: Model, arrays: Sequence[str], by_layer: bool, by_inputs: bool, left_out: Sequence[slice]
+    base: Sharded,
+    whole: Model,
+    arrays: Sequence[str],
+    by_layer: bool,
+    by_inputs: bool,
+    left_out: Sequence[slice],
 ) -> Prunable:
     """Return this rank's parts of the arrays that patterns name, see pruning.prunable.
 
-    by_layer: whether each array is a group; by_inputs: see `Prunable.matrices`; left_out: slices of the flat layout that another
-    rank counts. Raises: UsageError.
+    by_layer: whether each array is a group; by_inputs: see `Prunable.matrices`; left_out: slices of
+    the flat layout that another rank counts.
+    Raises: UsageError.
     """
     model = base.setup.model
     only_dp = base.setup.mesh.only_dp
-    shapes = {name: parameter.whole or parameter.shape for name, parameter in models.parameters(whole).items()}
+    shapes = {
+        name: parameter.whole or parameter.shape
+        for name, parameter in models.parameters(whole).items()
+    }
     names = pruning.prunable(shapes, arrays)
     matrices = (
-        {name: (shapes[name], last) for name, last in pruning.inputs_last_by_name(whole, names).items()} if by_inputs else {}
+        {
+            name: (shapes[name], last)
+            for name, last in pruning.inputs_last_by_name(whole, names).items()
+        }
+        if by_inputs
+        else {}
     )
-    complete = base.buffers.params.size == model.layout.size and (MOVEMENT not in base.buffers.optimizer or not base.shards)
+    complete = base.buffers.params.size == model.layout.size and (
+        MOVEMENT not in base.buffers.optimizer or not base.shards
+    )
     parts = []
-    for slot, (name, _, box, _) in zip(model.layout.slots, models.pieces(model, whole), strict=True):
+    for slot, (name, _, box, _) in zip(
+        model.layout.slots, models.pieces(model, whole), strict=True
+    ):
         if name in names:
             where = slice(slot.start, slot.stop)
             updated = [
-                run for run in (_within(segment, where) for segment in base.buffers.segments) if run.flat.start < run.flat.stop
+                run
+                for run in (_within(segment, where) for segment in base.buffers.segments)
+                if run.flat.start < run.flat.stop
             ]
             here = [UpdateSlices(where, where, where, where)] if complete else updated
             counted = here if only_dp and complete else [] if where in left_out else updated
             group = names.index(name) if by_layer else 0
-            parts.append(PrunedArray(name, tuple(slice(*bounds) for bounds in box), slot.start, group, here, updated, counted))
+            parts.append(
+                PrunedArray(
+                    name,
+                    tuple(slice(*bounds) for bounds in box),
+                    slot.start,
+                    group,
+                    here,
+                    updated,
+                    counted,
+                )
+            )
     return Prunable(base, parts, matrices, len(names) if by_layer else 1, only_dp and complete)
 
 
 def _within(segment: UpdateSlices, where: slice) -> UpdateSlices:
-    """Return the part of a segment that lies within a slice of the flat layout; empty if there is none."""
+    """Return the part of a segment that lies within a slice of the flat layout; empty if there is
+    none.
+    """
     start = max(segment.flat.start, where.start)
     before = start - segment.flat.start
     size = max(0, min(segment.flat.stop, where.stop) - start)
@@ -85,7 +122,9 @@ def _within(segment: UpdateSlices, where: slice) -> UpdateSlices:
 
 
 def _importance(base: Sharded) -> Callable[[UpdateSlices], Array]:
-    """Return a function for the importance of weights: their magnitude, or their movement if the optimizer's state has it.
+    """Return a function for the importance of weights: their magnitude, or their movement if the
+    optimizer's state has it.
+
     Weights that are 0 are the least important.
     """
     params = base.buffers.params
@@ -95,7 +134,9 @@ def _importance(base: Sharded) -> Callable[[UpdateSlices], Array]:
         weights = params[segment.params]
         if moved is None:
             return abs(weights)
-        return namespace(params).where(weights == 0, weights.dtype.type(-np.inf), moved[segment.state])
+        return namespace(params).where(
+            weights == 0, weights.dtype.type(-np.inf), moved[segment.state]
+        )
 
     return of
 
@@ -111,7 +152,10 @@ def prune(weights: Prunable, fraction: float) -> None:
     def sum_up(counts: Array) -> Array:
         return counts if weights.local else mesh.world.allreduce(counts) // copies
 
-    groups = [[run for array in weights.parts if array.group == i for run in array.counted] for i in range(weights.groups)]
+    groups = [
+        [run for array in weights.parts if array.group == i for run in array.counted]
+        for i in range(weights.groups)
+    ]
     bounds = pruning.bounds(groups, fraction, params.dtype, importance, sum_up)
     for array in weights.parts:
         for run in array.present:
@@ -119,8 +163,10 @@ def prune(weights: Prunable, fraction: float) -> None:
 
 
 def prune_inputs(weights: Prunable, left: int, among: int) -> None:
-    """Keep, for each output, the `left` most important of every `among` consecutive inputs. Collective, unless this rank has all
-    weights. Ranks may have any parts of a matrix: a maximum over ranks gives each rank the whole matrix of importances.
+    """Keep, for each output, the `left` most important of every `among` consecutive inputs.
+
+    Collective, unless this rank has all weights. Ranks may have any parts of a matrix: a maximum
+    over ranks gives each rank the whole matrix of importances.
     """
     base = weights.base
     importance = _importance(weights.base)

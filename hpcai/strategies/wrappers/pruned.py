@@ -1,8 +1,10 @@
-"""Pruning while a model is trained: the least important weights become 0, more of them from time to time, and stay 0.
+"""Pruning while a model is trained: the least important weights become 0, more of them from time to
+time, and stay 0.
 
-A weight is pruned if it is exactly 0 (see nn/pruning.py), so there are no masks to keep: a checkpoint, another mesh and a new
-rank get the zeros with the parameters. A pruned weight has no gradient, as if the model computed with masked weights.
-After each update it is set to 0 again, whatever momentum or decay did.
+A weight is pruned if it is exactly 0 (see nn/pruning.py), so there are no masks to keep: a
+checkpoint, another mesh and a new rank get the zeros with the parameters. A pruned weight has no
+gradient, as if the model computed with masked weights. After each update it is set to 0 again,
+whatever momentum or decay did.
 """
 
 from __future__ import annotations
@@ -16,17 +18,27 @@ import numpy as np
 from hpcai.core.xp import Array, namespace
 from hpcai.nn.models import Model
 from hpcai.strategies.sharded import Sharded
-from hpcai.strategies.strategy import PersistentArray, State, Strategy, Totals, Wrapped, get_state, wrapping
+from hpcai.strategies.strategy import (
+    PersistentArray,
+    State,
+    Strategy,
+    Totals,
+    Wrapped,
+    get_state,
+    wrapping,
+)
 from hpcai.strategies.wrappers.prunable import Prunable, prunable, prune, prune_inputs
 
 
 class PruningPlan(NamedTuple):
     """The amount and the schedule of pruning.
 
-    fraction: of the weights, in the end; 0: only keep the existing zeros. begin, end: the steps at which pruning starts and
-    reaches the fraction; every: steps between two rankings. ranking: whether all weights are ranked together, or each array's
-    separately. arrays: patterns of names, see pruning.prunable. held: whether initial zeros count as pruned, as with a pruned
-    checkpoint. among: if above 0, an output loses the fraction of every `among` consecutive inputs, instead of a ranking.
+    fraction: of the weights, in the end; 0: only keep the existing zeros. begin, end: the steps at
+    which pruning starts and reaches the fraction; every: steps between two rankings. ranking:
+    whether all weights are ranked together, or each array's separately. arrays: patterns of names,
+    see pruning.prunable. held: whether initial zeros count as pruned, as with a pruned checkpoint.
+    among: if above 0, an output loses the fraction of every `among` consecutive inputs, instead of
+    a ranking.
     """
 
     fraction: float
@@ -39,7 +51,8 @@ class PruningPlan(NamedTuple):
     among: int = 0
 
     def at(self, step: int) -> float:
-        """Return the fraction that is pruned in a step: it rises fast first, while many weights are superfluous, then slowly.
+        """Return the fraction that is pruned in a step: it rises fast first, while many weights are
+        superfluous, then slowly.
 
         Source: Zhu & Gupta, arXiv:1710.01878.
 
@@ -55,23 +68,32 @@ class PruningPlan(NamedTuple):
         return int(fraction * self.among) / self.among if self.among else fraction
 
     def due(self, step: int) -> bool:
-        """Return whether weights are ranked in a step. After the end too, as a run can be resumed with another plan."""
+        """Return whether weights are ranked in a step.
+
+        After the end too, as a run can be resumed with another plan.
+        """
         return self.at(step) > 0 and (step == self.end or (step - self.begin) % self.every == 0)
 
 
 @dataclass
 class Pruned(Wrapped):
-    """The state of `pruned`. weights: the prunable weights; begun: whether weights that are 0 count as pruned, and stay 0."""
+    """The state of `pruned`.
+
+    weights: the prunable weights; begun: whether weights that are 0 count as pruned, and stay 0.
+    """
 
     weights: Prunable
     begun: bool = False
 
 
-def pruned(inner: Strategy, plan: PruningPlan, whole: Model, left_out: Sequence[slice] = ()) -> Strategy:
+def pruned(
+    inner: Strategy, plan: PruningPlan, whole: Model, left_out: Sequence[slice] = ()
+) -> Strategy:
     """Return `inner` with weights that become and stay 0, the same on any mesh.
 
-    whole: the model of which `setup.model` is this rank's part; left_out: see `sharded`. In steps that rank weights, `update`
-    is collective, unless every rank has all weights. Raises: UsageError if the plan's arrays do not exist.
+    whole: the model of which `setup.model` is this rank's part; left_out: see `sharded`. In steps
+    that rank weights, `update` is collective, unless every rank has all weights.
+    Raises: UsageError if the plan's arrays do not exist.
     """
 
     def finalize(state: Pruned, totals: Totals) -> Totals:
@@ -79,14 +101,25 @@ def pruned(inner: Strategy, plan: PruningPlan, whole: Model, left_out: Sequence[
         return inner.finalize(state.inner, totals)
 
     def update(state: Pruned, totals: Totals, step: int, lr: float) -> None:
-        _stop_gradients(state)  # once more: a rank that recovers from another's failure may not have finalized the step
+        # once more: a rank that recovers from another's failure may not have finalized the step
+        _stop_gradients(state)
         if plan.due(step):
             state.begun = True
             if plan.among:
-                prune_inputs(state.weights, plan.among - round(plan.at(step) * plan.among), plan.among)
+                prune_inputs(
+                    state.weights, plan.among - round(plan.at(step) * plan.among), plan.among
+                )
             else:
                 prune(state.weights, plan.at(step))
-        runs = [state.buffers.params[run.params] for array in state.weights.parts for run in array.present] if state.begun else []
+        runs = (
+            [
+                state.buffers.params[run.params]
+                for array in state.weights.parts
+                for run in array.present
+            ]
+            if state.begun
+            else []
+        )
         zeros = [(weights, weights == 0) for weights in runs]
         inner.update(state.inner, totals, step, lr)
         for weights, zero in zeros:
@@ -96,7 +129,10 @@ def pruned(inner: Strategy, plan: PruningPlan, whole: Model, left_out: Sequence[
         def put(counter: Any) -> None:
             state.begun = plan.held or bool(counter)
 
-        return [*inner.persistent(state.inner), PersistentArray("pruned", "counter", counter=int(state.begun), put=put)]
+        return [
+            *inner.persistent(state.inner),
+            PersistentArray("pruned", "counter", counter=int(state.begun), put=put),
+        ]
 
     strategy = wrapping(inner, lambda inner_state, setup: _init(inner_state, plan, whole, left_out))
     return strategy._replace(finalize=finalize, update=update, persistent=persistent)

@@ -1,4 +1,6 @@
-"""Copies of shards (parallel/zero.py): each rank also keeps its left neighbor's shard, in case that neighbor fails."""
+"""Copies of shards (parallel/zero.py): each rank also keeps its left neighbor's shard, in case that
+neighbor fails.
+"""
 
 from __future__ import annotations
 
@@ -7,23 +9,40 @@ from dataclasses import dataclass
 from hpcai.core.xp import namespace
 from hpcai.parallel.zero import Backup, Piece
 from hpcai.strategies.sharded import Sharded, named_arrays, update_scale
-from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, Totals, Wrapped, get_state, wrapping
+from hpcai.strategies.strategy import (
+    PersistentArray,
+    Setup,
+    State,
+    Strategy,
+    Totals,
+    Wrapped,
+    get_state,
+    wrapping,
+)
 
 
 @dataclass
 class Redundant(Wrapped):
-    """The state of `redundant`. backup: the copy of the left neighbor's shard; base: the innermost state."""
+    """The state of `redundant`.
+
+    backup: the copy of the left neighbor's shard; base: the innermost state.
+    """
 
     backup: Backup
     base: Sharded
 
 
 def redundant(inner: Strategy, whole: bool) -> Strategy:
-    """Return `inner` with a copy of the left neighbor's shard. whole: whether summed gradients are a flat array, not a shard."""
+    """Return `inner` with a copy of the left neighbor's shard.
+
+    whole: whether summed gradients are a flat array, not a shard.
+    """
 
     def init(inner_state: State, setup: Setup) -> Redundant:
         base = get_state(inner_state, Sharded)
-        backup = Backup(base.owned_by, setup.mesh.dp, setup.optimizer, setup.dtype, namespace(setup.initial))
+        backup = Backup(
+            base.owned_by, setup.mesh.dp, setup.optimizer, setup.dtype, namespace(setup.initial)
+        )
         return Redundant(inner_state, backup, base)
 
     def finalize(state: Redundant, totals: Totals) -> Totals:
@@ -32,7 +51,9 @@ def redundant(inner: Strategy, whole: bool) -> Strategy:
 
     def update(state: Redundant, totals: Totals, step: int, lr: float) -> None:
         inner.update(state.inner, totals, step, lr)
-        state.backup.update(state.buffers.params, state.base.optimizer, step, lr, update_scale(state.base, totals))
+        state.backup.update(
+            state.buffers.params, state.base.optimizer, step, lr, update_scale(state.base, totals)
+        )
 
     def persistent(state: Redundant) -> list[PersistentArray]:
         backup = state.backup
@@ -47,4 +68,6 @@ def redundant(inner: Strategy, whole: bool) -> Strategy:
         inner.restored(state.inner)
         state.backup.renew(state.buffers.optimizer)
 
-    return wrapping(inner, init)._replace(finalize=finalize, update=update, persistent=persistent, restored=restored)
+    return wrapping(inner, init)._replace(
+        finalize=finalize, update=update, persistent=persistent, restored=restored
+    )

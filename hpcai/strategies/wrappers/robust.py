@@ -1,4 +1,6 @@
-"""The strategy wrapper for --robust: a reducer of reduce/robust.py combines the ranks' gradients in place of their mean."""
+"""The strategy wrapper for --robust: a reducer of reduce/robust.py combines the ranks' gradients in
+place of their mean.
+"""
 
 from __future__ import annotations
 
@@ -15,22 +17,29 @@ from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import PersistentArray, Setup, Strategy, Wrapped, wrapping
 
 OUTLIER_RATIO = 4.0
-"""A rank's contribution to a statistic of a step counts up to this multiple of the ranks' median."""
+"""A rank's contribution to a statistic of a step counts up to this multiple of the ranks' median.
+"""
 
 
 @dataclass
 class Robust(Wrapped):
-    """The state of `robust`. center: the reducer's state, if it has one; momentum: the running mean of this rank's gradients."""
+    """The state of `robust`.
+
+    center: the reducer's state, if it has one; momentum: the running mean of this rank's gradients.
+    """
 
     center: Array | None
     momentum: Array | None
 
 
 def robust(inner: Strategy, reducer: Reducer, beta: float) -> Strategy:
-    """Return `inner`, which is `sharded`, with gradients that the reducer combines. Norms need all buckets, so it runs last.
+    """Return `inner`, which is `sharded`, with gradients that the reducer combines.
 
-    beta: each rank contributes m = beta m + (1 - beta) g instead of its gradient g. These means differ less between ranks, which
-    leaves less room for small lies in each step (Karimireddy, He & Jaggi, arXiv:2012.10333).
+    Norms need all buckets, so it runs last.
+
+    beta: each rank contributes m = beta m + (1 - beta) g instead of its gradient g. These means
+    differ less between ranks, which leaves less room for small lies in each step (Karimireddy, He &
+    Jaggi, arXiv:2012.10333).
     """
 
     def init(base: Sharded, setup: Setup) -> Robust:
@@ -47,15 +56,21 @@ def robust(inner: Strategy, reducer: Reducer, beta: float) -> Strategy:
                 grads *= 1 - beta
                 state.momentum *= beta
                 grads += state.momentum
-            state.momentum[:] = grads if np.isfinite(grads).all() else 0  # else one NaN would silence this rank for ever
+            # else one NaN would silence this rank for ever
+            state.momentum[:] = grads if np.isfinite(grads).all() else 0
         reducer.reduce(grads, Counting(base.collectives, base.setup.algorithm), state.center)
 
     def persistent(state: Robust) -> list[PersistentArray]:
         entries = [
             PersistentArray("outer.robust_center", "replicated", state.center, early=True),
-            PersistentArray("replica.optimizer.robust_momentum", "per_rank", state.momentum, early=True),
+            PersistentArray(
+                "replica.optimizer.robust_momentum", "per_rank", state.momentum, early=True
+            ),
         ]
-        return [*inner.persistent(state.inner), *(entry for entry in entries if entry.array is not None)]
+        return [
+            *inner.persistent(state.inner),
+            *(entry for entry in entries if entry.array is not None),
+        ]
 
     return wrapping(inner, init)._replace(
         scale=lambda state, step: inner.scale(state.inner, step) * state.inner.setup.mesh.dp.size,
@@ -65,10 +80,13 @@ def robust(inner: Strategy, reducer: Reducer, beta: float) -> Strategy:
 
 
 def bounded(values: Array, comm: Communicator) -> Array:
-    """Return all ranks' values, (ranks, ...), between 0 and OUTLIER_RATIO times their median; the median for NaN. Collective.
+    """Return all ranks' values, (ranks, ...), between 0 and OUTLIER_RATIO times their median; the
+    median for NaN.
 
-    values: this rank's; right ones are at least 0. Along the last dim they share a limit, that of their largest median. If
-    that is 0 there is no scale, and only infinity is cut.
+    Collective.
+
+    values: this rank's; right ones are at least 0. Along the last dim they share a limit, that of
+    their largest median. If that is 0 there is no scale, and only infinity is cut.
     """
     rows = np.zeros((comm.size, *values.shape), values.dtype)
     rows[comm.rank] = values
@@ -81,13 +99,18 @@ def bounded(values: Array, comm: Communicator) -> Array:
 
 
 def bounded_weight(weight: float, comm: Communicator) -> float:
-    """Return the weight with which this rank's targets count in the divisor of the mean. Collective."""
+    """Return the weight with which this rank's targets count in the divisor of the mean.
+
+    Collective.
+    """
     return float(bounded(np.array([weight]), comm)[comm.rank, 0])
 
 
 def finite_sum(loss: float, comm: Communicator) -> float:
-    """Return the sum of the ranks' losses, with the mean of the others in place of each loss that is not finite; NaN if half of
-    the losses or more are not finite. Collective.
+    """Return the sum of the ranks' losses, with the mean of the others in place of each loss that
+    is not finite; NaN if half of the losses or more are not finite.
+
+    Collective.
     """
     losses = np.zeros(comm.size)
     losses[comm.rank] = loss

@@ -1,4 +1,6 @@
-"""Tied parameters: two pipeline stages hold the same matrix, as a language model's embedding also computes its scores."""
+"""Tied parameters: two pipeline stages hold the same matrix, as a language model's embedding also
+computes its scores.
+"""
 
 from __future__ import annotations
 
@@ -11,17 +13,21 @@ from hpcai.strategies.strategy import Setup, State, Strategy, Totals, Wrapped, w
 
 @dataclass
 class Tied(Wrapped):
-    """The state of `tied`. parameter: the slice of tied parameters, and a communicator of the two ranks that hold it."""
+    """The state of `tied`.
+
+    parameter: the slice of tied parameters, and a communicator of the two ranks that hold it.
+    """
 
     parameter: TiedParameter
 
 
 def tied(inner: Strategy, parameter: TiedParameter, shards: bool) -> Strategy:
-    """Return `inner` with tied parameters: this rank and one of another stage sum the gradients of the slice that both hold.
+    """Return `inner` with tied parameters: this rank and one of another stage sum the gradients of
+    the slice that both hold.
 
-    shards: whether ranks update shards. If so, the two ranks sum first, while gradients are whole; parameters are sent after the
-    update, since the shards of the two copies were summed in different orders. If not, the two ranks sum last, so that both
-    copies get the same bits.
+    shards: whether ranks update shards. If so, the two ranks sum first, while gradients are whole;
+    parameters are sent after the update, since the shards of the two copies were summed in
+    different orders. If not, the two ranks sum last, so that both copies get the same bits.
     """
 
     def init(inner_state: State, setup: Setup) -> Tied:

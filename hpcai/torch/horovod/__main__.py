@@ -1,4 +1,6 @@
-"""Run a Horovod program unchanged, including its imports: mpirun -n 4 hpcai torch.horovod train.py --epochs 3"""
+"""Run a Horovod program unchanged, including its imports: mpirun -n 4 hpcai torch.horovod train.py
+--epochs 3
+"""
 
 from __future__ import annotations
 
@@ -23,11 +25,16 @@ OTHER_MODULES = ("horovod.common", "horovod.common.exceptions", "horovod.common.
 """Other Horovod modules from which programs import names that `horovod.torch` provides here."""
 
 HOROVOD_VERSION = "0.28.1"
-"""The release of Horovod whose interface hpcai provides, for libraries that compare `horovod.__version__`."""
+"""The release of Horovod whose interface hpcai provides, for libraries that compare
+`horovod.__version__`.
+"""
 
 
 def main() -> None:
-    """Run the program that the command line names, with the arguments that follow. Raises: UsageError (no such file)."""
+    """Run the program that the command line names, with the arguments that follow.
+
+    Raises: UsageError (no such file).
+    """
     user_program = job.init().on_root(lambda: _program(sys.argv[1:]))
     install_as_horovod()
     user_program.run()
@@ -38,9 +45,20 @@ def install_as_horovod() -> None:
     package: Any = module_from_spec(ModuleSpec("horovod", None, is_package=True))
     package.torch = package.common = horovod
     package.__version__, package.run, package.runner = HOROVOD_VERSION, run, package
-    modules = {name: module for name, module in sys.modules.items() if name.split(".")[:3] == horovod.__name__.split(".")}
-    aliases = {name.replace(horovod.__name__, "horovod.torch"): module for name, module in modules.items()}
-    sys.modules |= {"horovod": package, "horovod.runner": package, **aliases, **dict.fromkeys(OTHER_MODULES, horovod)}
+    modules = {
+        name: module
+        for name, module in sys.modules.items()
+        if name.split(".")[:3] == horovod.__name__.split(".")
+    }
+    aliases = {
+        name.replace(horovod.__name__, "horovod.torch"): module for name, module in modules.items()
+    }
+    sys.modules |= {
+        "horovod": package,
+        "horovod.runner": package,
+        **aliases,
+        **dict.fromkeys(OTHER_MODULES, horovod),
+    }
 
 
 def run(
@@ -52,7 +70,8 @@ def run(
     np: int | None = None,
     **launcher_options: Any,
 ) -> list[Any]:
-    """Implement `horovod.run` on the ranks that MPI started: call the function on each, and return the results of all ranks.
+    """Implement `horovod.run` on the ranks that MPI started: call the function on each, and return
+    the results of all ranks.
 
     num_proc, np: the number of ranks. Options that say where and how to start ranks are ignored.
     Raises: UsageError (MPI started another number of ranks).
@@ -73,13 +92,18 @@ def run(
 
 def _print_help() -> None:
     if launch().rank == 0:
-        print(f"usage: {as_typed(horovod.__name__)} (PROGRAM.py | -m MODULE) [ARGUMENTS]\n\n{__doc__}")
+        print(
+            f"usage: {as_typed(horovod.__name__)} (PROGRAM.py | -m MODULE) [ARGUMENTS]\n\n{__doc__}"
+        )
 
 
 def _program(words: Sequence[str]) -> UserProgram:
     is_module = words[:1] == ["-m"]
     if len(words) <= is_module or not (is_module or os.path.exists(words[0])):
-        error = UsageError(f"expected {as_typed(horovod.__name__)} PROGRAM.py ARGUMENTS; got {' '.join(words) or 'no program'}")
+        error = UsageError(
+            f"expected {as_typed(horovod.__name__)} PROGRAM.py ARGUMENTS; got "
+            f"{' '.join(words) or 'no program'}"
+        )
         error.everywhere = True
         raise error
     name, *arguments = words[1:] if is_module else words

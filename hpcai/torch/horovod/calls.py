@@ -1,8 +1,8 @@
 """Horovod's collectives that return a handle or work in place, and `synchronize` and `poll`.
 
-Ranks may request collectives in different orders: calls are matched by name, or by order if they have no name. Functions that end
-in `_async` return a handle; functions that end in `_` overwrite their argument. The differentiable collectives are in
-`gradients`.
+Ranks may request collectives in different orders: calls are matched by name, or by order if they
+have no name. Functions that end in `_async` return a handle; functions that end in `_` overwrite
+their argument. The differentiable collectives are in `gradients`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,10 @@ class Handle(NamedTuple):
 
 
 def synchronize(handle: Handle) -> Any:
-    """Return the result of a call, once all ranks have requested it. Raises: HorovodInternalError (their requests differ)."""
+    """Return the result of a call, once all ranks have requested it.
+
+    Raises: HorovodInternalError (their requests differ).
+    """
     return handle.finish(handle.negotiation.wait(handle.call))
 
 
@@ -43,7 +46,8 @@ def poll(handle: Handle) -> bool:
 
 
 def join(device: int = -1) -> int:
-    """Signal that this rank has no more data: it contributes zeros to the other ranks' sums until all ranks have joined.
+    """Signal that this rank has no more data: it contributes zeros to the other ranks' sums until
+    all ranks have joined.
 
     Returns: the rank that joined last.
     """
@@ -56,11 +60,20 @@ def barrier(process_set: ProcessSet = global_process_set) -> None:
 
 
 def _request(
-    kind: str, how: Any, tensors: Tensors, name: str | None, process_set: ProcessSet, finish: Callable[[Any], Any]
+    kind: str,
+    how: Any,
+    tensors: Tensors,
+    name: str | None,
+    process_set: ProcessSet,
+    finish: Callable[[Any], Any],
 ) -> Handle:
     for x in tensors:
         require_cpu(x)
-    return Handle(process_set.negotiation, process_set.negotiation.request(COLLECTIVES[kind], how, tensors, name), finish)
+    return Handle(
+        process_set.negotiation,
+        process_set.negotiation.request(COLLECTIVES[kind], how, tensors, name),
+        finish,
+    )
 
 
 def _first(outputs: Tensors) -> torch.Tensor:
@@ -74,13 +87,22 @@ def _rows(x: torch.Tensor, kind: str) -> torch.Tensor:
     return x.detach()
 
 
-def reduction(op: str | None, average: bool | None, before: float = 1.0, after: float = 1.0) -> Reduction:
-    """Return the checked arguments of a reduction. Raises: HorovodArgumentError (no such operation, or both op and average)."""
+def reduction(
+    op: str | None, average: bool | None, before: float = 1.0, after: float = 1.0
+) -> Reduction:
+    """Return the checked arguments of a reduction.
+
+    Raises: HorovodArgumentError (no such operation, or both op and average).
+    """
     if op is not None and average is not None:
-        raise HorovodArgumentError("op and average are both given: leave out average, which is an earlier name")
+        raise HorovodArgumentError(
+            "op and average are both given: leave out average, which is an earlier name"
+        )
     chosen = (Average if average is not False else Sum) if op is None else op
     if chosen not in (*REDUCE_OPS, Adasum):
-        raise HorovodArgumentError(f"op is {chosen!r}; expected hvd.{', hvd.'.join((*REDUCE_OPS, Adasum))}")
+        raise HorovodArgumentError(
+            f"op is {chosen!r}; expected hvd.{', hvd.'.join((*REDUCE_OPS, Adasum))}"
+        )
     return Reduction(chosen, float(before), float(after))
 
 
@@ -98,7 +120,9 @@ def grouped_allreduce_async_(
     if how.op == Adasum and not all(x.is_floating_point() and not x.is_sparse for x in tensors):
         raise HorovodArgumentError("op=hvd.Adasum is for dense tensors of floats")
     if how.op not in (Sum, Average) and any(x.is_sparse for x in tensors):
-        raise HorovodArgumentError(f"op=hvd.{how.op} is for dense tensors; sparse tensors take hvd.Sum or hvd.Average")
+        raise HorovodArgumentError(
+            f"op=hvd.{how.op} is for dense tensors; sparse tensors take hvd.Sum or hvd.Average"
+        )
     return _request("allreduce", how, list(tensors), name, process_set, list)
 
 
@@ -134,18 +158,27 @@ def sparse_allreduce_async(
     return allreduce_async(tensor, None, name, op, process_set=process_set)
 
 
-def allgather_async(tensor: torch.Tensor, name: str | None = None, process_set: ProcessSet = global_process_set) -> Handle:
+def allgather_async(
+    tensor: torch.Tensor, name: str | None = None, process_set: ProcessSet = global_process_set
+) -> Handle:
     """Start to gather the rows of all ranks, which may have different numbers of them."""
     return grouped_allgather_async([tensor], name, process_set)._replace(finish=_first)
 
 
-def grouped_allgather_async(tensors: Tensors, name: str | None = None, process_set: ProcessSet = global_process_set) -> Handle:
+def grouped_allgather_async(
+    tensors: Tensors, name: str | None = None, process_set: ProcessSet = global_process_set
+) -> Handle:
     """Start `allgather_async` for several tensors, as one call."""
-    return _request("allgather", None, [_rows(x, "allgather") for x in tensors], name, process_set, list)
+    return _request(
+        "allgather", None, [_rows(x, "allgather") for x in tensors], name, process_set, list
+    )
 
 
 def broadcast_async_(
-    tensor: torch.Tensor, root_rank: int, name: str | None = None, process_set: ProcessSet = global_process_set
+    tensor: torch.Tensor,
+    root_rank: int,
+    name: str | None = None,
+    process_set: ProcessSet = global_process_set,
 ) -> Handle:
     """Start to replace a tensor by the root rank's tensor."""
     return _request("broadcast", process_set.number(root_rank), [tensor], name, process_set, _first)
@@ -162,27 +195,40 @@ def broadcast_(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
 
 
 def rows_for_each(tensor: torch.Tensor, splits: Any, process_set: ProcessSet) -> torch.Tensor:
-    """Return how many rows of a tensor each rank gets. Raises: HorovodArgumentError (splits that do not fit)."""
+    """Return how many rows of a tensor each rank gets.
+
+    Raises: HorovodArgumentError (splits that do not fit).
+    """
     size = process_set.size()
     count = len(_rows(tensor, "alltoall"))
     if splits is None and count % size:
         raise HorovodArgumentError(
-            f"alltoall of {counted(count, 'row')} needs splits, as they do not divide by the number of ranks, {size}"
+            f"alltoall of {counted(count, 'row')} needs splits, as they do not divide by the "
+            f"number of ranks, {size}"
         )
     rows = torch.as_tensor([count // size] * size if splits is None else splits, device="cpu")
     if rows.is_floating_point() or rows.shape != (size,) or rows.sum() != count or (rows < 0).any():
         raise HorovodArgumentError(
-            f"alltoall: splits are {rows.tolist()}; expected a number for each rank ({size}), {count} together"
+            f"alltoall: splits are {rows.tolist()}; expected a number for each rank ({size}), "
+            f"{count} together"
         )
     return rows.to(torch.int64)
 
 
 def alltoall_async(
-    tensor: torch.Tensor, splits: Any = None, name: str | None = None, process_set: ProcessSet = global_process_set
+    tensor: torch.Tensor,
+    splits: Any = None,
+    name: str | None = None,
+    process_set: ProcessSet = global_process_set,
 ) -> Handle:
-    """Start to send each rank some rows. The result is the received rows, and with `splits` also their number from each rank."""
+    """Start to send each rank some rows.
+
+    The result is the received rows, and with `splits` also their number from each rank.
+    """
     rows = rows_for_each(tensor, splits, process_set)
-    return _request("alltoall", None, [tensor, rows], name, process_set, _first if splits is None else tuple)
+    return _request(
+        "alltoall", None, [tensor, rows], name, process_set, _first if splits is None else tuple
+    )
 
 
 def grouped_reducescatter_async(
@@ -197,7 +243,9 @@ def grouped_reducescatter_async(
     how = reduction(op, None, prescale_factor, postscale_factor)
     if op == Adasum:
         raise HorovodArgumentError("op=hvd.Adasum is for allreduce")
-    return _request("reducescatter", how, [_rows(x, "reducescatter") for x in tensors], name, process_set, list)
+    return _request(
+        "reducescatter", how, [_rows(x, "reducescatter") for x in tensors], name, process_set, list
+    )
 
 
 def reducescatter_async(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> Handle:

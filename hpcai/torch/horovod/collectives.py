@@ -1,4 +1,7 @@
-"""Implements Horovod's collectives. Each takes several tensors; first dimensions may differ, and sums have factors."""
+"""Implements Horovod's collectives.
+
+Each takes several tensors; first dimensions may differ, and sums have factors.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +15,25 @@ from torch.distributed import ReduceOp, ReduceScatterOptions
 from hpcai.comm.communicator import Communicator
 from hpcai.torch import reductions
 from hpcai.torch.group import LONG_MESSAGE_ELEMENTS, ProcessGroupHpcai
-from hpcai.torch.tensors import array, contiguous, copy_of, flatten, is_viewable, overwrite, unflatten_into
+from hpcai.torch.tensors import (
+    array,
+    contiguous,
+    copy_of,
+    flatten,
+    is_viewable,
+    overwrite,
+    unflatten_into,
+)
 
 Tensors = Sequence[torch.Tensor]
 
-REDUCE_OPS = {"Average": ReduceOp.AVG, "Sum": ReduceOp.SUM, "Min": ReduceOp.MIN, "Max": ReduceOp.MAX, "Product": ReduceOp.PRODUCT}
+REDUCE_OPS = {
+    "Average": ReduceOp.AVG,
+    "Sum": ReduceOp.SUM,
+    "Min": ReduceOp.MIN,
+    "Max": ReduceOp.MAX,
+    "Product": ReduceOp.PRODUCT,
+}
 FUSION_ELEMENTS = 1 << 20
 """The largest number of elements of short tensors that are fused into one message."""
 
@@ -30,7 +47,11 @@ class Reduction(NamedTuple):
 
 
 class HorovodCollective(NamedTuple):
-    """A collective. `run(group, how, tensors)` returns an output for each tensor. ragged: whether first dimensions may differ."""
+    """A collective.
+
+    `run(group, how, tensors)` returns an output for each tensor. ragged: whether first dimensions
+    may differ.
+    """
 
     name: str
     run: Callable[[ProcessGroupHpcai, Any, Tensors], Tensors]
@@ -93,19 +114,27 @@ def broadcast(group: ProcessGroupHpcai, root: int, tensors: Tensors) -> Tensors:
 
 
 def alltoall(group: ProcessGroupHpcai, how: None, tensors: Tensors) -> Tensors:
-    """For each pair of a tensor and its splits, send each rank its rows. Return pairs of the received rows and their splits."""
+    """For each pair of a tensor and its splits, send each rank its rows.
+
+    Return pairs of the received rows and their splits.
+    """
     outputs: list[torch.Tensor] = []
     for x, rows in zip(tensors[::2], tensors[1::2], strict=True):
         received_rows = torch.empty_like(rows)
         group.all_to_all_single(received_rows, rows, [], [])
         output = x.new_empty((int(received_rows.sum()), *x.shape[1:]))
-        group.alltoall(list(output.split(received_rows.tolist())), list(x.detach().split(rows.tolist())))
+        group.alltoall(
+            list(output.split(received_rows.tolist())), list(x.detach().split(rows.tolist()))
+        )
         outputs += [output, received_rows]
     return outputs
 
 
 def reducescatter(group: ProcessGroupHpcai, how: Reduction, tensors: Tensors) -> Tensors:
-    """Reduce tensors; each rank gets its part of the rows. If the rows do not divide evenly, the first ranks get one more."""
+    """Reduce tensors; each rank gets its part of the rows.
+
+    If the rows do not divide evenly, the first ranks get one more.
+    """
     size = group.comm.size
     rank = group.comm.rank
     outputs = []
@@ -114,7 +143,9 @@ def reducescatter(group: ProcessGroupHpcai, how: Reduction, tensors: Tensors) ->
         if remainder or how.after != 1 or how.before != 1:
             whole = copy_of(x)
             allreduce(group, how, [whole])
-            outputs.append(whole.split([rows_per_rank + (r < remainder) for r in range(size)])[rank].clone())
+            outputs.append(
+                whole.split([rows_per_rank + (r < remainder) for r in range(size)])[rank].clone()
+            )
         else:
             options = ReduceScatterOptions()
             options.reduceOp = ReduceOp(REDUCE_OPS[how.op])
@@ -146,7 +177,8 @@ def _scale(tensors: Tensors, factor: float) -> None:
         return
     with torch.no_grad():
         for x in tensors:
-            scaled = (x if x.is_floating_point() or x.is_complex() else x.double()) * factor  # f32 would round integers
+            # f32 would round integers
+            scaled = (x if x.is_floating_point() or x.is_complex() else x.double()) * factor
             if x.is_sparse:
                 x.copy_(scaled)  # it would not see what is written into x.detach()
             else:
@@ -154,7 +186,10 @@ def _scale(tensors: Tensors, factor: float) -> None:
 
 
 def _batches(tensors: Tensors) -> Iterator[list[torch.Tensor]]:
-    """Yield batches of neighboring short tensors of one dtype, and each other tensor separately. The same on all ranks."""
+    """Yield batches of neighboring short tensors of one dtype, and each other tensor separately.
+
+    The same on all ranks.
+    """
     for (_, separate), neighbours in itertools.groupby(
         tensors, key=lambda x: (x.dtype, x.is_sparse or x.numel() >= LONG_MESSAGE_ELEMENTS)
     ):
@@ -171,19 +206,24 @@ def _batches(tensors: Tensors) -> Iterator[list[torch.Tensor]]:
 
 
 def adasum(comm: Communicator, x: torch.Tensor) -> None:
-    """Replace `x` by the Adasum of all ranks' tensors, which sums orthogonal gradients and averages parallel gradients.
+    """Replace `x` by the Adasum of all ranks' tensors, which sums orthogonal gradients and averages
+    parallel gradients.
 
-    Two vectors a and b become (1 - a.b / 2a.a) a + (1 - a.b / 2b.b) b; more vectors are combined in a tree of pairs. Cost: memory
-    for the tensors of all ranks.
+    Two vectors a and b become (1 - a.b / 2a.a) a + (1 - a.b / 2b.b) b; more vectors are combined in
+    a tree of pairs.
+    Cost: memory for the tensors of all ranks.
 
-    Source: Maleki et al., "Scaling distributed training with adaptive summation", MLSys 2021, arXiv:2006.02924.
+    Source: Maleki et al., "Scaling distributed training with adaptive summation", MLSys 2021,
+        arXiv:2006.02924.
     """
     rows = x.new_empty((comm.size, x.numel()))
     rows[comm.rank] = contiguous(x).reshape(-1)
     comm.allgather(array(rows))
     vectors = list(rows)
     while len(vectors) > 1:
-        vectors = [_adasum_pair(a, b) for a, b in zip(vectors[::2], vectors[1::2], strict=False)] + vectors[len(vectors) & ~1 :]
+        vectors = [
+            _adasum_pair(a, b) for a, b in zip(vectors[::2], vectors[1::2], strict=False)
+        ] + vectors[len(vectors) & ~1 :]
     overwrite(x, vectors[0])
 
 

@@ -1,4 +1,6 @@
-"""Horovod's compressors: classes that convert a tensor before and after the sum, so that fewer bits are sent."""
+"""Horovod's compressors: classes that convert a tensor before and after the sum, so that fewer bits
+are sent.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,10 @@ class FP16Compressor(NoneCompressor):
 
 
 class Compression:
-    """The compressors for `allreduce` and `DistributedOptimizer`. The optimizer also takes codec names, such as "int8"."""
+    """The compressors for `allreduce` and `DistributedOptimizer`.
+
+    The optimizer also takes codec names, such as "int8".
+    """
 
     none = NoneCompressor
     fp16 = FP16Compressor

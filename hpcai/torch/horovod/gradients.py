@@ -1,4 +1,7 @@
-"""Horovod's differentiable collectives. Their gradients are means over ranks, except that the gradient of a sum is a sum."""
+"""Horovod's differentiable collectives.
+
+Their gradients are means over ranks, except that the gradient of a sum is a sum.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,12 @@ class _CustomGradient(torch.autograd.Function):
     """A function of tensors with a custom gradient."""
 
     @staticmethod
-    def forward(ctx: Any, forward: Callable[..., Tensors], backward: Callable[..., Tensors], *tensors: torch.Tensor) -> Any:
+    def forward(
+        ctx: Any,
+        forward: Callable[..., Tensors],
+        backward: Callable[..., Tensors],
+        *tensors: torch.Tensor,
+    ) -> Any:
         ctx.back = backward
         return tuple(forward([x.detach() for x in tensors]))
 
@@ -29,18 +37,29 @@ class _CustomGradient(torch.autograd.Function):
         return None, None, *ctx.back(list(gradients))
 
 
-def _with_gradient(forward: Callable[..., Tensors], backward: Callable[..., Tensors], *tensors: torch.Tensor) -> Any:
-    """Return `forward` of the tensors, with `backward` as its gradient. Raises: HorovodArgumentError (not tensors)."""
+def _with_gradient(
+    forward: Callable[..., Tensors], backward: Callable[..., Tensors], *tensors: torch.Tensor
+) -> Any:
+    """Return `forward` of the tensors, with `backward` as its gradient.
+
+    Raises: HorovodArgumentError (not tensors).
+    """
     for x in tensors:
         if not isinstance(x, torch.Tensor):
-            raise HorovodArgumentError(f"expected a tensor, got {type(x).__name__}: pass torch.tensor(x)")
+            raise HorovodArgumentError(
+                f"expected a tensor, got {type(x).__name__}: pass torch.tensor(x)"
+            )
     return _CustomGradient.apply(forward, backward, *tensors)
 
 
 def _require_linear(op: str | None) -> None:
-    """Raise HorovodArgumentError for operations whose gradient is not the same reduction of the gradients."""
+    """Raise HorovodArgumentError for operations whose gradient is not the same reduction of the
+    gradients.
+    """
     if op in (Min, Max, Product):
-        raise HorovodArgumentError(f"op=hvd.{op} has no gradient here; reduce x.detach(), or take hvd.Sum or hvd.Average")
+        raise HorovodArgumentError(
+            f"op=hvd.{op} has no gradient here; reduce x.detach(), or take hvd.Sum or hvd.Average"
+        )
 
 
 def grouped_allreduce(
@@ -57,7 +76,9 @@ def grouped_allreduce(
 
     def reduced(xs: Tensors, name: str | None = None) -> Tensors:
         factors = prescale_factor, postscale_factor
-        return synchronize(calls.grouped_allreduce_async(xs, average, name, op, *factors, process_set))
+        return synchronize(
+            calls.grouped_allreduce_async(xs, average, name, op, *factors, process_set)
+        )
 
     def backward(gradients: Tensors) -> Tensors:
         _require_linear(op)
@@ -71,20 +92,24 @@ def grouped_allreduce(
 def allreduce(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
     """Reduce a tensor over all ranks.
 
-    Args:   tensor: of any shape, the same on all ranks.
-            average: an earlier form of `op`.
-            name: matches the call between ranks that make calls in different orders.
-            compression: Compression.none or Compression.fp16.
-            op: Average, Sum, Min, Max or Product; default Average.
-            prescale_factor, postscale_factor: factors of the tensor and of the result.
-            process_set: the ranks that take part.
+    Args:
+        tensor: of any shape, the same on all ranks.
+        average: an earlier form of `op`.
+        name: matches the call between ranks that make calls in different orders.
+        compression: Compression.none or Compression.fp16.
+        op: Average, Sum, Min, Max or Product; default Average.
+        prescale_factor, postscale_factor: factors of the tensor and of the result.
+        process_set: the ranks that take part.
     Returns: the result, as a new tensor.
-    Raises: HorovodArgumentError (an invalid argument); HorovodInternalError (ranks differ in shape, dtype or operation).
+    Raises: HorovodArgumentError (an invalid argument); HorovodInternalError (ranks differ in shape,
+        dtype or operation).
     """
     return grouped_allreduce([tensor], *args, **kwargs)[0]
 
 
-def allgather(tensor: torch.Tensor, name: str | None = None, process_set: ProcessSet = global_process_set) -> torch.Tensor:
+def allgather(
+    tensor: torch.Tensor, name: str | None = None, process_set: ProcessSet = global_process_set
+) -> torch.Tensor:
     """Return the rows of all ranks in rank order. Ranks may have different numbers of rows."""
     return grouped_allgather([tensor], name, process_set)[0]
 
@@ -98,14 +123,23 @@ def grouped_allgather(
         own_lengths = torch.tensor([[len(x) for x in tensors]])
         lengths = synchronize(calls.allgather_async(own_lengths, None, process_set)).T.tolist()
         means = grouped_allreduce(gradients, process_set=process_set)
-        return [mean.split(rows)[process_set.rank()] for mean, rows in zip(means, lengths, strict=True)]
+        return [
+            mean.split(rows)[process_set.rank()] for mean, rows in zip(means, lengths, strict=True)
+        ]
 
-    gathered = _with_gradient(lambda xs: synchronize(calls.grouped_allgather_async(xs, name, process_set)), backward, *tensors)
+    gathered = _with_gradient(
+        lambda xs: synchronize(calls.grouped_allgather_async(xs, name, process_set)),
+        backward,
+        *tensors,
+    )
     return list(gathered)
 
 
 def broadcast(
-    tensor: torch.Tensor, root_rank: int, name: str | None = None, process_set: ProcessSet = global_process_set
+    tensor: torch.Tensor,
+    root_rank: int,
+    name: str | None = None,
+    process_set: ProcessSet = global_process_set,
 ) -> torch.Tensor:
     """Return the tensor of the rank `root_rank`."""
 
@@ -120,7 +154,10 @@ def broadcast(
 
 
 def alltoall(
-    tensor: torch.Tensor, splits: Any = None, name: str | None = None, process_set: ProcessSet = global_process_set
+    tensor: torch.Tensor,
+    splits: Any = None,
+    name: str | None = None,
+    process_set: ProcessSet = global_process_set,
 ) -> Any:
     """Send each rank a part of the rows: equal parts, or the numbers of rows in `splits`.
 
@@ -135,7 +172,11 @@ def alltoall(
         return [output]
 
     def backward(gradients: Tensors) -> Tensors:
-        return [synchronize(calls.alltoall_async(gradients[0], received_splits[0], None, process_set))[0]]
+        return [
+            synchronize(calls.alltoall_async(gradients[0], received_splits[0], None, process_set))[
+                0
+            ]
+        ]
 
     output = _with_gradient(forward, backward, tensor)[0]
     return output if splits is None else (output, received_splits[0])
@@ -159,7 +200,9 @@ def grouped_reducescatter(
     def backward(gradients: Tensors) -> Tensors:
         _require_linear(op)
         factor = (process_set.size() if op == Sum else 1) * prescale_factor * postscale_factor
-        return synchronize(calls.grouped_allgather_async([x * factor for x in gradients], None, process_set))
+        return synchronize(
+            calls.grouped_allgather_async([x * factor for x in gradients], None, process_set)
+        )
 
     pairs = [compression.compress(x) for x in tensors]
     outputs = _with_gradient(forward, backward, *(x for x, _ in pairs))
@@ -167,7 +210,9 @@ def grouped_reducescatter(
 
 
 def reducescatter(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
-    """Reduce a tensor; each rank gets its part of the rows. If the rows do not divide evenly, the first ranks get one more.
+    """Reduce a tensor; each rank gets its part of the rows.
+
+    If the rows do not divide evenly, the first ranks get one more.
 
     Arguments as for `allreduce`, without `average`.
     """

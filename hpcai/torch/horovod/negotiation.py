@@ -1,7 +1,9 @@
-"""Decides which collectives run, and in which order: those that all ranks have requested by name, in whatever order.
+"""Decides which collectives run, and in which order: those that all ranks have requested by name,
+in whatever order.
 
-There is no background thread. Calls wait in a table until a rank needs a result. That rank then meets the other ranks, which
-arrive as soon as they need a result too. They compare their tables and run the calls that all of them have.
+There is no background thread. Calls wait in a table until a rank needs a result. That rank then
+meets the other ranks, which arrive as soon as they need a result too. They compare their tables and
+run the calls that all of them have.
 """
 
 from __future__ import annotations
@@ -25,7 +27,9 @@ from hpcai.torch.horovod import timeline
 from hpcai.torch.horovod.collectives import HorovodCollective
 
 WAITS, POLLS, JOINED = "waits", "looks", "joined"
-"""Why a rank meets the others: it waits for a result, polls for a result, or has no more calls of its own."""
+"""Why a rank meets the others: it waits for a result, polls for a result, or has no more calls of
+its own.
+"""
 
 
 class HorovodArgumentError(UsageError, ValueError):
@@ -33,28 +37,41 @@ class HorovodArgumentError(UsageError, ValueError):
 
 
 class HorovodInternalError(RankMismatch, RuntimeError):
-    """Ranks request different calls under one name, or wait for different calls. Horovod programs expect a RuntimeError."""
+    """Ranks request different calls under one name, or wait for different calls.
+
+    Horovod programs expect a RuntimeError.
+    """
 
 
 class PendingCall:
-    """A collective that this rank has requested, and its outcome: `results`, with a tensor for each of `tensors`, or `error`.
+    """A collective that this rank has requested, and its outcome: `results`, with a tensor for each
+    of `tensors`, or `error`.
 
-    how: the arguments that are the same on all ranks, such as the operation. form: the signature that ranks compare.
+    how: the arguments that are the same on all ranks, such as the operation. form: the signature
+    that ranks compare.
     """
 
-    def __init__(self, name: str, kind: HorovodCollective, how: Any, tensors: Sequence[torch.Tensor]):
+    def __init__(
+        self, name: str, kind: HorovodCollective, how: Any, tensors: Sequence[torch.Tensor]
+    ):
         self.name = name
         self.kind = kind
         self.how = how
         self.tensors = tensors
         self.asked_ns = time.time_ns()
-        self.form = (kind.name, how, tuple((x.dtype, tuple(x.shape[kind.ragged :]), _sparse(x)) for x in tensors))
+        self.form = (
+            kind.name,
+            how,
+            tuple((x.dtype, tuple(x.shape[kind.ragged :]), _sparse(x)) for x in tensors),
+        )
         self.results: Sequence[torch.Tensor] | None = None
         self.error: HpcaiError | None = None
 
 
 class RankStatus(NamedTuple):
-    """A rank's message in a meeting: why it came, the call that it waits for, and the signatures of its pending calls by name."""
+    """A rank's message in a meeting: why it came, the call that it waits for, and the signatures of
+    its pending calls by name.
+    """
 
     why: str
     awaited: str
@@ -69,7 +86,9 @@ def _sparse(x: torch.Tensor) -> int:
 @functools.lru_cache(maxsize=1 << 14)
 def _digest(name: str, form: Any) -> int:
     """Return a hash of a call, which is equal on all ranks that request the same call."""
-    return int.from_bytes(hashlib.blake2b(repr((name, form)).encode(), digest_size=8).digest(), "little")
+    return int.from_bytes(
+        hashlib.blake2b(repr((name, form)).encode(), digest_size=8).digest(), "little"
+    )
 
 
 class Negotiation:
@@ -84,8 +103,16 @@ class Negotiation:
         self._active = list(range(comm.size))
         self._arrival_ns = np.zeros(comm.size, np.uint64)
 
-    def request(self, kind: HorovodCollective, how: Any, tensors: Sequence[torch.Tensor], name: str | None = None) -> PendingCall:
-        """Add a call to the table. Calls without a name are matched by their order. Calls of different kinds may share a name.
+    def request(
+        self,
+        kind: HorovodCollective,
+        how: Any,
+        tensors: Sequence[torch.Tensor],
+        name: str | None = None,
+    ) -> PendingCall:
+        """Add a call to the table.
+
+        Calls without a name are matched by their order. Calls of different kinds may share a name.
         Raises: HorovodArgumentError.
         """
         if name is None:
@@ -94,13 +121,17 @@ class Negotiation:
         name = f"{kind.name}.{name}"
         if name in self._calls:
             raise HorovodArgumentError(
-                f"{kind.name}: a call named {name!r} has not ended; give another name, or synchronize it first"
+                f"{kind.name}: a call named {name!r} has not ended; give another name, or "
+                "synchronize it first"
             )
         call = self._calls[name] = PendingCall(name, kind, how, tensors)
         return call
 
     def wait(self, call: PendingCall) -> Sequence[torch.Tensor]:
-        """Return the results of a call, once all ranks have requested it. Raises: the call's error."""
+        """Return the results of a call, once all ranks have requested it.
+
+        Raises: the call's error.
+        """
         while not self._ended(call):
             self._meet(WAITS, call.name)
         if call.error is not None:
@@ -115,7 +146,10 @@ class Negotiation:
         return self._ended(call)
 
     def join(self) -> int:
-        """Contribute zeros to the other ranks' sums until all ranks have joined. Return the rank that joined last."""
+        """Contribute zeros to the other ranks' sums until all ranks have joined.
+
+        Return the rank that joined last.
+        """
         before = self._joins
         while self._joins == before:
             last = self._meet(JOINED, "join")
@@ -125,11 +159,18 @@ class Negotiation:
         return call.results is not None or call.error is not None
 
     def _meet(self, why: str, awaited: str) -> int:
-        """Meet the other ranks, and run the calls that all have requested. Return the last rank to join, or -1 until all have."""
+        """Meet the other ranks, and run the calls that all have requested.
+
+        Return the last rank to join, or -1 until all have.
+        """
         comm = self.group.enter()
         self.awaited = awaited
         try:
-            digest = 0 if why == JOINED else sum(_digest(*entry) for entry in self._pending_forms().items()) % (1 << 64)
+            digest = (
+                0
+                if why == JOINED
+                else sum(_digest(*entry) for entry in self._pending_forms().items()) % (1 << 64)
+            )
             rows = np.zeros((comm.size, 2), np.uint64)
             rows[comm.rank] = digest, time.time_ns()
             comm.allgather(rows)
@@ -138,7 +179,9 @@ class Negotiation:
             if digests[0] and (digests == digests[0]).all():
                 self._run([self._calls.pop(name) for name in sorted(self._calls)])
                 return -1
-            return self._compare(comm.allgather_object(RankStatus(why, awaited, self._pending_forms())))
+            return self._compare(
+                comm.allgather_object(RankStatus(why, awaited, self._pending_forms()))
+            )
         except (StallError, RankFailed) as error:
             raise type(error)(f"in need of {awaited!r}: {error}") from error
 
@@ -146,7 +189,9 @@ class Negotiation:
         return {name: call.form for name, call in self._calls.items()}
 
     def _compare(self, statuses: list[RankStatus]) -> int:
-        """Run the calls that all ranks have requested, except ranks that have joined, in the order of the first active rank."""
+        """Run the calls that all ranks have requested, except ranks that have joined, in the order
+        of the first active rank.
+        """
         active = [rank for rank, status in enumerate(statuses) if status.why != JOINED]
         if not active:
             last = max(self._active)
@@ -155,7 +200,11 @@ class Negotiation:
             self._unnamed.clear()
             return last
         self._active = active
-        ready = [name for name in statuses[active[0]].forms if all(name in statuses[rank].forms for rank in active)]
+        ready = [
+            name
+            for name in statuses[active[0]].forms
+            if all(name in statuses[rank].forms for rank in active)
+        ]
         if not ready and all(statuses[rank].why == WAITS for rank in active):
             raise self._mark_shared(HorovodInternalError(_describe_deadlock(statuses, active)))
         run = []
@@ -169,7 +218,9 @@ class Negotiation:
         return -1
 
     def _mark_shared(self, error: HorovodInternalError) -> HorovodInternalError:
-        """Return an error that the whole group raises, marked with whether the group is the whole job and may end together."""
+        """Return an error that the whole group raises, marked with whether the group is the whole
+        job and may end together.
+        """
         error.everywhere = job.has_all(self.group.comm)
         return error
 
@@ -179,7 +230,9 @@ class Negotiation:
             batch = list(group)
             begun_ns = time.time_ns()
             try:
-                outputs = batch[0].kind.run(self.group, batch[0].how, [x for call in batch for x in call.tensors])
+                outputs = batch[0].kind.run(
+                    self.group, batch[0].how, [x for call in batch for x in call.tensors]
+                )
             except UsageError as error:  # all ranks raise it, since their calls are equal
                 for call in batch:
                     call.error = error
@@ -187,13 +240,17 @@ class Negotiation:
             for call in batch:
                 call.results, outputs = outputs[: len(call.tensors)], outputs[len(call.tensors) :]
                 describe = functools.partial(_describe, call.form)
-                timeline.record_call(call.name, call.kind.name, describe, call.asked_ns, begun_ns, self._arrival_ns)
+                timeline.record_call(
+                    call.name, call.kind.name, describe, call.asked_ns, begun_ns, self._arrival_ns
+                )
 
 
 def _zero_call(name: str, form: Any) -> PendingCall:
     """Return the call that a rank makes after it has joined: with zeros."""
     kind, how, tensors = form
-    return PendingCall(name, HorovodCollective.named(kind), how, [_zeros(*form) for form in tensors])
+    return PendingCall(
+        name, HorovodCollective.named(kind), how, [_zeros(*form) for form in tensors]
+    )
 
 
 def _zeros(dtype: torch.dtype, shape: tuple[int, ...], sparse: int) -> torch.Tensor:
@@ -206,34 +263,46 @@ def _zeros(dtype: torch.dtype, shape: tuple[int, ...], sparse: int) -> torch.Ten
 
 
 def _mismatch(name: str, statuses: list[RankStatus]) -> HorovodInternalError | None:
-    """Return the error of a call that differs between ranks, or that cannot run without a rank that has joined; else None."""
+    """Return the error of a call that differs between ranks, or that cannot run without a rank that
+    has joined; else None.
+    """
     sides: dict[Any, list[int]] = {}
     for rank, status in enumerate(statuses):
         if name in status.forms:
             sides.setdefault(status.forms[name], []).append(rank)
     if len(sides) > 1:
         differing = _differing_tensors([tensors for _, _, tensors in sides])
-        shown = "; ".join(f"{checks.name_ranks(ranks)}: {_describe(form, differing)}" for form, ranks in sides.items())
+        shown = "; ".join(
+            f"{checks.name_ranks(ranks)}: {_describe(form, differing)}"
+            for form, ranks in sides.items()
+        )
         return HorovodInternalError(f"ranks ask for different things by the name {name!r}. {shown}")
     form, ranks = next(iter(sides.items()))
     if len(ranks) < len(statuses) and not HorovodCollective.named(form[0]).takes_zeros(form[1]):
         joined = checks.name_ranks([rank for rank in range(len(statuses)) if rank not in ranks])
         return HorovodInternalError(
-            f"{name!r} is {_describe(form)}, which needs all ranks, but {joined} joined: only sums and averages go on"
+            f"{name!r} is {_describe(form)}, which needs all ranks, but {joined} joined: only "
+            "sums and averages go on"
         )
     return None
 
 
 def _differing_tensors(sides: list[Any]) -> list[int]:
-    """Return the indices of the tensors that differ; all indices if the sides have different numbers of tensors, or equal
-    tensors.
+    """Return the indices of the tensors that differ; all indices if the sides have different
+    numbers of tensors, or equal tensors.
     """
     differing = [i for i, forms in enumerate(zip(*sides, strict=False)) if len(set(forms)) > 1]
-    return differing if differing and len({len(side) for side in sides}) == 1 else list(range(max(map(len, sides))))
+    return (
+        differing
+        if differing and len({len(side) for side in sides}) == 1
+        else list(range(max(map(len, sides))))
+    )
 
 
 def _describe(form: Any, indices: Sequence[int] = ()) -> str:
-    """Describe a call's signature with the tensors at these indices; by default with the first tensors."""
+    """Describe a call's signature with the tensors at these indices; by default with the first
+    tensors.
+    """
     kind, how, tensors = form
     picked = [tensors[i] for i in indices or range(len(tensors)) if i < len(tensors)]
     shown = ", ".join(
@@ -241,7 +310,8 @@ def _describe(form: Any, indices: Sequence[int] = ()) -> str:
         for dtype, shape, sparse in picked[: checks.MAX_NAMED_RANKS]
     )
     return (
-        f"{kind}{f' {how}' if how is not None else ''} of {shown or 'nothing'}{' ...' * (len(picked) > checks.MAX_NAMED_RANKS)}"
+        f"{kind}{f' {how}' if how is not None else ''} of "
+        f"{shown or 'nothing'}{' ...' * (len(picked) > checks.MAX_NAMED_RANKS)}"
     )
 
 
@@ -253,5 +323,8 @@ def _describe_deadlock(statuses: list[RankStatus], active: list[int]) -> str:
     waits = []
     for name, ranks in waiters.items():
         absent = [rank for rank in active if name not in statuses[rank].forms]
-        waits.append(f"{checks.name_ranks(ranks)}: for {name!r}, of which {checks.name_ranks(absent)} did not ask")
+        waits.append(
+            f"{checks.name_ranks(ranks)}: for {name!r}, of which {checks.name_ranks(absent)} did "
+            "not ask"
+        )
     return f"all ranks wait, and none of their calls can begin. {'; '.join(waits)}"

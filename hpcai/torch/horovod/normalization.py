@@ -10,11 +10,15 @@ from hpcai.torch.horovod.gradients import allreduce
 
 
 class SyncBatchNorm(_BatchNorm):
-    """Like torch.nn.BatchNorm1d, 2d and 3d, but training uses the mean and variance of all ranks' samples."""
+    """Like torch.nn.BatchNorm1d, 2d and 3d, but training uses the mean and variance of all ranks'
+    samples.
+    """
 
     def _check_input_dim(self, x: torch.Tensor) -> None:
         if x.dim() < 2:
-            raise ValueError(f"SyncBatchNorm expected samples and channels, got shape {tuple(x.shape)}")
+            raise ValueError(
+                f"SyncBatchNorm expected samples and channels, got shape {tuple(x.shape)}"
+            )
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         """Normalize `x`, (n, channels, ...). Collective in training; n may differ between ranks."""
@@ -29,7 +33,9 @@ class SyncBatchNorm(_BatchNorm):
         centred = x - mean.view(shape)
         variance = allreduce((centred**2).sum(axes), op=Sum) / count
         if self.training and self.running_mean is not None:
-            self._update_running_statistics(mean.detach(), variance.detach() * count / (count - 1).clamp(min=1))
+            self._update_running_statistics(
+                mean.detach(), variance.detach() * count / (count - 1).clamp(min=1)
+            )
         y = centred * torch.rsqrt(variance + self.eps).view(shape)
         return y * self.weight.view(shape) + self.bias.view(shape) if self.affine else y
 

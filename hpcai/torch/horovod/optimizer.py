@@ -39,37 +39,53 @@ def DistributedOptimizer(  # Horovod's name
 ) -> Any:
     """Return an optimizer whose `step` first reduces the gradients over all ranks.
 
-    It has the class, options and state of `optimizer`, which you must not use afterwards. It can be pickled and copied like
-    `optimizer`, but without the residuals of compression.
+    It has the class, options and state of `optimizer`, which you must not use afterwards. It can be
+    pickled and copied like `optimizer`, but without the residuals of compression.
 
-    Args:   optimizer: any optimizer with PyTorch's interface.
-            named_parameters: as model.named_parameters(), for messages and for the residuals of compression.
-            compression: Compression.none, Compression.fp16, or a --compress name of hpcai.train, such as "int8". These use
-                error feedback; the attribute `residuals` holds its state.
-            backward_passes_per_step: how many gradients are summed before a step; any number works.
-            op: as for `allreduce`. With Adasum each rank steps with its own gradients, and the parameters' changes are reduced.
-            gradient_predivide_factor: gradients are divided by it before they are averaged, and multiplied by it afterwards.
-            num_groups, groups: ignored: short gradients are always fused.
-            sparse_as_dense: whether gradients of embeddings become dense ones.
-            process_set: the ranks that step together. Each of the other ranks steps with its own gradients.
-    Raises: HorovodArgumentError (duplicate or missing names; an optimizer that is already wrapped; other invalid arguments).
+    Args:
+        optimizer: any optimizer with PyTorch's interface.
+        named_parameters: as model.named_parameters(), for messages and for the residuals of
+            compression.
+        compression: Compression.none, Compression.fp16, or a --compress name of hpcai.train, such
+            as "int8". These use error feedback; the attribute `residuals` holds its state.
+        backward_passes_per_step: how many gradients are summed before a step; any number works.
+        op: as for `allreduce`. With Adasum each rank steps with its own gradients, and the
+            parameters' changes are reduced.
+        gradient_predivide_factor: gradients are divided by it before they are averaged, and
+            multiplied by it afterwards.
+        num_groups, groups: ignored: short gradients are always fused.
+        sparse_as_dense: whether gradients of embeddings become dense ones.
+        process_set: the ranks that step together. Each of the other ranks steps with its own
+            gradients.
+    Raises: HorovodArgumentError (duplicate or missing names; an optimizer that is already wrapped;
+        other invalid arguments).
     """
     if isinstance(optimizer, _Distributed):
-        raise HorovodArgumentError("DistributedOptimizer was given an optimizer that it has made: wrap it once")
+        raise HorovodArgumentError(
+            "DistributedOptimizer was given an optimizer that it has made: wrap it once"
+        )
     if backward_passes_per_step < 1:
-        raise HorovodArgumentError(f"backward_passes_per_step is {backward_passes_per_step!r}; expected at least 1")
+        raise HorovodArgumentError(
+            f"backward_passes_per_step is {backward_passes_per_step!r}; expected at least 1"
+        )
     if gradient_predivide_factor != 1 and op != Average:
         raise HorovodArgumentError("gradient_predivide_factor is for op=hvd.Average")
     factors = 1 / gradient_predivide_factor, gradient_predivide_factor
     names = _names(optimizer, named_parameters)
     optimizer._opt_called = True  # otherwise its schedulers would warn that it never steps
     return _wrapped(
-        optimizer, OptimizerGradients(names, compression, reduction(op, None, *factors), sparse_as_dense, process_set)
+        optimizer,
+        OptimizerGradients(
+            names, compression, reduction(op, None, *factors), sparse_as_dense, process_set
+        ),
     )
 
 
 def _wrapped(optimizer: torch.optim.Optimizer, gradients: OptimizerGradients) -> Any:
-    """Return an optimizer with this optimizer's class and state, whose gradients are reduced. Pickles name this function."""
+    """Return an optimizer with this optimizer's class and state, whose gradients are reduced.
+
+    Pickles name this function.
+    """
     base = _DistributedAdasum if gradients.how.op == Adasum else _Distributed
     kind: Any = type(type(optimizer).__name__, (base, type(optimizer)), {})
     wrapped = kind.__new__(kind)
@@ -88,14 +104,19 @@ class _Distributed:
     _skips = _reduced = False
 
     def __reduce__(self) -> Any:
-        """Pickle the plain optimizer and how its gradients are reduced, since pickle cannot find the generated class by name."""
+        """Pickle the plain optimizer and how its gradients are reduced, since pickle cannot find
+        the generated class by name.
+        """
         kind: Any = type(self).__bases__[1]
         plain = kind.__new__(kind)
         plain.__dict__.update(vars(self))
         return _wrapped, (plain, self._gradients)
 
     def synchronize(self) -> None:
-        """Reduce the gradients now, for example before clipping them. Then call `step` inside `skip_synchronize`."""
+        """Reduce the gradients now, for example before clipping them.
+
+        Then call `step` inside `skip_synchronize`.
+        """
         self._gradients.reduce(self.param_groups)
         self._reduced = True
 
@@ -109,7 +130,10 @@ class _Distributed:
             self._skips = False
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Reduce the gradients, then step. With a closure, reduce the gradients and the loss that the closure computes."""
+        """Reduce the gradients, then step.
+
+        With a closure, reduce the gradients and the loss that the closure computes.
+        """
 
         def reduced() -> Any:
             assert closure is not None
@@ -118,7 +142,10 @@ class _Distributed:
             return self._gradients.reduced_loss(loss)
 
         if self._reduced and not self._skips:
-            advice = "step() after synchronize() reduces gradients again: put it into `with optimizer.skip_synchronize():`"
+            advice = (
+                "step() after synchronize() reduces gradients again: put it into `with "
+                "optimizer.skip_synchronize():`"
+            )
             warnings.warn(advice, stacklevel=2)
         if closure is None and not self._skips:
             self._gradients.reduce(self.param_groups)
@@ -132,7 +159,9 @@ class _Distributed:
 
     @property
     def residuals(self) -> ParameterReducers | None:
-        """The residuals of an hpcai codec, with `state_dict` and `load_state_dict` for checkpoints; None without a codec."""
+        """The residuals of an hpcai codec, with `state_dict` and `load_state_dict` for checkpoints;
+        None without a codec.
+        """
         return self._gradients.compressed
 
     memories = residuals  # the released name
@@ -169,9 +198,19 @@ def trainable(groups: Groups) -> list[torch.Tensor]:
 
 
 class OptimizerGradients:
-    """Reduces the gradients of an optimizer's parameters. Pickled optimizers store its attributes by name."""
+    """Reduces the gradients of an optimizer's parameters.
 
-    def __init__(self, names: dict[torch.Tensor, str], compression: Any, how: Reduction, dense: bool, ranks: ProcessSet):
+    Pickled optimizers store its attributes by name.
+    """
+
+    def __init__(
+        self,
+        names: dict[torch.Tensor, str],
+        compression: Any,
+        how: Reduction,
+        dense: bool,
+        ranks: ProcessSet,
+    ):
         """names: the names of the current parameters; an optimizer may get more parameters later."""
         self.how = how
         self._names = names
@@ -184,23 +223,33 @@ class OptimizerGradients:
 
     @functools.cached_property
     def compressed(self) -> ParameterReducers | None:
-        """The parameters' reducers with their residuals; None unless `compression` names an hpcai codec."""
+        """The parameters' reducers with their residuals; None unless `compression` names an hpcai
+        codec.
+        """
         if not isinstance(self._compression, str):
             return None
         factory = by_name(self._compression, self._ranks.size())
-        return ParameterReducers(lambda: self._ranks.negotiation.group.enter(), self._names, factory, SMALLEST)
+        return ParameterReducers(
+            lambda: self._ranks.negotiation.group.enter(), self._names, factory, SMALLEST
+        )
 
     def __getstate__(self) -> dict[str, Any]:
-        """Return the attributes without the residuals, which differ between ranks and have their own `state_dict`."""
+        """Return the attributes without the residuals, which differ between ranks and have their
+        own `state_dict`.
+        """
         return {key: attribute for key, attribute in vars(self).items() if key != "compressed"}
 
     def reduce(self, groups: Groups) -> None:
-        """Replace the gradients by their reduction over all ranks. A parameter that this rank did not use has a gradient of
-        zeros; in a job of one rank it keeps None, as with Horovod. Outside the process set, do nothing.
+        """Replace the gradients by their reduction over all ranks.
+
+        A parameter that this rank did not use has a gradient of zeros; in a job of one rank it
+        keeps None, as with Horovod. Outside the process set, do nothing.
         """
         if not self._ranks.included():
             return
-        parameters = [p for p in trainable(groups) if p.grad is not None or global_process_set.size() > 1]
+        parameters = [
+            p for p in trainable(groups) if p.grad is not None or global_process_set.size() > 1
+        ]
         if not parameters:
             return
         for p in parameters:
@@ -215,15 +264,23 @@ class OptimizerGradients:
             self._compress(self.compressed, parameters)
 
     def reduced_loss(self, loss: Any) -> Any:
-        """Reduce a closure's loss too; otherwise optimizers that compare losses would make different numbers of passes."""
+        """Reduce a closure's loss too; otherwise optimizers that compare losses would make
+        different numbers of passes.
+        """
         if not isinstance(loss, (torch.Tensor, float)) or not self._ranks.included():
             return loss
-        total = allreduce_(torch.as_tensor(loss).detach().clone(), None, "loss", *self.how, self._ranks)
+        total = allreduce_(
+            torch.as_tensor(loss).detach().clone(), None, "loss", *self.how, self._ranks
+        )
         return total if isinstance(loss, torch.Tensor) else total.item()
 
     def _reduce_together(self, parameters: list[torch.Tensor]) -> None:
         pairs = [self._compression.compress(p.grad) for p in parameters]
-        how = None, f"gradients of {', '.join(self._names[p] for p in parameters)}"[:MAX_NAME_LENGTH], *self.how
+        how = (
+            None,
+            f"gradients of {', '.join(self._names[p] for p in parameters)}"[:MAX_NAME_LENGTH],
+            *self.how,
+        )
         sums = grouped_allreduce_([x for x, _ in pairs], *how, self._ranks)
         for p, x, (_, ctx) in zip(parameters, sums, pairs, strict=True):
             gradient = self._compression.decompress(x, ctx)
@@ -240,17 +297,24 @@ class OptimizerGradients:
         unflatten_into(joined, gradients)
 
 
-def _names(optimizer: torch.optim.Optimizer, named: Iterable[tuple[str, torch.Tensor]] | None) -> dict[torch.Tensor, str]:
+def _names(
+    optimizer: torch.optim.Optimizer, named: Iterable[tuple[str, torch.Tensor]] | None
+) -> dict[torch.Tensor, str]:
     """Return the names of the optimizer's parameters. Raises: HorovodArgumentError."""
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
     if named is None:
         return {p: f"parameter {i}" for i, p in enumerate(parameters)}
     pairs = list(named)
     if not all(isinstance(pair, tuple) and len(pair) == 2 for pair in pairs):
-        raise HorovodArgumentError("named_parameters expected pairs of a name and a parameter, as model.named_parameters() gives")
+        raise HorovodArgumentError(
+            "named_parameters expected pairs of a name and a parameter, as "
+            "model.named_parameters() gives"
+        )
     if len({name for name, _ in pairs}) < len(pairs):
         raise HorovodArgumentError("named_parameters has a name twice")
     names = {p: name for name, p in pairs}
     if lacking := sum(p not in names for p in parameters):
-        raise HorovodArgumentError(f"named_parameters lacks {counted(lacking, 'parameter')} of the optimizer")
+        raise HorovodArgumentError(
+            f"named_parameters lacks {counted(lacking, 'parameter')} of the optimizer"
+        )
     return {p: names[p] for p in parameters}

@@ -1,4 +1,6 @@
-"""Horovod's `init`, the queries of rank and size, and process sets: subsets of ranks with their own collectives."""
+"""Horovod's `init`, the queries of rank and size, and process sets: subsets of ranks with their own
+collectives.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +21,15 @@ class NotInitialized(UsageError, ValueError):
 
 
 class ProcessSet:
-    """A subset of ranks that run collectives among themselves. Ranks in several sets must use them in the same order."""
+    """A subset of ranks that run collectives among themselves.
+
+    Ranks in several sets must use them in the same order.
+    """
 
     def __init__(self, ranks: Any = None):
-        """ranks: numbers, by default all ranks; or an mpi4py communicator, which may differ between ranks, as after `Split`."""
+        """ranks: numbers, by default all ranks; or an mpi4py communicator, which may differ between
+        ranks, as after `Split`.
+        """
         is_comm = hasattr(ranks, "allgather")
         self.mpi_comm = ranks if is_comm else None
         self.ranks: list[int] | None = None if ranks is None or is_comm else sorted(set(ranks))
@@ -33,7 +40,9 @@ class ProcessSet:
         return f"ProcessSet(process_set_id={self.process_set_id}, ranks={self.ranks})"
 
     def __reduce__(self) -> Any:
-        """Pickle and copy by reference, as inside an optimizer: the copy is the set that was added with these ranks."""
+        """Pickle and copy by reference, as inside an optimizer: the copy is the set that was added
+        with these ranks.
+        """
         return "global_process_set" if self is global_process_set else (_of, (self.ranks,))
 
     def included(self) -> bool:
@@ -47,28 +56,43 @@ class ProcessSet:
         return len(self.ranks or ())
 
     def rank(self) -> int:
-        """Return this rank's number in the set. Raises: HorovodArgumentError (this rank does not belong to the set)."""
+        """Return this rank's number in the set.
+
+        Raises: HorovodArgumentError (this rank does not belong to the set).
+        """
         return self.negotiation.group.comm.rank
 
     @property
     def negotiation(self) -> Negotiation:
-        """The pending calls of the set. Raises: NotInitialized; HorovodArgumentError (this rank is not in the set)."""
+        """The pending calls of the set.
+
+        Raises: NotInitialized; HorovodArgumentError (this rank is not in the set).
+        """
         self._require()
         if self._negotiation is None:
-            raise HorovodArgumentError(f"rank {rank()} does not belong to {self}: only its ranks make its calls")
+            raise HorovodArgumentError(
+                f"rank {rank()} does not belong to {self}: only its ranks make its calls"
+            )
         return self._negotiation
 
     def number(self, world_rank: int) -> int:
-        """Return the number that a rank of the world has in the set. Raises: HorovodArgumentError."""
+        """Return the number that a rank of the world has in the set.
+
+        Raises: HorovodArgumentError.
+        """
         self._require()
         if world_rank not in (self.ranks or ()):
-            raise HorovodArgumentError(f"root_rank is {world_rank!r}; expected one of the ranks {self.ranks}")
+            raise HorovodArgumentError(
+                f"root_rank is {world_rank!r}; expected one of the ranks {self.ranks}"
+            )
         return (self.ranks or []).index(world_rank)
 
     def _begin(self, world: Communicator, number: int) -> None:
         self.ranks = list(range(world.size)) if self.ranks is None else self.ranks
         if not self.ranks or not all(0 <= member < world.size for member in self.ranks):
-            raise HorovodArgumentError(f"a process set expected ranks from 0 to {world.size - 1}, got {self.ranks}")
+            raise HorovodArgumentError(
+                f"a process set expected ranks from 0 to {world.size - 1}, got {self.ranks}"
+            )
         self.process_set_id = number
         if world.rank in self.ranks:
             self._negotiation = Negotiation(world.group(self.ranks, number) if number else world)
@@ -80,7 +104,9 @@ class ProcessSet:
     def _require(self) -> None:
         if self.process_set_id is None:
             raise NotInitialized(
-                "call hvd.init() first" if self is global_process_set else f"{self} is not added: add_process_set"
+                "call hvd.init() first"
+                if self is global_process_set
+                else f"{self} is not added: add_process_set"
             )
 
 
@@ -91,11 +117,16 @@ _sets: dict[int, ProcessSet] = {}
 
 
 def init(comm: Any = None, process_sets: Sequence[ProcessSet] | str | None = None) -> None:
-    """Start MPI if it is not running. Collective. HOROVOD_TIMELINE names a file for `start_timeline`.
+    """Start MPI if it is not running.
 
-    Args:   comm: the ranks to use, as numbers or as an mpi4py communicator; only these ranks call `init`. Default: all.
-            process_sets: sets to add. "dynamic" is accepted too: sets can always be added later.
-    Raises: ValueError (this rank is not in `comm`); LaunchError, as `hpcai.init`; UsageError (the timeline cannot be written).
+    Collective. HOROVOD_TIMELINE names a file for `start_timeline`.
+
+    Args:
+        comm: the ranks to use, as numbers or as an mpi4py communicator; only these ranks call
+            `init`. Default: all.
+        process_sets: sets to add. "dynamic" is accepted too: sets can always be added later.
+    Raises: ValueError (this rank is not in `comm`); LaunchError, as `hpcai.init`; UsageError (the
+        timeline cannot be written).
     """
     if not is_initialized():
         world = _chosen(comm)
@@ -109,10 +140,15 @@ def init(comm: Any = None, process_sets: Sequence[ProcessSet] | str | None = Non
 
 def _chosen(comm: Any) -> Communicator:
     """Return the communicator of the ranks that `comm` selects."""
-    if hasattr(comm, "Get_size") and (comm.Get_size() < job.position().size or job.is_part()):  # other ranks may never call hpcai
+    if hasattr(comm, "Get_size") and (comm.Get_size() < job.position().size or job.is_part()):
+        # other ranks may never call hpcai
         return job.default(comm)
     world = job.default()
-    ranks = comm.allgather(world.rank) if hasattr(comm, "allgather") else list(comm or range(world.size))
+    ranks = (
+        comm.allgather(world.rank)
+        if hasattr(comm, "allgather")
+        else list(comm or range(world.size))
+    )
     return world if ranks == list(range(world.size)) else world.group(ranks)
 
 
@@ -123,10 +159,13 @@ def _timeline_of_environment() -> None:
 
 
 def start_timeline(file_path: str, mark_cycles: bool = False) -> None:
-    """Make rank 0 write a trace of all calls to a file, for chrome://tracing. On other ranks, do nothing.
+    """Make rank 0 write a trace of all calls to a file, for chrome://tracing.
 
-    Args:   file_path: the file, which is overwritten.
-            mark_cycles: whether meetings of the ranks are events too.
+    On other ranks, do nothing.
+
+    Args:
+        file_path: the file, which is overwritten.
+        mark_cycles: whether meetings of the ranks are events too.
     Raises: UsageError (the file cannot be written).
     """
     if rank() == 0:
@@ -153,7 +192,10 @@ def is_initialized() -> bool:
 
 
 def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
-    """Add a process set. Collective over all ranks. Raises: HorovodArgumentError (the set exists)."""
+    """Add a process set. Collective over all ranks.
+
+    Raises: HorovodArgumentError (the set exists).
+    """
     added = process_set if isinstance(process_set, ProcessSet) else ProcessSet(process_set)
     world = _world()
     if added.mpi_comm is not None:
@@ -162,24 +204,33 @@ def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
     if problem := sameness.difference(world, {"the ranks of add_process_set": added.ranks}):
         raise HorovodArgumentError(problem)
     if any(existing.ranks == added.ranks for existing in _sets.values()):
-        raise HorovodArgumentError(f"add_process_set expected new ranks, got those of an existing set: {short_repr(added.ranks)}")
+        raise HorovodArgumentError(
+            "add_process_set expected new ranks, got those of an existing set: "
+            f"{short_repr(added.ranks)}"
+        )
     added._begin(world, number)
     _sets[number] = added
     return added
 
 
 def _add_communicators(own: ProcessSet, world: Communicator) -> ProcessSet:
-    """Add a set for each different communicator of the ranks, and make `own` the set of this rank's communicator.
+    """Add a set for each different communicator of the ranks, and make `own` the set of this rank's
+    communicator.
 
-    A rank with MPI.COMM_NULL gets the first of these sets, to which it does not belong. Raises: HorovodArgumentError.
+    A rank with MPI.COMM_NULL gets the first of these sets, to which it does not belong.
+    Raises: HorovodArgumentError.
     """
     own_ranks = sorted(own.mpi_comm.allgather(world.rank)) if own.mpi_comm else []
     all_ranks = sorted(filter(None, votes.distinct(world, tuple(own_ranks))))
     if not all_ranks:
-        raise HorovodArgumentError("a process set expected a communicator on at least one rank, got MPI.COMM_NULL on all")
+        raise HorovodArgumentError(
+            "a process set expected a communicator on at least one rank, got MPI.COMM_NULL on all"
+        )
     own.ranks = own_ranks or list(all_ranks[0])
     for ranks in map(list, all_ranks):
-        existing = next((process_set for process_set in _sets.values() if process_set.ranks == ranks), None)
+        existing = next(
+            (process_set for process_set in _sets.values() if process_set.ranks == ranks), None
+        )
         if existing is None:
             number = max(_sets) + 1
             added = own if ranks == own.ranks else ProcessSet(ranks)
@@ -193,7 +244,10 @@ def _add_communicators(own: ProcessSet, world: Communicator) -> ProcessSet:
 
 def _of(ranks: list[int] | None) -> ProcessSet:
     """Return the set with these ranks, or a new set that is not added. Pickles name this function."""
-    return next((existing for number, existing in _sets.items() if number and existing.ranks == ranks), ProcessSet(ranks))
+    return next(
+        (existing for number, existing in _sets.items() if number and existing.ranks == ranks),
+        ProcessSet(ranks),
+    )
 
 
 def remove_process_set(process_set: ProcessSet) -> bool:

@@ -1,4 +1,6 @@
-"""Horovod's stall check: it warns of tensors that some ranks have not requested, as set by HOROVOD_STALL_* variables."""
+"""Horovod's stall check: it warns of tensors that some ranks have not requested, as set by
+HOROVOD_STALL_* variables.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +22,20 @@ _watched: weakref.WeakSet[Negotiation] = weakref.WeakSet()
 
 
 def watch(negotiation: Negotiation) -> None:
-    """Warn when ranks wait longer than the check time, and end the job after the shutdown time, if any. Raises: UsageError."""
+    """Warn when ranks wait longer than the check time, and end the job after the shutdown time, if
+    any.
+
+    Raises: UsageError.
+    """
     warn_s = _seconds("CHECK_TIME_SECONDS", CHECK_S)
     end_s = _seconds("SHUTDOWN_TIME_SECONDS", SHUTDOWN_S)
     if end_s:
         negotiation.group.comm.limit_waits(end_s)
-    if negotiation.group.comm.size == 1 or not warn_s or os.environ.get("HOROVOD_STALL_CHECK_DISABLE", "0") not in ("", "0"):
+    if (
+        negotiation.group.comm.size == 1
+        or not warn_s
+        or os.environ.get("HOROVOD_STALL_CHECK_DISABLE", "0") not in ("", "0")
+    ):
         return
     _watched.add(negotiation)
     _start_thread(warn_s)
@@ -33,7 +43,9 @@ def watch(negotiation: Negotiation) -> None:
 
 @functools.cache
 def _start_thread(warn_s: float) -> None:
-    threading.Thread(target=_watch_waits, args=(warn_s,), daemon=True, name="hpcai warn of names").start()
+    threading.Thread(
+        target=_watch_waits, args=(warn_s,), daemon=True, name="hpcai warn of names"
+    ).start()
 
 
 def _seconds(name: str, default: float) -> float:
@@ -67,5 +79,12 @@ def _warn(negotiation: Negotiation, waited_s: float) -> None:
     missing = comm.missing()
     if missing and comm.rank != min(set(range(comm.size)) - set(missing)):
         return
-    absent = checks.name_ranks([comm.transport.ranks[rank] for rank in missing]) if missing else "another rank"
-    log.notice(f"{negotiation.awaited!r} has waited for {waited_s:.0f} s: {absent} did not ask for it, and came to no other call")
+    absent = (
+        checks.name_ranks([comm.transport.ranks[rank] for rank in missing])
+        if missing
+        else "another rank"
+    )
+    log.notice(
+        f"{negotiation.awaited!r} has waited for {waited_s:.0f} s: {absent} did not ask for it, "
+        "and came to no other call"
+    )

@@ -13,11 +13,14 @@ from hpcai.torch.horovod.negotiation import HorovodArgumentError
 from hpcai.torch.horovod.process_sets import ProcessSet, global_process_set
 
 
-def broadcast_parameters(params: Any, root_rank: int, process_set: ProcessSet = global_process_set) -> None:
+def broadcast_parameters(
+    params: Any, root_rank: int, process_set: ProcessSet = global_process_set
+) -> None:
     """Copy the root rank's parameters to all ranks.
 
-    Args:   params: model.state_dict(), model.named_parameters(), or parameters.
-            root_rank: the rank that has them.
+    Args:
+        params: model.state_dict(), model.named_parameters(), or parameters.
+        root_rank: the rank that has them.
     Raises: HorovodArgumentError (`params` is none of these).
     """
     if isinstance(params, Mapping):
@@ -25,23 +28,39 @@ def broadcast_parameters(params: Any, root_rank: int, process_set: ProcessSet = 
     elif isinstance(params, Iterable) and not isinstance(params, (str, torch.Tensor)):
         pairs = [entry if isinstance(entry, tuple) else (None, entry) for entry in params]
     else:
-        raise HorovodArgumentError(f"broadcast_parameters expected model.state_dict() or parameters, got {type(params).__name__}")
+        raise HorovodArgumentError(
+            "broadcast_parameters expected model.state_dict() or parameters, got "
+            f"{type(params).__name__}"
+        )
     tensors = [(name, x) for name, x in pairs if isinstance(x, torch.Tensor)]
     for handle in [broadcast_async_(x, root_rank, name, process_set) for name, x in tensors]:
         synchronize(handle)
 
 
 def broadcast_optimizer_state(
-    optimizer: torch.optim.Optimizer, root_rank: int, model: Any = None, process_set: ProcessSet = global_process_set
+    optimizer: torch.optim.Optimizer,
+    root_rank: int,
+    model: Any = None,
+    process_set: ProcessSet = global_process_set,
 ) -> None:
-    """Copy the state and options of the root rank's optimizer to all ranks, even to optimizers that have no state yet."""
+    """Copy the state and options of the root rank's optimizer to all ranks, even to optimizers that
+    have no state yet.
+    """
     state = broadcast_object(optimizer.state_dict(), root_rank, process_set=process_set)
     if process_set.rank() != process_set.number(root_rank):
         optimizer.load_state_dict(state)
 
 
-def broadcast_object(obj: Any, root_rank: int = 0, name: str | None = None, process_set: ProcessSet = global_process_set) -> Any:
-    """Return the root rank's object on all ranks. Raises: HorovodArgumentError (the object cannot be pickled)."""
+def broadcast_object(
+    obj: Any,
+    root_rank: int = 0,
+    name: str | None = None,
+    process_set: ProcessSet = global_process_set,
+) -> Any:
+    """Return the root rank's object on all ranks.
+
+    Raises: HorovodArgumentError (the object cannot be pickled).
+    """
     is_root = process_set.rank() == process_set.number(root_rank)
     raw = _pickled(obj) if is_root else torch.empty(0, dtype=torch.uint8)
     length = broadcast_(torch.tensor([len(raw)]), root_rank, name and f"{name}.length", process_set)
@@ -57,10 +76,17 @@ def broadcast_object_fn(
     return lambda obj: broadcast_object(obj, root_rank, name, process_set)
 
 
-def allgather_object(obj: Any, name: str | None = None, process_set: ProcessSet = global_process_set) -> list[Any]:
-    """Return the objects of all ranks, in rank order. Raises: HorovodArgumentError (the object cannot be pickled)."""
+def allgather_object(
+    obj: Any, name: str | None = None, process_set: ProcessSet = global_process_set
+) -> list[Any]:
+    """Return the objects of all ranks, in rank order.
+
+    Raises: HorovodArgumentError (the object cannot be pickled).
+    """
     raw = _pickled(obj)
-    lengths = synchronize(allgather_async(torch.tensor([len(raw)]), name and f"{name}.length", process_set))
+    lengths = synchronize(
+        allgather_async(torch.tensor([len(raw)]), name and f"{name}.length", process_set)
+    )
     joined = synchronize(allgather_async(raw, name, process_set))
     return [pickle.loads(part.numpy()) for part in joined.split(lengths.tolist())]
 
@@ -69,4 +95,6 @@ def _pickled(obj: Any) -> torch.Tensor:
     try:
         return torch.frombuffer(bytearray(pickle.dumps(obj)), dtype=torch.uint8)
     except (pickle.PicklingError, TypeError, AttributeError) as error:
-        raise HorovodArgumentError(f"an object of type {type(obj).__name__} cannot be sent: {error}") from None
+        raise HorovodArgumentError(
+            f"an object of type {type(obj).__name__} cannot be sent: {error}"
+        ) from None

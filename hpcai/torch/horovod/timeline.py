@@ -1,6 +1,8 @@
-"""Horovod's timeline: for each name how long ranks waited for one another and how long the call took, as a trace for Chrome.
+"""Horovod's timeline: for each name how long ranks waited for one another and how long the call
+took, as a trace for Chrome.
 
-Rank 0 writes it, line by line, so that even a killed program leaves a trace. chrome://tracing and ui.perfetto.dev show it.
+Rank 0 writes it, line by line, so that even a killed program leaves a trace. chrome://tracing and
+ui.perfetto.dev show it.
 """
 
 from __future__ import annotations
@@ -19,7 +21,10 @@ class Trace:
     """A file of events. Each name has a row, which the format calls a process."""
 
     def __init__(self, path: str, marks_meetings: bool):
-        """marks_meetings: whether each meeting of the ranks has an event. Raises: UsageError (the file cannot be written)."""
+        """marks_meetings: whether each meeting of the ranks has an event.
+
+        Raises: UsageError (the file cannot be written).
+        """
         try:
             self._file = open(path, "w", buffering=1)  # noqa: SIM115  # open as long as the trace goes on
         except OSError as error:
@@ -39,9 +44,13 @@ class Trace:
         return self._rows[name]
 
     def put(self, row: int, phase: str, at_ns: int, **fields: Any) -> None:
-        """Write an event. "B" begins a span that the row's next "E" ends; "X" is a named instant; "i" marks all rows."""
+        """Write an event. "B" begins a span that the row's next "E" ends; "X" is a named instant;
+        "i" marks all rows.
+        """
         at_us = max(0, at_ns - self._began_ns) / 1000
-        self._file.write(f",\n{json.dumps({'ph': phase, 'pid': row, 'tid': 0, 'ts': at_us, **fields})}")
+        self._file.write(
+            f",\n{json.dumps({'ph': phase, 'pid': row, 'tid': 0, 'ts': at_us, **fields})}"
+        )
 
     def flush(self) -> None:
         """Write all events so far."""
@@ -53,7 +62,9 @@ class Trace:
         self._file.close()
 
     def _write_metadata(self, row: int, **fields: Any) -> None:
-        self._file.write(json.dumps({"name": "process_name", "ph": "M", "pid": row, "args": fields}))
+        self._file.write(
+            json.dumps({"name": "process_name", "ph": "M", "pid": row, "args": fields})
+        )
 
 
 _traces: list[Trace] = []
@@ -61,7 +72,10 @@ _traces: list[Trace] = []
 
 
 def begin(path: str, marks_meetings: bool) -> None:
-    """Start a trace in this file, and end an earlier trace. Raises: UsageError (the file cannot be written)."""
+    """Start a trace in this file, and end an earlier trace.
+
+    Raises: UsageError (the file cannot be written).
+    """
     end()
     _traces.append(Trace(path, marks_meetings))
 
@@ -78,7 +92,8 @@ def _flush() -> None:
         trace.flush()
 
 
-if hasattr(os, "register_at_fork"):  # otherwise a forked child would write the buffered events and the file's end on exit
+if hasattr(os, "register_at_fork"):
+    # otherwise a forked child would write the buffered events and the file's end on exit
     os.register_at_fork(before=_flush, after_in_child=_traces.clear)
 
 
@@ -90,13 +105,21 @@ def record_meeting() -> None:
 
 
 def record_call(
-    name: str, kind: str, describe: Callable[[], str], asked_ns: int, begun_ns: int, arrival_ns: Iterable[int]
+    name: str,
+    kind: str,
+    describe: Callable[[], str],
+    asked_ns: int,
+    begun_ns: int,
+    arrival_ns: Iterable[int],
 ) -> None:
-    """Record a call that has just finished: when this rank requested it, when each rank arrived, and when the call began."""
+    """Record a call that has just finished: when this rank requested it, when each rank arrived,
+    and when the call began.
+    """
     for trace in _traces:
         row = trace.row(name)
         trace.put(row, "B", asked_ns, name=f"NEGOTIATE_{kind.upper()}")
-        within = [min(max(asked_ns, int(at_ns)), begun_ns) for at_ns in arrival_ns]  # clocks of hosts differ
+        # clocks of hosts differ
+        within = [min(max(asked_ns, int(at_ns)), begun_ns) for at_ns in arrival_ns]
         for rank, at_ns in sorted(enumerate(within), key=lambda arrival: arrival[1]):
             trace.put(row, "X", at_ns, name=str(rank), dur=0)
         trace.put(row, "E", begun_ns)

@@ -1,4 +1,6 @@
-"""The base model of a LoRA run (--lora-rank): the frozen parameters of --weights, and the adapters around them."""
+"""The base model of a LoRA run (--lora-rank): the frozen parameters of --weights, and the adapters
+around them.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,8 @@ from hpcai.train.groups import LoraSettings
 class BaseModel(NamedTuple):
     """The frozen model of a rank.
 
-    params: of each of this rank's layers. identity: the entries for the run's identity. places: see checkpoint/adapters.py.
+    params: of each of this rank's layers. identity: the entries for the run's identity. places: see
+    checkpoint/adapters.py.
     elements: the number of parameters of the whole model.
     """
 
@@ -47,15 +50,20 @@ class BaseModel(NamedTuple):
 
 
 def require(settings: LoraSettings, origins: Origins, whole: Model) -> None:
-    """Raise UsageError or CheckpointError if the adapters or the base model do not fit. Reads no parameters."""
+    """Raise UsageError or CheckpointError if the adapters or the base model do not fit.
+
+    Reads no parameters.
+    """
     assert origins.weights is not None
     lora.check(whole, settings.adapters)
     path = source_model.open_for(origins.weights, whole, fetch=False).path
     for folder in filter(None, (origins.folder.run_dir, origins.folder.checkpoint_dir)):
-        if "://" not in path and Path(path).resolve().is_relative_to(Path(folder).resolve() / "checkpoints"):
+        if "://" not in path and Path(path).resolve().is_relative_to(
+            Path(folder).resolve() / "checkpoints"
+        ):
             raise UsageError(
-                f"--weights {origins.weights} lies in the run's own folder, where a new run moves it aside, but the adapters "
-                "will need it; give another --run-dir"
+                f"--weights {origins.weights} lies in the run's own folder, where a new run moves "
+                "it aside, but the adapters will need it; give another --run-dir"
             )
 
 
@@ -70,7 +78,9 @@ def load(
     earlier: BaseModel | None,
     xp: Any = np,
 ) -> BaseModel:
-    """Read the frozen parameters of `model`, this rank's part of `whole`. No parameter crosses the network. Collective.
+    """Read the frozen parameters of `model`, this rank's part of `whole`.
+
+    No parameter crosses the network. Collective.
 
     earlier: this rank's base model before a failure; then only ranks that join read.
     xp: the library of the result. Each GPU gets a copy of its own, and the host's is freed.
@@ -81,10 +91,14 @@ def load(
     if votes.all_true(mesh.world, earlier is not None):
         assert earlier is not None
         return earlier
-    place, running = mesh.world.broadcast_object(earlier and (earlier.places[0], earlier.identity)) or (path, None)
+    place, running = mesh.world.broadcast_object(
+        earlier and (earlier.places[0], earlier.identity)
+    ) or (path, None)
     source = mesh.world.on_root(lambda: source_model.open_for(place, whole))
     identity = mesh.world.on_root(lambda: _identity(settings, origins, dataset, source, running))
-    layout = FlatLayout(model.layout.size, tuple(boxes.part(*piece) for piece in models.pieces(model, whole)))
+    layout = FlatLayout(
+        model.layout.size, tuple(boxes.part(*piece) for piece in models.pieces(model, whole))
+    )
     node = _node(mesh.dp) if settings.shares_base else None
 
     def read() -> Array | None:
@@ -97,26 +111,44 @@ def load(
     flat: Any = mesh.world.on_all(read)
     if node is not None and node.size > 1:
         flat = broadcast_to_nodes(node, flat, (layout.size,), dtype)
-    elements = sum(prod(parameter.whole or parameter.shape) for parameter in models.parameters(whole).values())
+    elements = sum(
+        prod(parameter.whole or parameter.shape) for parameter in models.parameters(whole).values()
+    )
     if earlier is not None:
         return earlier
     flat = to_library(flat, xp)
-    return BaseModel(models.per_layer(model, flat), identity, adapters.places_of(source, path), elements)
+    return BaseModel(
+        models.per_layer(model, flat), identity, adapters.places_of(source, path), elements
+    )
 
 
 def _identity(
-    settings: LoraSettings, origins: Origins, dataset: Dataset, source: CheckpointReader, running: dict[str, Any] | None
+    settings: LoraSettings,
+    origins: Origins,
+    dataset: Dataset,
+    source: CheckpointReader,
+    running: dict[str, Any] | None,
 ) -> dict[str, Any]:
-    """Return the entries for the run's identity. A run keeps the digest and the trained tokens with which it began.
+    """Return the entries for the run's identity.
 
-    running: the entries of the run that ranks join. Raises: CheckpointError.
+    A run keeps the digest and the trained tokens with which it began.
+
+    running: the entries of the run that ranks join.
+    Raises: CheckpointError.
     """
     if running is not None:
         if not source.has_digest(running["base"]):
-            raise CheckpointError(f"--weights {source.path} has changed during the run; put that model back, and resume")
+            raise CheckpointError(
+                f"--weights {source.path} has changed during the run; put that model back, and "
+                "resume"
+            )
         return running
     chosen = settings.adapters
-    identity = {"lora_rank": chosen.rank, "lora_alpha": chosen.alpha, "lora_targets": list(chosen.targets)}
+    identity = {
+        "lora_rank": chosen.rank,
+        "lora_alpha": chosen.alpha,
+        "lora_targets": list(chosen.targets),
+    }
     resumed = origins.resumed.described.adapters if origins.resumed else None
     if resumed is not None and source.has_digest(resumed.base_digest):
         identity["base"] = resumed.base_digest
@@ -127,7 +159,10 @@ def _identity(
     if tokens := new_tokens.find(source, settings.tokenizer, dataset):
         identity["lora_tokens"] = list(tokens)
     if tokens and launch().rank == 0:  # a spare rank builds a replica of its own
-        note = f"{source.path} has not learned {name_list(list(tokens.values()))}, so LoRA trains the rows of these tokens too"
+        note = (
+            f"{source.path} has not learned {name_list(list(tokens.values()))}, so LoRA trains the "
+            "rows of these tokens too"
+        )
         log.notice(note)
     return identity
 
@@ -137,8 +172,13 @@ def _node(dp: Communicator) -> Communicator | None:
     return dp if len(dp.layout.nodes) == 1 else dp.split_by_node()
 
 
-def adapted(settings: Adapters, model: Model, whole: Model, base: BaseModel, split: Split, mesh: Mesh) -> tuple[Model, Model]:
-    """Return this rank's part of the model and the whole model, both with adapters as their only parameters. Collective.
+def adapted(
+    settings: Adapters, model: Model, whole: Model, base: BaseModel, split: Split, mesh: Mesh
+) -> tuple[Model, Model]:
+    """Return this rank's part of the model and the whole model, both with adapters as their only
+    parameters.
+
+    Collective.
 
     Raises: UsageError, on all ranks, if a pipeline leaves a rank without any adapter.
     """
@@ -147,6 +187,7 @@ def adapted(settings: Adapters, model: Model, whole: Model, base: BaseModel, spl
     model = lora.numbered_like(lora.adapted(model, settings, base.params, split), whole)
     if not votes.all_true(mesh.world, model.layout.size):
         raise UsageError(
-            f"--mesh pp={mesh.pp.size} leaves a rank without any layer of --lora-targets; take fewer stages or more targets"
+            f"--mesh pp={mesh.pp.size} leaves a rank without any layer of --lora-targets; take "
+            "fewer stages or more targets"
         )
     return model, whole

@@ -1,4 +1,6 @@
-"""Class weights: turn --class-weights into a weight for each class of the data, and put the weights into the model's loss."""
+"""Class weights: turn --class-weights into a weight for each class of the data, and put the weights
+into the model's loss.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,9 @@ COUNT_ELEMENTS = 1 << 22
 """The most values of those samples."""
 
 
-def resolve(requested: str | tuple[Any, ...] | None, dataset: Dataset, comm: Communicator) -> Dataset:
+def resolve(
+    requested: str | tuple[Any, ...] | None, dataset: Dataset, comm: Communicator
+) -> Dataset:
     """Return the data set with the class weights of --class-weights, if any. Collective.
 
     Raises: UsageError, on all ranks alike.
@@ -36,7 +40,10 @@ def resolve(requested: str | tuple[Any, ...] | None, dataset: Dataset, comm: Com
     if requested is None:
         return dataset
     if not dataset.classes or dataset.context:
-        raise UsageError(f"--class-weights are for classes, but the targets of {dataset.name} are not classes; leave them out")
+        raise UsageError(
+            f"--class-weights are for classes, but the targets of {dataset.name} are not classes; "
+            "leave them out"
+        )
     if requested == "balanced":
         return dataset._replace(class_weights=balanced(_counts(dataset, comm)))
     assert not isinstance(requested, str)
@@ -44,8 +51,10 @@ def resolve(requested: str | tuple[Any, ...] | None, dataset: Dataset, comm: Com
 
 
 def balanced(counts: Array) -> Array:
-    """Return (classes,) f64 weights for (classes,) counts of training labels: n / (classes * count), as scikit-learn's
-    compute_class_weight does. Classes without a label get the weight 1 and are not counted in `classes`.
+    """Return (classes,) f64 weights for (classes,) counts of training labels: n / (classes *
+    count), as scikit-learn's compute_class_weight does.
+
+    Classes without a label get the weight 1 and are not counted in `classes`.
 
     >>> balanced(np.array([3, 1]))
     array([0.66666667, 2.        ])
@@ -55,37 +64,47 @@ def balanced(counts: Array) -> Array:
 
 
 def with_weighted_loss(model: Model, has_class_weights: bool, dataset: Dataset) -> Model:
-    """Return the model with the data's class or sample weights in its loss. Raises: UsageError for a loss that takes none."""
+    """Return the model with the data's class or sample weights in its loss.
+
+    Raises: UsageError for a loss that takes none.
+    """
     loss = model.loss
     weights = dataset.class_weights
     if dataset.sample_weights is not None:
         if loss.is_weighted or not (
-            loss.evaluate is losses.unweighted or (loss.name == "mean_squared_error" and not is_external(model))
+            loss.evaluate is losses.unweighted
+            or (loss.name == "mean_squared_error" and not is_external(model))
         ):
             raise UsageError(
-                f"--weight-column is for nn.softmax_cross_entropy and nn.mean_squared_error; model {model.name} has a loss of "
-                f"its own ({loss.name}): leave it out"
+                "--weight-column is for nn.softmax_cross_entropy and nn.mean_squared_error; model "
+                f"{model.name} has a loss of its own ({loss.name}): leave it out"
             )
         return model._replace(loss=losses.with_sample_weights(loss))
     if not has_class_weights:
         return model
     if loss.weights is not None and (weights is None or not np.array_equal(loss.weights, weights)):
-        raise UsageError(f"the loss of model {model.name} already has class weights; leave these or --class-weights out")
+        raise UsageError(
+            f"the loss of model {model.name} already has class weights; leave these or "
+            "--class-weights out"
+        )
     if loss.weights is None and loss.evaluate is not losses.unweighted:
         raise UsageError(
-            f"--class-weights are for nn.softmax_cross_entropy; model {model.name} has a loss of its own ({loss.name}): "
-            "leave them out, and apply weights in that loss"
+            f"--class-weights are for nn.softmax_cross_entropy; model {model.name} has a loss of "
+            f"its own ({loss.name}): leave them out, and apply weights in that loss"
         )
     return model if weights is None else model._replace(loss=losses.softmax_cross_entropy(weights))
 
 
 def _per_class(requested: tuple[Any, ...], names: list[str]) -> Array:
-    """Return (classes,) f64 weights, from weights in the order of the classes or from pairs of a name and a weight."""
+    """Return (classes,) f64 weights, from weights in the order of the classes or from pairs of a
+    name and a weight.
+    """
     if not isinstance(requested[0], tuple):
         if len(requested) != len(names):
             raise UsageError(
-                f"--class-weights has {counted(len(requested), 'weight')} for {counted(len(names), 'class', 'classes')} "
-                f"({name_list(names)}); give one for each, in that order, or NAME=W,..."
+                f"--class-weights has {counted(len(requested), 'weight')} for "
+                f"{counted(len(names), 'class', 'classes')} ({name_list(names)}); give one for "
+                "each, in that order, or NAME=W,..."
             )
         return np.array(requested, np.float64)
     index_of = {name: i for i, name in enumerate(names)}
@@ -93,24 +112,31 @@ def _per_class(requested: tuple[Any, ...], names: list[str]) -> Array:
     for name, weight in requested:
         if name not in index_of:
             raise UsageError(
-                f"--class-weights names {printable(name)!r}, which is not a class of the data{did_you_mean(name, names)}; "
-                f"classes are {name_list(names)}"
+                f"--class-weights names {printable(name)!r}, which is not a class of the "
+                f"data{did_you_mean(name, names)}; classes are {name_list(names)}"
             )
         weights[index_of[name]] = weight
     if not weights.any():
-        raise UsageError("--class-weights gives all classes the weight 0; give at least one class a larger weight")
+        raise UsageError(
+            "--class-weights gives all classes the weight 0; give at least one class a larger "
+            "weight"
+        )
     return weights
 
 
 def _counts(dataset: Dataset, comm: Communicator) -> Array:
-    """Return (classes,) int64 counts of training samples. If samples are not in memory, each rank reads its shard. Collective."""
+    """Return (classes,) int64 counts of training samples.
+
+    If samples are not in memory, each rank reads its shard. Collective.
+    """
     if dataset.source().in_memory:
         return np.bincount(dataset.y_train, minlength=dataset.classes)
     start = sharding.shard_start(dataset.train_samples, comm.rank, comm.size)
     stop = sharding.shard_start(dataset.train_samples, comm.rank + 1, comm.size)
     counts = np.zeros(dataset.classes, np.int64)
     count = partial(_count_into, counts, dataset, np.arange(start, stop))
-    if dataset.source().in_files:  # users' objects may call collectives, which this wait does not allow
+    if dataset.source().in_files:
+        # users' objects may call collectives, which this wait does not allow
         CommunicatorRanks(comm).on_all(count, "counting the classes")
         return comm.allreduce(counts)
     failure = None
@@ -128,9 +154,16 @@ def _counts(dataset: Dataset, comm: Communicator) -> Array:
 
 def _count_into(counts: Array, dataset: Dataset, index: Array) -> None:
     source = dataset.source()
-    batch = COUNT_BATCH if dataset.features else max(1, min(COUNT_BATCH, COUNT_ELEMENTS // math.prod(dataset.shape)))
+    batch = (
+        COUNT_BATCH
+        if dataset.features
+        else max(1, min(COUNT_BATCH, COUNT_ELEMENTS // math.prod(dataset.shape)))
+    )
     for begin in range(0, len(index), batch):
         _, target = source.gather(index[begin : begin + batch], np.float32)
         if target.ndim != 1:
-            raise DataError(f"--class-weights balanced: expected one class for each sample, got targets of shape {target.shape}")
+            raise DataError(
+                "--class-weights balanced: expected one class for each sample, got targets of "
+                f"shape {target.shape}"
+            )
         counts += np.bincount(target, minlength=dataset.classes)

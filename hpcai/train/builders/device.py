@@ -17,18 +17,29 @@ from hpcai.ops.gpu import device
 from hpcai.train.groups import Compute
 
 FREE_TO_DATA_RATIO = 4
-"""The data set is kept on the device if it takes at most 1 / FREE_TO_DATA_RATIO of the free memory; else each batch is copied
-there.
+"""The data set is kept on the device if it takes at most 1 / FREE_TO_DATA_RATIO of the free memory;
+else each batch is copied there.
 """
 
-ARRAYS = ("x_train", "y_train", "x_test", "y_test", "x_validation", "y_validation", "sample_weights")
+ARRAYS = (
+    "x_train",
+    "y_train",
+    "x_test",
+    "y_test",
+    "x_validation",
+    "y_validation",
+    "sample_weights",
+)
 
 
 def library(compute: Compute, comm: Communicator, gpu: int | None = None) -> Any:
-    """Return this rank's array library, numpy or cupy, and make the rank's device the current one. Collective.
+    """Return this rank's array library, numpy or cupy, and make the rank's device the current one.
 
-    The ranks of a node take its visible devices in turn. With --device auto, all ranks take numpy if any rank has no GPU: GPUs
-    and CPUs round differently, so the replicas would drift apart. gpu: the number of this rank's GPU, if it is not its turn.
+    Collective.
+
+    The ranks of a node take its visible devices in turn. With --device auto, all ranks take numpy
+    if any rank has no GPU: GPUs and CPUs round differently, so the replicas would drift apart. gpu:
+    the number of this rank's GPU, if it is not its turn.
     Raises: UsageError, on all ranks alike, if --device cuda is not possible on some rank.
     """
     if compute.device == "cpu":
@@ -62,8 +73,8 @@ def _take_cpu(comm: Communicator, reason: str) -> Any:
 def gpu_after_failure(compute: Compute, comm: Communicator, joins: bool) -> int | None:
     """Return the number of this rank's GPU on a changed set of ranks; None on CPUs. Collective.
 
-    A survivor keeps the GPU that holds its state. A rank that joins keeps its own if that is free, and else takes the first free
-    one. Survivors come first in `comm`.
+    A survivor keeps the GPU that holds its state. A rank that joins keeps its own if that is free,
+    and else takes the first free one. Survivors come first in `comm`.
     """
     if compute.device == "cpu":
         return None
@@ -83,18 +94,24 @@ def _current_gpu() -> int:
 
 
 def library_of(name: str) -> Any:
-    """Return cupy for --device cuda, else numpy. Not collective: `library` has chosen this rank's GPU."""
+    """Return cupy for --device cuda, else numpy.
+
+    Not collective: `library` has chosen this rank's GPU.
+    """
     return device.import_cupy() if name == "cuda" else np
 
 
 def to_device(dataset: Dataset, xp: Any) -> Dataset:
-    """Return the data set with its arrays in the library `xp` if they fit on the device; else return it unchanged.
+    """Return the data set with its arrays in the library `xp` if they fit on the device; else
+    return it unchanged.
 
     Packed windows stay on the host, which derives their spans while it prefetches a batch.
     """
     if xp is np or not dataset.source().in_memory or dataset.is_packed:
         return dataset
-    arrays: dict[str, Any] = {name: array for name in ARRAYS if (array := getattr(dataset, name)) is not None}
+    arrays: dict[str, Any] = {
+        name: array for name in ARRAYS if (array := getattr(dataset, name)) is not None
+    }
     if FREE_TO_DATA_RATIO * sum(array.nbytes for array in arrays.values()) > device.free_bytes(xp):
         return dataset
     on_device: dict[str, Any] = {name: to_library(array, xp) for name, array in arrays.items()}

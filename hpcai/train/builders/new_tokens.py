@@ -1,8 +1,10 @@
-"""Finds the special tokens of a LoRA run's data that its base model has never learned, such as the end of a turn.
+"""Finds the special tokens of a LoRA run's data that its base model has never learned, such as the
+end of a turn.
 
-Pretraining leaves the rows of unused tokens nearly equal, and a row that was added later is near 0 or the mean of all rows.
-Adapters in the blocks cannot make such a token likelier than its twins, so the run trains its rows too (nn/token_rows.py).
-The rows of other tokens stay frozen, so that the adapters of a chat model are plain LoRA, which more programs can load.
+Pretraining leaves the rows of unused tokens nearly equal, and a row that was added later is near 0
+or the mean of all rows. Adapters in the blocks cannot make such a token likelier than its twins, so
+the run trains its rows too (nn/token_rows.py). The rows of other tokens stay frozen, so that the
+adapters of a chat model are plain LoRA, which more programs can load.
 """
 
 from __future__ import annotations
@@ -20,21 +22,27 @@ from hpcai.data import text
 from hpcai.data.dataset import Dataset
 
 NEAR = 2 / 3
-"""A row is untrained if its nearest neighbor is closer than this fraction of the usual distance. In SmolLM2-135M the fraction
-is 0.03 for the tokens that begin and end a turn.
+"""A row is untrained if its nearest neighbor is closer than this fraction of the usual distance.
+
+In SmolLM2-135M the fraction is 0.03 for the tokens that begin and end a turn.
 """
 
 PROBES = 64
-"""How many rows are measured for the usual distance, and how many are compared with all rows at a time."""
+"""How many rows are measured for the usual distance, and how many are compared with all rows at a
+time.
+"""
 
 COUNTED_TOKENS = 1 << 22
 """How many tokens of a text are counted at a time."""
 
 
 def find(base: CheckpointReader, tokenizer: str | None, dataset: Dataset) -> dict[int, str]:
-    """Return the text of each untrained special token in the training data, by its id. Runs on one rank.
+    """Return the text of each untrained special token in the training data, by its id.
 
-    tokenizer: the value of --tokenizer. Raises: CheckpointError.
+    Runs on one rank.
+
+    tokenizer: the value of --tokenizer.
+    Raises: CheckpointError.
     """
     if not dataset.context:
         return {}
@@ -52,12 +60,17 @@ def find(base: CheckpointReader, tokenizer: str | None, dataset: Dataset) -> dic
 
 
 def _added_tokens(base: CheckpointReader, tokenizer: str | None, vocabulary: int) -> dict[int, str]:
-    """Return the tokenizer's added tokens. Not all are marked as special: Qwen's <tool_call> is not."""
+    """Return the tokenizer's added tokens.
+
+    Not all are marked as special: Qwen's <tool_call> is not.
+    """
     path = Path(tokenizer) if tokenizer else finding.find_file(base.path, text.FILE)
     if path is None:
         return {}
     tokens = text.of_file(path / text.FILE if path.is_dir() else path, vocabulary=vocabulary)
-    return {added["id"]: added["content"] for added in json.loads(tokens.source).get("added_tokens", ())}
+    return {
+        added["id"]: added["content"] for added in json.loads(tokens.source).get("added_tokens", ())
+    }
 
 
 def _occurring(dataset: Dataset) -> Array:
@@ -75,7 +88,9 @@ def _occurring(dataset: Dataset) -> Array:
 
 
 def are_untrained(matrix: Array, tokens: Array) -> Array:
-    """Return for each of these tokens whether its row is unusually near another row, the mean of all rows, or 0."""
+    """Return for each of these tokens whether its row is unusually near another row, the mean of
+    all rows, or 0.
+    """
     probes = np.linspace(0, len(matrix) - 1, PROBES).astype(np.int64)
     distances = _distances_to_nearest(matrix, np.concatenate([probes, tokens]))
     usual = np.quantile(distances[:PROBES], 0.75)  # many rows may be untrained
@@ -83,7 +98,9 @@ def are_untrained(matrix: Array, tokens: Array) -> Array:
 
 
 def _distances_to_nearest(matrix: Array, tokens: Array) -> Array:
-    """Return the distance from each token's row to the nearest of: the other rows, the mean of all rows, and 0."""
+    """Return the distance from each token's row to the nearest of: the other rows, the mean of all
+    rows, and 0.
+    """
     squares = np.einsum("ij,ij->i", matrix, matrix)
     mean = matrix.mean(0)
     nearest = []

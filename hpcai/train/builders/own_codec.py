@@ -1,4 +1,7 @@
-"""A user's own codec, named as in --compress my_codec.py:make. It only ever gets arrays of the run's device."""
+"""A user's own codec, named as in --compress my_codec.py:make.
+
+It only ever gets arrays of the run's device.
+"""
 
 from __future__ import annotations
 
@@ -21,42 +24,60 @@ def build(name: str) -> Codec:
     """Return the codec of that name. Raises: UsageError."""
     built = user_objects.built_codec(name)
     if not isinstance(built, Codec):
-        raise UsageError(f"--compress {name} gave {type(built).__name__}; expected an hpcai.compress.codec.Codec")
+        raise UsageError(
+            f"--compress {name} gave {type(built).__name__}; expected an hpcai.compress.codec.Codec"
+        )
     return built
 
 
 def check(name: str, xp: Any) -> None:
-    """Raise UsageError unless the codec encodes and decodes arrays of the library xp, and checkpoints can hold its state."""
+    """Raise UsageError unless the codec encodes and decodes arrays of the library xp, and
+    checkpoints can hold its state.
+    """
     try:
         codec = build(name)
     except ImportError as error:
-        raise UsageError(f"--compress {name} cannot be imported ({one_line(error)}); install what it needs") from error
+        raise UsageError(
+            f"--compress {name} cannot be imported ({one_line(error)}); install what it needs"
+        ) from error
     x = to_library(np.linspace(-1, 1, PROBE_SIZE, dtype=np.float32), xp)
     try:
         payload, state = codec.encode(x, codec.init(x))
         decoded = codec.decode(payload, x.size)
     except Exception as error:  # Numba and cupy have errors of their own
-        advice = "a codec for cupy needs --device cuda" if xp is np else "if it is written for numpy, use --device cpu"
+        advice = (
+            "a codec for cupy needs --device cuda"
+            if xp is np
+            else "if it is written for numpy, use --device cpu"
+        )
         raise UsageError(
-            f"--compress {name}: expected a codec that takes {xp.__name__} arrays, got {type(error).__name__}: "
-            f"{one_line(error)}; {advice}"
+            f"--compress {name}: expected a codec that takes {xp.__name__} arrays, got "
+            f"{type(error).__name__}: {one_line(error)}; {advice}"
         ) from error
-    if not isinstance(payload, tuple) or not all(_is_of(xp, part) and part.flags.c_contiguous for part in payload):
+    if not isinstance(payload, tuple) or not all(
+        _is_of(xp, part) and part.flags.c_contiguous for part in payload
+    ):
         raise UsageError(
-            f"--compress {name}: expected a tuple of contiguous {xp.__name__} arrays as the payload, got {_described(payload)}"
+            f"--compress {name}: expected a tuple of contiguous {xp.__name__} arrays as the "
+            f"payload, got {_described(payload)}"
         )
     sizes = [part.itemsize for part in payload]
     if sizes != sorted(sizes, reverse=True):
         raise UsageError(
-            f"--compress {name}: expected the payload's widest dtype first, got {_described(payload)}; reorder the arrays, "
-            "which are sent without gaps and must stay aligned"
+            f"--compress {name}: expected the payload's widest dtype first, got "
+            f"{_described(payload)}; reorder the arrays, which are sent without gaps and must "
+            "stay aligned"
         )
     if not _is_of(xp, decoded) or decoded.dtype != np.float32 or decoded.shape != x.shape:
-        raise UsageError(f"--compress {name}: expected decode to return {_described(x)}, got {_described(decoded)}")
+        raise UsageError(
+            f"--compress {name}: expected decode to return {_described(x)}, got "
+            f"{_described(decoded)}"
+        )
     if not _is_counter(state):
         raise UsageError(
-            f"--compress {name}: expected None, an int or a tuple of ints as the codec's state, got {_described(state)}; "
-            "checkpoints hold no other state, and error feedback keeps the residual itself"
+            f"--compress {name}: expected None, an int or a tuple of ints as the codec's state, "
+            f"got {_described(state)}; checkpoints hold no other state, and error feedback keeps "
+            "the residual itself"
         )
 
 
@@ -65,10 +86,18 @@ def _is_of(xp: Any, x: Any) -> bool:
 
 
 def _is_counter(state: Any) -> bool:
-    return all(map(_is_counter, state)) if isinstance(state, tuple) else state is None or type(state) is int
+    return (
+        all(map(_is_counter, state))
+        if isinstance(state, tuple)
+        else state is None or type(state) is int
+    )
 
 
 def _described(value: Any) -> str:
     if isinstance(value, tuple):
         return f"({', '.join(map(_described, value))})"
-    return f"{namespace(value).__name__} {value.dtype}{list(value.shape)}" if is_array(value) else described(value)
+    return (
+        f"{namespace(value).__name__} {value.dtype}{list(value.shape)}"
+        if is_array(value)
+        else described(value)
+    )

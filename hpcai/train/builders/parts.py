@@ -1,4 +1,6 @@
-"""Build the parts of a replica from their settings: the model and its pipeline stages, optimizer, reducers, schedule."""
+"""Build the parts of a replica from their settings: the model and its pipeline stages, optimizer,
+reducers, schedule.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +53,9 @@ def build_plan(parallelism: Parallelism, mesh: Mesh) -> Plan:
     """Return the pipeline's schedule. A single stage computes micro-batches one after another."""
     if mesh.pp.size == 1:
         return plans.one_f_one_b(1, parallelism.micro_batches)
-    return plans.plan(parallelism.pipeline_schedule, mesh.pp.size, parallelism.micro_batches, parallelism.chunks)
+    return plans.plan(
+        parallelism.pipeline_schedule, mesh.pp.size, parallelism.micro_batches, parallelism.chunks
+    )
 
 
 def build_stages(
@@ -66,8 +70,8 @@ def build_stages(
 ) -> tuple[Model, Stages, Cut]:
     """Return this rank's layers, their pipeline stages, and the cut between stages. Collective.
 
-    xp: the library of the arrays. Without a pipeline a rank has all layers. Stages follow `cut`, else the seconds that each group
-    of layers takes on rank 0.
+    xp: the library of the arrays. Without a pipeline a rank has all layers. Stages follow `cut`,
+    else the seconds that each group of layers takes on rank 0.
     """
     ranks = mesh.pp.size
     chunks = parallelism.chunks
@@ -75,7 +79,8 @@ def build_stages(
         cuts.balanced_cut([1.0] * len(cuts.groups(whole)), ranks * chunks)
         plans.plan(parallelism.pipeline_schedule, ranks, parallelism.micro_batches, chunks)
     batch = min(batch, dataset.train_samples)
-    samples = max(1, batch // (mesh.dp.size * parallelism.micro_batches)) if ranks > 1 else 0  # only cuts are measured
+    # only cuts are measured
+    samples = max(1, batch // (mesh.dp.size * parallelism.micro_batches)) if ranks > 1 else 0
     x = xp.zeros((samples, *dataset.shape), np.int64 if dataset.context else dtype)
     stages, cut = divide(whole, mesh, x, dtype, chunks, cut)
     recompute = tuple(cuts.groups(stages.model)) if parallelism.recompute else None
@@ -83,10 +88,14 @@ def build_stages(
 
 
 def overlaps(overlap: str, strategy: StrategySettings, zero: int, mesh: Mesh) -> bool:
-    """Return whether gradients may be reduced while backward computes the next ones; by default, between nodes. Collective.
+    """Return whether gradients may be reduced while backward computes the next ones; by default,
+    between nodes.
 
-    On one node ranks exchange data through shared memory, and a thread would only take the core from backward. If other axes or
-    shards communicate during backward, a thread would interfere. Raises: UsageError if MPI does not allow the thread.
+    Collective.
+
+    On one node ranks exchange data through shared memory, and a thread would only take the core
+    from backward. If other axes or shards communicate during backward, a thread would interfere.
+    Raises: UsageError if MPI does not allow the thread.
     """
     comm = mesh.world
     in_buckets = strategy.has_servers or strategy.is_sync
@@ -95,7 +104,8 @@ def overlaps(overlap: str, strategy: StrategySettings, zero: int, mesh: Mesh) ->
     if not votes.all_true(comm, comm.transport.serves_threads()):
         if overlap == "always":
             raise UsageError(
-                f"--overlap always needs MPI_THREAD_SERIALIZED, which {comm.transport.describe()} does not offer here"
+                f"--overlap always needs MPI_THREAD_SERIALIZED, which {comm.transport.describe()} "
+                "does not offer here"
             )
         return False
     return overlap == "always" or len(comm.layout.nodes) > 1
@@ -106,13 +116,17 @@ def build_model(settings: ModelSettings, dataset: Dataset, split: Split = WHOLE)
 
     split: the tensor-parallel part of a language model that this rank holds. Raises: UsageError.
     """
-    model = class_weights.with_weighted_loss(_build_model(settings, dataset, split), settings.has_class_weights, dataset)
+    model = class_weights.with_weighted_loss(
+        _build_model(settings, dataset, split), settings.has_class_weights, dataset
+    )
     return packed.packed(model, split) if dataset.is_packed else model
 
 
 def _build_model(settings: ModelSettings, dataset: Dataset, split: Split) -> Model:
     if settings.builtin is not None:
-        return settings.builtin.build(ModelInputs.parse(dataset.inputs).model_shape, dataset.classes, split, dataset.outputs)
+        return settings.builtin.build(
+            ModelInputs.parse(dataset.inputs).model_shape, dataset.classes, split, dataset.outputs
+        )
     if settings.is_private:  # the user's function must not learn from the training samples
         dataset = dataset._replace(x_train=dataset.x_test, y_train=dataset.y_test)
     assert settings.own is not None
@@ -132,27 +146,45 @@ def require_matrices(model: Model) -> None:
     """Raise UsageError if a whole model has nothing for --optimizer muon to orthogonalize."""
     if not matrices.hidden(model, model):
         raise UsageError(
-            f"--optimizer muon is for matrices between the first and the last layer, and model {model.name} has none; take adamw"
+            "--optimizer muon is for matrices between the first and the last layer, and model "
+            f"{model.name} has none; take adamw"
         )
 
 
 def with_muon(settings: OptimizerSettings, model: Model, whole: Model, inner: Strategy) -> Strategy:
-    """Return `inner` wrapped with Muon's updates of the hidden matrices of `model`, which is this rank's part of `whole`."""
-    return orthogonalised(inner, matrices.hidden(model, whole), settings.values["momentum"], settings.values["weight_decay"])
+    """Return `inner` wrapped with Muon's updates of the hidden matrices of `model`, which is this
+    rank's part of `whole`.
+    """
+    return orthogonalised(
+        inner,
+        matrices.hidden(model, whole),
+        settings.values["momentum"],
+        settings.values["weight_decay"],
+    )
 
 
 def build_reducers(
-    compression: CompressionSettings, model: Model, buckets: list[slice], ranks: int, tensor_parallel: bool = False
+    compression: CompressionSettings,
+    model: Model,
+    buckets: list[slice],
+    ranks: int,
+    tensor_parallel: bool = False,
 ) -> list[BucketReducer]:
     """Return a reducer for each bucket; an empty list if gradients are summed uncompressed.
 
-    Arrays that every tensor-parallel rank holds whole are sent uncompressed. A codec would mix such an array with neighboring
-    arrays that differ between those ranks, and the copies would drift apart.
+    Arrays that every tensor-parallel rank holds whole are sent uncompressed. A codec would mix such
+    an array with neighboring arrays that differ between those ranks, and the copies would drift
+    apart.
     """
     if compression.codec in ("none", "reproducible"):
         return []
-    copies = {name for name, parameter in models.parameters(model).items() if tensor_parallel and parameter.whole is None}
-    own_codec_of = cache(own_codec.build)  # one object for each name, so that neighbors with it form one part
+    copies = {
+        name
+        for name, parameter in models.parameters(model).items()
+        if tensor_parallel and parameter.whole is None
+    }
+    # one object for each name, so that neighbors with it form one part
+    own_codec_of = cache(own_codec.build)
 
     def codec_of(name: str) -> str | Codec:
         choice = "none" if name in copies else _choice(compression, name)
@@ -169,13 +201,19 @@ def build_reducers(
 
 
 def build_strategy(
-    settings: StrategySettings, compression: CompressionSettings, failures: Failures, setup: Setup, inner: Strategy
+    settings: StrategySettings,
+    compression: CompressionSettings,
+    failures: Failures,
+    setup: Setup,
+    inner: Strategy,
 ) -> Strategy:
     """Return the strategy for replicas that differ. inner: the strategy within each replica."""
 
     def reducers(layout: Layout, cuts: Sequence[slice]) -> list[BucketReducer]:
         model = setup.model._replace(layout=layout)
-        return build_reducers(compression, model, list(cuts), setup.mesh.dp.size, setup.mesh.tp.size > 1)
+        return build_reducers(
+            compression, model, list(cuts), setup.mesh.dp.size, setup.mesh.tp.size > 1
+        )
 
     messages = strategies.MessageCompression(
         compression.codec, compression.seed, compression.smallest, compression.error_feedback
@@ -194,7 +232,10 @@ def build_strategy(
 
 def _choice(compression: CompressionSettings, name: str) -> str:
     """Return the name of the codec for the array of that name."""
-    return next((choice for pattern, choice in compression.exceptions if fnmatch(name, pattern)), compression.codec)
+    return next(
+        (choice for pattern, choice in compression.exceptions if fnmatch(name, pattern)),
+        compression.codec,
+    )
 
 
 def build_schedule(lr: LearningRate, steps: int) -> Schedule:

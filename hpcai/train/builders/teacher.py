@@ -1,4 +1,6 @@
-"""Distillation (--teacher): load another checkpoint's model, and add its probabilities to the loss of the run's model."""
+"""Distillation (--teacher): load another checkpoint's model, and add its probabilities to the loss
+of the run's model.
+"""
 
 from __future__ import annotations
 
@@ -24,22 +26,31 @@ LOSSES = ("softmax_cross_entropy", "token_cross_entropy")
 """The losses of models that give a score for each class."""
 
 
-def require(place: str, dataset: Dataset, student: Model, has_class_weights: bool, resumes: bool = False) -> None:
-    """Raise CheckpointError or UsageError if the teacher cannot teach this model on this data. Reads no parameters.
+def require(
+    place: str, dataset: Dataset, student: Model, has_class_weights: bool, resumes: bool = False
+) -> None:
+    """Raise CheckpointError or UsageError if the teacher cannot teach this model on this data.
 
-    resumes: whether the run has a checkpoint. It then continues with the teacher that an earlier version may have accepted.
+    Reads no parameters.
+
+    resumes: whether the run has a checkpoint. It then continues with the teacher that an earlier
+    version may have accepted.
     """
     path = f"--teacher {place}"
     is_weighted = has_class_weights or student.loss.is_weighted
     if not dataset.classes or dataset.features or student.loss.name not in LOSSES or is_weighted:
         raise UsageError(
-            f"{path}: a teacher is for models with a score for each class and the usual loss, without --class-weights"
+            f"{path}: a teacher is for models with a score for each class and the usual loss, "
+            "without --class-weights"
         )
     checkpoint = finding.newest(place)
     meta = older.completed(checkpoint.meta, checkpoint.path)
     weights.require_unquantised(path, meta, "a teacher")
     if meta["inputs"]["own_model"]:
-        raise CheckpointError(f"{path} has a model of your own; a teacher is one that --model names: {', '.join(table.MODELS)}")
+        raise CheckpointError(
+            f"{path} has a model of your own; a teacher is one that --model names: "
+            f"{', '.join(table.MODELS)}"
+        )
     try:
         source_model.require_data(path, meta, DataSpec.of(dataset))
     except CheckpointError as error:
@@ -51,9 +62,12 @@ def require(place: str, dataset: Dataset, student: Model, has_class_weights: boo
 def with_teacher(
     student: Model, settings: TeacherSettings | None, comm: Communicator, dtype: np.dtype, xp: Any
 ) -> tuple[Model, dict[str, str] | None]:
-    """Return the model with the teacher in its loss, and a record of the teacher's checkpoint. Collective.
+    """Return the model with the teacher in its loss, and a record of the teacher's checkpoint.
 
-    Without --teacher, return the unchanged model and None. Rank 0 reads the teacher, and each rank holds all of it.
+    Collective.
+
+    Without --teacher, return the unchanged model and None. Rank 0 reads the teacher, and each rank
+    holds all of it.
     Raises: CheckpointError, on all ranks alike.
     """
     if settings is None:

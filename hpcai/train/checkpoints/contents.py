@@ -1,4 +1,6 @@
-"""What a checkpoint of training holds: the replica's arrays, and what the manifest says about the run."""
+"""What a checkpoint of training holds: the replica's arrays, and what the manifest says about the
+run.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,10 @@ T = TypeVar("T")
 
 
 class ReplicaState:
-    """The RunState of training. Before the arrays change after a capture, call `replica.snapshot.wait_before_change`."""
+    """The RunState of training.
+
+    Before the arrays change after a capture, call `replica.snapshot.wait_before_change`.
+    """
 
     def __init__(self, record: OptionsRecord, replica: Replica, progress: Progress):
         self._record = record
@@ -48,11 +53,17 @@ class ReplicaState:
         )
 
     def _of_each_layout(self, value: T) -> list[T]:
-        """Return on rank 0 the value of each layout's first rank, and on other ranks their own value. Collective."""
+        """Return on rank 0 the value of each layout's first rank, and on other ranks their own
+        value.
+
+        Collective.
+        """
         mesh = self._replica.mesh
         if mesh.dp.size == mesh.world.size:
             return [value]
-        numbered = mesh.world.gather_object((arrays.layout_index(self._replica), value) if mesh.dp.rank == 0 else None)
+        numbered = mesh.world.gather_object(
+            (arrays.layout_index(self._replica), value) if mesh.dp.rank == 0 else None
+        )
         if numbered is None:
             return [value]
         by_index = dict(pair for pair in numbered if pair is not None)
@@ -62,7 +73,11 @@ class ReplicaState:
 def _meta(record: OptionsRecord, replica: Replica, progress: Progress, rank: int) -> dict[str, Any]:
     """Return what a checkpoint's manifest says about the run."""
     meta: dict[str, Any] = {"identity": identity.of(record, replica), "progress": progress.fields()}
-    meta |= {"compress": record.value("compress"), "cut": replica.cut, "options": record.affecting_results()}
+    meta |= {
+        "compress": record.value("compress"),
+        "cut": replica.cut,
+        "options": record.affecting_results(),
+    }
     meta["data"] = identity.data_of(replica)
     if time := (replica.contents or {}).get(identity.TEMPLATE_TIME):
         meta[identity.TEMPLATE_TIME] = time

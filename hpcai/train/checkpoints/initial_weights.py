@@ -11,16 +11,25 @@ from hpcai.train.state import restoring
 
 
 def initialize(path: str | None, replica: Replica, comm: Communicator) -> list[dict[str, str]]:
-    """Fill a fresh replica's parameters from `path`, that of --weights, if any; return the run's parent records. Collective.
+    """Fill a fresh replica's parameters from `path`, that of --weights, if any; return the run's
+    parent records.
 
-    Raises: CheckpointError, on all ranks alike, if the checkpoint does not exist or its parameters do not match this run's model.
+    Collective.
+
+    Raises: CheckpointError, on all ranks alike, if the checkpoint does not exist or its parameters
+        do not match this run's model.
     """
     if path is None:
         replica.strategy.restored(replica.state)
         return []
     if replica.base is None:
         checkpoint = comm.on_root(lambda: source_model.open_for(path, replica.whole))
-        restoring.restore(replica, comm.on_all(lambda: restoring.read(replica, checkpoint, only_parameters=True)), [], {})
+        restoring.restore(
+            replica,
+            comm.on_all(lambda: restoring.read(replica, checkpoint, only_parameters=True)),
+            [],
+            {},
+        )
     else:  # the replica has these parameters as frozen ones
         checkpoint = comm.on_root(lambda: finding.newest(path))
         replica.strategy.restored(replica.state)
@@ -29,7 +38,9 @@ def initialize(path: str | None, replica: Replica, comm: Communicator) -> list[d
 
 
 def keep_eos_tokens(replica: Replica, checkpoint: CheckpointReader) -> None:
-    """Copy the checkpoint's end-of-text tokens and config.json to the replica; a pretrained language model has them."""
+    """Copy the checkpoint's end-of-text tokens and config.json to the replica; a pretrained
+    language model has them.
+    """
     inputs = checkpoint.described.inputs
     if inputs.eos_token_ids:
         replica.inputs["eos_token_ids"] = list(inputs.eos_token_ids)

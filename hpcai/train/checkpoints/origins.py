@@ -1,4 +1,6 @@
-"""The checkpoints from which a run takes something: the one that it resumes, and those of --weights and --teacher."""
+"""The checkpoints from which a run takes something: the one that it resumes, and those of --weights
+and --teacher.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,10 @@ from hpcai.run.folder import RunFolder
 
 @dataclasses.dataclass(frozen=True)
 class Origins:
-    """The places of these checkpoints. The resumed one is opened once, on the rank that asks for it."""
+    """The places of these checkpoints.
+
+    The resumed one is opened once, on the rank that asks for it.
+    """
 
     folder: RunFolder
     weights: str | None = None
@@ -25,7 +30,10 @@ class Origins:
 
     @functools.cached_property
     def resumed(self) -> CheckpointReader | None:
-        """The checkpoint that the run resumes; None if there is none that it could resume. Raises: CheckpointError, OSError."""
+        """The checkpoint that the run resumes; None if there is none that it could resume.
+
+        Raises: CheckpointError, OSError.
+        """
         reader = self.folder.newest()
         return reader if reader is not None and reader.kind == "training" else None
 
@@ -40,7 +48,9 @@ class Origins:
         return {} if self.resumed is None else self.resumed.meta
 
     def readable_resumed_meta(self) -> dict[str, Any]:
-        """Return `resumed_meta`; empty after an error, which is reported when the checkpoint is read."""
+        """Return `resumed_meta`; empty after an error, which is reported when the checkpoint is
+        read.
+        """
         try:
             return self.resumed_meta
         except (CheckpointError, OSError):
@@ -69,7 +79,10 @@ class Origins:
             return True  # opening the run reports the error
 
     def refresh(self) -> None:
-        """Forget `resumed` unless it is still the newest. Another job may have written one while this one waited for the lock."""
+        """Forget `resumed` unless it is still the newest.
+
+        Another job may have written one while this one waited for the lock.
+        """
         if (reader := vars(self).get("resumed")) is not None:
             store, name = self.folder.resumed()
             if name or store.names()[-1:] == [naming.name_of(reader.step)]:

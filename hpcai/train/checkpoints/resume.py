@@ -32,20 +32,29 @@ WRITTEN = (*RUN_FILES, "loss.png", *BESIDE_WEIGHTS, ledger.FILE)
 
 
 def is_outdated(origins: Origins, store: Store, step: int) -> bool:
-    """Return whether the resumed checkpoint is from an earlier version and lacks what predictions need.
+    """Return whether the resumed checkpoint is from an earlier version and lacks what predictions
+    need.
 
-    Such a checkpoint is written again, even if no step is left. Only a local folder can replace a checkpoint atomically, so in
-    other stores the old checkpoint stays.
+    Such a checkpoint is written again, even if no step is left. Only a local folder can replace a
+    checkpoint atomically, so in other stores the old checkpoint stays.
     """
     meta = origins.resumed_meta
-    return bool(meta) and "inputs" not in meta and (isinstance(store, LocalStore) or naming.name_of(step) not in store.names())
+    return (
+        bool(meta)
+        and "inputs" not in meta
+        and (isinstance(store, LocalStore) or naming.name_of(step) not in store.names())
+    )
 
 
 def changed(origins: Origins, record: OptionsRecord, step: int) -> str:
-    """Describe the options that differ from those of the resumed checkpoint, which has this step. On one rank."""
+    """Describe the options that differ from those of the resumed checkpoint, which has this step.
+
+    On one rank.
+    """
     with contextlib.suppress(CheckpointError, OSError):
         source = origins.resumed
-        if source is not None and source.step != step:  # its arrays were broken, so the run has taken an older one
+        if source is not None and source.step != step:
+            # its arrays were broken, so the run has taken an older one
             source = format.open_checkpoint(origins.folder.resumed()[0], naming.name_of(step))
         if source is not None:
             return record.changes_since(source.meta.get("options"))
@@ -53,7 +62,11 @@ def changed(origins: Origins, record: OptionsRecord, step: int) -> str:
 
 
 def cut(origins: Origins, parallelism: Parallelism, comm: Communicator) -> Cut:
-    """Return the cut of pipeline stages in the resumed checkpoint, if it has as many stages; else None. Collective."""
+    """Return the cut of pipeline stages in the resumed checkpoint, if it has as many stages; else
+    None.
+
+    Collective.
+    """
     ranks = parallelism.axes.pp
 
     def find() -> Cut:
@@ -67,7 +80,10 @@ def cut(origins: Origins, parallelism: Parallelism, comm: Communicator) -> Cut:
 
 
 def bucket_bytes(origins: Origins, comm: Communicator) -> int | None:
-    """Return the resumed checkpoint's size of buckets, if it was written on this layout of several nodes. Collective.
+    """Return the resumed checkpoint's size of buckets, if it was written on this layout of several
+    nodes.
+
+    Collective.
 
     A checkpoint that records no size is from a version whose overlapped buckets had a fixed size.
     """
@@ -84,23 +100,30 @@ def bucket_bytes(origins: Origins, comm: Communicator) -> int | None:
 
 
 def start(origins: Origins, record: OptionsRecord, replica: Replica, run: Run) -> Progress:
-    """Return the progress from which to begin. With a checkpoint, `replica` is filled from it. Without one, files of an earlier
-    run in the folder are moved to previous-N, so that runs do not mix. Collective.
+    """Return the progress from which to begin.
 
-    Raises: CheckpointError, on all ranks, if no candidate can be read, or the checkpoint belongs to another run.
+    With a checkpoint, `replica` is filled from it. Without one, files of an earlier run in the
+    folder are moved to previous-N, so that runs do not mix. Collective.
+
+    Raises: CheckpointError, on all ranks, if no candidate can be read, or the checkpoint belongs to
+        another run.
     """
     return restored(origins, record, replica, run.resume) or start_afresh(origins, replica)
 
 
 def start_afresh(origins: Origins, replica: Replica, is_private: bool = False) -> Progress:
-    """Give the replica the parameters of --weights, if any, and move an earlier run's files aside. Collective."""
+    """Give the replica the parameters of --weights, if any, and move an earlier run's files aside.
+
+    Collective.
+    """
     comm = replica.mesh.world
     folder = origins.folder
     comm.on_root(folder.require_free)
     parents = initial_weights.initialize(origins.weights, replica, comm)
     if replica.teacher:
         parents.append(replica.teacher)
-    kept = ledger.FILE if is_private and folder.resume != "never" else ""  # steps before the first checkpoint count
+    # steps before the first checkpoint count
+    kept = ledger.FILE if is_private and folder.resume != "never" else ""
 
     def set_aside() -> None:
         if folder.set_aside(name for name in WRITTEN if name != kept):
@@ -110,8 +133,12 @@ def start_afresh(origins: Origins, replica: Replica, is_private: bool = False) -
     return Progress(parents=parents)
 
 
-def restored(origins: Origins, record: OptionsRecord, replica: Replica, search: Search | None = None) -> Progress | None:
-    """Fill `replica` from a checkpoint as in `start`; return None if there are no checkpoints. Writes nothing. Collective.
+def restored(
+    origins: Origins, record: OptionsRecord, replica: Replica, search: Search | None = None
+) -> Progress | None:
+    """Fill `replica` from a checkpoint as in `start`; return None if there are no checkpoints.
+
+    Writes nothing. Collective.
 
     search: `Run.resume`; None where no run is open.
     """
@@ -141,7 +168,9 @@ def _restore(loaded: _Loaded, replica: Replica, comm: Communicator) -> Progress:
     layout_index = arrays.layout_index(replica)
     counters = meta["counters"]
     named = {"loss_scale": meta["loss_scale"]} | (meta.get("strategy") or {})
-    restoring.restore(replica, loaded.read, counters[layout_index if layout_index < len(counters) else 0], named)
+    restoring.restore(
+        replica, loaded.read, counters[layout_index if layout_index < len(counters) else 0], named
+    )
     progress = Progress.of(meta["progress"])
     earlier = loaded.source.record.parents
     resumed = comm.on_root(lambda: initial_weights.parent("resume", loaded.source))

@@ -16,7 +16,10 @@ from hpcai.nn.models import Model
 
 
 def download(path: str | None, comm: Communicator) -> None:
-    """Download the weights if a path names a model on the hub, however long that takes. Collective. Raises: CheckpointError."""
+    """Download the weights if a path names a model on the hub, however long that takes. Collective.
+
+    Raises: CheckpointError.
+    """
     if path and comm.on_root(lambda: hub.is_name(path)):
         comm.on_root(lambda: finding.newest(path).fetch(), slow=True)
 
@@ -24,23 +27,32 @@ def download(path: str | None, comm: Communicator) -> None:
 def open_for(path: str, whole: Model, fetch: bool = True) -> CheckpointReader:
     """Open a checkpoint. fetch: also download the weights of a model on the hub.
 
-    Raises: CheckpointError if it does not exist, or its parameters are not those of the whole model.
+    Raises: CheckpointError if it does not exist, or its parameters are not those of the whole
+        model.
     """
     checkpoint = finding.newest(path).fetch() if fetch else finding.newest(path)
     checkpoint.require_kind("training", "model")
     weights.require_unquantised(checkpoint.path, checkpoint.meta, "trained further")
     stored = adapters.merged_model(checkpoint).shapes
-    expected = {name: tuple(parameter.whole or parameter.shape) for name, parameter in models.parameters(whole).items()}
-    if differing := next((name for name in expected | stored if expected.get(name) != stored.get(name)), None):
+    expected = {
+        name: tuple(parameter.whole or parameter.shape)
+        for name, parameter in models.parameters(whole).items()
+    }
+    if differing := next(
+        (name for name in expected | stored if expected.get(name) != stored.get(name)), None
+    ):
         raise CheckpointError(
-            f"--weights {path} has {_shape(stored, differing)}, but the model of this run {_shape(expected, differing)}; "
-            "give the options that made the checkpoint's model"
+            f"--weights {path} has {_shape(stored, differing)}, but the model of this run "
+            f"{_shape(expected, differing)}; give the options that made the checkpoint's model"
         )
     return checkpoint
 
 
 def require_data(where: str, meta: dict[str, Any], data: DataSpec, transfer: bool = False) -> None:
-    """Compare a checkpoint's model with the run's data by `require_match`, and print its warnings. Raises: CheckpointError."""
+    """Compare a checkpoint's model with the run's data by `require_match`, and print its warnings.
+
+    Raises: CheckpointError.
+    """
     try:
         warnings = require_match(DataSpec.of_checkpoint(meta), data, where, transfer)
     except DataError as error:

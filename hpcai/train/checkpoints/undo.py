@@ -1,7 +1,8 @@
 """Restores a run's folders if a fresh run is refused after it has begun to write.
 
-Some refusals need the first step, such as those for too little memory or for a broken sample. By then the files of an earlier run
-were moved aside, and the corrected command would no longer find its --weights among them.
+Some refusals need the first step, such as those for too little memory or for a broken sample. By
+then the files of an earlier run were moved aside, and the corrected command would no longer find
+its --weights among them.
 """
 
 from __future__ import annotations
@@ -32,34 +33,51 @@ class FolderUndo:
         self._metrics: bytes | None = None
 
     def record(self) -> None:
-        """Note what the folders hold. Call it on rank 0, which holds their locks, before the run writes. Raises: OSError."""
+        """Note what the folders hold.
+
+        Call it on rank 0, which holds their locks, before the run writes.
+        Raises: OSError.
+        """
         self._existed = {path for path in self._outputs() if path.exists()}
         for folder in self._folders:
-            self._asides[folder] = folder / naming.next_previous(path.name for path in _children(folder))
+            self._asides[folder] = folder / naming.next_previous(
+                path.name for path in _children(folder)
+            )
         metrics = outputs.metrics_path(self._files)
-        if self._files.monitoring.metrics_file and metrics.is_file():  # it is not moved aside, and a fresh run empties it
+        if self._files.monitoring.metrics_file and metrics.is_file():
+            # it is not moved aside, and a fresh run empties it
             self._metrics = metrics.read_bytes()
 
     @contextlib.contextmanager
     def on_refusal(self, has_begun: Callable[[], bool]) -> Iterator[None]:
         """Restore the folders if the body is refused before the run has begun. Not collective.
 
-        Rank 0 gets RankFailed if another rank is refused first. The failure's logs then stay, unless they displace a run.
+        Rank 0 gets RankFailed if another rank is refused first. The failure's logs then stay,
+        unless they displace a run.
         """
         try:
             yield
         except (*REFUSALS, RankFailed) as refusal:
             try:
                 has_moved = any(aside.exists() for aside in self._asides.values())
-                if self._asides and not has_begun() and (has_moved or isinstance(refusal, REFUSALS)):
+                if (
+                    self._asides
+                    and not has_begun()
+                    and (has_moved or isinstance(refusal, REFUSALS))
+                ):
                     self._restore()
             except OSError as error:
                 log.warn(f"the run's folder could not be restored: {error}")
             raise
 
     def _restore(self) -> None:
-        """Delete the files that the run has created, and move the earlier run's files back. Raises: OSError."""
-        moves = [move for folder, aside in self._asides.items() for move in _moves_back(aside, folder)]
+        """Delete the files that the run has created, and move the earlier run's files back.
+
+        Raises: OSError.
+        """
+        moves = [
+            move for folder, aside in self._asides.items() for move in _moves_back(aside, folder)
+        ]
         replaced = {target for _, target in moves}
         for path in self._outputs():
             if path.is_file() and (path in replaced or path not in self._existed):
@@ -76,12 +94,19 @@ class FolderUndo:
         if tensorboard.exists() and tensorboard not in self._existed:
             tensorboard.rmdir()
         if moves:
-            log.notice(f"the run made no step, so the files of the earlier run are back in {self._folders[0]}")
+            log.notice(
+                "the run made no step, so the files of the earlier run are back in "
+                f"{self._folders[0]}"
+            )
 
     def _outputs(self) -> list[Path]:
         """List the paths that a run may write before its first step ends."""
         named = [folder / name for folder in self._folders for name in resume.WRITTEN]
-        return [*named, *outputs.files(self._files), *_children(outputs.tensorboard_folder(self._files))]
+        return [
+            *named,
+            *outputs.files(self._files),
+            *_children(outputs.tensorboard_folder(self._files)),
+        ]
 
 
 def _children(folder: Path) -> list[Path]:
@@ -89,7 +114,10 @@ def _children(folder: Path) -> list[Path]:
 
 
 def _moves_back(aside: Path, folder: Path) -> Iterator[tuple[Path, Path]]:
-    """Yield the renames that undo a move into `aside`. A folder that has stayed, for its lock, gets its contents back."""
+    """Yield the renames that undo a move into `aside`.
+
+    A folder that has stayed, for its lock, gets its contents back.
+    """
     for source in _children(aside):
         target = folder / source.name
         if source.is_dir() and target.is_dir():

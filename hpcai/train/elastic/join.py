@@ -1,5 +1,6 @@
-"""`python -m hpcai.train.elastic.join`: a rank that replaces a failed one (--elastic grow). Other ranks start this command, not
-users.
+"""`python -m hpcai.train.elastic.join`: a rank that replaces a failed one (--elastic grow).
+
+Other ranks start this command, not users.
 """
 
 from __future__ import annotations
@@ -22,8 +23,10 @@ from hpcai.train.replica import Replica
 
 def main() -> int:
     """Join the running run, and return the exit code that all ranks return."""
-    handlers.ignore((signal.SIGUSR1, signal.SIGTERM))  # the other ranks handle signals for all; this rank is not ready yet
-    if commands.is_shadowed():  # Python was started without the working folder, which may have the user's model
+    # the other ranks handle signals for all; this rank is not ready yet
+    handlers.ignore((signal.SIGUSR1, signal.SIGTERM))
+    if commands.is_shadowed():
+        # Python was started without the working folder, which may have the user's model
         commands.add_working_folder()
     timeouts.survive_timeouts()
     transport = job.merge_with_parents()
@@ -33,13 +36,20 @@ def main() -> int:
         comm = job.join(transport)
         return comm, newcomers.join(comm)
 
-    with deadlines.collective_deadline("joining the others", RanksLost.exit_code, job.JOIN_TIMEOUT_S):
+    with deadlines.collective_deadline(
+        "joining the others", RanksLost.exit_code, job.JOIN_TIMEOUT_S
+    ):
         outcome = run_and_agree(transport, joined, given_up)
         if outcome is None:
             return deadlines.quit()  # the other ranks continue without this one
     comm, (invitation, dataset, replica) = outcome[0]
-    membership = Membership(transport, invitation.target_ranks, invitation.plan.failures.spare_ranks, given_up=given_up)
-    return run_command("hpcai.train", lambda: continue_run(membership, comm, invitation, dataset, replica, is_replacement=True))
+    membership = Membership(
+        transport, invitation.target_ranks, invitation.plan.failures.spare_ranks, given_up=given_up
+    )
+    return run_command(
+        "hpcai.train",
+        lambda: continue_run(membership, comm, invitation, dataset, replica, is_replacement=True),
+    )
 
 
 if __name__ == "__main__":

@@ -1,6 +1,8 @@
-"""Replacements for ranks that failed: spare ranks, which wait from the start, or new ranks, which are started.
+"""Replacements for ranks that failed: spare ranks, which wait from the start, or new ranks, which
+are started.
 
-Rank 0 sends a replacement the plan and the progress, and a new rank the data. The state comes from the memory of other ranks.
+Rank 0 sends a replacement the plan and the progress, and a new rank the data. The state comes from
+the memory of other ranks.
 """
 
 from __future__ import annotations
@@ -29,15 +31,20 @@ from hpcai.train.state import transfer
 from hpcai.train.training import RankState, Training
 
 QUIET_S = 0.25
-"""New ranks are started after this long without a failure. Ranks often fail within moments of one another. If a rank fails while
-Open MPI starts others, Open MPI and its launcher wait for ever.
+"""New ranks are started after this long without a failure.
+
+Ranks often fail within moments of one another. If a rank fails while Open MPI starts others, Open
+MPI and its launcher wait for ever.
 """
 
 
 def use_spares(training: Training) -> bool:
-    """Replace failed ranks by spare ranks, if there are any. Collective; the spare ranks take part (spares.py).
+    """Replace failed ranks by spare ranks, if there are any.
 
-    Return False, on all ranks, if another rank failed meanwhile. The caller must then find the surviving ranks again.
+    Collective; the spare ranks take part (spares.py).
+
+    Return False, on all ranks, if another rank failed meanwhile. The caller must then find the
+    surviving ranks again.
     """
     membership = training.membership
     if not membership.spares_needed:
@@ -57,9 +64,12 @@ def use_spares(training: Training) -> bool:
 
 
 def spawn_ranks(training: Training) -> bool:
-    """Start as many ranks as are missing, and send them the state. Continue without them if they do not start. Collective.
+    """Start as many ranks as are missing, and send them the state.
 
-    Return False, on all ranks, if one of the earlier ranks failed meanwhile. The caller must then find the surviving ranks again.
+    Continue without them if they do not start. Collective.
+
+    Return False, on all ranks, if one of the earlier ranks failed meanwhile. The caller must then
+    find the surviving ranks again.
     """
     transport = training.membership.world
     larger = None
@@ -69,7 +79,8 @@ def spawn_ranks(training: Training) -> bool:
         return False
     try:
         larger = transport.grow(
-            training.membership.target_size - training.comm.size, [*commands.python(), "-m", "hpcai.train.elastic.join"]
+            training.membership.target_size - training.comm.size,
+            [*commands.python(), "-m", "hpcai.train.elastic.join"],
         )
     except (RankFailed, LaunchError) as error:
         failure = str(error)
@@ -80,7 +91,9 @@ def spawn_ranks(training: Training) -> bool:
             larger.revoke()
     elif larger is not None:
         state = run_and_agree(
-            larger, lambda: _welcome(training, Communicator(larger), with_data=True), training.membership.given_up
+            larger,
+            lambda: _welcome(training, Communicator(larger), with_data=True),
+            training.membership.given_up,
         )
         if state is not None:
             training.membership.world = larger
@@ -93,8 +106,10 @@ def spawn_ranks(training: Training) -> bool:
 
 
 def _welcome(training: Training, comm: Communicator, with_data: bool = False) -> RankState:
-    """Send plan and state to the replacements, the last ranks of `comm`, and the data if they lack them. Collective; the
-    replacements call `join`.
+    """Send plan and state to the replacements, the last ranks of `comm`, and the data if they lack
+    them.
+
+    Collective; the replacements call `join`.
     """
     comm.transport.connect_all()
     now = training.progress, training.replica.decided, training.summed_votes
@@ -102,20 +117,35 @@ def _welcome(training: Training, comm: Communicator, with_data: bool = False) ->
     share_of_cores = host.cores_per_rank()
     token = training.run.locks.token
     invitation = Invitation(
-        training.plan, *now, training.membership.target_size, share_of_cores, *before, token, training.in_script
+        training.plan,
+        *now,
+        training.membership.target_size,
+        share_of_cores,
+        *before,
+        token,
+        training.in_script,
     )
     comm.broadcast_object(invitation)
     if with_data:
         _send_dataset(comm, training.dataset)
     alive = set(range(training.comm.size))
     fresh = transfer.rebuild_replica(
-        training.plan, training.dataset, comm, training.replica, alive, training.replica.decided, joined=True
+        training.plan,
+        training.dataset,
+        comm,
+        training.replica,
+        alive,
+        training.replica.decided,
+        joined=True,
     )
     return RankState(comm, fresh, training.progress)
 
 
 def _send_dataset(comm: Communicator, dataset: Dataset) -> None:
-    """Send the data set to new ranks. Of files they get the index, so they neither list nor scan them. Collective."""
+    """Send the data set to new ranks.
+
+    Of files they get the index, so they neither list nor scan them. Collective.
+    """
     if comm.broadcast_object(dataset.source().in_files):
         CommunicatorRanks(comm).share(lambda: dataset)
     else:
@@ -140,8 +170,9 @@ def require_data(option: str, dataset: Dataset) -> None:
             _PortablePickler(io.BytesIO(), 5, buffer_callback=lambda array: None).dump(dataset)
         except (pickle.PicklingError, AttributeError, TypeError) as error:
             raise UsageError(
-                f"--elastic grow: expected transforms that new ranks can import, got another ({one_line(error)}); define it at "
-                "the top level of a module other than the script, or take --elastic shrink with --spare-ranks"
+                "--elastic grow: expected transforms that new ranks can import, got another "
+                f"({one_line(error)}); define it at the top level of a module other than the "
+                "script, or take --elastic shrink with --spare-ranks"
             ) from None
     elif not source.in_memory:
         own_name.require_names({"--data": option})
@@ -152,7 +183,9 @@ class _PortablePickler(pickle.Pickler):
 
     def reducer_override(self, value: Any) -> Any:
         if getattr(value, "__module__", None) == "__main__":
-            raise pickle.PicklingError(f"the script defines {getattr(value, '__name__', type(value).__name__)}")
+            raise pickle.PicklingError(
+                f"the script defines {getattr(value, '__name__', type(value).__name__)}"
+            )
         return NotImplemented
 
 
@@ -175,8 +208,9 @@ class Invitation(NamedTuple):
 
 
 def join(comm: Communicator, dataset: Dataset | None = None) -> tuple[Invitation, Dataset, Replica]:
-    """Receive the state with which a replacement begins, and the data if it has none. Collective; the other ranks then vote on
-    whether it joins them.
+    """Receive the state with which a replacement begins, and the data if it has none.
+
+    Collective; the other ranks then vote on whether it joins them.
     """
     comm.transport.connect_all()
     invitation = comm.broadcast_object(None)
@@ -187,5 +221,7 @@ def join(comm: Communicator, dataset: Dataset | None = None) -> tuple[Invitation
     return (
         invitation,
         dataset,
-        transfer.rebuild_replica(invitation.plan, dataset, comm, None, set(), invitation.decided, joined=True),
+        transfer.rebuild_replica(
+            invitation.plan, dataset, comm, None, set(), invitation.decided, joined=True
+        ),
     )

@@ -1,13 +1,17 @@
-"""Recovery when ranks fail. The run continues from memory, with fewer ranks or with replacements, and repeats at most one step.
+"""Recovery when ranks fail.
 
-A step is *decided* when its last sum over ranks is done. A sum is done only after all ranks have taken part. So a rank that has
-seen the step decided knows that every rank has its sums of gradients. After a failure the survivors find out in one exchange
-which of two cases holds. Either some rank has seen the step decided: then all finish the step, each with its own sums of
-gradients. Or no rank has: then no parameter was changed, and all repeat the step.
+The run continues from memory, with fewer ranks or with replacements, and repeats at most one step.
 
-A lost shard of ZeRO is restored from the right neighbor's copy (parallel/zero.py). The compression residual of a lost rank
-is lost. Sources: ULFM, the fault-tolerance chapter of the MPI Forum (revoke, shrink, agree; Bland et al., IJHPCA 27(3), 2013,
-doi:10.1177/1094342013488238).
+A step is *decided* when its last sum over ranks is done. A sum is done only after all ranks have
+taken part. So a rank that has seen the step decided knows that every rank has its sums of
+gradients. After a failure the survivors find out in one exchange which of two cases holds. Either
+some rank has seen the step decided: then all finish the step, each with its own sums of gradients.
+Or no rank has: then no parameter was changed, and all repeat the step.
+
+A lost shard of ZeRO is restored from the right neighbor's copy (parallel/zero.py). The compression
+residual of a lost rank is lost.
+Sources: ULFM, the fault-tolerance chapter of the MPI Forum (revoke, shrink, agree; Bland et al.,
+    IJHPCA 27(3), 2013, doi:10.1177/1094342013488238).
 """
 
 from __future__ import annotations
@@ -49,12 +53,15 @@ class SurvivorReport(NamedTuple):
 
 
 def recover(training: Training) -> None:
-    """Continue `training` on the surviving ranks, at the same step on all. Each rank that noticed a failure calls this function.
+    """Continue `training` on the surviving ranks, at the same step on all.
 
-    Spare ranks replace failed ranks; with --elastic grow, new ranks are started for those still missing.
+    Each rank that noticed a failure calls this function.
 
-    Raises, on all ranks alike: RanksLost if the only copies of a shard were on failed ranks; StallError if the same step has
-    stalled twice although no rank failed.
+    Spare ranks replace failed ranks; with --elastic grow, new ranks are started for those still
+    missing.
+
+    Raises, on all ranks alike: RanksLost if the only copies of a shard were on failed ranks;
+    StallError if the same step has stalled twice although no rank failed.
     """
     began = perf_counter()
     before = training.comm.size
@@ -66,7 +73,9 @@ def recover(training: Training) -> None:
         _require_recoverable(training)
     finish_recovery(training, names)
     training.run.note_recovery(training.lost, before, perf_counter() - began)
-    training.run.announce_recovery(f"; {training.membership.spares} spare left" if training.failures.spare_ranks else "")
+    training.run.announce_recovery(
+        f"; {training.membership.spares} spare left" if training.failures.spare_ranks else ""
+    )
 
 
 def _require_recoverable(training: Training) -> None:
@@ -74,19 +83,26 @@ def _require_recoverable(training: Training) -> None:
     step_number = training.progress.step
     if training.repeated == step_number:
         job.adopt(training.comm)
-        raise StallError(f"ranks stalled twice after step {step_number:,} although none has failed; see --stall-timeout")
+        raise StallError(
+            f"ranks stalled twice after step {step_number:,} although none has failed; see "
+            "--stall-timeout"
+        )
     training.repeated = step_number
 
 
 def finish_recovery(training: Training, names: list[int]) -> None:
-    """Complete a recovery, on surviving and joining ranks, once the surviving ranks have found each other. Start new ranks if
-    some are still missing, and rebuild all that depends on the ranks. Collective. names: the former numbers of the ranks.
+    """Complete a recovery, on surviving and joining ranks, once the surviving ranks have found each
+    other.
+
+    Start new ranks if some are still missing, and rebuild all that depends on the ranks.
+    Collective. names: the former numbers of the ranks.
     """
     while not _replace_missing(training):
         _regroup(training, names)
     job.adopt(training.comm)
     timeouts.start_watchdog(training.comm)
-    training.switch_to(RankState(training.comm, training.replica, training.progress))  # ranks that have joined do so too
+    # ranks that have joined do so too
+    training.switch_to(RankState(training.comm, training.replica, training.progress))
     training.resized()
 
 
@@ -94,12 +110,17 @@ def _replace_missing(training: Training) -> bool:
     """Start missing ranks. Return False, on all ranks, if another rank failed meanwhile."""
     if training.failures.elastic != "grow" or training.comm.size >= training.membership.target_size:
         return True
-    with deadlines.collective_deadline("the start of new ranks", RanksLost.exit_code, job.JOIN_TIMEOUT_S):
+    with deadlines.collective_deadline(
+        "the start of new ranks", RanksLost.exit_code, job.JOIN_TIMEOUT_S
+    ):
         return newcomers.spawn_ranks(training)
 
 
 def _regroup(training: Training, names: list[int]) -> None:
-    """Continue on the surviving ranks, with spare ranks for failed ones. Move the names of failed ranks to training.lost."""
+    """Continue on the surviving ranks, with spare ranks for failed ones.
+
+    Move the names of failed ranks to training.lost.
+    """
     with deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code):
         while True:
             failed = _shrink(training)
@@ -120,19 +141,27 @@ def _shrink(training: Training) -> list[int]:
         comm = Communicator(transport)
         try:
             reports = comm.allgather_object(
-                SurvivorReport(training.comm.rank, training.replica.decided, _shards(training.replica))
+                SurvivorReport(
+                    training.comm.rank, training.replica.decided, _shards(training.replica)
+                )
             )
             state = _rebuild(training, comm, reports)
             old, new = training.replica, state.replica
-            return state, reports, old.strategy.hand_over(old.state, new.state, RunTrainer(training, new))
+            return (
+                state,
+                reports,
+                old.strategy.hand_over(old.state, new.state, RunTrainer(training, new)),
+            )
         except (RanksLost, NonFiniteError):
             job.adopt(comm)
-            membership.spares = 0  # spare ranks receive no message, and end when no training rank is left
+            # spare ranks receive no message, and end when no training rank is left
+            membership.spares = 0
             raise
 
     while outcome is None:
         membership.shrink()
-        outcome = run_and_agree(membership.world, among_survivors, membership.given_up)  # None: another rank failed meanwhile
+        # None: another rank failed meanwhile
+        outcome = run_and_agree(membership.world, among_survivors, membership.given_up)
     state, reports, steps = outcome[0]
     failed = sorted(set(range(training.comm.size)) - {report.rank for report in reports})
     training.switch_to(state)
@@ -142,56 +171,77 @@ def _shrink(training: Training) -> list[int]:
 
 
 def _rebuild(training: Training, comm: Communicator, reports: list[SurvivorReport]) -> RankState:
-    """Return this rank's state among fewer ranks, at the same step. Collective. `training` stays usable for another attempt."""
+    """Return this rank's state among fewer ranks, at the same step.
+
+    Collective. `training` stays usable for another attempt.
+    """
     alive = {report.rank for report in reports}
     old = training.replica
     _require_shards(training, {rank for report in reports for rank in report.shards})
     _align_step(training, reports)
     # The longest history counts, and of equally long ones the lowest rank's.
     _, negated_rank = comm.allreduce_object((training.progress.epochs, -comm.rank), max)
-    progress = Progress(**comm.broadcast_object(dataclasses.asdict(training.progress), -negated_rank))
+    progress = Progress(
+        **comm.broadcast_object(dataclasses.asdict(training.progress), -negated_rank)
+    )
     if progress.privacy is not None:
         ledger.count_repetition(progress.privacy)
     if old.role.servers and not old.role.lockstep and comm.size == 1:
         raise RanksLost(
-            f"a single rank is left, but --strategy {training.plan.strategy.name} needs a worker and a server; start again with "
-            "--resume auto to continue from the last checkpoint"
+            f"a single rank is left, but --strategy {training.plan.strategy.name} needs a worker "
+            "and a server; start again with --resume auto to continue from the last checkpoint"
         )
-    fresh = transfer.rebuild_replica(training.plan, training.dataset, comm, old, alive, old.decided, joined=False)
+    fresh = transfer.rebuild_replica(
+        training.plan, training.dataset, comm, old, alive, old.decided, joined=False
+    )
     return RankState(comm, fresh, progress)
 
 
 def _shards(replica: Replica) -> list[int]:
     """Return the ranks whose shards this rank has."""
-    return [replica.mesh.dp.rank, *(entry.source_rank for entry in replica.persistent() if entry.placement == "mirror")]
+    return [
+        replica.mesh.dp.rank,
+        *(entry.source_rank for entry in replica.persistent() if entry.placement == "mirror"),
+    ]
 
 
 def _require_shards(training: Training, shards: Collection[int]) -> None:
-    """Raise RanksLost unless the survivors have all shards. shards: the former ranks whose shards they have."""
+    """Raise RanksLost unless the survivors have all shards.
+
+    shards: the former ranks whose shards they have.
+    """
     entries = training.replica.persistent()
     base = find_state(training.replica.state, Sharded)
     if base is None or all(entry.placement != "shard" for entry in entries):
         return
-    lost = [rank for rank in range(training.comm.size) if base.owned_by(rank) and rank not in shards]
+    lost = [
+        rank for rank in range(training.comm.size) if base.owned_by(rank) and rank not in shards
+    ]
     if lost:
         raise RanksLost(
-            f"rank {lost[0]}'s share of the optimizer state is lost: all ranks with a copy have failed; start again with "
-            "--resume auto to continue from the last checkpoint"
+            f"rank {lost[0]}'s share of the optimizer state is lost: all ranks with a copy have "
+            "failed; start again with --resume auto to continue from the last checkpoint"
         )
 
 
 def _align_step(training: Training, reports: list[SurvivorReport]) -> None:
-    """Bring this rank to the step of the others: finish a decided step, or undo the changes of an undecided one."""
+    """Bring this rank to the step of the others: finish a decided step, or undo the changes of an
+    undecided one.
+    """
     replica = training.replica
     step_number = training.progress.step
-    if not replica.role.lockstep:  # a failure finds such ranks at the same point: see Strategy.together
+    if not replica.role.lockstep:
+        # a failure finds such ranks at the same point: see Strategy.together
         return
     decided = max(
-        (report.decided for report in reports if report.decided is not None), key=lambda decision: decision[0], default=None
+        (report.decided for report in reports if report.decided is not None),
+        key=lambda decision: decision[0],
+        default=None,
     )
     if decided is not None and decided[0] == step_number:
         totals = decided[1]
-        if not math.isfinite(totals.grad_norm) and not skips_overflow(replica.state):  # update would ask all ranks
+        if not math.isfinite(totals.grad_norm) and not skips_overflow(replica.state):
+            # update would ask all ranks
             raise NonFiniteError(f"the gradient became infinite in step {step_number + 1}")
         if replica.decided is None or replica.decided[0] != step_number:
             replica.decided = decided
@@ -199,14 +249,24 @@ def _align_step(training: Training, reports: list[SurvivorReport]) -> None:
         if not replica.updated:
             step.update(replica, totals, step_number, training.schedule(step_number))
         training.completed(
-            StepReport(totals.loss_sum, totals.targets, totals.grad_norm, totals.comm_s, totals.comm_s, totals.votes)
+            StepReport(
+                totals.loss_sum,
+                totals.targets,
+                totals.grad_norm,
+                totals.comm_s,
+                totals.comm_s,
+                totals.votes,
+            )
         )
     else:
         replica.undo.restore(step_number, replica.persistent())
 
 
 def prepare(failures: Failures, comm: Communicator) -> Membership:
-    """Return the ranks that train and those that wait, prepared for failures. Collective. Raises: UsageError."""
+    """Return the ranks that train and those that wait, prepared for failures. Collective.
+
+    Raises: UsageError.
+    """
     check(failures, comm)
     timeouts.survive_timeouts(False)  # undo the setting of an earlier run in this process
     spares = failures.spare_ranks
@@ -222,6 +282,9 @@ def check(failures: Failures, comm: Communicator) -> None:
         return
     reason = comm.transport.why_not_elastic(failures.elastic == "grow")
     if not reason and not comm.notices_ends:
-        reason = "ranks cannot see here that another ends (needs Linux 5.3 and one PID namespace); HPCAI_NODE=0 leaves it to MPI"
+        reason = (
+            "ranks cannot see here that another ends (needs Linux 5.3 and one PID namespace); "
+            "HPCAI_NODE=0 leaves it to MPI"
+        )
     if reason:
         raise UsageError(f"--elastic {failures.elastic}: {reason}")

@@ -1,8 +1,10 @@
-"""The recovery on a spare rank, which waits until it replaces a failed rank. recover.py makes the matching calls on the training
-ranks.
+"""The recovery on a spare rank, which waits until it replaces a failed rank.
 
-Spare ranks run from the start and have the data, and all ranks have made a warm-up step. So a recovery starts no process and
-loads no code: a failure costs as much as continuing with fewer ranks, plus the transfer of the state.
+recover.py makes the matching calls on the training ranks.
+
+Spare ranks run from the start and have the data, and all ranks have made a warm-up step. So a
+recovery starts no process and loads no code: a failure costs as much as continuing with fewer
+ranks, plus the transfer of the state.
 """
 
 from __future__ import annotations
@@ -41,13 +43,17 @@ class Takeover(NamedTuple):
 
 
 def warm_up(plan: TrainingPlan, dataset: Dataset) -> None:
-    """Make a local step on one sample, and drop its result. That loads the code of model and kernels, which takes half a second.
-    Otherwise ranks would wait that long for a spare rank in a recovery, and for a server in the first evaluation.
+    """Make a local step on one sample, and drop its result.
+
+    That loads the code of model and kernels, which takes half a second. Otherwise ranks would wait
+    that long for a spare rank in a recovery, and for a server in the first evaluation.
 
     A user's own model is skipped, since a step may change its state.
     """
     if memory_check.whole_model_fits(plan, dataset) and not plan.model.is_own:
-        plan = plan.for_ranks(1)._replace(batching=plan.batching._replace(size=1), compute=plan.compute._replace(device="cpu"))
+        plan = plan.for_ranks(1)._replace(
+            batching=plan.batching._replace(size=1), compute=plan.compute._replace(device="cpu")
+        )
         with contextlib.suppress(Exception):  # the run itself will raise and report the error
             replica = new_replica(plan, dataset, threads.alone())
             x, target = dataset.source().gather(np.zeros(1, np.int64), replica.params.dtype)
@@ -56,7 +62,9 @@ def warm_up(plan: TrainingPlan, dataset: Dataset) -> None:
             train_step(replica, x, target, 1, 0, 0.0)
 
 
-def training_ranks(plan: TrainingPlan, dataset: Dataset, membership: Membership, comm: Communicator) -> Communicator | None:
+def training_ranks(
+    plan: TrainingPlan, dataset: Dataset, membership: Membership, comm: Communicator
+) -> Communicator | None:
     """Return the communicator of the ranks that train; None on a spare rank. Collective."""
     if not plan.failures.spare_ranks:
         return comm
@@ -68,8 +76,12 @@ def training_ranks(plan: TrainingPlan, dataset: Dataset, membership: Membership,
 
 
 def stand_by(signals: Sequence[str], dataset: Dataset, membership: Membership) -> Takeover:
-    """Wait until this rank is needed, and return its state. If the run ends first, the process exits here."""
-    handlers.ignore(signal.Signals[f"SIG{name}"] for name in (*signals, "INT"))  # training ranks handle signals for all
+    """Wait until this rank is needed, and return its state.
+
+    If the run ends first, the process exits here.
+    """
+    # training ranks handle signals for all
+    handlers.ignore(signal.Signals[f"SIG{name}"] for name in (*signals, "INT"))
     timeouts.survive_timeouts()
     while not membership.run_ended():
         with deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code):
@@ -80,21 +92,29 @@ def stand_by(signals: Sequence[str], dataset: Dataset, membership: Membership) -
 
 
 def _join_recovery(membership: Membership, dataset: Dataset) -> Takeover | None:
-    """Take part in the recovery from a failure. Return this rank's state as a training rank; None if it stays spare."""
+    """Take part in the recovery from a failure.
+
+    Return this rank's state as a training rank; None if it stays spare.
+    """
     while True:
         membership.shrink()
         if not _attend_shrink(membership):
             continue
         if not membership.spares_needed:
             return None
-        takeover = run_and_agree(membership.world, lambda: _take_over(membership, dataset), membership.given_up)
+        takeover = run_and_agree(
+            membership.world, lambda: _take_over(membership, dataset), membership.given_up
+        )
         if takeover is not None:
             membership.spares -= membership.spares_needed
             return takeover[0]
 
 
 def _attend_shrink(membership: Membership) -> bool:
-    """Take part while the training ranks leave out failed ranks. Return whether no further rank failed meanwhile."""
+    """Take part while the training ranks leave out failed ranks.
+
+    Return whether no further rank failed meanwhile.
+    """
 
     def counted() -> None:
         membership.training(spare=True)
@@ -105,7 +125,10 @@ def _attend_shrink(membership: Membership) -> bool:
 
 
 def _take_over(membership: Membership, dataset: Dataset) -> Takeover | None:
-    """Return this rank's state as a training rank; None if this rank is not needed. Raises: RankFailed."""
+    """Return this rank's state as a training rank; None if this rank is not needed.
+
+    Raises: RankFailed.
+    """
     transport = membership.with_spares()
     if transport is None:
         return None
@@ -116,5 +139,9 @@ def _take_over(membership: Membership, dataset: Dataset) -> Takeover | None:
 def _end(membership: Membership) -> None:
     """End the process: no training rank is left from which a spare rank could copy the state."""
     if membership.world.rank == 0:
-        print("hpcai.train: all training ranks have ended, so the spare ranks end too", file=sys.stderr, flush=True)
+        print(
+            "hpcai.train: all training ranks have ended, so the spare ranks end too",
+            file=sys.stderr,
+            flush=True,
+        )
     deadlines.quit(RanksLost.exit_code)

@@ -1,12 +1,15 @@
-"""Which options work together. Every refusal of a combination of options is raised here, and has one of three sources:
+"""Which options work together.
 
-1. `requires` in the row of the chosen optimizer (optim/optimizers.py), model (nn/table.py), codec (reduce/codec_table.py) or
-   strategy (strategies/named.py);
+Every refusal of a combination of options is raised here, and has one of three sources:
+
+1. `requires` in the row of the chosen optimizer (optim/optimizers.py), model (nn/table.py), codec
+   (reduce/codec_table.py) or strategy (strategies/named.py);
 2. RULES below, for plain options and for requirements that hold only if several options meet;
 3. `_check_numbers` and `_check_numbers_on_mesh`, which compare numbers.
 
-The first two share one generated sentence: "--strategy hogwild needs --device cpu, got --device cuda". The bounds of a single
-option are declared in options.py. An option that is accepted but has no effect gets a remark (remarks.py).
+The first two share one generated sentence: "--strategy hogwild needs --device cpu, got --device
+cuda". The bounds of a single option are declared in options.py. An option that is accepted but has
+no effect gets a remark (remarks.py).
 """
 
 from __future__ import annotations
@@ -15,9 +18,27 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from hpcai.checkpoint.pretrained import hub
-from hpcai.core.choices import OFF, WHOLE_MODEL, Allowed, Requirements, allowed, because, other_than, taking, unmet
+from hpcai.core.choices import (
+    OFF,
+    WHOLE_MODEL,
+    Allowed,
+    Requirements,
+    allowed,
+    because,
+    other_than,
+    taking,
+    unmet,
+)
 from hpcai.core.text import counted
-from hpcai.data.sources import TABLE_OPTIONS, form_of, is_chat, is_loaded, names_with_form, names_with_option, with_kind
+from hpcai.data.sources import (
+    TABLE_OPTIONS,
+    form_of,
+    is_chat,
+    is_loaded,
+    names_with_form,
+    names_with_option,
+    with_kind,
+)
 from hpcai.errors import UsageError
 from hpcai.nn.table import LANGUAGE, MODELS, SPARSE
 from hpcai.optim.optimizers import OPTIMIZERS
@@ -35,7 +56,9 @@ from hpcai.train.options.readers import known_signals
 def data_of(names: list[str]) -> Allowed:
     """Allow --data KIND:PATH for these names of sources."""
     prefixes = tuple(name.removesuffix("PATH") for name in names)
-    return Allowed(lambda data: data.startswith(prefixes) and not is_own(data), allowed(tuple(names)).words)
+    return Allowed(
+        lambda data: data.startswith(prefixes) and not is_own(data), allowed(tuple(names)).words
+    )
 
 
 def strategy_of(*kinds: str) -> Allowed:
@@ -54,16 +77,29 @@ SEVERAL = Allowed(lambda count: count > 1, "2 or more")
 _ELASTIC = allowed(("shrink", "grow"))
 _ROUNDS = strategy_of("local", "diloco")
 _BUILTIN = Allowed(lambda name: not is_own(name))
-_NO_TABLE = Allowed(lambda name: not is_own(name) and form_of(name) != "table" and not is_loaded(name))
-"""Data without validation samples of their own: a small table gets some, and a folder may have some."""
+_NO_TABLE = Allowed(
+    lambda name: not is_own(name) and form_of(name) != "table" and not is_loaded(name)
+)
+"""Data without validation samples of their own: a small table gets some, and a folder may have
+some.
+"""
 _READS_TEXT = allowed(taking(MODELS, "context"))._replace(
     test=lambda name: name not in MODELS or "context" in MODELS[name].options
 )
-_NO_RECOVERY = {"elastic": because("never", "a rehearsal starts no run that could recover"), "spare_ranks": 0}
-_FULL_PRECISION = because(("f32", "f64"), "with 16 bits the master copy of the parameters is sharded too")
+_NO_RECOVERY = {
+    "elastic": because("never", "a rehearsal starts no run that could recover"),
+    "spare_ranks": 0,
+}
+_FULL_PRECISION = because(
+    ("f32", "f64"), "with 16 bits the master copy of the parameters is sharded too"
+)
 
 _FOR_LOADERS: Requirements = {
-    "private": because(OFF, "loaders learn classes and a digest from the training files; give arrays x, y, x_test and y_test"),
+    "private": because(
+        OFF,
+        "loaders learn classes and a digest from the training files; give arrays x, y, x_test and "
+        "y_test",
+    ),
 }
 
 _FOR_CONVERSATIONS: Requirements = {
@@ -75,8 +111,12 @@ _FOR_CONVERSATIONS: Requirements = {
 _FOR_LORA: Requirements = {
     "weights": Allowed(bool, "MODEL", "LoRA adapts a trained model"),
     "model": because(_BUILTIN, "a checkpoint's adapters are merged into built-in models only"),
-    "dtype": because(("f32", "f64"), "16 bits would round the adapters' small terms away when they are merged"),
-    "optimizer": because(other_than("muon"), "it would orthogonalize the factors, not their product"),
+    "dtype": because(
+        ("f32", "f64"), "16 bits would round the adapters' small terms away when they are merged"
+    ),
+    "optimizer": because(
+        other_than("muon"), "it would orthogonalize the factors, not their product"
+    ),
     "prune": because(OFF, "the adapters' terms fill the zeros"),
     "quantize": because(OFF, "give hpcai.shrink --quantize the finished run"),
 }
@@ -84,14 +124,30 @@ _FOR_LORA: Requirements = {
 RULES: list[tuple[Requirements, Requirements]] = [
     # privacy
     ({"private": ON}, privacy.REQUIRES),
-    ({"private": ON, "pp": SEVERAL}, {"tied": because(OFF, "a sample's norm needs both uses of the embedding on one rank")}),
+    (
+        {"private": ON, "pp": SEVERAL},
+        {"tied": because(OFF, "a sample's norm needs both uses of the embedding on one rank")},
+    ),
     # data
     *(({name: ON}, {"data": _or_own(data_of(names_with_option(name)))}) for name in TABLE_OPTIONS),
-    *(({name: ON}, {"data": data_of(names_with_option(name))}) for name in ("data_memory", "skip_broken")),
+    *(
+        ({name: ON}, {"data": data_of(names_with_option(name))})
+        for name in ("data_memory", "skip_broken")
+    ),
     ({"data": data_of(names_with_option("data_memory"))}, _FOR_LOADERS),
     ({"weight_column": ON}, {"class_weights": OFF, "teacher": OFF, "model": other_than(*SPARSE)}),
-    ({"task": ON}, {"data": because(_or_own(data_of(names_with_option("task"))), "other data have a fixed task")}),
-    ({"keep_best": ("validation_loss", "validation_accuracy"), "data": _NO_TABLE}, {"validation": Allowed(bool, "FRACTION")}),
+    (
+        {"task": ON},
+        {
+            "data": because(
+                _or_own(data_of(names_with_option("task"))), "other data have a fixed task"
+            )
+        },
+    ),
+    (
+        {"keep_best": ("validation_loss", "validation_accuracy"), "data": _NO_TABLE},
+        {"validation": Allowed(bool, "FRACTION")},
+    ),
     ({"data": data_of(names_with_form("text"))}, {"model": _READS_TEXT, "class_weights": OFF}),
     ({"data": data_of(names_with_form("sparse"))}, {"model": _or_own(SPARSE)}),
     ({"task": "regression"}, {"class_weights": OFF}),
@@ -104,52 +160,154 @@ RULES: list[tuple[Requirements, Requirements]] = [
     # fine-tuning
     ({"data": data_of(["chat:PATH"])}, _FOR_CONVERSATIONS),
     ({"lora_rank": ON}, _FOR_LORA),
-    *(({name: ON}, {"lora_rank": Allowed(bool, "RANK")}) for name in ("lora_alpha", "lora_targets")),
+    *(
+        ({name: ON}, {"lora_rank": Allowed(bool, "RANK")})
+        for name in ("lora_alpha", "lora_targets")
+    ),
     # rehearsals
-    ({"dry_run": ON}, {"find_lr": because(OFF, "--find-lr writes a file, and a dry run writes nothing"), **_NO_RECOVERY}),
-    ({"find_lr": ON}, {"resume": because(("never", "auto"), "the search begins with fresh parameters"), **_NO_RECOVERY}),
+    (
+        {"dry_run": ON},
+        {
+            "find_lr": because(OFF, "--find-lr writes a file, and a dry run writes nothing"),
+            **_NO_RECOVERY,
+        },
+    ),
+    (
+        {"find_lr": ON},
+        {
+            "resume": because(("never", "auto"), "the search begins with fresh parameters"),
+            **_NO_RECOVERY,
+        },
+    ),
     # pruning and quantization
-    ({"prune": "keep", "resume": "never"}, {"weights": Allowed(bool, "CHECKPOINT", "it keeps the zeros of a checkpoint")}),
+    (
+        {"prune": "keep", "resume": "never"},
+        {"weights": Allowed(bool, "CHECKPOINT", "it keeps the zeros of a checkpoint")},
+    ),
     ({"prune": ON}, {"strategy": because("sync", "replicas must be equal after each step")}),
-    ({"quantize": ON}, {"model": because(_BUILTIN, "hpcai.shrink converts only built-in models"), "dtype": ("f32", "f64")}),
-    ({"quantize": "int8"}, {"strategy": because("sync", "ranks share activation ranges in each step; int4 needs none")}),
+    (
+        {"quantize": ON},
+        {
+            "model": because(_BUILTIN, "hpcai.shrink converts only built-in models"),
+            "dtype": ("f32", "f64"),
+        },
+    ),
+    (
+        {"quantize": "int8"},
+        {
+            "strategy": because(
+                "sync", "ranks share activation ranges in each step; int4 needs none"
+            )
+        },
+    ),
     # parallelism
-    ({"tp": SEVERAL}, {"model": LANGUAGE, "teacher": because(OFF, "a rank must have the scores of all classes")}),
+    (
+        {"tp": SEVERAL},
+        {"model": LANGUAGE, "teacher": because(OFF, "a rank must have the scores of all classes")},
+    ),
     ({"pipeline_chunks": other_than(None, 1)}, {"pipeline_schedule": "interleaved", "pp": SEVERAL}),
-    ({"pipeline_schedule": "zb-h1"}, {"recompute": because(OFF, "the delayed weight gradients need their activations")}),
+    (
+        {"pipeline_schedule": "zb-h1"},
+        {"recompute": because(OFF, "the delayed weight gradients need their activations")},
+    ),
     # Two stages hold the tied embedding and sum its whole gradient.
     ({"tied": ON, "pp": SEVERAL}, {"zero": (0, 1), "compress": "none"}),
-    ({"balance": "auto"}, {"strategy": because("sync", "ranks exchange their speeds with each step's gradients")}),
-    # ZeRO-2 and ZeRO-3 reduce gradients during backward, and keep no whole gradient that a codec could encode.
-    ({"zero": (2, 3)}, {"compress": because("none", "--zero 1 works with compression"), "overlap": other_than("always")}),
+    (
+        {"balance": "auto"},
+        {"strategy": because("sync", "ranks exchange their speeds with each step's gradients")},
+    ),
+    # ZeRO-2 and ZeRO-3 reduce gradients during backward, and keep no whole gradient that a codec
+    # could encode.
+    (
+        {"zero": (2, 3)},
+        {
+            "compress": because("none", "--zero 1 works with compression"),
+            "overlap": other_than("always"),
+        },
+    ),
     ({"overlap": "always"}, WHOLE_MODEL),
     ({"allreduce_algorithm": "nccl"}, {"device": "cuda"}),
     # compression
     ({"compress": other_than("none")}, {"dtype": "f32"}),
-    ({"compress": "auto"}, {"device": because("cpu", "auto times codecs on the CPU; name a codec instead"), **WHOLE_MODEL}),
-    ({"compress_layers": ON}, {"compress": Allowed(lambda name: name != "none", "CODEC", "it lists exceptions to that codec")}),
+    (
+        {"compress": "auto"},
+        {
+            "device": because("cpu", "auto times codecs on the CPU; name a codec instead"),
+            **WHOLE_MODEL,
+        },
+    ),
+    (
+        {"compress_layers": ON},
+        {
+            "compress": Allowed(
+                lambda name: name != "none", "CODEC", "it lists exceptions to that codec"
+            )
+        },
+    ),
     # failures
     ({"spare_ranks": ON}, {"elastic": _ELASTIC}),
-    ({"elastic": _ELASTIC}, {"zero": because((0, 1, 2), "every rank must hold all parameters"), **WHOLE_MODEL}),
+    (
+        {"elastic": _ELASTIC},
+        {"zero": because((0, 1, 2), "every rank must hold all parameters"), **WHOLE_MODEL},
+    ),
     ({"elastic": _ELASTIC, "zero": ON}, {"dtype": _FULL_PRECISION}),
-    ({"elastic": _ELASTIC}, {"allreduce_algorithm": because(other_than("mpi"), "MPI's sums are unreliable when a rank fails")}),
-    ({"redundancy": ON, "zero": 0}, {"strategy": because(strategy_of("ps"), "only it and --zero shard optimizer state")}),
-    ({"redundancy": ON}, {"zero": because((0, 1, 2), "it copies optimizer state, not parameters"), "dtype": _FULL_PRECISION}),
+    (
+        {"elastic": _ELASTIC},
+        {
+            "allreduce_algorithm": because(
+                other_than("mpi"), "MPI's sums are unreliable when a rank fails"
+            )
+        },
+    ),
+    (
+        {"redundancy": ON, "zero": 0},
+        {"strategy": because(strategy_of("ps"), "only it and --zero shard optimizer state")},
+    ),
+    (
+        {"redundancy": ON},
+        {
+            "zero": because((0, 1, 2), "it copies optimizer state, not parameters"),
+            "dtype": _FULL_PRECISION,
+        },
+    ),
     # ranks that compute wrongly
     ({"guard": ON}, {"strategy": because("sync", "replicas must be equal after each step")}),
     ({"guard": ON}, {"zero": because(0, "a shard has no copy to compare it with")}),
-    ({"guard": ON}, {"device": because("cpu", "replays on GPUs are not known to give the same bits")}),
-    ({"guard": ON}, {"compress": because(other_than("reproducible"), "the guard compares bits without it")}),
+    (
+        {"guard": ON},
+        {"device": because("cpu", "replays on GPUs are not known to give the same bits")},
+    ),
+    (
+        {"guard": ON},
+        {"compress": because(other_than("reproducible"), "the guard compares bits without it")},
+    ),
     ({"guard": ON, "guard_action": "drop"}, {"balance": "equal", **WHOLE_MODEL}),
-    ({"guard": ON, "guard_action": "drop", "elastic": "never"}, {"robust": because(OFF, "a rank without samples would vote")}),
-    ({"robust": ON}, {"strategy": "sync", "compress": because("none", "a rule needs each rank's gradient"), **WHOLE_MODEL}),
-    ({"robust": ON}, {"zero": because((0, 1), "a rule needs each rank's whole gradient"), "dtype": ("f32", "f64")}),
+    (
+        {"guard": ON, "guard_action": "drop", "elastic": "never"},
+        {"robust": because(OFF, "a rank without samples would vote")},
+    ),
+    (
+        {"robust": ON},
+        {
+            "strategy": "sync",
+            "compress": because("none", "a rule needs each rank's gradient"),
+            **WHOLE_MODEL,
+        },
+    ),
+    (
+        {"robust": ON},
+        {
+            "zero": because((0, 1), "a rule needs each rank's whole gradient"),
+            "dtype": ("f32", "f64"),
+        },
+    ),
     ({"robust": ON}, {"balance": because("equal", "a rule gives all ranks the same weight")}),
     ({"robust": ON}, {"device": because("cpu", "the rules have no GPU kernels")}),
     # strategies
     # Tensor- and pipeline-parallel ranks communicate during steps, which is when --delay sends.
     ({"strategy": _ROUNDS, "delay": ON}, WHOLE_MODEL),
-    # A failed exchange is repeated, which --delay prevents. Synchronous warm-up steps have no such recovery.
+    # A failed exchange is repeated, which --delay prevents. Synchronous warm-up steps have no such
+    # recovery.
     ({"strategy": _ROUNDS, "elastic": _ELASTIC}, {"delay": 0, "strategy_warmup_steps": 0}),
     (
         {"strategy": strategy_of("local", "diloco", "ps"), "elastic": _ELASTIC},
@@ -157,45 +315,73 @@ RULES: list[tuple[Requirements, Requirements]] = [
     ),
     (
         {"strategy": strategy_of("gossip"), "compress": other_than("none")},
-        {"strategy": because("gossip:ring", "other topologies have new peers in each round, which lack the earlier messages")},
+        {
+            "strategy": because(
+                "gossip:ring",
+                "other topologies have new peers in each round, which lack the earlier messages",
+            )
+        },
     ),
     (
         {"strategy": strategy_of("ps"), "pulls": "bf16"},
-        {"strategy": Allowed(lambda name: name not in ("ps", "ps:sync"), "ps:async or ps:ssp:S"), "dtype": "f32"},
+        {
+            "strategy": Allowed(lambda name: name not in ("ps", "ps:sync"), "ps:async or ps:ssp:S"),
+            "dtype": "f32",
+        },
     ),
 ]
-"""Pairs (conditions, requirements): options that meet all the conditions must meet the requirements too."""
+"""Pairs (conditions, requirements): options that meet all the conditions must meet the requirements
+too.
+"""
 
 
 def check(options: Options) -> None:
-    """Raise UsageError for options that do not work together, as far as this shows without the mesh."""
+    """Raise UsageError for options that do not work together, as far as this shows without the
+    mesh.
+    """
     layer_codecs = [codec for _, codec in options.compress_layers]
     for codec in [options.compress] * (options.compress != "auto") + layer_codecs:
         if not is_own_codec(codec):
             by_name(codec, 1)
     if options.compress == "auto" and (own := next(filter(is_own_codec, layer_codecs), None)):
-        raise UsageError(f"--compress auto times only built-in codecs, but --compress-layers has {own}; name a codec instead")
+        raise UsageError(
+            f"--compress auto times only built-in codecs, but --compress-layers has {own}; name a "
+            "codec instead"
+        )
     if options.robust is not None:
         robust.by_name(options.robust)
     if "reproducible" in layer_codecs:
-        raise UsageError("--compress reproducible applies to all arrays; leave --compress-layers out")
+        raise UsageError(
+            "--compress reproducible applies to all arrays; leave --compress-layers out"
+        )
     for name in options.signals:
         if name not in known_signals():
             raise UsageError(f"--signals knows {', '.join(known_signals())}; got {name}")
         if name in ("KILL", "STOP", "INT"):
-            raise UsageError("--signals: KILL and STOP cannot be handled, and INT (Ctrl-C) always asks the run to leave")
+            raise UsageError(
+                "--signals: KILL and STOP cannot be handled, and INT (Ctrl-C) always asks the run "
+                "to leave"
+            )
     automatic = FINE_TUNING if fine_tunes(options) else SMALL_TABLE
     if unknown := [name for name in options.auto_options or () if name not in automatic]:
-        raise UsageError(f"--auto-options: expected some of {', '.join(automatic)}, got {unknown[0]}")
+        raise UsageError(
+            f"--auto-options: expected some of {', '.join(automatic)}, got {unknown[0]}"
+        )
     _enforce([*_rules_of_rows(options), *RULES], _settings(options))
     _check_numbers(options)
 
 
 def needing_cpu(options: Options) -> str:
-    """Return the first of the given options that work on a CPU only, as on a command line; empty if a GPU would do."""
+    """Return the first of the given options that work on a CPU only, as on a command line; empty if
+    a GPU would do.
+    """
     settings = vars(options)
     for conditions, requires in [*_rules_of_rows(options), *RULES]:
-        if needs_cpu(requires) and conditions.keys() <= settings.keys() and not unmet(conditions, settings):
+        if (
+            needs_cpu(requires)
+            and conditions.keys() <= settings.keys()
+            and not unmet(conditions, settings)
+        ):
             return " with ".join(spelled(option, settings[option]) for option in conditions)
     return ""
 
@@ -215,46 +401,78 @@ def _settings(options: Options) -> dict[str, Any]:
 def fine_tunes(options: Options) -> bool:
     """Return whether a run gets the defaults for fine-tuning a language model.
 
-    A full run on a text from one of hpcai's checkpoints does not get them, so that it keeps the results of released versions.
+    A full run on a text from one of hpcai's checkpoints does not get them, so that it keeps the
+    results of released versions.
     """
     if not options.weights or form_of(options.data) != "text" or is_own(options.data):
         return False
-    return bool(options.lora_rank) or is_chat(options.data) or hub.folder_of(options.weights) is not None
+    return (
+        bool(options.lora_rank)
+        or is_chat(options.data)
+        or hub.folder_of(options.weights) is not None
+    )
 
 
 def require_for_loaders(options: Options) -> None:
     """Raise UsageError for options that do not work with data that the ranks read together."""
     for name in unmet(_FOR_LOADERS, vars(options)):
-        raise UsageError(_refusal("data from loaders", name, getattr(options, name), allowed(_FOR_LOADERS[name])))
+        raise UsageError(
+            _refusal("data from loaders", name, getattr(options, name), allowed(_FOR_LOADERS[name]))
+        )
 
 
 def check_mesh(options: Options, dp: int, tp: int, pp: int) -> None:
-    """Raise UsageError for options that do not work on this mesh. If sizes do not divide, the message suggests sizes that do."""
+    """Raise UsageError for options that do not work on this mesh.
+
+    If sizes do not divide, the message suggests sizes that do.
+    """
     axes = Sizes(dp, tp, pp)
-    mesh_rules = [rule for rule in RULES if any(axis in part for part in rule for axis in Sizes._fields)]
+    mesh_rules = [
+        rule for rule in RULES if any(axis in part for part in rule for axis in Sizes._fields)
+    ]
     _enforce([*_rules_of_rows(options), *mesh_rules], _settings(options) | axes._asdict())
     _check_numbers_on_mesh(options, axes)
 
 
 def check_start(options: Options, dp: int) -> None:
-    """Raise UsageError if a run starts with too few replicas. After failures it may continue with fewer."""
+    """Raise UsageError if a run starts with too few replicas.
+
+    After failures it may continue with fewer.
+    """
     if options.guard and dp < 2:
-        raise UsageError("--guard needs 2 or more data-parallel ranks, and 3 to tell which one is wrong; got 1")
+        raise UsageError(
+            "--guard needs 2 or more data-parallel ranks, and 3 to tell which one is wrong; got 1"
+        )
     if options.guard and options.guard_action == "drop" and dp < 3:
-        raise UsageError(f"--guard-action drop needs 3 or more data-parallel ranks to tell which one is wrong, got {dp}")
+        raise UsageError(
+            "--guard-action drop needs 3 or more data-parallel ranks to tell which one is wrong, "
+            f"got {dp}"
+        )
     if options.robust is not None and dp < (least := robust.least_ranks(options.robust)):
-        raise UsageError(f"--robust {options.robust} needs {least} or more data-parallel ranks for a right majority, got {dp}")
+        raise UsageError(
+            f"--robust {options.robust} needs {least} or more data-parallel ranks for a right "
+            f"majority, got {dp}"
+        )
 
 
 def _rules_of_rows(options: Options) -> Iterator[tuple[Requirements, Requirements]]:
-    """Yield a rule for the row of each chosen optimizer, model, codec and strategy. The user's own objects have no row."""
+    """Yield a rule for the row of each chosen optimizer, model, codec and strategy.
+
+    The user's own objects have no row.
+    """
     rows = {
         "optimizer": OPTIMIZERS.get(options.optimizer),
         "model": MODELS.get(options.model or ""),
-        "compress": None if options.compress == "auto" or is_own_codec(options.compress) else codec_table.row(options.compress),
+        "compress": None
+        if options.compress == "auto" or is_own_codec(options.compress)
+        else codec_table.row(options.compress),
         "strategy": strategies.row(options.strategy),
     }
-    return (({name: getattr(options, name)}, row.requires) for name, row in rows.items() if row is not None)
+    return (
+        ({name: getattr(options, name)}, row.requires)
+        for name, row in rows.items()
+        if row is not None
+    )
 
 
 def _enforce(rules: list[tuple[Requirements, Requirements]], settings: Mapping[str, Any]) -> None:
@@ -267,9 +485,16 @@ def _enforce(rules: list[tuple[Requirements, Requirements]], settings: Mapping[s
 
 
 def _refusal(subject: str, name: str, actual: Any, expected: Allowed) -> str:
-    """Return the sentence that refuses the value of the option `name`. subject: the options that forbid this value."""
+    """Return the sentence that refuses the value of the option `name`.
+
+    subject: the options that forbid this value.
+    """
     got = spelled(name, actual)
-    sentence = f"needs {spelled(name, expected.words)}, got {got}" if expected.words else f"does not work with {got}"
+    sentence = (
+        f"needs {spelled(name, expected.words)}, got {got}"
+        if expected.words
+        else f"does not work with {got}"
+    )
     if name == "data" and not is_own(actual):  # a path that lacks its kind is the usual mistake
         completed = with_kind(actual, expected.words.partition(":")[0])
         if expected.test(completed):
@@ -293,7 +518,10 @@ def spelled(name: str, value: Any) -> str:
 def value_text(value: Any) -> str:
     """Return an option's value as on a command line; of a list, the first nine parts."""
     if isinstance(value, (list, tuple)):
-        return ",".join("=".join(map(str, part)) if isinstance(part, (list, tuple)) else str(part) for part in value[:9])
+        return ",".join(
+            "=".join(map(str, part)) if isinstance(part, (list, tuple)) else str(part)
+            for part in value[:9]
+        )
     return f"{value:g}" if isinstance(value, float) else str(value)
 
 
@@ -302,20 +530,27 @@ def _check_numbers(options: Options) -> None:
     batch = options.batch
     strategy = options.strategy
     if batch % options.micro_batches:
-        raise UsageError(f"--batch {batch} is not divisible by --micro-batches {options.micro_batches}")
+        raise UsageError(
+            f"--batch {batch} is not divisible by --micro-batches {options.micro_batches}"
+        )
     if options.compress == "reproducible" and batch > options.fixed_micro_batch * MAX_CONTRIBUTIONS:
         raise UsageError(
             f"--compress reproducible sums up to {MAX_CONTRIBUTIONS} micro-batches; "
             f"--fixed-micro-batch {options.fixed_micro_batch} is too small for --batch {batch}"
         )
     if options.prune_end is not None and options.prune_end < options.prune_begin:
-        raise UsageError(f"--prune-end {options.prune_end} is before --prune-begin {options.prune_begin}")
+        raise UsageError(
+            f"--prune-end {options.prune_end} is before --prune-begin {options.prune_begin}"
+        )
     if _ROUNDS.test(strategy):
         round_steps = int(strategy.partition(":")[2])
         for name, least in (("fragments", options.fragments), ("delay", options.delay + 1)):
             if round_steps < least:
                 subject = spelled(name, getattr(options, name))
-                raise UsageError(f"{subject} needs rounds of at least {counted(least, 'step')}, got --strategy {strategy}")
+                raise UsageError(
+                    f"{subject} needs rounds of at least {counted(least, 'step')}, got --strategy "
+                    f"{strategy}"
+                )
 
 
 def _check_numbers_on_mesh(options: Options, axes: Sizes) -> None:
@@ -324,20 +559,29 @@ def _check_numbers_on_mesh(options: Options, axes: Sizes) -> None:
     workers = strategies.workers(options.strategy, options.servers, axes.dp)
     if strategies.has_servers(options.strategy) and axes.dp <= options.servers:
         raise UsageError(
-            f"--strategy {options.strategy} with {counted(options.servers, 'server')} needs workers too: start "
-            f"{counted(options.servers + 1, 'rank')} at least, not {axes.dp}, or give fewer --servers"
+            f"--strategy {options.strategy} with {counted(options.servers, 'server')} needs "
+            f"workers too: start {counted(options.servers + 1, 'rank')} at least, not {axes.dp}, "
+            "or give fewer --servers"
         )
     parts = workers * options.micro_batches
-    is_free = options.resume == "never"  # a resumed run must keep its batch; planning/checks.py covers runs without one
+    # a resumed run must keep its batch; planning/checks.py covers runs without one
+    is_free = options.resume == "never"
     if is_free and batch % parts and options.micro_batches > 1 and options.elastic == "never":
         raise UsageError(
-            f"--batch {batch} does not divide into {options.micro_batches} micro-batches on each of dp={workers} ranks; "
-            f"--batch {-(-batch // parts) * parts} divides"
+            f"--batch {batch} does not divide into {options.micro_batches} micro-batches on each "
+            f"of dp={workers} ranks; --batch {-(-batch // parts) * parts} divides"
         )
     if is_free and batch < workers:
-        raise UsageError(f"--batch {batch} is smaller than the number of ranks, {workers}; give each rank at least one sample")
-    if options.compress == "reproducible" and options.balance == "auto" and -(-batch // options.fixed_micro_batch) < axes.dp:
         raise UsageError(
-            f"--balance auto needs a fixed micro-batch for each rank, but --batch {batch} has fewer than dp={axes.dp}; "
-            "take a smaller --fixed-micro-batch"
+            f"--batch {batch} is smaller than the number of ranks, {workers}; give each rank at "
+            "least one sample"
+        )
+    if (
+        options.compress == "reproducible"
+        and options.balance == "auto"
+        and -(-batch // options.fixed_micro_batch) < axes.dp
+    ):
+        raise UsageError(
+            f"--balance auto needs a fixed micro-batch for each rank, but --batch {batch} has "
+            f"fewer than dp={axes.dp}; take a smaller --fixed-micro-batch"
         )

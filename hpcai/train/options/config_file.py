@@ -1,4 +1,6 @@
-"""Read a --config file: YAML with limits on its size, depth and number of values, which also hold after aliases are expanded."""
+"""Read a --config file: YAML with limits on its size, depth and number of values, which also hold
+after aliases are expanded.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,8 @@ _STANDARD = "tag:yaml.org,2002:"
 def read(path: str) -> dict[str, Any]:
     """Return the file's options by name: strings, lists and mappings of strings, and None for null.
 
-    YAML's own types are not used, since YAML would read `no` as false and 010 as 8. Each option's reader converts the string.
+    YAML's own types are not used, since YAML would read `no` as false and 010 as 8. Each option's
+    reader converts the string.
 
     Raises: UsageError, one line.
     """
@@ -39,17 +42,24 @@ def read(path: str) -> dict[str, Any]:
     if root is None:
         raise UsageError(f"--config {path} is empty; write one option per line, as in `lr: 0.1`")
     if not isinstance(root, yaml.MappingNode):
-        raise UsageError(f"--config: expected a YAML file of options, got a file that starts with {text[:40]!r}")
+        raise UsageError(
+            f"--config: expected a YAML file of options, got a file that starts with {text[:40]!r}"
+        )
     return _value(path, root)
 
 
 def _text(path: str) -> str:
-    """Return the text of a regular file. Raises: UsageError for another kind of file, a long one, or one that is not UTF-8."""
+    """Return the text of a regular file.
+
+    Raises: UsageError for another kind of file, a long one, or one that is not UTF-8.
+    """
     try:
         handle = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         try:
             if not stat.S_ISREG(os.fstat(handle).st_mode):
-                raise UsageError(f"--config {path} is not a regular file; write the options into a regular file")
+                raise UsageError(
+                    f"--config {path} is not a regular file; write the options into a regular file"
+                )
             with open(handle, "rb", closefd=False) as file:
                 content = file.read(MAX_BYTES + 1)
         finally:
@@ -57,7 +67,9 @@ def _text(path: str) -> str:
     except OSError as error:
         raise UsageError(f"--config {path} cannot be read: {error.strerror or error}") from None
     if len(content) > MAX_BYTES:
-        raise UsageError(f"--config {path} has more than {MAX_BYTES:,} bytes, the limit for a file of options")
+        raise UsageError(
+            f"--config {path} has more than {MAX_BYTES:,} bytes, the limit for a file of options"
+        )
     try:
         return content.decode("utf-8-sig")
     except UnicodeDecodeError:
@@ -65,9 +77,13 @@ def _text(path: str) -> str:
 
 
 def _require_bounded(path: str, text: str) -> None:
-    """Raise UsageError for too many values or too deep nesting, before any value is built. Aliases count as if written out."""
+    """Raise UsageError for too many values or too deep nesting, before any value is built.
+
+    Aliases count as if written out.
+    """
     anchored: dict[str, int] = {}
-    open_collections: list[list[Any]] = [["", 0]]  # for each open collection: its anchor, and the number of values in it so far
+    # for each open collection: its anchor, and the number of values in it so far
+    open_collections: list[list[Any]] = [["", 0]]
     for event in yaml.parse(text, Loader=yaml.SafeLoader):
         if isinstance(event, yaml.CollectionStartEvent):
             open_collections.append([event.anchor, 1])
@@ -75,17 +91,28 @@ def _require_bounded(path: str, text: str) -> None:
             _count(open_collections, anchored, *open_collections.pop())
         elif isinstance(event, yaml.AliasEvent):
             if event.anchor not in anchored:
-                raise UsageError(f"--config {path}: the alias *{event.anchor} has no anchor, or its value contains it")
+                raise UsageError(
+                    f"--config {path}: the alias *{event.anchor} has no anchor, or its value "
+                    "contains it"
+                )
             _count(open_collections, anchored, None, anchored[event.anchor])
         elif isinstance(event, yaml.ScalarEvent):
             _count(open_collections, anchored, event.anchor, 1)
         if len(open_collections) > MAX_DEPTH + 1:
-            raise UsageError(f"--config {path} is nested deeper than {MAX_DEPTH} levels, the limit for a file of options")
+            raise UsageError(
+                f"--config {path} is nested deeper than {MAX_DEPTH} levels, the limit for a file "
+                "of options"
+            )
         if sum(values for _, values in open_collections) > MAX_VALUES:
-            raise UsageError(f"--config {path} has more than {MAX_VALUES:,} values, the limit for a file of options")
+            raise UsageError(
+                f"--config {path} has more than {MAX_VALUES:,} values, the limit for a file of "
+                "options"
+            )
 
 
-def _count(open_collections: list[list[Any]], anchored: dict[str, int], anchor: str | None, values: int) -> None:
+def _count(
+    open_collections: list[list[Any]], anchored: dict[str, int], anchor: str | None, values: int
+) -> None:
     """Add the size of a completed value to the open collection that contains it."""
     open_collections[-1][1] += values
     if anchor:
@@ -103,7 +130,11 @@ def _value(path: str, node: yaml.Node) -> Any:
     mapping: dict[str, Any] = {}
     for key, value in node.value:
         if not isinstance(key, yaml.ScalarNode) or key.value in mapping:
-            problem = f"{key.value!r} twice" if isinstance(key, yaml.ScalarNode) else "a name that is not text"
+            problem = (
+                f"{key.value!r} twice"
+                if isinstance(key, yaml.ScalarNode)
+                else "a name that is not text"
+            )
             raise UsageError(f"--config {path} has {problem} (line {key.start_mark.line + 1})")
         mapping[key.value] = _value(path, value)
     return mapping

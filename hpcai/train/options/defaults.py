@@ -15,13 +15,17 @@ from hpcai.train.options.options import FINE_TUNING, OWN_LR, SMALL_TABLE, Option
 
 @dataclasses.dataclass(frozen=True)
 class PendingOptions(Options):
-    """Options whose defaults and checks wait until planning/files.py has looked at --weights and at the path of --data."""
+    """Options whose defaults and checks wait until planning/files.py has looked at --weights and at
+    the path of --data.
+    """
 
     given: frozenset[str] = frozenset()
 
 
 def filled_or_pending(options: Options, given: Collection[str]) -> Options:
-    """Return the checked options with their defaults, if no file decides these. Does no I/O. Raises: UsageError.
+    """Return the checked options with their defaults, if no file decides these. Does no I/O.
+
+    Raises: UsageError.
 
     given: the names of the options that the user gave.
     """
@@ -31,20 +35,30 @@ def filled_or_pending(options: Options, given: Collection[str]) -> Options:
 
 
 def _may_be_any_kind(data: str) -> bool:
-    """Return whether --data lacks its kind, and the text alone does not tell it: a path may be a folder."""
+    """Return whether --data lacks its kind, and the text alone does not tell it: a path may be a
+    folder.
+    """
     if own_name.is_own(data) or data in sources.SOURCES or ":" in data:
         return False
     return "/" in data or sources.is_pattern(data) or not sources.kind_by_suffix(data)
 
 
 def filled(options: Options, given: Collection[str]) -> Options:
-    """Return the checked options with their defaults. They must have the shape of --weights already. Raises: UsageError."""
+    """Return the checked options with their defaults.
+
+    They must have the shape of --weights already.
+    Raises: UsageError.
+    """
     data = options.data
     if not own_name.is_own(data):
         data = sources.with_kind(data) or data
-    model = options.model or {"text": "gpt", "sparse": "logistic"}.get(sources.form_of(data) or "", "mlp")
+    model = options.model or {"text": "gpt", "sparse": "logistic"}.get(
+        sources.form_of(data) or "", "mlp"
+    )
     options = dataclasses.replace(options, data=data, model=model)
-    mirrors_shards = options.elastic != "never" and strategies.shards(options.strategy, options.zero)
+    mirrors_shards = options.elastic != "never" and strategies.shards(
+        options.strategy, options.zero
+    )
     computed = {
         "auto_options": _auto_options(options, model, given),
         "epochs": 20 if options.steps is None else None,
@@ -53,20 +67,30 @@ def filled(options: Options, given: Collection[str]) -> Options:
         "pipeline_chunks": 2 if options.pipeline_schedule == "interleaved" else 1,
         "run_dir": f"runs/{own_name.short_name(data)}-{own_name.short_name(model)}",
     }
-    missing: dict[str, Any] = {name: default for name, default in computed.items() if getattr(options, name) is None}
+    missing: dict[str, Any] = {
+        name: default for name, default in computed.items() if getattr(options, name) is None
+    }
     options = dataclasses.replace(options, **missing)
     compatibility.check(options)
     return options
 
 
 def _auto_options(options: Options, model: str, given: Collection[str]) -> tuple[str, ...]:
-    """Return the options that get other defaults if the data turn out to be a small table, or for fine-tuning."""
+    """Return the options that get other defaults if the data turn out to be a small table, or for
+    fine-tuning.
+    """
     if compatibility.fine_tunes(options):
-        fixed = {*given, *["epochs"] * ("steps" in given), *["lr"] * (options.optimizer not in ("adam", "adamw"))}
+        fixed = {
+            *given,
+            *["epochs"] * ("steps" in given),
+            *["lr"] * (options.optimizer not in ("adam", "adamw")),
+        }
         if options.strategy != "sync" or options.private or options.compress == "reproducible":
             fixed |= {"clip_norm", "micro_batches"}
         return tuple(name for name in FINE_TUNING if name not in fixed)
-    if model not in ("mlp", "softmax") or not (sources.form_of(options.data) == "table" or own_name.is_own(options.data)):
+    if model not in ("mlp", "softmax") or not (
+        sources.form_of(options.data) == "table" or own_name.is_own(options.data)
+    ):
         return ()
     fixed = set(given) if model == "mlp" else {*given, "hidden"}
     if fixed & {"epochs", "steps", "patience"}:  # the user decides when the run ends

@@ -1,4 +1,6 @@
-"""The flags of `hpcai train` and their two help pages: --help for the common options, --help-all for all options by group."""
+"""The flags of `hpcai train` and their two help pages: --help for the common options, --help-all
+for all options by group.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +80,9 @@ class _PrintAll(argparse.Action):
 
 
 class Flags(Parser):
-    """The parser of all flags. It leaves values as text, so that readers read the values of every source in the same way.
+    """The parser of all flags.
+
+    It leaves values as text, so that readers read the values of every source in the same way.
 
     readers_by_name: each option's reader.
     """
@@ -87,15 +91,33 @@ class Flags(Parser):
         super().__init__("hpcai.train", f"{DESCRIPTION}\n\n{SOURCES_OF_VALUES}")
         self.usage = f"[mpirun -n RANKS] {self.prog} [--OPTION VALUE ...]"
         self._option_string_actions["--help"].help = "show the most common options and exit"
-        self.add_argument("--help-all", action=_PrintAll, nargs=0, default=argparse.SUPPRESS, help="show all options and exit")
-        self.add_argument("--config", action="append", metavar="FILE", help="YAML file of options; if repeated, later files win")
-        self.add_argument("--print_config", "--print-config", action="store_true", help="print all options as YAML and exit")
+        self.add_argument(
+            "--help-all",
+            action=_PrintAll,
+            nargs=0,
+            default=argparse.SUPPRESS,
+            help="show all options and exit",
+        )
+        self.add_argument(
+            "--config",
+            action="append",
+            metavar="FILE",
+            help="YAML file of options; if repeated, later files win",
+        )
+        self.add_argument(
+            "--print_config",
+            "--print-config",
+            action="store_true",
+            help="print all options as YAML and exit",
+        )
         self.add_encrypt()
         groups = {name: self.add_argument_group(name, about) for name, about in GROUPS.items()}
         for field in dataclasses.fields(Options):
             _add_option(groups[field.metadata["group"]], field, readers_by_name[field.name])
         for old in RENAMED:
-            self.add_argument(flag(old), dest=old, default=argparse.SUPPRESS, help=argparse.SUPPRESS)
+            self.add_argument(
+                flag(old), dest=old, default=argparse.SUPPRESS, help=argparse.SUPPRESS
+            )
 
     def error(self, message: str) -> NoReturn:
         """Raise argparse's error message as a UsageError of one line."""
@@ -107,7 +129,11 @@ class Flags(Parser):
         for heading, summaries in COMMON.items():
             lines += ["", f"{heading}:"]
             lines += [self._describe(name, summary) for name, summary in summaries.items()]
-        lines += ["", f"{self.prog} --help-all lists all {len(dataclasses.fields(Options))} options, by group."]
+        lines += [
+            "",
+            f"{self.prog} --help-all lists all {len(dataclasses.fields(Options))} options, by "
+            "group.",
+        ]
         return "\n".join(lines) + "\n"
 
     def _describe(self, name: str, summary: str) -> str:
@@ -126,12 +152,19 @@ def _add_option(group: Any, field: dataclasses.Field[Any], reader: Reader) -> No
     text = field.metadata["help"] + help_suffix(reader, field.default, name)
     switch = {"nargs": argparse.OPTIONAL, "const": "true"} if reader is readers.boolean else {}
     group.add_argument(
-        flag(field.name), dest=field.name, metavar=name, default=argparse.SUPPRESS, help=text.replace("%", "%%"), **switch
+        flag(field.name),
+        dest=field.name,
+        metavar=name,
+        default=argparse.SUPPRESS,
+        help=text.replace("%", "%%"),
+        **switch,
     )
 
 
 def value_name(field: dataclasses.Field[Any], reader: Reader) -> str:
-    """Return the name of an option's value, such as RATE: the declared name, else the choices, else N for an integer."""
+    """Return the name of an option's value, such as RATE: the declared name, else the choices, else
+    N for an integer.
+    """
     if field.metadata["value"]:
         return str(field.metadata["value"])
     if reader is readers.boolean:
@@ -145,7 +178,10 @@ def _choices(reader: Reader) -> list[str]:
 
 
 def help_suffix(reader: Reader, default: Any, name: str = "") -> str:
-    """Return the accepted values and the default in brackets. name: the value's name, which may list the choices already."""
+    """Return the accepted values and the default in brackets.
+
+    name: the value's name, which may list the choices already.
+    """
     notes = []
     if reader not in _SELF_EXPLANATORY and name.split("|") != _choices(reader):
         notes.append(reader.__doc__ or "")

@@ -1,4 +1,7 @@
-"""The options of training: one frozen dataclass. Each field declares its default, its help text and its reader."""
+"""The options of training: one frozen dataclass.
+
+Each field declares its default, its help text and its reader.
+"""
 
 from __future__ import annotations
 
@@ -45,13 +48,18 @@ from hpcai.train.options.readers import (
 )
 
 
-def option(group: str, default: Any, text: str, reader: Reader | None = None, value: str | None = None) -> Any:
+def option(
+    group: str, default: Any, text: str, reader: Reader | None = None, value: str | None = None
+) -> Any:
     """Declare a field with its group in --help-all and its help text.
 
     reader: needed if the type alone does not give the bounds or form.
-    value: the name of the value in the help, as in --lr RATE. Default: the choices, or N for an integer.
+    value: the name of the value in the help, as in --lr RATE. Default: the choices, or N for an
+    integer.
     """
-    return dataclasses.field(default=default, metadata={"help": text, "reader": reader, "group": group, "value": value})
+    return dataclasses.field(
+        default=default, metadata={"help": text, "reader": reader, "group": group, "value": value}
+    )
 
 
 def _models(name: str) -> str:
@@ -104,14 +112,25 @@ RENAMED = {
     "algorithm": "allreduce_algorithm",
     "compress_warmup": "compress_warmup_steps",
 }
-"""Earlier name of an option -> today's name. Earlier names still work, and print today's name on stderr."""
+"""Earlier name of an option -> today's name.
+
+Earlier names still work, and print today's name on stderr.
+"""
 
 OWN_LR = 1e-3
 """The default learning rate of a user's own optimizer."""
 
-SMALL_TABLE: dict[str, Any] = {"hidden": (128,), "weight_decay": 4.5, "validation": 0.1, "patience": 60, "epochs": 500}
-"""The defaults for a small table (see planning/small_table.py). The weight decay is divided by the number of training rows, as a
-prior on the weights is. bench/results/tables.md compares the results with scikit-learn's.
+SMALL_TABLE: dict[str, Any] = {
+    "hidden": (128,),
+    "weight_decay": 4.5,
+    "validation": 0.1,
+    "patience": 60,
+    "epochs": 500,
+}
+"""The defaults for a small table (see planning/small_table.py).
+
+The weight decay is divided by the number of training rows, as a prior on the weights is.
+bench/results/tables.md compares the results with scikit-learn's.
 """
 
 FINE_TUNING: dict[str, Any] = {
@@ -125,7 +144,9 @@ FINE_TUNING: dict[str, Any] = {
     "epochs": 3,
 }
 LORA_LR = 4e-4
-"""The defaults for fine-tuning a language model, from which planning/fine_tuning.py begins, and the learning rate of adapters."""
+"""The defaults for fine-tuning a language model, from which planning/fine_tuning.py begins, and the
+learning rate of adapters.
+"""
 
 _DILOCO = strategies.STRATEGIES["diloco:H"].options
 
@@ -152,123 +173,160 @@ class Options:
     # data
     data: str = _data(
         "digits",
-        f"the data set: {', '.join(SOURCES)}, or package.module:function that returns a data set; a file's suffix may "
-        "stand for its kind",
+        f"the data set: {', '.join(SOURCES)}, or package.module:function that returns a data set; "
+        "a file's suffix may stand for its kind",
         value="NAME|PATH",
     )
     data_dir: str | None = _data(
         None,
-        "folder that holds data files (default: $HPCAI_DATA if it is a folder, else /usr/share/datasets)",
+        "folder that holds data files (default: $HPCAI_DATA if it is a folder, else "
+        "/usr/share/datasets)",
         path,
         value="FOLDER",
     )
     label_column: str | None = _data(
-        None, "tables: the column to predict, or several regression targets as A,B,...", value="NAME"
+        None,
+        "tables: the column to predict, or several regression targets as A,B,...",
+        value="NAME",
     )
     columns: tuple[tuple[str, str], ...] = _data(
         (),
-        "tables: how to read columns, as in zip=category,when=date,id=ignore (default: guessed from the cells)",
+        "tables: how to read columns, as in zip=category,when=date,id=ignore (default: guessed "
+        "from the cells)",
         column_kinds,
         value="NAME=KIND,...",
     )
-    ignore_columns: tuple[str, ...] = _data((), "tables: columns to ignore, as A,B,...", column_names, value="NAME,...")
+    ignore_columns: tuple[str, ...] = _data(
+        (), "tables: columns to ignore, as A,B,...", column_names, value="NAME,..."
+    )
     categorical_columns: tuple[str, ...] = _data(
-        (), "tables: columns to treat as categories and encode one-hot, as A,B,...", column_names, value="NAME,..."
+        (),
+        "tables: columns to treat as categories and encode one-hot, as A,B,...",
+        column_names,
+        value="NAME,...",
     )
     impute: Literal["mean"] | None = _data(
         None,
-        "tables: fill in missing values: a number becomes its column's mean, and rows without a label are dropped (default: "
-        "these are errors)",
+        "tables: fill in missing values: a number becomes its column's mean, and rows without a "
+        "label are dropped (default: these are errors)",
     )
     missing_values: tuple[str, ...] | None = _data(
         None,
-        "tables: cells that stand for a missing value besides empty ones, NA, ? and the like, as in --missing-values=-200,-; "
-        "with '' texts such as NA are names",
+        "tables: cells that stand for a missing value besides empty ones, NA, ? and the like, as "
+        "in --missing-values=-200,-; with '' texts such as NA are names",
         cell_values,
         value="CELL,...",
     )
-    decimal: Literal[".", ","] | None = _data(None, "tables: the decimal mark (default: guessed from the cells)", value="MARK")
-    encoding: str | None = _data(
-        None, "tables: the character encoding of a text (default: UTF-8, else Windows-1252)", value="NAME"
+    decimal: Literal[".", ","] | None = _data(
+        None, "tables: the decimal mark (default: guessed from the cells)", value="MARK"
     )
-    no_header: bool = _data(False, "tables: the first row is data; the columns are called column1, column2 and so on")
+    encoding: str | None = _data(
+        None,
+        "tables: the character encoding of a text (default: UTF-8, else Windows-1252)",
+        value="NAME",
+    )
+    no_header: bool = _data(
+        False, "tables: the first row is data; the columns are called column1, column2 and so on"
+    )
     group_column: str | None = _data(
-        None, "tables: keep the rows of each group, such as a patient, on one side of the split", value="NAME"
+        None,
+        "tables: keep the rows of each group, such as a patient, on one side of the split",
+        value="NAME",
     )
     time_column: str | None = _data(
-        None, "tables: test and validate on the latest rows by this column of dates or numbers", value="NAME"
+        None,
+        "tables: test and validate on the latest rows by this column of dates or numbers",
+        value="NAME",
     )
-    weight_column: str | None = _data(None, "tables: the column with each row's weight in the training loss", value="NAME")
+    weight_column: str | None = _data(
+        None, "tables: the column with each row's weight in the training loss", value="NAME"
+    )
     auto_options: tuple[str, ...] | None = _data(
         None,
-        f"the options that get other defaults, or '' for none (default: those that are not given, of {', '.join(SMALL_TABLE)} "
-        f"for a table of at most {SMALL_TABLE_ROWS:,} rows, and of {', '.join(FINE_TUNING)} for fine-tuning a language model)",
+        "the options that get other defaults, or '' for none (default: those that are not given, "
+        f"of {', '.join(SMALL_TABLE)} for a table of at most {SMALL_TABLE_ROWS:,} rows, and of "
+        f"{', '.join(FINE_TUNING)} for fine-tuning a language model)",
         names,
         value="OPTION,...",
     )
     task: Literal["classification", "regression"] | None = _data(
         None,
-        f"{', '.join(kinds(names_with_option('task')))}: whether the labels are classes or regression targets (default: "
-        "classification if the labels are text or a few distinct integers)",
+        f"{', '.join(kinds(names_with_option('task')))}: whether the labels are classes or "
+        "regression targets (default: classification if the labels are text or a few distinct "
+        "integers)",
     )
     hash_bits: int = _data(
-        20, "tables with --model logistic or fm: hash numbers and categories into 2**N features", integer(1, 30)
+        20,
+        "tables with --model logistic or fm: hash numbers and categories into 2**N features",
+        integer(1, 30),
     )
     tokenizer: str | None = _data(
         None,
-        "text: train on tokens instead of bytes; a tokenizer.json, or a folder that has one and perhaps a "
-        "chat_template.jinja (default: the tokenizer of "
-        "--weights, if any)",
+        "text: train on tokens instead of bytes; a tokenizer.json, or a folder that has one and "
+        "perhaps a chat_template.jinja (default: the tokenizer of --weights, if any)",
         path,
         value="PATH",
     )
     validation: float | None = _data(
         None,
-        "fraction of the training samples to hold out for validation: the same fraction of each class, or the end of a text",
+        "fraction of the training samples to hold out for validation: the same fraction of each "
+        "class, or the end of a text",
         number(above=0, below=1),
         value="FRACTION",
     )
     augment: tuple[str, ...] = _data(
         (),
         "images: change each training sample at random, in this order; "
-        + "; ".join(f"{name.partition(':')[0]}: {row.about}" for name, row in AUGMENTATIONS.items()),
+        + "; ".join(
+            f"{name.partition(':')[0]}: {row.about}" for name, row in AUGMENTATIONS.items()
+        ),
         augmentations,
         value="NAME,...",
     )
     data_memory: str | None = _data(
         None,
-        "data-files, token-files: the memory that each rank may use for samples, as in 2GB (default: its share of half of its "
-        "node's free memory)",
+        "data-files, token-files: the memory that each rank may use for samples, as in 2GB "
+        "(default: its share of half of its node's free memory)",
         value="SIZE",
     )
-    skip_broken: bool = _data(False, "data-files, token-files: read all samples once at the start, and leave out the broken ones")
-    batch: int = _data(128, "global batch size: samples per step, summed over all ranks", integer(min=1))
+    skip_broken: bool = _data(
+        False,
+        "data-files, token-files: read all samples once at the start, and leave out the broken "
+        "ones",
+    )
+    batch: int = _data(
+        128, "global batch size: samples per step, summed over all ranks", integer(min=1)
+    )
 
     # model
     model: str | None = _model(
         None,
-        f"the model; gpt and llama need text, logistic and fm need {' or '.join(kinds(names_with_form('sparse', 'table')))}; "
-        "your own function may take the data set as its argument (default: gpt for text, logistic for "
+        "the model; gpt and llama need text, logistic and fm need "
+        f"{' or '.join(kinds(names_with_form('sparse', 'table')))}; your own function may take "
+        "the data set as its argument (default: gpt for text, logistic for "
         f"{' or '.join(kinds(names_with_form('sparse')))}, else mlp)",
         choice_or_own(*MODELS),
         value="NAME",
     )
     weights: str | None = _model(
         None,
-        "start a new run from the parameters of this checkpoint (a path or URL), folder of transformers or model on the hub, as "
-        "for fine-tuning; a language model gives the run its shape",
+        "start a new run from the parameters of this checkpoint (a path or URL), folder of "
+        "transformers or model on the hub, as for fine-tuning; a language model gives the run its "
+        "shape",
         path,
         value="PATH|NAME",
     )
     teacher: str | None = _model(
         None,
-        "distillation: also learn from the probabilities of this checkpoint's model (a path or URL), which may be larger",
+        "distillation: also learn from the probabilities of this checkpoint's model (a path or "
+        "URL), which may be larger",
         path,
         value="PATH",
     )
     temperature: float = _model(
         4.0,
-        "with --teacher: softmax temperature, by which all scores are divided; higher values stress unlikely classes",
+        "with --teacher: softmax temperature, by which all scores are divided; higher values "
+        "stress unlikely classes",
         number(above=0, max=1000),
         value="T",
     )
@@ -279,68 +337,103 @@ class Options:
         value="WEIGHT",
     )
     hidden: tuple[int, ...] = _model(
-        (512, 256), f"{_models('hidden')}: widths of the hidden layers, as N,N,...", widths, value="N,..."
+        (512, 256),
+        f"{_models('hidden')}: widths of the hidden layers, as N,N,...",
+        widths,
+        value="N,...",
     )
     channels: tuple[int, ...] = _model(
-        (32, 64), f"{_models('channels')}: output channels of the convolutions or stages, as N,N,...", widths, value="N,..."
+        (32, 64),
+        f"{_models('channels')}: output channels of the convolutions or stages, as N,N,...",
+        widths,
+        value="N,...",
     )
     blocks: int = _model(1, f"{_models('blocks')}: residual blocks in each stage", integer(1, 100))
     image_channels: Literal["last", "first"] | None = _model(
         None,
-        f"{_models('image_channels')}, --augment: layout of an image: last is (height, width, channels), "
-        "first is (channels, height, width) (default: last)",
+        f"{_models('image_channels')}, --augment: layout of an image: last is (height, width, "
+        "channels), first is (channels, height, width) (default: last)",
     )
-    activation: Literal["relu", "gelu"] = _model("relu", f"{_models('activation')}: activation function")
-    factors: int = _model(8, f"{_models('factors')}: number of latent factors for each feature", integer(1, 1 << 16))
+    activation: Literal["relu", "gelu"] = _model(
+        "relu", f"{_models('activation')}: activation function"
+    )
+    factors: int = _model(
+        8, f"{_models('factors')}: number of latent factors for each feature", integer(1, 1 << 16)
+    )
     layers: int = _model(4, f"{_models('layers')}: number of transformer blocks", integer(1, 1000))
-    width: int = _model(128, f"{_models('width')}: width of the residual stream", integer(1, 1 << 20))
+    width: int = _model(
+        128, f"{_models('width')}: width of the residual stream", integer(1, 1 << 20)
+    )
     heads: int = _model(4, f"{_models('heads')}: number of attention heads", integer(1, 1 << 20))
     kv_heads: int | None = _model(
-        None, f"{_models('kv_heads')}: number of key-value heads, which divides --heads (default: --heads)", integer(1, 1 << 20)
+        None,
+        f"{_models('kv_heads')}: number of key-value heads, which divides --heads (default: "
+        "--heads)",
+        integer(1, 1 << 20),
     )
     context: int = _model(
-        128, f"{_models('context')}: context length, in tokens (bytes without --tokenizer)", integer(1, 1 << 20)
+        128,
+        f"{_models('context')}: context length, in tokens (bytes without --tokenizer)",
+        integer(1, 1 << 20),
     )
     head_width: int | None = _model(
-        None, f"{_models('head_width')}: width of an attention head (default: --width / --heads)", integer(1, 1 << 20)
+        None,
+        f"{_models('head_width')}: width of an attention head (default: --width / --heads)",
+        integer(1, 1 << 20),
     )
     hidden_width: int | None = _model(
         None,
-        f"{_models('hidden_width')}: width of the hidden layer (default: 4 x --width in each transformer block, else 128)",
+        f"{_models('hidden_width')}: width of the hidden layer (default: 4 x --width in each "
+        "transformer block, else 128)",
         integer(1, 1 << 24),
     )
     norm: Literal["layer", "rms"] = _model("layer", f"{_models('norm')}: LayerNorm or RMSNorm")
-    tied: bool = _model(False, f"{_models('tied')}: tie the output layer's weights to the token embedding")
+    tied: bool = _model(
+        False, f"{_models('tied')}: tie the output layer's weights to the token embedding"
+    )
     gelu: Literal["exact", "tanh"] = _model(
-        "exact", f"{_models('gelu')}: the exact GELU, or the tanh approximation that published GPT-2 models use"
+        "exact",
+        f"{_models('gelu')}: the exact GELU, or the tanh approximation that published GPT-2 "
+        "models use",
     )
     architecture: str | None = _model(
         None,
-        f"{_models('architecture')}: further settings as a JSON object, such as rotary positions and windows; with --weights "
-        "the other settings stay",
+        f"{_models('architecture')}: further settings as a JSON object, such as rotary positions "
+        "and windows; with --weights the other settings stay",
         text,
         value="JSON",
     )
     dropout: float = _model(
-        0.0, f"{_models('dropout')}: dropout rate after each residual branch", number(min=0, below=1), value="RATE"
+        0.0,
+        f"{_models('dropout')}: dropout rate after each residual branch",
+        number(min=0, below=1),
+        value="RATE",
     )
     sample_bytes: int = _model(
-        0, "gpt, llama: generate this many tokens of text after training (bytes without --tokenizer)", integer(0, 1 << 30)
+        0,
+        "gpt, llama: generate this many tokens of text after training (bytes without --tokenizer)",
+        integer(0, 1 << 30),
     )
-    loss_reduction: Literal["mean", "sum"] = _model("mean", "minimize the mean or the sum of the losses in a global batch")
+    loss_reduction: Literal["mean", "sum"] = _model(
+        "mean", "minimize the mean or the sum of the losses in a global batch"
+    )
     class_weights: str | tuple[float, ...] | tuple[tuple[str, float], ...] | None = _model(
         None,
-        "weights of the classes in the loss; balanced gives a class samples / (classes * samples of the class), NAME=W names "
-        "labels as in the data (other labels get 1), W,W,... follows the order of the labels",
+        "weights of the classes in the loss; balanced gives a class samples / (classes * samples "
+        "of the class), NAME=W names labels as in the data (other labels get 1), W,W,... follows "
+        "the order of the labels",
         class_weights,
         value="WEIGHTS",
     )
-    seed: int = _model(0, "seed of the initial parameters and of the order of samples", integer(0, 2**64 - 1))
+    seed: int = _model(
+        0, "seed of the initial parameters and of the order of samples", integer(0, 2**64 - 1)
+    )
 
     # lora
     lora_rank: int | None = _lora(
         None,
-        "LoRA: freeze the parameters of --weights, and train a term of this rank for each linear layer; 8 is usual",
+        "LoRA: freeze the parameters of --weights, and train a term of this rank for each linear "
+        "layer; 8 is usual",
         integer(1, 1 << 16),
     )
     lora_alpha: float | None = _lora(
@@ -351,7 +444,8 @@ class Options:
     )
     lora_targets: tuple[str, ...] = _lora(
         (),
-        "layers that get an adapter, as in qkv,out or block1/*; * is a wildcard (default: all linear layers)",
+        "layers that get an adapter, as in qkv,out or block1/*; * is a wildcard (default: all "
+        "linear layers)",
         names,
         value="LAYER,...",
     )
@@ -365,154 +459,197 @@ class Options:
         value="RATE",
     )
     momentum: float | None = _optimizer(
-        None, f"momentum (default: {defaults(OPTIMIZERS, 'momentum')})", number(min=0, below=1), value="FACTOR"
+        None,
+        f"momentum (default: {defaults(OPTIMIZERS, 'momentum')})",
+        number(min=0, below=1),
+        value="FACTOR",
     )
     weight_decay: float | None = _optimizer(
-        None, f"weight decay (default: {defaults(OPTIMIZERS, 'weight_decay')})", number(min=0, max=MAX_F32), value="FACTOR"
+        None,
+        f"weight decay (default: {defaults(OPTIMIZERS, 'weight_decay')})",
+        number(min=0, max=MAX_F32),
+        value="FACTOR",
     )
     find_lr: bool = _optimizer(
         False,
-        "run a learning-rate range test instead of training: raise the rate in each step, and print the rate at which the loss "
-        "falls fastest",
+        "run a learning-rate range test instead of training: raise the rate in each step, and "
+        "print the rate at which the loss falls fastest",
     )
-    lr_schedule: Literal["constant", "cosine", "step"] = _optimizer("constant", "learning-rate schedule")
-    lr_warmup_steps: int = _optimizer(0, "steps over which the learning rate rises linearly at the start")
+    lr_schedule: Literal["constant", "cosine", "step"] = _optimizer(
+        "constant", "learning-rate schedule"
+    )
+    lr_warmup_steps: int = _optimizer(
+        0, "steps over which the learning rate rises linearly at the start"
+    )
     lr_decay_steps: int = _optimizer(
-        1000, "with --lr-schedule step: multiply the learning rate by 0.1 every N steps", integer(min=1)
+        1000,
+        "with --lr-schedule step: multiply the learning rate by 0.1 every N steps",
+        integer(min=1),
     )
     clip_norm: float = _optimizer(
-        0.0, "clip the gradient to this global norm (0: no clipping)", number(min=0, max=MAX_F32), value="NORM"
+        0.0,
+        "clip the gradient to this global norm (0: no clipping)",
+        number(min=0, max=MAX_F32),
+        value="NORM",
     )
 
     # pruning
     prune: float | str | None = _pruning(
         None,
-        "set this fraction of the weights to 0 during training, the smallest first; 2:4 keeps 2 of every 4 input weights of an "
-        "output; keep only preserves the zeros of the checkpoint of --weights or --resume",
+        "set this fraction of the weights to 0 during training, the smallest first; 2:4 keeps 2 "
+        "of every 4 input weights of an output; keep only preserves the zeros of the checkpoint "
+        "of --weights or --resume",
         prune_target,
         value="FRACTION|N:M|keep",
     )
     prune_importance: Literal["magnitude", "movement"] = _pruning(
         "magnitude",
-        "which weights to prune: the smallest (magnitude), or those that gradients have pushed furthest towards 0 (movement)",
+        "which weights to prune: the smallest (magnitude), or those that gradients have pushed "
+        "furthest towards 0 (movement)",
     )
     prune_begin: int = _pruning(0, "step at which pruning begins", value="STEP")
     prune_end: int | None = _pruning(
         None,
-        "step at which the full sparsity is reached (default: halfway between --prune-begin and the end of the run)",
+        "step at which the full sparsity is reached (default: halfway between --prune-begin and "
+        "the end of the run)",
         integer(min=0),
         value="STEP",
     )
     prune_every: int | None = _pruning(
-        None, "prune every N steps (default: a twentieth of the steps from --prune-begin to --prune-end)", integer(min=1)
+        None,
+        "prune every N steps (default: a twentieth of the steps from --prune-begin to --prune-end)",
+        integer(min=1),
     )
     prune_ranking: Literal["global", "layer"] = _pruning(
         "global", "rank the weights of all arrays together (global), or within each array (layer)"
     )
     prune_arrays: tuple[str, ...] = _pruning(
-        (), "arrays to prune, as A,B,...; * is a wildcard (default: all matrices except embeddings)", names, value="ARRAY,..."
+        (),
+        "arrays to prune, as A,B,...; * is a wildcard (default: all matrices except embeddings)",
+        names,
+        value="ARRAY,...",
     )
 
     # quantization
     quantize: Literal["int8", "int4", "int4:32", "int4:128"] | None = _quantisation(
         None,
-        "quantization-aware training for a later hpcai.shrink --quantize: int8 rounds weights and activations to 8 bits; int4 "
-        "rounds weights to 4 bits, with one scale for 64 weights (int4:32 and int4:128: for 32 or 128)",
+        "quantization-aware training for a later hpcai.shrink --quantize: int8 rounds weights and "
+        "activations to 8 bits; int4 rounds weights to 4 bits, with one scale for 64 weights "
+        "(int4:32 and int4:128: for 32 or 128)",
     )
 
     # privacy
     private: tuple[tuple[str, float], ...] | None = _privacy(
         None,
-        "train with DP-SGD, as in epsilon=8,delta=1e-5; clip is the limit of each sample's gradient norm (default: 1); options "
-        "that are not known to keep the guarantee are refused (needs dp-accounting)",
+        "train with DP-SGD, as in epsilon=8,delta=1e-5; clip is the limit of each sample's "
+        "gradient norm (default: 1); options that are not known to keep the guarantee are refused "
+        "(needs dp-accounting)",
         privacy,
         value="NAME=VALUE,...",
     )
 
     # length
-    epochs: int | None = _length(None, "passes over the training data (default: 20, unless --steps is given)", integer(min=1))
+    epochs: int | None = _length(
+        None, "passes over the training data (default: 20, unless --steps is given)", integer(min=1)
+    )
     steps: int | None = _length(None, "stop after this many steps", integer(min=1))
     patience: int | None = _length(
         None,
-        "early stopping: end the run after this many epochs in which the metric of --keep-best has not improved (default "
-        "metric: validation_loss, or test_loss without --validation)",
+        "early stopping: end the run after this many epochs in which the metric of --keep-best "
+        "has not improved (default metric: validation_loss, or test_loss without --validation)",
         integer(min=1),
     )
 
     # parallelism
     mesh: str = _parallelism(
         "",
-        "ranks on the data-, tensor- and pipeline-parallel axes, as dp=N,tp=N,pp=N; the first missing axis takes the remaining "
-        "ranks (default: all ranks are dp)",
+        "ranks on the data-, tensor- and pipeline-parallel axes, as dp=N,tp=N,pp=N; the first "
+        "missing axis takes the remaining ranks (default: all ranks are dp)",
         optional_text,
         value="dp=N,tp=N,pp=N",
     )
     micro_batches: int = _parallelism(
-        1, "split a rank's batch into this many micro-batches, for pipelining or gradient accumulation", integer(1, 4096)
+        1,
+        "split a rank's batch into this many micro-batches, for pipelining or gradient "
+        "accumulation",
+        integer(1, 4096),
     )
     pipeline_schedule: Literal["gpipe", "1f1b", "interleaved", "zb-h1"] = _parallelism(
         "1f1b", "order in which pipeline stages compute micro-batches"
     )
     pipeline_chunks: int | None = _parallelism(
-        None, "with --pipeline-schedule interleaved: pipeline stages on each rank (default: 2)", integer(1, 10_000)
+        None,
+        "with --pipeline-schedule interleaved: pipeline stages on each rank (default: 2)",
+        integer(1, 10_000),
     )
     balance: Literal["equal", "auto"] = _parallelism(
-        "equal", "divide a batch among data-parallel ranks equally, or by their measured speeds (auto)"
+        "equal",
+        "divide a batch among data-parallel ranks equally, or by their measured speeds (auto)",
     )
     zero: int = _parallelism(
         0,
-        "ZeRO stage, which shards among data-parallel ranks: 1 the optimizer state, 2 also gradients, 3 also parameters",
+        "ZeRO stage, which shards among data-parallel ranks: 1 the optimizer state, 2 also "
+        "gradients, 3 also parameters",
         integer(0, 3),
         value="STAGE",
     )
     recompute: bool = _parallelism(
-        False, "activation checkpointing: recompute activations during backward instead of storing them"
+        False,
+        "activation checkpointing: recompute activations during backward instead of storing them",
     )
     dtype: Literal["f32", "f64", "bf16", "f16"] = _parallelism(
         "f32",
-        "floating-point type; bf16 and f16 are for storing and sending, and on GPUs for the factors of products, while a master "
-        "copy and all sums stay f32",
+        "floating-point type; bf16 and f16 are for storing and sending, and on GPUs for the "
+        "factors of products, while a master copy and all sums stay f32",
     )
     tf32: bool = _parallelism(
-        False, "let GPUs from Ampere on round the f32 factors of the layers' products to TF32, for tensor cores; CPUs ignore it"
+        False,
+        "let GPUs from Ampere on round the f32 factors of the layers' products to TF32, for "
+        "tensor cores; CPUs ignore it",
     )
     device: Literal["cpu", "cuda", "auto"] = _parallelism(
         "cpu",
-        "where to train; cuda uses GPUs through cupy, and a node's ranks take its visible GPUs in turn; auto takes cuda if "
-        "every rank has a GPU and no other option needs the CPU",
+        "where to train; cuda uses GPUs through cupy, and a node's ranks take its visible GPUs in "
+        "turn; auto takes cuda if every rank has a GPU and no other option needs the CPU",
     )
     overlap: Literal["auto", "always", "never"] = _parallelism(
         "auto",
-        "reduce gradients on a thread while backward computes the next ones (auto: on GPUs; on CPUs between nodes, if that can "
-        "save time)",
+        "reduce gradients on a thread while backward computes the next ones (auto: on GPUs; on "
+        "CPUs between nodes, if that can save time)",
     )
     bucket_bytes: int | None = _parallelism(
         None,
-        "reduce gradients in buckets of about this many bytes (default: 1 to 25 MiB between nodes, by their number and the tuned "
-        "network; 25 MiB where nothing can overlap)",
+        "reduce gradients in buckets of about this many bytes (default: 1 to 25 MiB between "
+        "nodes, by their number and the tuned network; 25 MiB where nothing can overlap)",
         integer(min=1),
         value="BYTES",
     )
     allreduce_algorithm: str = _parallelism(
         "auto",
-        "the all-reduce algorithm; auto uses shared memory on one node, else a cost model chooses; mpi is the MPI library's "
-        "MPI_Allreduce; nccl is NVIDIA's library",
+        "the all-reduce algorithm; auto uses shared memory on one node, else a cost model "
+        "chooses; mpi is the MPI library's MPI_Allreduce; nccl is NVIDIA's library",
         choice("auto", "node", *ALGORITHMS, "nccl"),
         value="NAME",
     )
 
     # strategy
     strategy: str = _strategy(
-        "sync", f"when and how data-parallel ranks synchronize: {', '.join(strategies.CHOICES)}", value="NAME"
+        "sync",
+        f"when and how data-parallel ranks synchronize: {', '.join(strategies.CHOICES)}",
+        value="NAME",
     )
     strategy_warmup_steps: int = _strategy(
         0, "local, diloco, gossip: synchronous steps at the start, before the replicas diverge"
     )
     fragments: int = _strategy(
-        1, "local, diloco: send the parameters in this many fragments, spread over a round", integer(1, 1 << 16)
+        1,
+        "local, diloco: send the parameters in this many fragments, spread over a round",
+        integer(1, 1 << 16),
     )
     delay: int = _strategy(
-        0, "local, diloco: steps that replicas make while a fragment is in flight, before its result is applied"
+        0,
+        "local, diloco: steps that replicas make while a fragment is in flight, before its result "
+        "is applied",
     )
     alpha: float | None = _strategy(
         None,
@@ -536,29 +673,34 @@ class Options:
     global_every: int = _strategy(0, "gossip: average all replicas every N steps (0: never)")
     gossip_rate: float | None = _strategy(
         None,
-        "gossip with --compress: fraction of the distance to its neighbors that a replica moves in a step (default: 1; 2R for "
-        "topk:R; R/2 for randomk:R)",
+        "gossip with --compress: fraction of the distance to its neighbors that a replica moves "
+        "in a step (default: 1; 2R for topk:R; R/2 for randomk:R)",
         number(above=0, max=1),
         value="FRACTION",
     )
     pulls: Literal["exact", "bf16"] = _strategy(
-        "exact", "ps:async, ps:ssp: send parameters to workers on other nodes unchanged (exact), or rounded to 16 bits (bf16)"
+        "exact",
+        "ps:async, ps:ssp: send parameters to workers on other nodes unchanged (exact), or "
+        "rounded to 16 bits (bf16)",
     )
     servers: int = _strategy(
-        1, "ps: number of parameter servers, which are the highest ranks; the other ranks compute gradients", integer(min=1)
+        1,
+        "ps: number of parameter servers, which are the highest ranks; the other ranks compute "
+        "gradients",
+        integer(min=1),
     )
 
     # compression
     compress: str = _compression(
         "none",
-        f"gradient compression: {', '.join(CHOICES)}, auto (the codec predicted to be fastest), or your own codec as "
-        "file.py:function or package.module:function",
+        f"gradient compression: {', '.join(CHOICES)}, auto (the codec predicted to be fastest), "
+        "or your own codec as file.py:function or package.module:function",
         value="CODEC",
     )
     compress_layers: tuple[tuple[str, str], ...] = _compression(
         (),
-        "exceptions to --compress for some arrays, as in linear1.*=none,conv*=int4; an array takes the first pattern that "
-        "matches",
+        "exceptions to --compress for some arrays, as in linear1.*=none,conv*=int4; an array "
+        "takes the first pattern that matches",
         patterns,
         value="PATTERN=CODEC,...",
     )
@@ -570,40 +712,63 @@ class Options:
         False, "drop the compression residual instead of adding it to the next step's gradient"
     )
     fixed_micro_batch: int = _compression(
-        8, "with --compress reproducible: samples that are computed together, whatever the number of ranks", integer(min=1)
+        8,
+        "with --compress reproducible: samples that are computed together, whatever the number of "
+        "ranks",
+        integer(min=1),
     )
 
     # output
-    run_dir: str | None = _output(None, "folder for all files of the run (default: runs/DATA-MODEL)", path, value="FOLDER")
+    run_dir: str | None = _output(
+        None, "folder for all files of the run (default: runs/DATA-MODEL)", path, value="FOLDER"
+    )
     dry_run: bool = _output(
         False,
-        "print the model, its memory and the time of a step, and write nothing; makes no step if the memory would not suffice",
+        "print the model, its memory and the time of a step, and write nothing; makes no step if "
+        "the memory would not suffice",
     )
     metrics_file: str | None = _output(
-        None, "file that gets a JSON line for each step (default: metrics.jsonl in the run's folder)", path, value="FILE"
+        None,
+        "file that gets a JSON line for each step (default: metrics.jsonl in the run's folder)",
+        path,
+        value="FILE",
     )
     metrics_textfile: str | None = _output(
-        None, "file of Prometheus metrics, for node_exporter's textfile collector", textfile, value="FILE"
+        None,
+        "file of Prometheus metrics, for node_exporter's textfile collector",
+        textfile,
+        value="FILE",
     )
     metrics_port: str | None = _output(
         None,
-        "serve Prometheus metrics from rank 0: PORT on 127.0.0.1, or HOST:PORT (port 0: any free port)",
+        "serve Prometheus metrics from rank 0: PORT on 127.0.0.1, or HOST:PORT (port 0: any free "
+        "port)",
         address,
         value="PORT|HOST:PORT",
     )
-    tensorboard: bool = _output(False, "write TensorBoard event files into the run's folder (needs tensorboardX)")
+    tensorboard: bool = _output(
+        False, "write TensorBoard event files into the run's folder (needs tensorboardX)"
+    )
     carbon_intensity: float | None = _output(
-        None, "grams of CO2 per kWh of your electricity, to add emissions to the summary's energy", number(min=0), value="GRAMS"
+        None,
+        "grams of CO2 per kWh of your electricity, to add emissions to the summary's energy",
+        number(min=0),
+        value="GRAMS",
     )
     plot: bool = _output(False, "plot the loss to loss.png in the run's folder (needs matplotlib)")
     trace_file: str | None = _output(
-        None, "write the last step's timeline to this file, in Chrome's trace format; --plot adds a picture", path, value="FILE"
+        None,
+        "write the last step's timeline to this file, in Chrome's trace format; --plot adds a "
+        "picture",
+        path,
+        value="FILE",
     )
 
     # checkpoints
     resume: str = _checkpoints(
         "never",
-        "continue a run: never, auto (from the newest complete checkpoint, if there is one), or a checkpoint's path or URL",
+        "continue a run: never, auto (from the newest complete checkpoint, if there is one), or a "
+        "checkpoint's path or URL",
         resume_source,
         value="never|auto|PATH",
     )
@@ -612,14 +777,22 @@ class Options:
     )
     checkpoint_dir: str | None = _checkpoints(
         None,
-        "folder or URL for checkpoints, as in s3://bucket/run (default: checkpoints in the run's folder)",
+        "folder or URL for checkpoints, as in s3://bucket/run (default: checkpoints in the run's "
+        "folder)",
         path,
         value="FOLDER|URL",
     )
-    keep_best: Literal["validation_loss", "validation_accuracy", "test_loss", "test_accuracy", "loss"] | None = _checkpoints(
-        None, "also keep the checkpoint of the epoch with the best value of this metric", value="METRIC"
+    keep_best: (
+        Literal["validation_loss", "validation_accuracy", "test_loss", "test_accuracy", "loss"]
+        | None
+    ) = _checkpoints(
+        None,
+        "also keep the checkpoint of the epoch with the best value of this metric",
+        value="METRIC",
     )
-    keep_checkpoints: int = _checkpoints(2, "how many of the newest checkpoints to keep", integer(min=1))
+    keep_checkpoints: int = _checkpoints(
+        2, "how many of the newest checkpoints to keep", integer(min=1)
+    )
     signals: tuple[str, ...] = _checkpoints(
         ("USR1", "TERM"),
         "signals on which all ranks write a checkpoint and exit with code 85",
@@ -630,43 +803,52 @@ class Options:
     # failures
     elastic: Literal["never", "shrink", "grow"] = _failures(
         "never",
-        "when ranks fail, continue from the state in memory, without them (shrink) or with new ranks (grow); needs mpirun "
-        "--with-ft ulfm",
+        "when ranks fail, continue from the state in memory, without them (shrink) or with new "
+        "ranks (grow); needs mpirun --with-ft ulfm",
     )
     spare_ranks: int = _failures(
-        0, "with --elastic: the highest N ranks wait to replace failed ranks; at least two ranks must train"
+        0,
+        "with --elastic: the highest N ranks wait to replace failed ranks; at least two ranks "
+        "must train",
     )
     redundancy: int | None = _failures(
         None,
-        "copies of each optimizer shard (--zero, --strategy ps) on other ranks, so that a failure loses no shard (default: 1 "
-        "with --elastic, else 0)",
+        "copies of each optimizer shard (--zero, --strategy ps) on other ranks, so that a failure "
+        "loses no shard (default: 1 with --elastic, else 0)",
         integer(0, 1),
     )
     stall_timeout: float | None = _failures(
         None,
-        "seconds that ranks wait for a missing rank before they report what that rank is doing and end the job (default: 300)",
+        "seconds that ranks wait for a missing rank before they report what that rank is doing "
+        "and end the job (default: 300)",
         number(above=0, max=environment.MAX_TIMEOUT_S, what="seconds"),
         value="SECONDS",
     )
     guard: bool = _failures(
         False,
-        "find ranks that compute, store or send wrong bits: replay some steps on a neighbor rank, and compare gradients, "
-        "payloads, parameters and optimizer state",
+        "find ranks that compute, store or send wrong bits: replay some steps on a neighbor rank, "
+        "and compare gradients, payloads, parameters and optimizer state",
     )
-    guard_every: int = _failures(500, "with --guard: check every N-th step, and the step before each checkpoint", integer(min=1))
+    guard_every: int = _failures(
+        500,
+        "with --guard: check every N-th step, and the step before each checkpoint",
+        integer(min=1),
+    )
     guard_action: Literal["stop", "drop"] = _failures(
         "stop",
-        "with --guard: after a fault, end with exit code 85 and name the rank's host (stop), or go on without the rank's share "
-        "of the batch (drop)",
+        "with --guard: after a fault, end with exit code 85 and name the rank's host (stop), or "
+        "go on without the rank's share of the batch (drop)",
     )
     robust: str | None = _failures(
         None,
-        f"combine the ranks' gradients by a rule that tolerates some wrong ones: {', '.join(RULES)} (default: their mean)",
+        "combine the ranks' gradients by a rule that tolerates some wrong ones: "
+        f"{', '.join(RULES)} (default: their mean)",
         value="RULE",
     )
     robust_momentum: float = _failures(
         0.0,
-        "with --robust: each rank contributes a running mean of its gradients, with this weight of the past",
+        "with --robust: each rank contributes a running mean of its gradients, with this weight "
+        "of the past",
         number(min=0, below=1),
         value="FACTOR",
     )

@@ -1,6 +1,8 @@
-"""Names of a user's own models, data, optimizers and codecs: package.module:function or file.py:function.
+"""Names of a user's own models, data, optimizers and codecs: package.module:function or
+file.py:function.
 
-The fields of Options are strings, so there an object is attached to its name (`UserObject`). The plan holds an `OwnObject`.
+The fields of Options are strings, so there an object is attached to its name (`UserObject`). The
+plan holds an `OwnObject`.
 """
 
 from __future__ import annotations
@@ -21,13 +23,19 @@ NAME = re.compile(r"(?P<module>[A-Za-z_][\w.]*|[^:]*\.py):(?P<function>[A-Za-z_]
 
 
 class UserObject(str):
-    """The name of a user's own object, which carries the object as `value`. Pickle and JSON keep only the name."""
+    """The name of a user's own object, which carries the object as `value`.
+
+    Pickle and JSON keep only the name.
+    """
 
     __slots__ = ("value",)
     value: Any
 
     def __new__(cls, name: str, value: Any) -> UserObject:
-        """name: as written on a command line, or a text for display if the object has no such name. value: the object."""
+        """name: as written on a command line, or a text for display if the object has no such name.
+
+        value: the object.
+        """
         instance = super().__new__(cls, name)
         instance.value = value
         return instance
@@ -38,9 +46,12 @@ class UserObject(str):
 
 @dataclasses.dataclass(frozen=True)
 class OwnObject:
-    """A user's own model, data or optimizer. Pickle keeps only the name, by which another process imports the object.
+    """A user's own model, data or optimizer.
 
-    name: package.module:function or file.py:function; a text for display if the object has no such name.
+    Pickle keeps only the name, by which another process imports the object.
+
+    name: package.module:function or file.py:function; a text for display if the object has no such
+    name.
     value: the object, if this process was given it; None if it is imported.
     """
 
@@ -52,7 +63,8 @@ class OwnObject:
 
 
 def own_object(option: str) -> OwnObject | None:
-    """Return the object that a value of --model, --data or --optimizer stands for; None for a name that hpcai knows.
+    """Return the object that a value of --model, --data or --optimizer stands for; None for a name
+    that hpcai knows.
 
     >>> own_object("mine:model"), own_object("mlp"), own_object(as_option([1, 2], "data")).value
     (OwnObject(name='mine:model'), None, [1, 2])
@@ -96,8 +108,8 @@ def short_name(name: str) -> str:
 
 
 def as_option(value: Any, kind: str) -> str:
-    """Return a Python value as the value of an option: a string unchanged, a function under its importable name if it has one,
-    and any other object under a name for display.
+    """Return a Python value as the value of an option: a string unchanged, a function under its
+    importable name if it has one, and any other object under a name for display.
     """
     if isinstance(value, str):
         return value
@@ -119,10 +131,14 @@ def _name_of(function: Callable[..., Any]) -> str:
 
 
 def require_names(kinds: dict[str, str]) -> None:
-    """Raise UsageError for objects that ranks started later could not find. kinds: values of options by their flags."""
+    """Raise UsageError for objects that ranks started later could not find.
+
+    kinds: values of options by their flags.
+    """
     for flag, name in kinds.items():
         if isinstance(name, UserObject) and not is_name(name):
             raise UsageError(
-                f"--elastic grow starts ranks that must build the {flag.strip('-')} too; give a function at the top level of a "
-                f"module, or its name: {flag} package.module:function"
+                f"--elastic grow starts ranks that must build the {flag.strip('-')} too; give a "
+                f"function at the top level of a module, or its name: {flag} "
+                "package.module:function"
             )

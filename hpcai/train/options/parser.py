@@ -1,7 +1,8 @@
-"""Read options from flags, HPCAI_ variables and --config files, in this order of precedence, or from Python values.
+"""Read options from flags, HPCAI_ variables and --config files, in this order of precedence, or
+from Python values.
 
-The parser converts each value with its reader (readers.py), fills in defaults (defaults.py), and checks the combination
-(compatibility.py). It opens no file except those of --config.
+The parser converts each value with its reader (readers.py), fills in defaults (defaults.py), and
+checks the combination (compatibility.py). It opens no file except those of --config.
 """
 
 from __future__ import annotations
@@ -27,47 +28,72 @@ from hpcai.train.options.readers import Reader
 
 
 def parse(arguments: Sequence[str]) -> Options:
-    """Return the checked options from flags, variables and files, with the defaults that depend on other options filled in.
+    """Return the checked options from flags, variables and files, with the defaults that depend on
+    other options filled in.
 
-    Where these defaults depend on files, the result is a `PendingOptions`, which the start of a run completes.
-    Raises: UsageError, one line. `--help`, `--help-all` and `--print_config` print and raise SystemExit(0).
+    Where these defaults depend on files, the result is a `PendingOptions`, which the start of a run
+    completes.
+    Raises: UsageError, one line. `--help`, `--help-all` and `--print_config` print and raise
+        SystemExit(0).
     """
     values, print_only = collect(Options, arguments, _variables())
     options = Options(**values)
     if print_only:
-        print("\n".join(f"{name}: {json.dumps(value)}" for name, value in dataclasses.asdict(options).items()))
+        print(
+            "\n".join(
+                f"{name}: {json.dumps(value)}"
+                for name, value in dataclasses.asdict(options).items()
+            )
+        )
         raise SystemExit(0)
     return defaults.filled_or_pending(options, values)
 
 
 def from_values(values: dict[str, Any]) -> Options:
-    """Return options from Python values, checked and filled in as in `parse`. None means not given. Raises: UsageError."""
+    """Return options from Python values, checked and filled in as in `parse`. None means not given.
+
+    Raises: UsageError.
+    """
     given = from_python(Options, values)
     return defaults.filled_or_pending(Options(**given), given)
 
 
 def only_prints(arguments: Sequence[str]) -> bool:
-    """Return whether the arguments ask only for text (--help, --help-all, --print_config), not for training."""
+    """Return whether the arguments ask only for text (--help, --help-all, --print_config), not for
+    training.
+    """
     return any(
-        argument in ("-h", "--help", "--help-all") or argument.startswith(("--print_config", "--print-config"))
+        argument in ("-h", "--help", "--help-all")
+        or argument.startswith(("--print_config", "--print-config"))
         for argument in arguments
     )
 
 
 def _variables() -> dict[str, str]:
-    """Return the values of HPCAI_ variables by option name, and of HPCAI_CONFIG. HPCAI_DATA is left out if it is a folder."""
+    """Return the values of HPCAI_ variables by option name, and of HPCAI_CONFIG.
+
+    HPCAI_DATA is left out if it is a folder.
+    """
     names = [
         "config",
-        *(field.name for field in dataclasses.fields(Options) if field.name != "data" or sources.read_environment()[0]),
+        *(
+            field.name
+            for field in dataclasses.fields(Options)
+            if field.name != "data" or sources.read_environment()[0]
+        ),
     ]
     names += [name for name in RENAMED if name.upper() not in environment.VARIABLES]
     return {name: os.environ[variable(name)] for name in names if variable(name) in os.environ}
 
 
-def collect(kind: type, arguments: Sequence[str], variables: Mapping[str, str]) -> tuple[dict[str, Any], bool]:
-    """Return the values of the given options by name, and whether to print them only (--print_config).
+def collect(
+    kind: type, arguments: Sequence[str], variables: Mapping[str, str]
+) -> tuple[dict[str, Any], bool]:
+    """Return the values of the given options by name, and whether to print them only
+    (--print_config).
 
-    kind: the dataclass whose fields are the options. variables: values of environment variables by option name.
+    kind: the dataclass whose fields are the options. variables: values of environment variables by
+    option name.
     Raises: UsageError, one line; SystemExit for --help.
     """
     from hpcai.train.options.help import Flags  # here, since only rank 0 parses
@@ -85,20 +111,30 @@ def collect(kind: type, arguments: Sequence[str], variables: Mapping[str, str]) 
     for path in paths:
         values |= _from_file(kind, path)
     from_variables = _by_new_names(
-        {name: value for name, value in variables.items() if name != "config"}, lambda name: f"${variable(name)}"
+        {name: value for name, value in variables.items() if name != "config"},
+        lambda name: f"${variable(name)}",
     )
-    values |= {name: _read(kind, name, value, f"${variable(name)}") for name, value in from_variables.items()}
+    values |= {
+        name: _read(kind, name, value, f"${variable(name)}")
+        for name, value in from_variables.items()
+    }
     values |= {name: _read(kind, name, value, flag(name)) for name, value in flags.items()}
     return values, print_only
 
 
 def _by_new_names(values: Mapping[str, Any], as_written: Callable[[str], str]) -> dict[str, Any]:
-    """Return the values with earlier names of options replaced by new names. A line on stderr reports each earlier name."""
+    """Return the values with earlier names of options replaced by new names.
+
+    A line on stderr reports each earlier name.
+    """
     renamed = dict(values)
     for old in [name for name in values if name in RENAMED]:
         new = RENAMED[old]
         if new in renamed:
-            raise _refusal(f"{as_written(old)} is the earlier name of {as_written(new)}; give one of them, not both")
+            raise _refusal(
+                f"{as_written(old)} is the earlier name of {as_written(new)}; give one of them, "
+                "not both"
+            )
         log.notice(f"{as_written(old)} is called {as_written(new)} now", "hpcai.train")
         renamed[new] = renamed.pop(old)
     return renamed
@@ -108,15 +144,28 @@ def _by_new_names(values: Mapping[str, Any], as_written: Callable[[str], str]) -
 def readers_of(kind: type) -> dict[str, Reader]:
     """Return each option's reader: the declared reader, else one for the option's type."""
     hints = typing.get_type_hints(kind)
-    return {field.name: field.metadata["reader"] or _reader_by_type(hints[field.name]) for field in dataclasses.fields(kind)}
+    return {
+        field.name: field.metadata["reader"] or _reader_by_type(hints[field.name])
+        for field in dataclasses.fields(kind)
+    }
 
 
 def _reader_by_type(hint: Any) -> Reader:
     kinds = [member for member in (hint, *typing.get_args(hint)) if member is not type(None)]
-    words = [word for member in kinds if typing.get_origin(member) is Literal for word in typing.get_args(member)]
+    words = [
+        word
+        for member in kinds
+        if typing.get_origin(member) is Literal
+        for word in typing.get_args(member)
+    ]
     if words:
         return readers.choice(*words)
-    by_type = {bool: readers.boolean, int: readers.integer(), float: readers.number(), str: readers.text}
+    by_type = {
+        bool: readers.boolean,
+        int: readers.integer(),
+        float: readers.number(),
+        str: readers.text,
+    }
     return next(reader for python_type, reader in by_type.items() if python_type in kinds)
 
 
@@ -132,15 +181,20 @@ def variable(name: str) -> str:
 def _from_file(kind: type, path: str) -> dict[str, Any]:
     """Return the options that a file gives. A null in the file means that the option is not given."""
     options = {}
-    from hpcai.train.options import config_file  # here, since importing yaml costs each rank 80 file calls
+    # here, since importing yaml costs each rank 80 file calls
+    from hpcai.train.options import config_file
 
     values = {key.replace("-", "_"): value for key, value in config_file.read(path).items()}
     for name, value in _by_new_names(values, lambda name: f"{name} in {path}").items():
         if name == "config":
-            raise UsageError(f"--config {path} names another file of options; give each file with its own --config")
+            raise UsageError(
+                f"--config {path} names another file of options; give each file with its own "
+                "--config"
+            )
         if name not in readers_of(kind):
             raise _refusal(
-                f"--config {path} has {short_repr(name)}, which is not an option{did_you_mean(name, readers_of(kind))}"
+                f"--config {path} has {short_repr(name)}, which is not an "
+                f"option{did_you_mean(name, readers_of(kind))}"
             )
         if value is not None:
             options[name] = _read(kind, name, value, f"{name} in {path}")
@@ -148,27 +202,43 @@ def _from_file(kind: type, path: str) -> dict[str, Any]:
 
 
 def from_python(kind: type, values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options that a program gives as Python values, also as path objects and numpy numbers. None means not given.
+    """Return the options that a program gives as Python values, also as path objects and numpy
+    numbers.
+
+    None means not given.
 
     Raises: UsageError, one line.
     """
     options = {}
     for name, value in _by_new_names(values, str).items():
         if name not in readers_of(kind):
-            raise _refusal(f"there is no option {short_repr(name)}{did_you_mean(name, readers_of(kind))}")
+            raise _refusal(
+                f"there is no option {short_repr(name)}{did_you_mean(name, readers_of(kind))}"
+            )
         if value is not None:
-            plain = value.item() if isinstance(value, np.generic) else str(value) if isinstance(value, os.PathLike) else value
+            plain = (
+                value.item()
+                if isinstance(value, np.generic)
+                else str(value)
+                if isinstance(value, os.PathLike)
+                else value
+            )
             options[name] = _read(kind, name, plain, name)
     return options
 
 
 def _read(kind: type, name: str, value: Any, where: str) -> Any:
-    """Return the value of an option, converted by its reader. where: the source of the value, for error messages."""
+    """Return the value of an option, converted by its reader.
+
+    where: the source of the value, for error messages.
+    """
     reader = readers_of(kind)[name]
     try:
         return reader(value)
     except readers.UnknownChoice as error:
-        raise _refusal(f"{where}: expected {reader.__doc__}, got {short_repr(value)}{error}") from None
+        raise _refusal(
+            f"{where}: expected {reader.__doc__}, got {short_repr(value)}{error}"
+        ) from None
     except (ValueError, TypeError):
         raise _refusal(f"{where}: expected {reader.__doc__}, got {short_repr(value)}") from None
 

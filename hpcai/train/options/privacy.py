@@ -1,4 +1,7 @@
-"""The options that are known to keep the promise of --private. Any other option must have its default, also one added later."""
+"""The options that are known to keep the promise of --private.
+
+Any other option must have its default, also one added later.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +14,53 @@ from hpcai.train.options.own_name import is_own
 
 FREE = (
     # The model's shape; nn/per_sample.py checks its layers and loss.
-    *("model", "weights", "hidden", "channels", "image_channels", "activation", "layers", "width", "heads", "context"),
-    *("head_width", "hidden_width", "norm", "tied", "gelu", "dropout", "blocks", "seed", "kv_heads", "architecture"),
+    *(
+        "model",
+        "weights",
+        "hidden",
+        "channels",
+        "image_channels",
+        "activation",
+        "layers",
+        "width",
+        "heads",
+        "context",
+    ),
+    *(
+        "head_width",
+        "hidden_width",
+        "norm",
+        "tied",
+        "gelu",
+        "dropout",
+        "blocks",
+        "seed",
+        "kv_heads",
+        "architecture",
+    ),
     # Public constants.
     *("private", "data_dir", "task", "tokenizer", "auto_options", "batch", "epochs", "steps"),
     # These see only the noisy gradient, the parameters or the test samples.
-    *("optimizer", "lr", "momentum", "weight_decay", "lr_schedule", "lr_warmup_steps", "lr_decay_steps", "patience"),
-    *("sample_bytes", "run_dir", "metrics_file", "metrics_textfile", "metrics_port", "tensorboard", "carbon_intensity", "plot"),
+    *(
+        "optimizer",
+        "lr",
+        "momentum",
+        "weight_decay",
+        "lr_schedule",
+        "lr_warmup_steps",
+        "lr_decay_steps",
+        "patience",
+    ),
+    *(
+        "sample_bytes",
+        "run_dir",
+        "metrics_file",
+        "metrics_textfile",
+        "metrics_port",
+        "tensorboard",
+        "carbon_intensity",
+        "plot",
+    ),
     # These change who computes the same sum.
     *("mesh", "micro_batches", "zero", "bucket_bytes", "allreduce_algorithm"),
     # The ledger counts lost and repeated steps.
@@ -27,7 +70,11 @@ FREE = (
 """Options that may have any value."""
 
 _DATA = Allowed(
-    lambda data: data in ("digits", "mnist", "fashion-mnist") or data.startswith(("npz:", "text:")) or is_own(data),
+    lambda data: (
+        data in ("digits", "mnist", "fashion-mnist")
+        or data.startswith(("npz:", "text:"))
+        or is_own(data)
+    ),
     "npz:PATH, text:PATH, a built-in data set or your own arrays",
     "other sources learn columns, categories and scales from the training rows",
 )
@@ -35,15 +82,23 @@ _DATA = Allowed(
 RESTRICTED: Requirements = {
     "data": _DATA,
     "dtype": because(("f32", "f64"), "rounding to 16 bits would lengthen clipped gradients"),
-    "keep_best": Allowed(lambda name: name in (None, "test_loss", "test_accuracy"), "test_loss or test_accuracy"),
+    "keep_best": Allowed(
+        lambda name: name in (None, "test_loss", "test_accuracy"), "test_loss or test_accuracy"
+    ),
     "pipeline_chunks": Allowed(lambda chunks: chunks in (None, 1)),
 }
 """Options that may have some values."""
 
 REASONS = {
     "tf32": "rounding to TF32 would lengthen clipped gradients",
-    "validation": "validation samples are training samples, and their metrics have no noise; stop by the public test samples",
-    "class_weights": "the mean would be divided by the weights in the batch, and balanced weights count the training labels",
+    "validation": (
+        "validation samples are training samples, and their metrics have no noise; stop by the "
+        "public test samples"
+    ),
+    "class_weights": (
+        "the mean would be divided by the weights in the batch, and balanced weights count the "
+        "training labels"
+    ),
     "compress": "codecs and their error feedback would see gradients before the noise",
     "clip_norm": "give the limit of each sample's gradient as --private clip=NORM",
     "find_lr": "the search prints training losses; search on public data",
@@ -56,7 +111,10 @@ REASONS = {
 
 
 def _at_default(name: str, default: Any) -> Allowed:
-    return Allowed(lambda value: value == default, reason=REASONS.get(name, "it is not known to keep the guarantee"))
+    return Allowed(
+        lambda value: value == default,
+        reason=REASONS.get(name, "it is not known to keep the guarantee"),
+    )
 
 
 REQUIRES: Requirements = {

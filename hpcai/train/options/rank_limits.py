@@ -1,6 +1,8 @@
-"""The options whose cost on a rank grows with the number of ranks, and the number from which a run is warned or refused.
+"""The options whose cost on a rank grows with the number of ranks, and the number from which a run
+is warned or refused.
 
-Only a limit past which results would be wrong refuses a run. The others are estimates from counts (docs/notes/scale.md).
+Only a limit past which results would be wrong refuses a run. The others are estimates from counts
+(docs/notes/scale.md).
 """
 
 from __future__ import annotations
@@ -18,8 +20,10 @@ from hpcai.train.options.options import Options
 class RankLimit(NamedTuple):
     """A row of the table.
 
-    option: as on the command line. applies: whether a run has it. max_ranks: of data-parallel ranks.
-    reason, advice: for the message. refuses: whether a run past the limit is refused, and not only warned.
+    option: as on the command line. applies: whether a run has it. max_ranks: of data-parallel
+    ranks.
+    reason, advice: for the message. refuses: whether a run past the limit is refused, and not only
+    warned.
     """
 
     option: str
@@ -93,15 +97,18 @@ def check(options: Options, dp: int) -> None:
     for limit in _passed(options, dp):
         if limit.refuses:
             raise UsageError(
-                f"{limit.option} expected at most {limit.max_ranks:,} data-parallel ranks, got {dp:,}: {limit.reason}; "
-                f"{limit.advice}"
+                f"{limit.option} expected at most {limit.max_ranks:,} data-parallel ranks, got "
+                f"{dp:,}: {limit.reason}; {limit.advice}"
             )
 
 
 def warn(options: Options, dp: int) -> None:
     """Print a warning for each limit that the run passes. On rank 0."""
     for limit in _passed(options, dp):
-        problem = f"{limit.option} may be slow on more than {limit.max_ranks:,} data-parallel ranks, since {limit.reason}"
+        problem = (
+            f"{limit.option} may be slow on more than {limit.max_ranks:,} data-parallel ranks, "
+            f"since {limit.reason}"
+        )
         log.warn(f"{problem}; if it is, {limit.advice}")
 
 

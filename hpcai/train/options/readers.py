@@ -1,8 +1,10 @@
-"""Readers of options: each checks the type and bounds of a value, alike for the command line, variables and files.
+"""Readers of options: each checks the type and bounds of a value, alike for the command line,
+variables and files.
 
-A reader converts a string, or a list or mapping from a file, into a value. It also accepts the values that it returns, and raises
-ValueError for anything else. Its docstring describes the accepted values in error messages and --help. Numbers consist of the
-digits 0 to 9, without underscores or leading zeros, since other programs read those differently.
+A reader converts a string, or a list or mapping from a file, into a value. It also accepts the
+values that it returns, and raises ValueError for anything else. Its docstring describes the
+accepted values in error messages and --help. Numbers consist of the digits 0 to 9, without
+underscores or leading zeros, since other programs read those differently.
 """
 
 from __future__ import annotations
@@ -35,7 +37,10 @@ class UnknownChoice(ValueError):
 
 
 def choice(*words: str) -> Reader:
-    """Return a reader of one of these words. YAML's no means "never" and yes means "always", if these are among the words."""
+    """Return a reader of one of these words.
+
+    YAML's no means "never" and yes means "always", if these are among the words.
+    """
     switched = dict.fromkeys(_OFF[:3], "never") | dict.fromkeys(_ON[:3], "always")
 
     def read(value: Any) -> str:
@@ -43,7 +48,9 @@ def choice(*words: str) -> Reader:
         if value in words:
             return str(value)
         if word not in words:
-            raise UnknownChoice(did_you_mean("cuda" if str(value).lower() == "gpu" else str(value), words))
+            raise UnknownChoice(
+                did_you_mean("cuda" if str(value).lower() == "gpu" else str(value), words)
+            )
         return str(word)
 
     return with_description(f"one of {', '.join(words)}", read)
@@ -54,7 +61,11 @@ def choice_or_own(*words: str) -> Reader:
     read_word = choice(*words)
 
     def read(value: Any) -> str:
-        return str(value) if isinstance(value, str) and own_name.is_own(value) else str(read_word(value))
+        return (
+            str(value)
+            if isinstance(value, str) and own_name.is_own(value)
+            else str(read_word(value))
+        )
 
     return with_description(f"{read_word.__doc__}, or package.module:function", read)
 
@@ -135,8 +146,8 @@ def augmentations(value: Any) -> tuple[str, ...]:  # noqa: D103 (its docstring c
 
 
 augmentations.__doc__ = (
-    f"at most {augment.MAX_AUGMENTATIONS} of {', '.join(augment.AUGMENTATIONS)} (PIXELS from 1, DEGREES above 0 to 180), "
-    "such as crop:2,flip"
+    f"at most {augment.MAX_AUGMENTATIONS} of {', '.join(augment.AUGMENTATIONS)} (PIXELS from 1, "
+    "DEGREES above 0 to 180), such as crop:2,flip"
 )
 
 
@@ -144,17 +155,23 @@ def column_names(value: Any) -> tuple[str, ...]:
     """names separated by commas, or a list of them"""
     if isinstance(value, (list, tuple)):  # a DataFrame may number its columns
         return names([str(part) if type(part) is int else part for part in value])
-    is_listed = not isinstance(value, str) or (value.lstrip().startswith("[") and value.rstrip().endswith("]"))
+    is_listed = not isinstance(value, str) or (
+        value.lstrip().startswith("[") and value.rstrip().endswith("]")
+    )
     return names(value if is_listed else value.split(","))  # Depth [m] keeps its bracket
 
 
 def column_kinds(value: Any) -> tuple[tuple[str, str], ...]:
-    """NAME=KIND pairs separated by commas, where a kind is number, category, date, date:dmy, date:mdy or ignore"""
+    """NAME=KIND pairs separated by commas, where a kind is number, category, date, date:dmy,
+    date:mdy or ignore
+    """
     if isinstance(value, str):  # a name may contain commas and =
         *parts, rest = re.split(f"=\\s*({'|'.join(KINDS)})\\s*(?:,|$)", value)
         value = [*zip(parts[::2], parts[1::2], strict=True), *[rest] * bool(rest.strip())]
     pairs = patterns(
-        [part.rsplit("=", 1) if isinstance(part, str) else part for part in value] if isinstance(value, list) else value
+        [part.rsplit("=", 1) if isinstance(part, str) else part for part in value]
+        if isinstance(value, list)
+        else value
     )
     if any(kind not in KINDS for _, kind in pairs):
         raise ValueError
@@ -163,30 +180,56 @@ def column_kinds(value: Any) -> tuple[tuple[str, str], ...]:
 
 def cell_values(value: Any) -> tuple[str, ...]:
     """texts or numbers separated by commas, or a list of them"""
-    parts = value.split(",") if isinstance(value, str) else value if isinstance(value, (list, tuple)) else [value]
+    parts = (
+        value.split(",")
+        if isinstance(value, str)
+        else value
+        if isinstance(value, (list, tuple))
+        else [value]
+    )
     return names([str(part) if type(part) in (int, float) else part for part in parts])
 
 
 def patterns(value: Any) -> tuple[tuple[str, str], ...]:
     """pattern=choice pairs separated by commas, or a mapping of patterns to choices"""
-    pairs = list(value.items()) if isinstance(value, dict) else [_pair(part) for part in _parts(value) if part != ""]
+    pairs = (
+        list(value.items())
+        if isinstance(value, dict)
+        else [_pair(part) for part in _parts(value) if part != ""]
+    )
     if len(pairs) > MAX_NAMES or any(len(pair) != 2 for pair in pairs):
         raise ValueError
     return tuple((text(pattern).strip(), text(kind).strip()) for pattern, kind in pairs)
 
 
 def _pair(part: Any) -> list[Any]:
-    return part.split("=") if isinstance(part, str) else list(part) if isinstance(part, (list, tuple)) else []
+    return (
+        part.split("=")
+        if isinstance(part, str)
+        else list(part)
+        if isinstance(part, (list, tuple))
+        else []
+    )
 
 
 def class_weights(value: Any) -> str | tuple[float, ...] | tuple[tuple[str, float], ...]:
     """balanced, NAME=W,NAME=W,... or W,W,..., where weights are numbers from 0 and not all are 0"""
     if isinstance(value, str) and value.strip() == "balanced":
         return "balanced"
-    parts = _parts([[key, weight] for key, weight in value.items()] if isinstance(value, dict) else _plain(value))
-    pairs = [part.rsplit("=", 1) if isinstance(part, str) and "=" in part else _plain(part) for part in parts]
+    parts = _parts(
+        [[key, weight] for key, weight in value.items()]
+        if isinstance(value, dict)
+        else _plain(value)
+    )
+    pairs = [
+        part.rsplit("=", 1) if isinstance(part, str) and "=" in part else _plain(part)
+        for part in parts
+    ]
     named = [isinstance(pair, (list, tuple)) and len(pair) == 2 for pair in pairs]
-    weights = [_weight(pair[-1] if with_name else pair) for pair, with_name in zip(pairs, named, strict=True)]
+    weights = [
+        _weight(pair[-1] if with_name else pair)
+        for pair, with_name in zip(pairs, named, strict=True)
+    ]
     if not any(weights) or any(named) != all(named):
         raise ValueError
     if not any(named):
@@ -209,12 +252,21 @@ _PRIVACY = {
 
 
 def privacy(value: Any) -> tuple[tuple[str, float], ...]:
-    """epsilon=E,delta=D or noise_multiplier=S,delta=D, optionally with clip=C (E 0.01 to 100, S 0.3 to 1000, D from 1e-12)"""
-    pairs = list(value.items()) if isinstance(value, dict) else [_pair(part) for part in _parts(value)]
+    """epsilon=E,delta=D or noise_multiplier=S,delta=D, optionally with clip=C (E 0.01 to 100, S 0.3
+    to 1000, D from 1e-12)
+    """
+    pairs = (
+        list(value.items()) if isinstance(value, dict) else [_pair(part) for part in _parts(value)]
+    )
     settings = {str(name).strip().replace("-", "_"): _plain(setting) for name, setting in pairs}
-    if len(settings) < len(pairs) or set(settings) - {"clip"} not in ({"epsilon", "delta"}, {"noise_multiplier", "delta"}):
+    if len(settings) < len(pairs) or set(settings) - {"clip"} not in (
+        {"epsilon", "delta"},
+        {"noise_multiplier", "delta"},
+    ):
         raise ValueError
-    return tuple((name, read(settings[name])) for name, read in _PRIVACY.items() if name in settings)
+    return tuple(
+        (name, read(settings[name])) for name, read in _PRIVACY.items() if name in settings
+    )
 
 
 def _plain(value: Any) -> Any:
@@ -238,4 +290,8 @@ def _parts(value: Any) -> list[Any]:
 
 def known_signals() -> list[str]:
     """Return the names of all signals of this system without SIG, as in USR1."""
-    return sorted(number.name.removeprefix("SIG") for number in signal.valid_signals() if isinstance(number, signal.Signals))
+    return sorted(
+        number.name.removeprefix("SIG")
+        for number in signal.valid_signals()
+        if isinstance(number, signal.Signals)
+    )

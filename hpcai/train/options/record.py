@@ -13,7 +13,10 @@ from hpcai.train.options.options import Options
 
 @dataclasses.dataclass(frozen=True)
 class OptionsRecord:
-    """The options with all that was decided for them, to be stored, compared and described. No step depends on them."""
+    """The options with all that was decided for them, to be stored, compared and described.
+
+    No step depends on them.
+    """
 
     options: Options
 
@@ -30,13 +33,23 @@ class OptionsRecord:
         return remarks.recorded(self.options)
 
     def changes_since(self, stored: Any) -> str:
-        """Describe the differences from a checkpoint's `affecting_results`, to be appended to a message."""
+        """Describe the differences from a checkpoint's `affecting_results`, to be appended to a
+        message.
+        """
         return remarks.changed(stored, self.options)
 
     def warn_of_rank_limits(self, dp: int) -> None:
         """Warn of the options that may be slow on so many data-parallel ranks."""
         rank_limits.warn(self.options, dp)
 
-    def remarks(self, axes: Sizes, samples: int, per_epoch: int, total: int, validates: bool, arrays: Sequence[str]) -> list[str]:
+    def remarks(
+        self,
+        axes: Sizes,
+        samples: int,
+        per_epoch: int,
+        total: int,
+        validates: bool,
+        arrays: Sequence[str],
+    ) -> list[str]:
         """Return the lines of `remarks.at_start`."""
         return remarks.at_start(self.options, axes, samples, per_epoch, total, validates, arrays)

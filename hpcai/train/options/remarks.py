@@ -1,4 +1,5 @@
-"""Remarks at the start of a run: on options with no effect or a surprising one, and on options that differ from a checkpoint's.
+"""Remarks at the start of a run: on options with no effect or a surprising one, and on options that
+differ from a checkpoint's.
 
 A remark never ends a run. Combinations that do are in compatibility.py.
 """
@@ -29,22 +30,38 @@ def _strategy_taking(option: str) -> Requirements:
 
 
 _CODEC = {"compress": Allowed(lambda name: name not in ("none", "reproducible"), "CODEC")}
-_BUCKETED = {"compress": Allowed(lambda name: name != "reproducible", "none or CODEC"), "strategy": strategy_of("sync", "ps")}
-_HASHED = data_of(names_with_option("hash_bits"))._replace(test=lambda data: form_of(data) in ("table", None))
+_BUCKETED = {
+    "compress": Allowed(lambda name: name != "reproducible", "none or CODEC"),
+    "strategy": strategy_of("sync", "ps"),
+}
+_HASHED = data_of(names_with_option("hash_bits"))._replace(
+    test=lambda data: form_of(data) in ("table", None)
+)
 _PRUNING = {"prune": Allowed(lambda prune: prune not in (None, "keep"), "FRACTION")}
 
 EFFECTIVE_WITH: dict[str, Requirements] = {
-    **{name: {"model": taking(MODELS, name)} for row in MODELS.values() for name in row.options if name != "image_channels"},
+    **{
+        name: {"model": taking(MODELS, name)}
+        for row in MODELS.values()
+        for name in row.options
+        if name != "image_channels"
+    },
     **{name: {"data": data_of(names_with_option(name))} for name in ("context", "tokenizer")},
     "hash_bits": {"data": _HASHED, "model": SPARSE},
     **dict.fromkeys(("prune_importance", "prune_begin", "prune_end", "prune_every"), _PRUNING),
     "prune_ranking": {"prune": Allowed(lambda prune: isinstance(prune, float), "FRACTION")},
     "prune_arrays": {"prune": Allowed(bool, "FRACTION or keep")},
-    **{name: {"teacher": Allowed(bool, "CHECKPOINT")} for name in ("temperature", "teacher_weight")},
+    **{
+        name: {"teacher": Allowed(bool, "CHECKPOINT")} for name in ("temperature", "teacher_weight")
+    },
     "lr_decay_steps": {"lr_schedule": "step"},
     **dict.fromkeys(("compress_warmup_steps", "compress_smallest", "no_error_feedback"), _CODEC),
     "fixed_micro_batch": {"compress": "reproducible"},
-    **{name: _strategy_taking(name) for row in strategies.STRATEGIES.values() for name in row.options},
+    **{
+        name: _strategy_taking(name)
+        for row in strategies.STRATEGIES.values()
+        for name in row.options
+    },
     "alpha": {**_strategy_taking("alpha"), "delay": Allowed(bool, "STEPS")},
     "gossip_rate": {**_strategy_taking("gossip_rate"), **_CODEC},
     **{name: {"guard": Allowed(bool, "true")} for name in ("guard_every", "guard_action")},
@@ -53,11 +70,17 @@ EFFECTIVE_WITH: dict[str, Requirements] = {
     "pipeline_schedule": {"pp": SEVERAL},
     "zero": {"dp": SEVERAL},
     "balance": {"dp": SEVERAL},
-    "allreduce_algorithm": {"dp": SEVERAL, "zero": Allowed(lambda stage: stage == 0, "0 (or 1 with --compress)")},
+    "allreduce_algorithm": {
+        "dp": SEVERAL,
+        "zero": Allowed(lambda stage: stage == 0, "0 (or 1 with --compress)"),
+    },
     "overlap": {"dp": SEVERAL, **_BUCKETED},
     "bucket_bytes": _BUCKETED,
 }
-"""Option -> the conditions under which it has an effect. Any other option always has one, or compatibility.py refuses it."""
+"""Option -> the conditions under which it has an effect.
+
+Any other option always has one, or compatibility.py refuses it.
+"""
 
 AFFECT_RESULTS = (
     "lr",
@@ -97,18 +120,29 @@ AFFECT_RESULTS = (
     "prune_ranking",
     "prune_arrays",
 )
-"""Options that may differ from a checkpoint's and change the results. Other options change the last bits, or nothing."""
+"""Options that may differ from a checkpoint's and change the results.
+
+Other options change the last bits, or nothing.
+"""
 
 AFFECT_COSINE = ("epochs", "steps")
 """Options that change the learning rates of --lr-schedule cosine."""
 
 
 def at_start(
-    options: Options, axes: Sizes, samples: int, per_epoch: int, total: int, validates: bool, arrays: Sequence[str] = ()
+    options: Options,
+    axes: Sizes,
+    samples: int,
+    per_epoch: int,
+    total: int,
+    validates: bool,
+    arrays: Sequence[str] = (),
 ) -> list[str]:
-    """Return a line for each option that has no effect, or a surprising one, on this mesh in a run of `total` steps.
+    """Return a line for each option that has no effect, or a surprising one, on this mesh in a run
+    of `total` steps.
 
-    samples: the number of training samples. per_epoch: steps in an epoch. validates: whether the data have validation samples.
+    samples: the number of training samples. per_epoch: steps in an epoch. validates: whether the
+    data have validation samples.
     arrays: the names of the model's arrays.
     """
     lines = [
@@ -116,42 +150,64 @@ def at_start(
         *_unused_patterns(options, arrays),
         *_surprises(options, samples, per_epoch, total, validates),
         *_limits_of_robust(options),
-        strategies.remark(options.strategy, axes.dp, options.servers, options.elastic != "never", options.seed),
+        strategies.remark(
+            options.strategy, axes.dp, options.servers, options.elastic != "never", options.seed
+        ),
     ]
     return [line for line in lines if line]
 
 
 def without_effect(options: Options, axes: Sizes) -> list[str]:
-    """Return a line for each option that has no effect. Options at their default are skipped, since files list all options."""
+    """Return a line for each option that has no effect.
+
+    Options at their default are skipped, since files list all options.
+    """
     settings = vars(options) | axes._asdict()
     lines = []
     if options.compress != "none":
         settings["zero"] = 0  # compressed gradients are all-reduced whole, also with --zero 1
     for field in dataclasses.fields(options):
         conditions = EFFECTIVE_WITH.get(field.name, {})
-        if getattr(options, field.name) != field.default and (missing := unmet(conditions, settings)):
-            expected = " and ".join(spelled(name, allowed(values).words) for name, values in conditions.items())
+        if getattr(options, field.name) != field.default and (
+            missing := unmet(conditions, settings)
+        ):
+            expected = " and ".join(
+                spelled(name, allowed(values).words) for name, values in conditions.items()
+            )
             lines.append(
-                f"{flag(field.name)} does nothing with {spelled(missing[0], settings[missing[0]])}; it is for {expected}"
+                f"{flag(field.name)} does nothing with "
+                f"{spelled(missing[0], settings[missing[0]])}; it is for {expected}"
             )
     return lines
 
 
 def _unused_patterns(options: Options, arrays: Sequence[str]) -> list[str]:
-    """Return a line for each pattern of --compress-layers that applies to no array. An array takes its first match."""
+    """Return a line for each pattern of --compress-layers that applies to no array.
+
+    An array takes its first match.
+    """
     patterns = [pattern for pattern, _ in options.compress_layers]
-    used = {next((i for i, pattern in enumerate(patterns) if fnmatch(name, pattern)), -1) for name in arrays}
+    used = {
+        next((i for i, pattern in enumerate(patterns) if fnmatch(name, pattern)), -1)
+        for name in arrays
+    }
     unused = [pattern for i, pattern in enumerate(patterns) if arrays and i not in used]
     return [
         f"--compress-layers {pattern} does nothing, since patterns before it match all its arrays"
         if any(fnmatch(name, pattern) for name in arrays)
-        else f"--compress-layers {pattern} matches no array of the model; it has {', '.join(arrays)}"[:900]
+        else f"--compress-layers {pattern} matches no array of the model; it has {', '.join(arrays)}"[
+            :900
+        ]
         for pattern in unused
     ]
 
 
-def _surprises(options: Options, samples: int, per_epoch: int, total: int, validates: bool) -> Iterator[str]:
-    """Yield a line for each option whose effect is surprising for this amount of data and this number of steps."""
+def _surprises(
+    options: Options, samples: int, per_epoch: int, total: int, validates: bool
+) -> Iterator[str]:
+    """Yield a line for each option whose effect is surprising for this amount of data and this
+    number of steps.
+    """
     length = counted(total, "step")
     epochs = options.epochs
     steps = options.steps
@@ -161,10 +217,12 @@ def _surprises(options: Options, samples: int, per_epoch: int, total: int, valid
         yield f"--epochs {epochs} ends the run after {counted(epochs * per_epoch, 'step')}, before --steps {steps}"
     if epochs and steps and epochs * per_epoch > steps:
         yield f"--steps {steps} ends the run before --epochs {epochs}, which would take {counted(epochs * per_epoch, 'step')}"
-    if options.patience is not None and (options.keep_best or ("" if validates else "test")).startswith("test"):
+    if options.patience is not None and (
+        options.keep_best or ("" if validates else "test")
+    ).startswith("test"):
         yield (
-            f"--patience {options.patience} ends the run by the test data, so figures on them will look better than on new data; "
-            "give --validation FRACTION"
+            f"--patience {options.patience} ends the run by the test data, so figures on them "
+            "will look better than on new data; give --validation FRACTION"
         )
     if options.lora_rank and options.zero:
         yield f"--zero {options.zero} shards only the state of the adapters; --mesh with tp or pp divides the frozen parameters"
@@ -185,8 +243,9 @@ def _limits_of_robust(options: Options) -> Iterator[str]:
     has_embedding = options.model in LANGUAGE and not options.lora_rank
     if options.robust.startswith(("median", "trimmed")) and (is_sparse or has_embedding):
         yield (
-            f"--robust {options.robust} drops the gradient of a {'feature' if is_sparse else 'token'} that only a few ranks "
-            "see in a step, so rare ones are hardly learned; take --robust clip"
+            f"--robust {options.robust} drops the gradient of a "
+            f"{'feature' if is_sparse else 'token'} that only a few ranks see in a step, so rare "
+            "ones are hardly learned; take --robust clip"
         )
     if options.keep_best is not None or options.patience is not None:
         yield (
@@ -197,11 +256,18 @@ def _limits_of_robust(options: Options) -> Iterator[str]:
 
 def recorded(options: Options) -> dict[str, Any]:
     """Return the options that a checkpoint stores for a later comparison, as JSON values."""
-    return dict(json.loads(strict_json.dumps({name: getattr(options, name) for name in (*AFFECT_RESULTS, *AFFECT_COSINE)})))
+    return dict(
+        json.loads(
+            strict_json.dumps(
+                {name: getattr(options, name) for name in (*AFFECT_RESULTS, *AFFECT_COSINE)}
+            )
+        )
+    )
 
 
 def changed(before: Any, options: Options) -> str:
-    """Describe the options that differ from a checkpoint's, to be appended to a message; return "" if none differ.
+    """Describe the options that differ from a checkpoint's, to be appended to a message; return ""
+    if none differ.
 
     >>> from hpcai.train.options import parser
     >>> changed(recorded(parser.parse(["--lr", "0.001"])), parser.parse(["--lr", "0.1"]))

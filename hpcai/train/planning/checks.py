@@ -1,4 +1,7 @@
-"""Checks options against the number of ranks and against the data, before a run writes any file. All run on one rank."""
+"""Checks options against the number of ranks and against the data, before a run writes any file.
+
+All run on one rank.
+"""
 
 from __future__ import annotations
 
@@ -21,14 +24,19 @@ from hpcai.train.planning import from_options
 
 
 def require_ranks(options: Options, ranks: int) -> None:
-    """Raise UsageError for options that cannot work on these ranks. Only a resumed run may have a batch that does not fit."""
+    """Raise UsageError for options that cannot work on these ranks.
+
+    Only a resumed run may have a batch that does not fit.
+    """
     require_mesh(options, ranks)
     if options.resume == "auto" and not from_options.origins(options).has_checkpoints():
         require_mesh(dataclasses.replace(options, resume="never"), ranks)
 
 
 def require_mesh(options: Options, ranks: int) -> None:
-    """Raise UsageError for options that cannot work on this many ranks, as far as this shows without any file."""
+    """Raise UsageError for options that cannot work on this many ranks, as far as this shows
+    without any file.
+    """
     axes = mesh.sizes(options.mesh, ranks)
     compatibility.check_mesh(options, *axes)
     compatibility.check_start(options, axes.dp)
@@ -38,7 +46,9 @@ def require_mesh(options: Options, ranks: int) -> None:
     if axes.pp > 1:
         chunks = options.pipeline_chunks or 1
         if options.model in LANGUAGE:
-            stages.balanced_cut([1.0] * ModelSpec.from_options(options).transformer().max_stages, axes.pp * chunks)
+            stages.balanced_cut(
+                [1.0] * ModelSpec.from_options(options).transformer().max_stages, axes.pp * chunks
+            )
         schedules.plan(options.pipeline_schedule, axes.pp, options.micro_batches, chunks)
 
 
@@ -55,19 +65,31 @@ def require_data(options: Options, dataset: Dataset, ranks: int) -> None:
     if options.device != "auto":
         require_own_objects(options, dataset, ranks, options.device)
     origins = from_options.origins(options)
-    if options.weights and not dataset.context and not origins.readable_resumed_meta():  # a resumed run has its own parameters
+    if options.weights and not dataset.context and not origins.readable_resumed_meta():
+        # a resumed run has its own parameters
         source_model.require_data(
-            f"--weights {options.weights}", origins.readable_parent_meta(), DataSpec.of(dataset), transfer=True
+            f"--weights {options.weights}",
+            origins.readable_parent_meta(),
+            DataSpec.of(dataset),
+            transfer=True,
         )
     if lora := from_options.lora(options):
         base_model.require(lora, origins, parts.build_model(model, dataset))
     if options.teacher:
         resumes = bool(origins.readable_resumed_meta())
-        teacher.require(options.teacher, dataset, parts.build_model(model, dataset), model.has_class_weights, resumes)
+        teacher.require(
+            options.teacher,
+            dataset,
+            parts.build_model(model, dataset),
+            model.has_class_weights,
+            resumes,
+        )
 
 
 def require_own_objects(options: Options, dataset: Dataset, ranks: int, on_device: str) -> None:
-    """Raise UsageError if the user's own model, optimizer or codec does not work with the data, or on this device."""
+    """Raise UsageError if the user's own model, optimizer or codec does not work with the data, or
+    on this device.
+    """
     for name in filter(own_name.is_own_codec, from_options.compression(options).all_codecs):
         own_codec.check(name, device.library_of(on_device))
     settings = from_options.model(options)
@@ -79,7 +101,9 @@ def require_own_objects(options: Options, dataset: Dataset, ranks: int, on_devic
     early_stopping.require_accuracy(from_options.early_stopping(options), model)
     if settings.is_own:
         is_divided = ranks * options.micro_batches > 1
-        user_objects.check_forward(settings.name, model, dataset, is_divided, device.library_of(on_device))
+        user_objects.check_forward(
+            settings.name, model, dataset, is_divided, device.library_of(on_device)
+        )
     parts.build_optimizer(optimizer, model, device.library_of(on_device))
 
 
@@ -92,4 +116,7 @@ def _require_f16_range(dataset: Dataset) -> None:
     worst = max(ends, key=abs)
     limit = float(np.finfo(np.float16).max)
     if abs(worst) > limit:
-        raise UsageError(f"--dtype f16 holds numbers up to {limit:,.0f}, but the data have {worst:.6g}; take bf16 or f32")
+        raise UsageError(
+            f"--dtype f16 holds numbers up to {limit:,.0f}, but the data have {worst:.6g}; take "
+            "bf16 or f32"
+        )

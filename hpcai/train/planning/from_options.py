@@ -35,8 +35,12 @@ PRUNING_STEPS = 20
 """The approximate number of pruning steps if --prune-every is not given."""
 
 
-def plan_of(options: Options, dataset: Dataset, ranks: int, opened: Origins | None = None) -> TrainingPlan:
-    """Return the plan of a run with exactly these options on so many training ranks. Raises: UsageError.
+def plan_of(
+    options: Options, dataset: Dataset, ranks: int, opened: Origins | None = None
+) -> TrainingPlan:
+    """Return the plan of a run with exactly these options on so many training ranks.
+
+    Raises: UsageError.
 
     opened: the `origins` of these options, if they have been read already.
     """
@@ -61,7 +65,9 @@ def plan_of(options: Options, dataset: Dataset, ranks: int, opened: Origins | No
         robust=robust(options),
         guard=guard(options),
         failures=failures(options),
-        checkpointing=groups.Checkpointing(options.checkpoint_steps, options.keep_checkpoints, options.signals),
+        checkpointing=groups.Checkpointing(
+            options.checkpoint_steps, options.keep_checkpoints, options.signals
+        ),
         early_stopping=early_stopping(options),
         outputs=outputs(options),
         reports=reports(options),
@@ -103,7 +109,9 @@ def _reading(options: Options) -> DataOptions:
         context=options.context,
         categorical=options.categorical_columns,
         task=options.task,
-        validation=None if options.validation is None else Validation(options.validation, options.seed),
+        validation=None
+        if options.validation is None
+        else Validation(options.validation, options.seed),
         hash_bits=options.hash_bits if options.model in SPARSE else 0,
         impute=options.impute,
         columns=options.columns,
@@ -114,13 +122,20 @@ def _reading(options: Options) -> DataOptions:
         group=options.group_column,
         time=options.time_column,
         weight=options.weight_column,
-        validation_if_small=Validation(SMALL_TABLE["validation"], options.seed) if stops_early else None,
+        validation_if_small=Validation(SMALL_TABLE["validation"], options.seed)
+        if stops_early
+        else None,
     )
 
 
 def batching(options: Options) -> groups.Batching:
     """Return how the samples of a step are drawn."""
-    return groups.Batching(options.batch, options.seed, options.augment, channels_first=options.image_channels == "first")
+    return groups.Batching(
+        options.batch,
+        options.seed,
+        options.augment,
+        channels_first=options.image_channels == "first",
+    )
 
 
 def total_steps(options: Options, dataset: Dataset) -> int:
@@ -146,7 +161,9 @@ def lora(options: Options) -> groups.LoraSettings | None:
     """Return the settings of --lora-rank."""
     if options.lora_rank is None:
         return None
-    adapters = Adapters(options.lora_rank, options.lora_alpha or 2.0 * options.lora_rank, options.lora_targets)
+    adapters = Adapters(
+        options.lora_rank, options.lora_alpha or 2.0 * options.lora_rank, options.lora_targets
+    )
     return groups.LoraSettings(adapters, options.tokenizer, shares_base=options.elastic == "never")
 
 
@@ -172,25 +189,33 @@ def compute(options: Options) -> groups.Compute:
 
 def optimizer(options: Options) -> groups.OptimizerSettings:
     """Return the settings of the optimizer."""
-    values = {} if is_own(options.optimizer) else choices.values(OPTIMIZERS[options.optimizer], options)
+    values = (
+        {} if is_own(options.optimizer) else choices.values(OPTIMIZERS[options.optimizer], options)
+    )
     values.pop("lr", None)
     return groups.OptimizerSettings(
         name=str(options.optimizer),
         own=own_object(options.optimizer),
         values=values,
         clip_norm=options.clip_norm,
-        tracks_movement=options.prune not in (None, "keep") and options.prune_importance == "movement",
+        tracks_movement=options.prune not in (None, "keep")
+        and options.prune_importance == "movement",
     )
 
 
 def learning_rate(options: Options) -> groups.LearningRate:
     """Return the schedule of the learning rate."""
     peak = defaults.lr_of(options.optimizer) if options.lr is None else options.lr
-    return groups.LearningRate(peak, options.lr_schedule, options.lr_warmup_steps, options.lr_decay_steps)
+    return groups.LearningRate(
+        peak, options.lr_schedule, options.lr_warmup_steps, options.lr_decay_steps
+    )
 
 
 def pruning(options: Options, total: int) -> PruningPlan | None:
-    """Return the pruning plan of --prune for a run of `total` steps. Raises: UsageError if the run is too short for the plan."""
+    """Return the pruning plan of --prune for a run of `total` steps.
+
+    Raises: UsageError if the run is too short for the plan.
+    """
     prune = options.prune
     begin = options.prune_begin
     if prune is None:
@@ -201,12 +226,16 @@ def pruning(options: Options, total: int) -> PruningPlan | None:
     end = begin + max(0, total - begin) // 2 if options.prune_end is None else options.prune_end
     if end >= total:
         raise UsageError(
-            f"--prune {prune} is reached after {counted(end, 'step')}, but the run ends after {counted(total, 'step')}; give "
-            f"{'--prune-begin' if options.prune_end is None else '--prune-end'} an earlier step, or train longer"
+            f"--prune {prune} is reached after {counted(end, 'step')}, but the run ends after "
+            f"{counted(total, 'step')}; give "
+            f"{'--prune-begin' if options.prune_end is None else '--prune-end'} an earlier step, "
+            "or train longer"
         )
     every = options.prune_every or max(1, (end - begin) // PRUNING_STEPS)
     held = options.weights is not None
-    return PruningPlan(fraction, begin, end, every, options.prune_ranking, options.prune_arrays, held, group)
+    return PruningPlan(
+        fraction, begin, end, every, options.prune_ranking, options.prune_arrays, held, group
+    )
 
 
 def parallelism(options: Options, ranks: int) -> groups.Parallelism:
@@ -224,12 +253,16 @@ def parallelism(options: Options, ranks: int) -> groups.Parallelism:
 
 def reduction(options: Options) -> groups.ReductionSettings:
     """Return how losses and gradients are summed."""
-    return groups.ReductionSettings(options.loss_reduction, options.allreduce_algorithm, options.overlap, options.bucket_bytes)
+    return groups.ReductionSettings(
+        options.loss_reduction, options.allreduce_algorithm, options.overlap, options.bucket_bytes
+    )
 
 
 def strategy(options: Options) -> groups.StrategySettings:
     """Return the strategy with the values of its row."""
-    return groups.StrategySettings(options.strategy, choices.values(strategies.row(options.strategy), options))
+    return groups.StrategySettings(
+        options.strategy, choices.values(strategies.row(options.strategy), options)
+    )
 
 
 def compression(options: Options) -> groups.CompressionSettings:
@@ -247,7 +280,11 @@ def compression(options: Options) -> groups.CompressionSettings:
 
 def robust(options: Options) -> groups.RobustSettings | None:
     """Return the settings of --robust."""
-    return None if options.robust is None else groups.RobustSettings(options.robust, options.robust_momentum)
+    return (
+        None
+        if options.robust is None
+        else groups.RobustSettings(options.robust, options.robust_momentum)
+    )
 
 
 def guard(options: Options) -> groups.GuardSettings | None:
@@ -265,7 +302,9 @@ def guard(options: Options) -> groups.GuardSettings | None:
 
 def failures(options: Options) -> groups.Failures:
     """Return what the run does when ranks fail or stall."""
-    return groups.Failures(options.elastic, options.spare_ranks, bool(options.redundancy), options.stall_timeout)
+    return groups.Failures(
+        options.elastic, options.spare_ranks, bool(options.redundancy), options.stall_timeout
+    )
 
 
 def early_stopping(options: Options) -> groups.EarlyStopping:
@@ -277,7 +316,12 @@ def outputs(options: Options) -> groups.Outputs:
     """Return the files that the run writes."""
     return groups.Outputs(
         folder=Path(options.run_dir or "runs"),
-        monitoring=Monitoring(options.metrics_file, options.metrics_textfile, options.metrics_port, options.tensorboard),
+        monitoring=Monitoring(
+            options.metrics_file,
+            options.metrics_textfile,
+            options.metrics_port,
+            options.tensorboard,
+        ),
         plot=options.plot,
         trace_file=Path(options.trace_file) if options.trace_file else None,
         of_range_test=options.find_lr,
@@ -297,4 +341,8 @@ def reports(options: Options) -> groups.ReportSettings:
 
 def text_sample(options: Options) -> groups.TextSample | None:
     """Return the settings of --sample-bytes."""
-    return groups.TextSample(options.sample_bytes, options.seed, data(options)) if options.sample_bytes else None
+    return (
+        groups.TextSample(options.sample_bytes, options.seed, data(options))
+        if options.sample_bytes
+        else None
+    )

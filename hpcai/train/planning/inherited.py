@@ -1,4 +1,6 @@
-"""The options that a run takes from the language model of --weights, so that nobody has to repeat its shape."""
+"""The options that a run takes from the language model of --weights, so that nobody has to repeat
+its shape.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +19,20 @@ from hpcai.nn.transformer import Architecture, merged_architecture
 from hpcai.train.options.options import FINE_TUNING, Options, flag
 
 FREE = ("context", "gelu", "norm", "tied", "architecture")
-"""The options of a model that a run may set differently from --weights, as far as the parameters keep their shapes."""
+"""The options of a model that a run may set differently from --weights, as far as the parameters
+keep their shapes.
+"""
 
 
-def shape_of_weights(options: Options, given: Collection[str], longest: int | None = None) -> dict[str, Any]:
-    """Return by name the model and the sizes of --weights, if that is a language model. given: the user's options.
+def shape_of_weights(
+    options: Options, given: Collection[str], longest: int | None = None
+) -> dict[str, Any]:
+    """Return by name the model and the sizes of --weights, if that is a language model.
 
-    longest: limits the context. With a shorter --context the model keeps its positions. Raises: UsageError, CheckpointError.
+    given: the user's options.
+
+    longest: limits the context. With a shorter --context the model keeps its positions.
+    Raises: UsageError, CheckpointError.
     """
     if options.weights is None or options.model not in (None, *table.LANGUAGE):
         return {}
@@ -35,7 +44,8 @@ def shape_of_weights(options: Options, given: Collection[str], longest: int | No
             return continued
         if hub.is_name(weights) or hub.folder_of(weights):
             raise
-        return {"weights": weights}  # the start of the run reports the error, unless the run resumes without --weights
+        # the start of the run reports the error, unless the run resumes without --weights
+        return {"weights": weights}
     if not model.is_language:
         return {"weights": weights}
     is_pretrained = model.inputs.config is not None
@@ -43,25 +53,41 @@ def shape_of_weights(options: Options, given: Collection[str], longest: int | No
     stored = {name: model.identity[name] for name in inherited if name in model.identity}
     if not is_pretrained:  # as in runs of earlier versions
         stored.pop("gelu", None)
-    chosen = {name: getattr(options, name) for name in stored if name in given and getattr(options, name) is not None}
+    chosen = {
+        name: getattr(options, name)
+        for name in stored
+        if name in given and getattr(options, name) is not None
+    }
     for name, value in chosen.items():
         if name not in FREE and stored[name] not in (None, value):
-            raise UsageError(f"--weights {weights} has {flag(name)} {stored[name]}, got {value}; leave the option out")
+            raise UsageError(
+                f"--weights {weights} has {flag(name)} {stored[name]}, got {value}; leave the "
+                "option out"
+            )
     values = stored | chosen
     positions = model.transformer.max_positions
     if "architecture" in chosen:
-        values["architecture"] = merged_architecture(stored.get("architecture"), chosen["architecture"])
+        values["architecture"] = merged_architecture(
+            stored.get("architecture"), chosen["architecture"]
+        )
     values["context"] = min(values["context"], longest or values["context"])
     if values["context"] > positions and is_pretrained:
-        raise UsageError(f"expected a --context of at most {positions}, as --weights {weights} has, got {options.context}")
+        raise UsageError(
+            f"expected a --context of at most {positions}, as --weights {weights} has, got "
+            f"{options.context}"
+        )
     architecture = values.get("architecture") or options.architecture
     if values["context"] < positions and not Architecture.from_json(architecture).positions:
-        values["architecture"] = merged_architecture(architecture, json.dumps({"positions": positions}))
+        values["architecture"] = merged_architecture(
+            architecture, json.dumps({"positions": positions})
+        )
     return values | {"weights": weights}
 
 
 def _resumed_meta(options: Options) -> dict[str, Any]:
-    """Return the metadata of the checkpoint that the options resume; empty if there is none, or if they name no folder."""
+    """Return the metadata of the checkpoint that the options resume; empty if there is none, or if
+    they name no folder.
+    """
     place = options.resume
     if place == "auto":
         place = options.checkpoint_dir or options.run_dir or "never"
@@ -74,7 +100,8 @@ def _resumed_meta(options: Options) -> dict[str, Any]:
 
 
 def _resumed_base(options: Options, weights: str) -> str:
-    """Return the place of a resumed LoRA run's base model, if --weights means that model; else `weights`.
+    """Return the place of a resumed LoRA run's base model, if --weights means that model; else
+    `weights`.
 
     A relative path depends on the working folder, and a name on the hub on the day.
     """
@@ -83,7 +110,9 @@ def _resumed_base(options: Options, weights: str) -> str:
         return weights
     is_same_name = places[0].startswith(f"{weights}@")
     is_elsewhere = not os.path.exists(weights) and "://" not in weights and os.path.isabs(places[0])
-    if is_same_name or (is_elsewhere and Path(weights).name in Path(places[0]).parts and os.path.exists(places[0])):
+    if is_same_name or (
+        is_elsewhere and Path(weights).name in Path(places[0]).parts and os.path.exists(places[0])
+    ):
         return places[0]
     return weights
 

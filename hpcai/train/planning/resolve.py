@@ -1,6 +1,8 @@
-"""Resolves options into a plan: against the device and the data, and then, in the locked folder, against the checkpoints.
+"""Resolves options into a plan: against the device and the data, and then, in the locked folder,
+against the checkpoints.
 
-Rank 0 makes each decision that needs files, and sends only the chosen values, so every rank keeps its users' objects.
+Rank 0 makes each decision that needs files, and sends only the chosen values, so every rank keeps
+its users' objects.
 """
 
 from __future__ import annotations
@@ -35,9 +37,12 @@ from hpcai.train.setup import auto_compress, data, data_files, memory_check
 
 
 def draft(options: Options, comm: Communicator, ranks: int) -> tuple[TrainingPlan, Dataset]:
-    """Load the data, and return a plan that lacks only the decisions of `finalize`. Writes nothing. Collective.
+    """Load the data, and return a plan that lacks only the decisions of `finalize`.
 
-    options: complete (see files.py). ranks: how many train. Raises: UsageError, DataError, CheckpointError, on all ranks.
+    Writes nothing. Collective.
+
+    options: complete (see files.py). ranks: how many train.
+    Raises: UsageError, DataError, CheckpointError, on all ranks.
     """
     origins = from_options.origins(options)
     if device.library(from_options.compute(options), comm) is np:
@@ -47,31 +52,44 @@ def draft(options: Options, comm: Communicator, ranks: int) -> tuple[TrainingPla
 
     options, dataset = _with_data(options, origins, comm, ranks)
     if options.device == "auto":
-        options = _with(options, comm.on_root(lambda: _device_for_own_objects(options, dataset, ranks)))
+        options = _with(
+            options, comm.on_root(lambda: _device_for_own_objects(options, dataset, ranks))
+        )
     if private := options.private:
         model = from_options.model(options)
-        comm.on_root(lambda: budget.require(dict(private), dataset, parts.build_model(model, dataset), options.dtype))
+        comm.on_root(
+            lambda: budget.require(
+                dict(private), dataset, parts.build_model(model, dataset), options.dtype
+            )
+        )
     dataset = class_weights.resolve(options.class_weights, dataset, comm)
 
-    compatibility.check_mesh(options, *mesh.sizes(options.mesh, ranks))  # the data may have changed the batch
+    # the data may have changed the batch
+    compatibility.check_mesh(options, *mesh.sizes(options.mesh, ranks))
     return from_options.plan_of(options, dataset, ranks, origins), dataset
 
 
 def finalize(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> TrainingPlan:
-    """Return the final plan, once the run's folder is locked. Collective among the ranks that train."""
+    """Return the final plan, once the run's folder is locked.
+
+    Collective among the ranks that train.
+    """
     comm.on_root(plan.origins.refresh)
     comm.on_root(lambda: outputs.require_writable(plan.outputs, plan.origins))
     plan = with_kept_zeros(plan, dataset, comm)
     memory_check.require(plan, dataset, comm)
     source_model.download(plan.origins.weights, comm)
     plan = with_codec(plan, dataset, comm)
-    comm.on_root(lambda: provenance.for_options(plan.record))  # takes time at the first call, which should not be in a step
+    # takes time at the first call, which should not be in a step
+    comm.on_root(lambda: provenance.for_options(plan.record))
     return plan
 
 
 def with_kept_zeros(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> TrainingPlan:
     """Return the plan with --prune keep if it resumes a pruned run. Collective."""
-    return _revised(plan, kept_zeros.choose(plan.record.options, plan.origins, comm), dataset, comm.size)
+    return _revised(
+        plan, kept_zeros.choose(plan.record.options, plan.origins, comm), dataset, comm.size
+    )
 
 
 def with_codec(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> TrainingPlan:
@@ -79,17 +97,26 @@ def with_codec(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> Trai
     if plan.compression.codec != "auto":
         return plan
     chosen = plan.compression.with_codec(auto_compress.choose(plan, dataset, comm))
-    return _revised(plan, {"compress": chosen.codec, "compress_layers": chosen.exceptions}, dataset, comm.size)
+    return _revised(
+        plan, {"compress": chosen.codec, "compress_layers": chosen.exceptions}, dataset, comm.size
+    )
 
 
 def with_synchronous_steps(plan: TrainingPlan, dataset: Dataset) -> TrainingPlan:
-    """Return the plan of a rehearsal. Ranks that do not wait for each other would have no common step time."""
-    options = _with(plan.record.options, {"strategy": strategies.synchronous_equivalent(plan.strategy.name), "pulls": "exact"})
+    """Return the plan of a rehearsal. Ranks that do not wait for each other would have no common
+    step time.
+    """
+    options = _with(
+        plan.record.options,
+        {"strategy": strategies.synchronous_equivalent(plan.strategy.name), "pulls": "exact"},
+    )
     return from_options.plan_of(options, dataset, math.prod(plan.parallelism.axes), plan.origins)
 
 
 def load_local(options: Options, origins: Origins | None = None) -> Dataset:
-    """Return the data set of complete options, on this rank only, and split as in the runs that they build on."""
+    """Return the data set of complete options, on this rank only, and split as in the runs that
+    they build on.
+    """
     origins = origins or from_options.origins(options)
     options = _with(options, small_table.inherited(options, origins))
     return data.load_local(from_options.data(options), origins)
@@ -99,8 +126,13 @@ def _with(options: Options, chosen: Mapping[str, Any]) -> Options:
     return dataclasses.replace(options, **chosen) if chosen else options
 
 
-def _revised(plan: TrainingPlan, chosen: Mapping[str, Any], dataset: Dataset, ranks: int) -> TrainingPlan:
-    """Return the plan with these options changed. Raises: UsageError if the others do not work with them."""
+def _revised(
+    plan: TrainingPlan, chosen: Mapping[str, Any], dataset: Dataset, ranks: int
+) -> TrainingPlan:
+    """Return the plan with these options changed.
+
+    Raises: UsageError if the others do not work with them.
+    """
     if not chosen:
         return plan
     options = _with(plan.record.options, chosen)
@@ -109,41 +141,67 @@ def _revised(plan: TrainingPlan, chosen: Mapping[str, Any], dataset: Dataset, ra
     return from_options.plan_of(options, dataset, ranks, plan.origins)
 
 
-def _with_data(options: Options, origins: Origins, comm: Communicator, ranks: int) -> tuple[Options, Dataset]:
+def _with_data(
+    options: Options, origins: Origins, comm: Communicator, ranks: int
+) -> tuple[Options, Dataset]:
     """Return the options with the defaults for their data, and the data set. Collective."""
-    provisional = comm.on_root(lambda: fine_tuning.defaults(options, origins, ranks)) if options.weights else {}
+    provisional = (
+        comm.on_root(lambda: fine_tuning.defaults(options, origins, ranks))
+        if options.weights
+        else {}
+    )
     if not provisional:
         dataset, chosen = _load(options, origins, comm, ranks)
         return _with(options, chosen), dataset
 
     def fitting_context() -> dict[str, Any]:
-        return fine_tuning.fitting_context(_with(options, provisional), origins, lambda tried: load_local(tried, origins))
+        return fine_tuning.fitting_context(
+            _with(options, provisional), origins, lambda tried: load_local(tried, origins)
+        )
 
     context = CommunicatorRanks(comm).on_root(fitting_context)
     dataset, _ = _load(_with(options, provisional | context), origins, comm, ranks)
     shortened = _with(options, context)
-    final = _with(shortened, comm.on_root(lambda: fine_tuning.defaults(shortened, origins, ranks, dataset)))
+    final = _with(
+        shortened, comm.on_root(lambda: fine_tuning.defaults(shortened, origins, ranks, dataset))
+    )
     if comm.rank == 0:
         log.notice(fine_tuning.note(final))
     return _with(final, {"auto_options": ()}), dataset
 
 
-def _load(options: Options, origins: Origins, comm: Communicator, ranks: int) -> tuple[Dataset, dict[str, Any]]:
-    """Return the checked data set, and the defaults that it gets if it is a small table. Collective."""
+def _load(
+    options: Options, origins: Origins, comm: Communicator, ranks: int
+) -> tuple[Dataset, dict[str, Any]]:
+    """Return the checked data set, and the defaults that it gets if it is a small table.
+
+    Collective.
+    """
     settings = from_options.data(options)
     if data_files.is_read_together(settings):
         compatibility.require_for_loaders(options)
         dataset = data.load(settings, origins, comm)
-        CommunicatorRanks(comm).on_root(lambda: prepare(options, origins, ranks, dataset).name)  # all ranks have the data set
+        # all ranks have the data set
+        CommunicatorRanks(comm).on_root(lambda: prepare(options, origins, ranks, dataset).name)
         return dataset, {"auto_options": ()}
     dataset = data.broadcast_dataset(
-        comm, lambda: prepare(options, origins, ranks), lambda: load_local(options, origins), function=data.function_of(settings)
+        comm,
+        lambda: prepare(options, origins, ranks),
+        lambda: load_local(options, origins),
+        function=data.function_of(settings),
     )
-    return dataset, CommunicatorRanks(comm).on_root(lambda: small_table.choose(options, origins, dataset))
+    return dataset, CommunicatorRanks(comm).on_root(
+        lambda: small_table.choose(options, origins, dataset)
+    )
 
 
-def prepare(options: Options, origins: Origins, ranks: int, opened: Dataset | None = None) -> Dataset:
-    """Reject options that cannot work, load the data unless `opened` has them, and print their notes. On rank 0.
+def prepare(
+    options: Options, origins: Origins, ranks: int, opened: Dataset | None = None
+) -> Dataset:
+    """Reject options that cannot work, load the data unless `opened` has them, and print their
+    notes.
+
+    On rank 0.
 
     Raises: UsageError, DataError.
     """
@@ -153,8 +211,13 @@ def prepare(options: Options, origins: Origins, ranks: int, opened: Dataset | No
     dataset = opened or load_local(options, origins)
     options = _with(options, small_table.choose(options, origins, dataset))
     checks.require_data(options, dataset, ranks)
-    if options.strategy == "hogwild" and dataset.samples and isinstance(dataset.samples[0], SparseRows):
-        _ = dataset.samples[0].frequent  # this reorders the cells; later each rank would need a copy for that
+    if (
+        options.strategy == "hogwild"
+        and dataset.samples
+        and isinstance(dataset.samples[0], SparseRows)
+    ):
+        # this reorders the cells; later each rank would need a copy for that
+        _ = dataset.samples[0].frequent
     for note in filter(None, (*dataset.notes, small_table.note(options, dataset))):
         print(note if note.startswith(" ") else f"hpcai: {note}", file=sys.stderr)
     for warning in dataset.warnings:
@@ -163,7 +226,9 @@ def prepare(options: Options, origins: Origins, ranks: int, opened: Dataset | No
 
 
 def _device_for_own_objects(options: Options, dataset: Dataset, ranks: int) -> dict[str, str]:
-    """Choose the device for --device auto where all ranks have GPUs: the CPU if one of the user's objects needs it."""
+    """Choose the device for --device auto where all ranks have GPUs: the CPU if one of the user's
+    objects needs it.
+    """
     try:
         checks.require_own_objects(options, dataset, ranks, "cuda")
     except UsageError as error:

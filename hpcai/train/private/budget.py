@@ -1,4 +1,6 @@
-"""The privacy budget in the training loop: the checks before a private run, the opening of its ledger, and each step's charge."""
+"""The privacy budget in the training loop: the checks before a private run, the opening of its
+ledger, and each step's charge.
+"""
 
 from __future__ import annotations
 
@@ -28,32 +30,48 @@ DEFAULT_CLIP = 1.0
 
 
 def require(settings: Mapping[str, float], dataset: Dataset, model: Model, dtype: str) -> None:
-    """Raise UsageError if this model or this delta cannot be private with these data. Runs before any file is written."""
+    """Raise UsageError if this model or this delta cannot be private with these data.
+
+    Runs before any file is written.
+    """
     accounting.require_library()
     delta = settings["delta"]
     samples = dataset.train_samples
     if delta * samples >= 1:
         raise UsageError(
-            f"--private: expected a delta below 1 / {counted(samples, 'training sample')}, got {delta:g}, with which a run could "
-            f"publish whole samples; take delta={10.0 ** -(len(str(samples)) + 1):g}"
+            f"--private: expected a delta below 1 / {counted(samples, 'training sample')}, got "
+            f"{delta:g}, with which a run could publish whole samples; take "
+            f"delta={10.0 ** -(len(str(samples)) + 1):g}"
         )
     x, target = dataset.source(train=False).gather(np.zeros(1, np.int64), DTYPES[dtype])
     per_sample.require(model, x, target, np.dtype(DTYPES[dtype]))
 
 
 def start(
-    settings: Mapping[str, float], rate: float, total: int, origins: Origins, record: OptionsRecord, replica: Replica, run: Run
+    settings: Mapping[str, float],
+    rate: float,
+    total: int,
+    origins: Origins,
+    record: OptionsRecord,
+    replica: Replica,
+    run: Run,
 ) -> Progress:
-    """Return the progress as `resume.start` does, with a ledger of all earlier steps and the noise of this start. Collective.
+    """Return the progress as `resume.start` does, with a ledger of all earlier steps and the noise
+    of this start.
+
+    Collective.
 
     rate: the fraction of the samples in a batch. total: the steps of the whole run.
-    Raises: UsageError if the budget is spent; CheckpointError if the spent budget is unknown. Both before any file is moved.
+    Raises: UsageError if the budget is spent; CheckpointError if the spent budget is unknown. Both
+        before any file is moved.
     """
     folder = Path(origins.folder.run_dir)
     resumed = resume.restored(origins, record, replica, run.resume)
 
     def opened() -> ledger.Ledger:
-        earlier = _fresh_starts(origins, folder) if resumed is None else _resumed_starts(resumed, folder)
+        earlier = (
+            _fresh_starts(origins, folder) if resumed is None else _resumed_starts(resumed, folder)
+        )
         step = 0 if resumed is None else resumed.step
         return ledger.opened(earlier, dict(settings), rate, step, total)
 
@@ -64,8 +82,8 @@ def start(
 
 
 def _fresh_starts(origins: Origins, folder: Path) -> list[ledger.Start]:
-    """Return the starts that made --weights, which may have seen the same samples, and with --resume those of this run that
-    ended before its first checkpoint.
+    """Return the starts that made --weights, which may have seen the same samples, and with
+    --resume those of this run that ended before its first checkpoint.
     """
     of_weights = privacy.spent(finding.newest(origins.weights)) if origins.weights else []
     in_folder = [] if origins.folder.resume == "never" else ledger.read(folder / ledger.FILE)
@@ -73,20 +91,29 @@ def _fresh_starts(origins: Origins, folder: Path) -> list[ledger.Start]:
 
 
 def _resumed_starts(progress: Progress, folder: Path) -> list[ledger.Start]:
-    """Return the starts of the resumed checkpoint, of the file in that checkpoint's run, and of the file in this run's folder."""
+    """Return the starts of the resumed checkpoint, of the file in that checkpoint's run, and of the
+    file in this run's folder.
+    """
     path = progress.parents[-1]["path"]
     saved = ledger.starts_of(progress.privacy, path)
-    listed = ledger.merged(ledger.read(finding.find_file(path, ledger.FILE)), ledger.read(folder / ledger.FILE))
-    if not any(entry["id"] == saved[-1]["id"] and entry["steps"] >= saved[-1]["steps"] for entry in listed):
+    listed = ledger.merged(
+        ledger.read(finding.find_file(path, ledger.FILE)), ledger.read(folder / ledger.FILE)
+    )
+    if not any(
+        entry["id"] == saved[-1]["id"] and entry["steps"] >= saved[-1]["steps"] for entry in listed
+    ):
         raise CheckpointError(
-            f"checkpoint {path} lacks its run's latest {ledger.FILE}, which counts the steps after the checkpoint; copy that "
-            f"file into {folder}"
+            f"checkpoint {path} lacks its run's latest {ledger.FILE}, which counts the steps "
+            f"after the checkpoint; copy that file into {folder}"
         )
     return ledger.merged(saved, listed)
 
 
 def announce(training: Training, has_weights: bool) -> None:
-    """Print the guarantee that the run will have at its end, and what the guarantee leaves out. On rank 0."""
+    """Print the guarantee that the run will have at its end, and what the guarantee leaves out.
+
+    On rank 0.
+    """
     book = training.progress.privacy
     step = training.progress.step
     dataset = training.dataset
@@ -94,25 +121,43 @@ def announce(training: Training, has_weights: bool) -> None:
     last = ledger.last_step(book, step, training.total)
     current = book["starts"][-1]
     steps = accounting.with_more(
-        ledger.counts(book["starts"]), current["sample_rate"], current["noise_multiplier"], max(0, last - step)
+        ledger.counts(book["starts"]),
+        current["sample_rate"],
+        current["noise_multiplier"],
+        max(0, last - step),
     )
     epsilon = accounting.rounded_up(accounting.epsilon(steps, book["delta"]))
-    unit = f"windows of {counted(dataset.context, dataset.unit[:-1])}" if dataset.context else "training samples"
-    public = "the last tenth of the text, which is for testing" if dataset.context else "the test samples"
+    unit = (
+        f"windows of {counted(dataset.context, dataset.unit[:-1])}"
+        if dataset.context
+        else "training samples"
+    )
+    public = (
+        "the last tenth of the text, which is for testing"
+        if dataset.context
+        else "the test samples"
+    )
     training.reporter.say(
-        f"hpcai: private: noise multiplier {current['noise_multiplier']:g} gives each of {dataset.train_samples:,} {unit} "
-        f"epsilon {epsilon:g} at delta {book['delta']:g}. Not protected: {public}"
-        f"{', and the data from which --weights learned' if has_weights else ''}"
+        f"hpcai: private: noise multiplier {current['noise_multiplier']:g} gives each of "
+        f"{dataset.train_samples:,} {unit} epsilon {epsilon:g} at delta {book['delta']:g}. Not "
+        "protected: "
+        f"{public}{', and the data from which --weights learned' if has_weights else ''}"
     )
     if last < training.total:
-        training.reporter.advise(f"private: steps that were lost count too, so the budget ends the run after step {last:,}")
+        training.reporter.advise(
+            "private: steps that were lost count too, so the budget ends the run after step "
+            f"{last:,}"
+        )
 
 
 def settle(training: Training) -> None:
-    """List exactly the steps that were made, and shorten the run to the steps that its budget still allows. Collective.
+    """List exactly the steps that were made, and shorten the run to the steps that its budget still
+    allows.
 
-    The loop calls this before its first step, after a recovery, and when it ends. Raises: OSError; UsageError if failures
-    have left no step at all.
+    Collective.
+
+    The loop calls this before its first step, after a recovery, and when it ends.
+    Raises: OSError; UsageError if failures have left no step at all.
     """
     if (book := training.progress.privacy) is not None:
         _write(training, book["starts"][-1]["steps"])
@@ -122,7 +167,11 @@ def settle(training: Training) -> None:
 
 
 def make_step(training: Training) -> None:
-    """Reserve the next step in the ledger's file if it is not reserved yet, and make it. Collective. Raises: OSError."""
+    """Reserve the next step in the ledger's file if it is not reserved yet, and make it.
+
+    Collective.
+    Raises: OSError.
+    """
     book = training.progress.privacy
     replica = training.replica
     step = training.progress.step

@@ -1,9 +1,12 @@
-"""The data of private training: nothing but their number and shape is learned from the training samples.
+"""The data of private training: nothing but their number and shape is learned from the training
+samples.
 
-A plain run learns classes, scales and the task from the training samples, and stores them with a digest in its checkpoints. A
-private run learns them from the test samples, which are public, and stores no digest.
+A plain run learns classes, scales and the task from the training samples, and stores them with a
+digest in its checkpoints. A private run learns them from the test samples, which are public, and
+stores no digest.
 
-Windows of a text lie at fixed bytes. At fixed tokens, a word with one more token would shift all later windows.
+Windows of a text lie at fixed bytes. At fixed tokens, a word with one more token would shift all
+later windows.
 """
 
 from __future__ import annotations
@@ -33,46 +36,61 @@ def load(settings: DataSettings, data_options: DataOptions) -> Dataset:
     """Return the data set. Raises: UsageError for data that cannot be private; DataError."""
     folder = Path(settings.folder) if settings.folder else None
     if settings.own is not None:
-        dataset = _of_arrays(own_name.short_name(settings.source), _own_arrays(settings.own), settings, data_options)
+        dataset = _of_arrays(
+            own_name.short_name(settings.source), _own_arrays(settings.own), settings, data_options
+        )
     elif settings.source.startswith("npz:"):
         named = npz.read(sources.files(settings.source, folder)[0])
-        dataset = _of_arrays(settings.source, _split_arrays(settings.source, named), settings, data_options)
+        dataset = _of_arrays(
+            settings.source, _split_arrays(settings.source, named), settings, data_options
+        )
     else:  # the form of the other sources that --private allows is fixed
         dataset = sources.load_dataset(settings.source, folder, data_options)
     if dataset.context and data_options.tokens is not text.BYTES:
         content = text.content(sources.files(settings.source, folder)[0])
         dataset = _with_separate_windows(dataset, content, data_options.tokens)
-    counts = {"training samples": dataset.train_samples, "test samples": dataset.test_samples, "classes": dataset.classes}
+    counts = {
+        "training samples": dataset.train_samples,
+        "test samples": dataset.test_samples,
+        "classes": dataset.classes,
+    }
     return dataset._replace(contents=counts)
 
 
 def _with_separate_windows(dataset: Dataset, content: Array, tokens: text.Tokens) -> Dataset:
-    """Return a text whose training windows are tokenized one by one, each from its own span of the bytes `content`.
+    """Return a text whose training windows are tokenized one by one, each from its own span of the
+    bytes `content`.
 
-    A span begins every `stride` bytes, the mean length of a window in the public test part. It has two strides, so that it
-    rarely lacks tokens. Raises: DataError if the text has no span.
+    A span begins every `stride` bytes, the mean length of a window in the public test part. It has
+    two strides, so that it rarely lacks tokens.
+    Raises: DataError if the text has no span.
     """
     stride = max(1, round(dataset.context * dataset.bytes_a_token))
     length = len(content) - len(content) // 10
     starts = range(0, length - 2 * stride + 1, stride)
     if not starts:
         raise DataError(
-            f"--private: expected {2 * stride:,} bytes of training text at least, got {length:,}; take a longer text or a "
-            "smaller --context"
+            f"--private: expected {2 * stride:,} bytes of training text at least, got {length:,}; "
+            "take a longer text or a smaller --context"
         )
     windows = np.empty((len(starts), dataset.context + 1), dataset.x_test.dtype)
     for window, start in zip(windows, starts, strict=True):
-        span = content[start : start + 2 * stride].tobytes().decode(errors="ignore")  # its ends may cut characters
+        # its ends may cut characters
+        span = content[start : start + 2 * stride].tobytes().decode(errors="ignore")
         window[:] = _first_tokens(span, tokens, len(window))
     note = (
-        f"--private: a window is the first {dataset.context + 1:,} tokens of {2 * stride:,} bytes, and one begins every "
-        f"{stride:,} bytes; where tokens are shorter than in the test part, some lie between windows and are not learned"
+        f"--private: a window is the first {dataset.context + 1:,} tokens of {2 * stride:,} "
+        f"bytes, and one begins every {stride:,} bytes; where tokens are shorter than in the test "
+        "part, some lie between windows and are not learned"
     )
     return dataset._replace(x_train=windows, notes=(*dataset.notes, note))
 
 
 def _first_tokens(span: str, tokens: text.Tokens, count: int) -> Array:
-    """Return the first `count` tokens of a span, of whole words if it has enough. Too few tokens are repeated."""
+    """Return the first `count` tokens of a span, of whole words if it has enough.
+
+    Too few tokens are repeated.
+    """
     words = _WHOLE_WORDS.fullmatch(span)
     encoded_span = tokens.encode(words[1]) if words else ()
     if len(encoded_span) < count:
@@ -92,24 +110,38 @@ def _split_arrays(name: str, named: Any) -> dict[str, Any]:
     for keys in (npz.SPLIT, npz.SPLIT_SHORT):
         if isinstance(named, dict) and set(named) == set(keys):
             parts = {key: named[given] for key, given in zip(npz.SPLIT, keys, strict=True)}
-            if all(hasattr(part, "__array__") or type(part) in (tuple, list) for part in parts.values()):
+            if all(
+                hasattr(part, "__array__") or type(part) in (tuple, list) for part in parts.values()
+            ):
                 return parts
     kind = type(named).__name__
     got = (
-        ", ".join(map(str, named)) if isinstance(named, dict) else f"a {kind} of {len(named)}" if kind == "tuple" else f"a {kind}"
+        ", ".join(map(str, named))
+        if isinstance(named, dict)
+        else f"a {kind} of {len(named)}"
+        if kind == "tuple"
+        else f"a {kind}"
     )
     raise UsageError(
-        f"--private: expected the arrays x, y, x_test and y_test as data, but {name} has {got[:200]}. Only x and y are "
-        "protected; the test samples must be public or made up, since classes, scales and metrics come from them"
+        f"--private: expected the arrays x, y, x_test and y_test as data, but {name} has "
+        f"{got[:200]}. Only x and y are protected; the test samples must be public or made up, "
+        "since classes, scales and metrics come from them"
     )
 
 
 def _is_cut_from(x: Array, x_test: Array) -> bool:
-    """Return whether the test rows are a view of x, or a copy of its first or last rows. Other copies go unnoticed."""
-    return np.shares_memory(x, x_test) or any(np.array_equal(end, x_test) for end in (x[: len(x_test)], x[-len(x_test) :]))
+    """Return whether the test rows are a view of x, or a copy of its first or last rows.
+
+    Other copies go unnoticed.
+    """
+    return np.shares_memory(x, x_test) or any(
+        np.array_equal(end, x_test) for end in (x[: len(x_test)], x[-len(x_test) :])
+    )
 
 
-def _of_arrays(name: str, parts: dict[str, Any], settings: DataSettings, data_options: DataOptions) -> Dataset:
+def _of_arrays(
+    name: str, parts: dict[str, Any], settings: DataSettings, data_options: DataOptions
+) -> Dataset:
     """Return the data set that has the test samples' encoding."""
     columns = arrays.column_names(parts["x_test"])
     x = arrays.as_array(name, "x", parts["x_train"], columns or ())
@@ -121,9 +153,17 @@ def _of_arrays(name: str, parts: dict[str, Any], settings: DataSettings, data_op
     arrays.check_pair(name, {"x": x, "y": y})
     arrays.require_like_training(name, {"x_train": x, "y_train": y} | tests, "test")
     if _is_cut_from(x, tests["x_test"]):
-        raise UsageError(f"--private: expected public test samples, but x_test of {name} has training samples; give others")
+        raise UsageError(
+            f"--private: expected public test samples, but x_test of {name} has training samples; "
+            "give others"
+        )
     public = arrays.from_arrays(
-        parts["x_test"], parts["y_test"], parts["x_test"], parts["y_test"], task=settings.reading.task, name=name
+        parts["x_test"],
+        parts["y_test"],
+        parts["x_test"],
+        parts["y_test"],
+        task=settings.reading.task,
+        name=name,
     )
     if data_options.like is None and not settings.for_own_model:
         public = arrays.standardized(public)
@@ -131,7 +171,10 @@ def _of_arrays(name: str, parts: dict[str, Any], settings: DataSettings, data_op
     try:
         targets = encoded(y.reshape(-1), public.encoding["label"])
     except DataError as error:
-        raise DataError(f"{name}: y: {error}; with --private the classes are those of y_test, so give it a row of each") from None
+        raise DataError(
+            f"{name}: y: {error}; with --private the classes are those of y_test, so give it a "
+            "row of each"
+        ) from None
     notes = tuple(note.replace("training rows", "test rows") for note in public.notes)
     rows = arrays.apply_scales(arrays.flat_rows(name, "x", x), public.encoding)
     return public._replace(x_train=rows, y_train=targets, notes=notes)

@@ -1,11 +1,14 @@
-"""The ledger of a private run: how many steps of which noise it has made, including the steps that no checkpoint has.
+"""The ledger of a private run: how many steps of which noise it has made, including the steps that
+no checkpoint has.
 
-A step spends privacy when it is made, since metrics and callbacks see its result. So the file privacy.json in the run's folder
-reserves steps before they are made, and a resumed run counts all that the file lists. Checkpoints hold a copy of the ledger.
+A step spends privacy when it is made, since metrics and callbacks see its result. So the file
+privacy.json in the run's folder reserves steps before they are made, and a resumed run counts all
+that the file lists. Checkpoints hold a copy of the ledger.
 
-A ledger is JSON: {"delta", "starts": [...]}, with an entry for each start of the run, the current start last. An entry has an id,
-sample_rate, noise_multiplier, steps (made, or in the file reserved), limit (the most steps that the budget allows this start, or
-null), and plan (the epsilon, delta and length of the run for which the noise was chosen, or null).
+A ledger is JSON: {"delta", "starts": [...]}, with an entry for each start of the run, the current
+start last. An entry has an id, sample_rate, noise_multiplier, steps (made, or in the file
+reserved), limit (the most steps that the budget allows this start, or null), and plan (the epsilon,
+delta and length of the run for which the noise was chosen, or null).
 """
 
 from __future__ import annotations
@@ -31,14 +34,20 @@ from hpcai.train.private import accounting
 Ledger = dict[str, Any]
 
 RESERVATIONS, FEWEST_RESERVED = 200, 4
-"""A run reserves its steps in about this many parts, of at least this many steps. A killed run loses the rest of a part."""
+"""A run reserves its steps in about this many parts, of at least this many steps.
+
+A killed run loses the rest of a part.
+"""
 
 NEARLY_ALL = 0.99
 """A budget of which this fraction is spent allows no new plan."""
 
 
 def write(path: Path, ledger: Ledger, steps: int) -> None:
-    """Write the ledger durably, with this number of steps for the current start. Raises: OSError."""
+    """Write the ledger durably, with this number of steps for the current start.
+
+    Raises: OSError.
+    """
     *earlier, current = ledger["starts"]
     with files.replacing(path) as temporary, temporary.open("w") as file:
         json.dump(ledger | {"starts": [*earlier, current | {"steps": steps}]}, file, indent=1)
@@ -59,11 +68,16 @@ def counts(starts: Sequence[Start]) -> accounting.StepCounts:
     return steps
 
 
-def opened(earlier: Sequence[Start], settings: dict[str, float], rate: float, step: int, total: int) -> Ledger:
-    """Return the ledger with a new start, which continues after `step` of `total` steps. settings: those of --private.
+def opened(
+    earlier: Sequence[Start], settings: dict[str, float], rate: float, step: int, total: int
+) -> Ledger:
+    """Return the ledger with a new start, which continues after `step` of `total` steps.
 
-    With a budget, a run that continues its plan keeps its noise, and ends early by the steps that were lost. Another plan gets
-    the noise that the rest of the budget allows. Raises: UsageError if the budget allows no step.
+    settings: those of --private.
+
+    With a budget, a run that continues its plan keeps its noise, and ends early by the steps that
+    were lost. Another plan gets the noise that the rest of the budget allows.
+    Raises: UsageError if the budget allows no step.
     """
     budget = settings.get("epsilon")
     delta = settings["delta"]
@@ -75,23 +89,40 @@ def opened(earlier: Sequence[Start], settings: dict[str, float], rate: float, st
     if budget is not None:
         plan = [budget, delta, total]
         spent = accounting.epsilon(before, delta)
-        if earlier and ((earlier[-1]["plan"], earlier[-1]["sample_rate"]) == (plan, rate) or not left):
+        if earlier and (
+            (earlier[-1]["plan"], earlier[-1]["sample_rate"]) == (plan, rate) or not left
+        ):
             noise = earlier[-1]["noise_multiplier"]
             plan = earlier[-1]["plan"]
         elif spent < NEARLY_ALL * budget:
             noise = accounting.noise_for(budget, delta, before, rate, left)
-        limit = 0 if noise is None else accounting.steps_within(budget, delta, before, rate, noise, left)
+        limit = (
+            0
+            if noise is None
+            else accounting.steps_within(budget, delta, before, rate, noise, left)
+        )
         if left and not limit:
             raise UsageError(
-                f"--private: {counted(sum(before.values()), 'earlier step')} have spent epsilon {spent:.4g} of {budget:g}, which "
-                f"leaves nothing for the {counted(left, 'step')} after step {step:,}; give a larger epsilon to continue"
+                f"--private: {counted(sum(before.values()), 'earlier step')} have spent epsilon "
+                f"{spent:.4g} of {budget:g}, which leaves nothing for the {counted(left, 'step')} "
+                f"after step {step:,}; give a larger epsilon to continue"
             )
-    start = {"id": uuid.uuid4().hex, "sample_rate": rate, "noise_multiplier": noise, "steps": 0, "limit": limit, "plan": plan}
+    start = {
+        "id": uuid.uuid4().hex,
+        "sample_rate": rate,
+        "noise_multiplier": noise,
+        "steps": 0,
+        "limit": limit,
+        "plan": plan,
+    }
     return {"delta": delta, "starts": [*earlier, start]}
 
 
 def last_step(ledger: Ledger, step: int, total: int) -> int:
-    """Return the step after which the run must end. step: the steps done; total: the steps that the options ask for."""
+    """Return the step after which the run must end.
+
+    step: the steps done; total: the steps that the options ask for.
+    """
     start = ledger["starts"][-1]
     return total if start["limit"] is None else min(total, step + start["limit"] - start["steps"])
 
@@ -104,15 +135,23 @@ def count_repetition(ledger: Ledger) -> None:
 
 
 def reservation(ledger: Ledger, total: int) -> int:
-    """Return the number of steps of the current start, made and future, that the file should list now."""
+    """Return the number of steps of the current start, made and future, that the file should list
+    now.
+    """
     start = ledger["starts"][-1]
     steps: int = start["steps"] + max(FEWEST_RESERVED, total // RESERVATIONS)
     return steps if start["limit"] is None else min(steps, start["limit"])
 
 
 def statement(ledger: Ledger) -> dict[str, Any]:
-    """Return the guarantee after the ledger's steps, with the current start's noise multiplier and sample rate, as JSON."""
+    """Return the guarantee after the ledger's steps, with the current start's noise multiplier and
+    sample rate, as JSON.
+    """
     steps = counts(ledger["starts"])
     current = ledger["starts"][-1]
-    guarantee = {"epsilon": accounting.epsilon(steps, ledger["delta"]), "delta": ledger["delta"], "steps": sum(steps.values())}
+    guarantee = {
+        "epsilon": accounting.epsilon(steps, ledger["delta"]),
+        "delta": ledger["delta"],
+        "steps": sum(steps.values()),
+    }
     return guarantee | {name: current[name] for name in ("noise_multiplier", "sample_rate")}

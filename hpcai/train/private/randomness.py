@@ -1,7 +1,8 @@
 """The secret randomness of private training: Poisson samples and Gaussian noise.
 
-All bits come from OpenSSL's cryptographic generator, which the operating system seeds. There is no key and no seed, so no file
-can reveal one, and a step that is made again never meets its earlier noise.
+All bits come from OpenSSL's cryptographic generator, which the operating system seeds. There is no
+key and no seed, so no file can reveal one, and a step that is made again never meets its earlier
+noise.
 """
 
 from __future__ import annotations
@@ -35,7 +36,10 @@ def _words(count: int, itemsize: int) -> Array:
 
 
 def _uniform(count: int, dtype: np.dtype) -> Array:
-    """Return numbers in (0, 1]. Small numbers have all their digits too, since they make the tails of the distributions."""
+    """Return numbers in (0, 1].
+
+    Small numbers have all their digits too, since they make the tails of the distributions.
+    """
     words = _words(count, dtype.itemsize)
     unit = 2.0 ** (-8 * dtype.itemsize)
     numbers = words.astype(dtype)
@@ -47,9 +51,11 @@ def _uniform(count: int, dtype: np.dtype) -> Array:
 
 
 def poisson_sample(n: int, rate: float) -> Array:
-    """Return the indices, in order, of a batch that has each of n samples independently with the probability `rate`.
+    """Return the indices, in order, of a batch that has each of n samples independently with the
+    probability `rate`.
 
-    Cost: proportional to the batch, since the gaps between indices are drawn, which have a geometric distribution.
+    Cost: proportional to the batch, since the gaps between indices are drawn, which have a
+        geometric distribution.
     """
     if rate >= 1:
         return np.arange(n)
@@ -64,7 +70,11 @@ def poisson_sample(n: int, rate: float) -> Array:
 
 
 def add_noise_into(x: Array, deviation: float) -> Array:
-    """Add independent Gaussian noise to each element of x, (n,) f32 or f64, by the Box-Muller transform. Returns x."""
+    """Add independent Gaussian noise to each element of x, (n,) f32 or f64, by the Box-Muller
+    transform.
+
+    Returns x.
+    """
     for begin in range(0, len(x), 2 * PAIRS):
         block = x[begin : begin + 2 * PAIRS]
         half = (len(block) + 1) // 2

@@ -1,4 +1,5 @@
-"""Rehearsals of a run: --dry-run prints what would be trained, and --find-lr searches for a learning rate.
+"""Rehearsals of a run: --dry-run prints what would be trained, and --find-lr searches for a
+learning rate.
 
 A rehearsal does not write, lock or change any part of a run.
 """
@@ -42,14 +43,20 @@ from hpcai.train.step import train_step
 from hpcai.train.training import batch_of, sample_buffer
 
 TIMED_STEPS = 6
-"""The number of steps that --dry-run times. The first step does not count, since it loads the kernels."""
+"""The number of steps that --dry-run times.
+
+The first step does not count, since it loads the kernels.
+"""
 
 MAX_LISTED_LAYERS = 60
 """The largest number of layers that are listed."""
 
 
 def run(options: Options, comm: Communicator) -> None:
-    """Carry out --dry-run or --find-lr, on all ranks. Collective. Raises: UsageError, DataError, CheckpointError."""
+    """Carry out --dry-run or --find-lr, on all ranks. Collective.
+
+    Raises: UsageError, DataError, CheckpointError.
+    """
     options = files.complete_on_root(options, comm)
     try:
         _rehearse(options, comm)
@@ -83,15 +90,24 @@ def _rehearse(options: Options, comm: Communicator) -> None:
         _describe(plan, dataset, replica, comm, layers, activation_bytes)
 
 
-def _layers_if_memory_suffices(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> tuple[list[LayerSummary], int]:
-    """Return the model's layers and the estimated bytes of a rank's activations. Allocates no replica. Collective.
+def _layers_if_memory_suffices(
+    plan: TrainingPlan, dataset: Dataset, comm: Communicator
+) -> tuple[list[LayerSummary], int]:
+    """Return the model's layers and the estimated bytes of a rank's activations.
 
-    Raises: UsageError, on all ranks, if the predicted memory exceeds the free memory. Rank 0 prints the prediction first.
+    Allocates no replica. Collective.
+
+    Raises: UsageError, on all ranks, if the predicted memory exceeds the free memory. Rank 0 prints
+        the prediction first.
     """
     need = memory_check.predict_with_samples(plan, dataset, comm)
     problem = memory_check.shortage(plan, need, comm)
-    if not problem:  # listing the layers allocates one layer's parameters, so it waits until they are known to fit
-        layers = comm.on_root(lambda: layer_summaries(parts.build_model(plan.model, dataset), dataset))
+    if not problem:
+        # listing the layers allocates one layer's parameters, so it waits until they are known to
+        # fit
+        layers = comm.on_root(
+            lambda: layer_summaries(parts.build_model(plan.model, dataset), dataset)
+        )
         activation_bytes = estimate_activation_bytes(plan, dataset, layers)
         need = need._replace(by_use=need.by_use | {memory_check.ACTIVATIONS: activation_bytes})
         problem = memory_check.shortage(plan, need, comm)
@@ -101,10 +117,18 @@ def _layers_if_memory_suffices(plan: TrainingPlan, dataset: Dataset, comm: Commu
     raise UsageError(problem)
 
 
-def estimate_activation_bytes(plan: TrainingPlan, dataset: Dataset, layers: list[LayerSummary]) -> int:
-    """Return an estimate of the activations that a rank holds at once. It errs on the low side, since it can refuse a run."""
+def estimate_activation_bytes(
+    plan: TrainingPlan, dataset: Dataset, layers: list[LayerSummary]
+) -> int:
+    """Return an estimate of the activations that a rank holds at once.
+
+    It errs on the low side, since it can refuse a run.
+    """
     axes = plan.parallelism.axes
-    samples = -(-min(plan.batching.size, dataset.train_samples) // (axes.dp * plan.parallelism.micro_batches))
+    samples = -(
+        -min(plan.batching.size, dataset.train_samples)
+        // (axes.dp * plan.parallelism.micro_batches)
+    )
     if plan.compression.fixed_micro_batch:
         samples = min(samples, plan.compression.fixed_micro_batch)
     outputs = [layer.elements for layer in layers]
@@ -112,8 +136,12 @@ def estimate_activation_bytes(plan: TrainingPlan, dataset: Dataset, layers: list
     return samples * elements * plan.compute.summed.itemsize // axes.tp
 
 
-def _steps(batching: Batching, dataset: Dataset, replica: Replica) -> Iterator[tuple[Array, Array, int, int]]:
-    """Yield the inputs of each step, without end: x, target, samples of the global batch, and the step's number."""
+def _steps(
+    batching: Batching, dataset: Dataset, replica: Replica
+) -> Iterator[tuple[Array, Array, int, int]]:
+    """Yield the inputs of each step, without end: x, target, samples of the global batch, and the
+    step's number.
+    """
     samples = min(batching.size, dataset.train_samples)
     dataset = placement.to_device(dataset, namespace(replica.params))
     rows = sample_buffer(dataset, samples, replica)
@@ -123,8 +151,13 @@ def _steps(batching: Batching, dataset: Dataset, replica: Replica) -> Iterator[t
         step += 1
 
 
-def _range_test(batching: Batching, dataset: Dataset, replica: Replica) -> list[lr_finder.RateTrial]:
-    """Train fresh parameters while the learning rate grows; return the loss at each rate. Collective."""
+def _range_test(
+    batching: Batching, dataset: Dataset, replica: Replica
+) -> list[lr_finder.RateTrial]:
+    """Train fresh parameters while the learning rate grows; return the loss at each rate.
+
+    Collective.
+    """
     finder = lr_finder.RangeTest()
     for x, target, count, step in _steps(batching, dataset, replica):
         with contextlib.suppress(NonFiniteError):
@@ -136,9 +169,17 @@ def _range_test(batching: Batching, dataset: Dataset, replica: Replica) -> list[
 
 
 def _describe(
-    plan: TrainingPlan, dataset: Dataset, replica: Replica, comm: Communicator, layers: list[LayerSummary], activation_bytes: int
+    plan: TrainingPlan,
+    dataset: Dataset,
+    replica: Replica,
+    comm: Communicator,
+    layers: list[LayerSummary],
+    activation_bytes: int,
 ) -> None:
-    """Print what would be trained, then time some steps. Collective. Raises: the errors of a run before its first step."""
+    """Print what would be trained, then time some steps. Collective.
+
+    Raises: the errors of a run before its first step.
+    """
     progress = resume.restored(plan.origins, plan.record, replica)
     if progress is None:
         comm.on_root(plan.origins.folder.require_free)
@@ -148,7 +189,10 @@ def _describe(
     by_use = comm.allreduce_object(persistent_bytes(replica), _larger_by_use)
     by_use[memory_check.ACTIVATIONS] = activation_bytes
     comm.on_root(lambda: _print_plan(plan, dataset, replica, layers, by_use, done, total))
-    times = [_step_seconds(replica, *inputs) for inputs in islice(_steps(plan.batching, dataset, replica), TIMED_STEPS)]
+    times = [
+        _step_seconds(replica, *inputs)
+        for inputs in islice(_steps(plan.batching, dataset, replica), TIMED_STEPS)
+    ]
     with replica.agreed():  # waits for exchanges that are still under way
         step_s = float(comm.allreduce(np.array([statistics.median(times[1:])]), "max")[0])
         comm.on_root(lambda: _print_time(step_s, max(0, total - done)))
@@ -160,12 +204,26 @@ def _larger_by_use(a: dict[str, int], b: dict[str, int]) -> dict[str, int]:
 
 def persistent_bytes(replica: Replica) -> dict[str, int]:
     """Return the bytes that this rank keeps from step to step, by their use."""
-    arrays = [(entry, entry.array.nbytes) for entry in replica.persistent() if entry.array is not None]
-    frozen = {device.address(x): x.nbytes for layer in (replica.base.params if replica.base else ()) for x in layer.values()}
+    arrays = [
+        (entry, entry.array.nbytes) for entry in replica.persistent() if entry.array is not None
+    ]
+    frozen = {
+        device.address(x): x.nbytes
+        for layer in (replica.base.params if replica.base else ())
+        for x in layer.values()
+    }
     return memory_bytes(replica.buffers) | {
         "frozen parameters": sum(frozen.values()),
-        "compression": sum(size for entry, size in arrays if entry.name.startswith(("memory", "residual", "owed", "reducer."))),
-        "strategy": sum(size for entry, size in arrays if entry.name.startswith("outer.") or entry.name == "replica.public"),
+        "compression": sum(
+            size
+            for entry, size in arrays
+            if entry.name.startswith(("memory", "residual", "owed", "reducer."))
+        ),
+        "strategy": sum(
+            size
+            for entry, size in arrays
+            if entry.name.startswith("outer.") or entry.name == "replica.public"
+        ),
         "copies of shards": sum(size for entry, size in arrays if entry.placement == "mirror"),
     }
 
@@ -179,16 +237,27 @@ def _print_plan(
     done: int,
     total: int,
 ) -> None:
-    """Print the remarks on options, the layers, the memory and other facts, and the number of steps. On rank 0."""
+    """Print the remarks on options, the layers, the memory and other facts, and the number of
+    steps.
+
+    On rank 0.
+    """
     per_epoch = sharding.steps_per_epoch(dataset.train_samples, plan.batching.size)
     arrays = [slot.name for slot in replica.whole.layout.slots]
-    for remark in plan.record.remarks(replica.mesh.sizes, dataset.train_samples, per_epoch, total, dataset.validates, arrays):
+    for remark in plan.record.remarks(
+        replica.mesh.sizes, dataset.train_samples, per_epoch, total, dataset.validates, arrays
+    ):
         log.notice(remark)
     print("\n".join(_table(layers)))
     for name, text in _facts(plan, dataset, replica, by_use):
         _print_fact(name, text)
     folder = plan.origins.folder
-    resumed = f", {done:,} of them done, by {folder.resume if folder.resume != 'auto' else folder.run_dir}" if done else ""
+    resumed = (
+        f", {done:,} of them done, by "
+        f"{folder.resume if folder.resume != 'auto' else folder.run_dir}"
+        if done
+        else ""
+    )
     _print_fact("steps", f"{total:,} ({per_epoch:,} an epoch{resumed})")
 
 
@@ -199,8 +268,13 @@ def _print_prediction(model: str, dtype: str, need: memory_check.MemoryNeed) -> 
 
 
 def _print_time(step_s: float, steps_left: int) -> None:
-    remaining = f"{duration(steps_left * step_s)} for {counted(steps_left, 'step')}, without evaluation and checkpoints"
-    _print_fact("time", f"{1e3 * step_s:.2f} ms a step, measured over {TIMED_STEPS - 1}; {remaining}")
+    remaining = (
+        f"{duration(steps_left * step_s)} for {counted(steps_left, 'step')}, without evaluation "
+        "and checkpoints"
+    )
+    _print_fact(
+        "time", f"{1e3 * step_s:.2f} ms a step, measured over {TIMED_STEPS - 1}; {remaining}"
+    )
     print("nothing was written: leave --dry-run out to train", flush=True)
 
 
@@ -220,7 +294,9 @@ def _step_seconds(replica: Replica, x: Array, target: Array, count: int, step: i
 
 
 class LayerSummary(NamedTuple):
-    """A layer: its name, the shape and number of elements of its output for one sample, and its number of parameters."""
+    """A layer: its name, the shape and number of elements of its output for one sample, and its
+    number of parameters.
+    """
 
     name: str
     shape: tuple[int, ...]
@@ -229,8 +305,10 @@ class LayerSummary(NamedTuple):
 
 
 def layer_summaries(model: Model, dataset: Dataset) -> list[LayerSummary]:
-    """Return the model's layers, from a forward pass on one sample of zeros. Only one layer's parameters are in memory at a time,
-    since the whole model may not fit into a rank's memory.
+    """Return the model's layers, from a forward pass on one sample of zeros.
+
+    Only one layer's parameters are in memory at a time, since the whole model may not fit into a
+    rank's memory.
     """
     shapes: list[tuple[int, ...]] = []
     x = np.zeros((1, *dataset.shape), np.int64 if dataset.context else np.float32)
@@ -240,7 +318,8 @@ def layer_summaries(model: Model, dataset: Dataset) -> list[LayerSummary]:
         shapes.append(x.shape)
 
     counts = [
-        sum(int(np.prod(parameter.shape)) for parameter in layer.parameters.values()) * (not layer.shares_parameters_with)
+        sum(int(np.prod(parameter.shape)) for parameter in layer.parameters.values())
+        * (not layer.shares_parameters_with)
         for layer in model.layers
     ]
     return [
@@ -253,7 +332,8 @@ def _table(layers: list[LayerSummary]) -> list[str]:
     """Return a table with a row for each layer; of many layers, the first ones."""
     rows = [("layer", "output", "parameters")]
     rows += [
-        (layer.name, " x ".join(map(str, layer.shape)) or "1", f"{layer.parameters:,}") for layer in layers[:MAX_LISTED_LAYERS]
+        (layer.name, " x ".join(map(str, layer.shape)) or "1", f"{layer.parameters:,}")
+        for layer in layers[:MAX_LISTED_LAYERS]
     ]
     if len(layers) > MAX_LISTED_LAYERS:
         more = layers[MAX_LISTED_LAYERS:]
@@ -262,16 +342,23 @@ def _table(layers: list[LayerSummary]) -> list[str]:
     return [f"  {a:<{widths[0]}}  {b:<{widths[1]}}  {c:>{widths[2]}}" for a, b, c in rows]
 
 
-def _facts(plan: TrainingPlan, dataset: Dataset, replica: Replica, by_use: dict[str, int]) -> Iterator[tuple[str, str]]:
+def _facts(
+    plan: TrainingPlan, dataset: Dataset, replica: Replica, by_use: dict[str, int]
+) -> Iterator[tuple[str, str]]:
     """Yield the names and texts of the facts about model, data and ranks."""
     whole = sum(int(np.prod(p.whole or p.shape)) for p in models.parameters(replica.whole).values())
-    frozen = "" if replica.base is None else f" in adapters and {replica.base.elements:,} frozen ones"
+    frozen = (
+        "" if replica.base is None else f" in adapters and {replica.base.elements:,} frozen ones"
+    )
     yield "model", f"{replica.whole.name}, {whole:,} parameters{frozen}, {plan.compute.dtype}"
     yield "memory of a rank", _memory_text(by_use)
     classes = f", {counted(dataset.classes, 'class', 'classes')}" if dataset.classes else ""
     held = f", {dataset.validating.test_samples:,} for validation" if dataset.validates else ""
     shape = " x ".join(map(str, dataset.shape))
-    parts = f"{counted(dataset.train_samples, 'training sample')} of {shape}{classes}, {dataset.test_samples:,} for testing{held}"
+    parts = (
+        f"{counted(dataset.train_samples, 'training sample')} of {shape}{classes}, "
+        f"{dataset.test_samples:,} for testing{held}"
+    )
     yield "data", f"{dataset.name}: {parts}"
     axes = ", ".join(f"{name}={count}" for name, count in replica.mesh.sizes._asdict().items())
     yield "ranks", f"{replica.mesh.world.size} ({axes}; {replica.mesh.world.transport.describe()})"
@@ -293,9 +380,26 @@ def _gradient_exchange(strategy: str, codec: str, replica: Replica) -> str:
         return f"reduce-scatter while backward computes them{shards}"
     if replica.role.servers:
         coded = f", --compress {codec}" if codec != "none" else ""
-        return f"pushed to {counted(replica.role.servers, 'server')}, {replica.buffers.grads.nbytes / 2**20:,.1f} MiB{coded}"
-    how = f"--compress {codec}" if codec != "none" else "reduce-scatter" if replica.zero else "all-reduce"
-    where = "through shared memory" if dp.shares_memory and replica.algorithm in ("auto", "node") else "by messages"
-    overlapped = ", during backward" if isinstance(replica.carrier, Background) and replica.mesh.only_dp else ""
+        return (
+            f"pushed to {counted(replica.role.servers, 'server')}, "
+            f"{replica.buffers.grads.nbytes / 2**20:,.1f} MiB{coded}"
+        )
+    how = (
+        f"--compress {codec}"
+        if codec != "none"
+        else "reduce-scatter"
+        if replica.zero
+        else "all-reduce"
+    )
+    where = (
+        "through shared memory"
+        if dp.shares_memory and replica.algorithm in ("auto", "node")
+        else "by messages"
+    )
+    overlapped = (
+        ", during backward"
+        if isinstance(replica.carrier, Background) and replica.mesh.only_dp
+        else ""
+    )
     size = f"{replica.buffers.grads.nbytes / 2**20:,.1f} MiB"
     return f"{how} {where}, {size} in {counted(len(replica.buckets), 'bucket')}{overlapped}{shards}"

@@ -1,4 +1,6 @@
-"""Predict the time of a step with each --strategy on this machine, from measured times of computing and communicating."""
+"""Predict the time of a step with each --strategy on this machine, from measured times of computing
+and communicating.
+"""
 
 from __future__ import annotations
 
@@ -24,19 +26,23 @@ ROUNDS = {"local:8": 8, "diloco:32": 32}
 """Strategy -> the steps after which its replicas are averaged."""
 
 MIN_SPEEDUP = 1.3
-"""Local steps must be this many times as fast to be advised, since they may cost accuracy (bench/results/strategies.md)."""
+"""Local steps must be this many times as fast to be advised, since they may cost accuracy
+(bench/results/strategies.md).
+"""
 
 
 UNEVEN = 1.1
-"""--balance auto is listed if the slowest rank takes more than this many times as long as all ranks would with balanced batches.
+"""--balance auto is listed if the slowest rank takes more than this many times as long as all ranks
+would with balanced batches.
 """
 
 
 class StepTimes(NamedTuple):
     """Seconds measured on this machine.
 
-    computing: each rank's compute time in a step. reduced: how much longer each codec makes a step. agreed: averaging the
-    parameters of all replicas. mixed: a round of gossip. votes: the all-reduce of losses and votes that ends a synchronous step.
+    computing: each rank's compute time in a step. reduced: how much longer each codec makes a step.
+    agreed: averaging the parameters of all replicas. mixed: a round of gossip. votes: the
+    all-reduce of losses and votes that ends a synchronous step.
     """
 
     computing: Sequence[float]
@@ -47,8 +53,11 @@ class StepTimes(NamedTuple):
 
 
 def table(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
-    """Return a Markdown table with a step's predicted time for each strategy, for `python -m hpcai.doctor --strategy`.
-    Collective. Raises: UsageError for another dtype than f32, a mesh or ZeRO, and if memory is too small.
+    """Return a Markdown table with a step's predicted time for each strategy, for `python -m
+    hpcai.doctor --strategy`.
+
+    Collective.
+    Raises: UsageError for another dtype than f32, a mesh or ZeRO, and if memory is too small.
     """
     plan = plan._replace(strategy=StrategySettings("sync", {}))
     auto_compress.require_plain(plan.compute.dtype, plan.parallelism)
@@ -60,12 +69,15 @@ def table(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
     reduced = auto_compress.predicted(plan, replica, dataset, comm, auto_compress.CANDIDATES)
     params = replica.params.copy()  # not zeros, which the lossless codec would send in no time
     neighbours = peers(TOPOLOGIES["exp"].round(comm.size, 0, plan.batching.seed), comm.rank)
-    agreed = measure_seconds(comm, partial(comm.allreduce, params, "mean", algorithm=plan.reduction.algorithm))
+    agreed = measure_seconds(
+        comm, partial(comm.allreduce, params, "mean", algorithm=plan.reduction.algorithm)
+    )
     mixed = measure_seconds(comm, partial(mix_into, params, comm, neighbours))
     votes = measure_seconds(comm, partial(comm.allreduce, np.zeros(2 + signals.COUNT)))
     lines = [
-        f"{replica.model.name} on {dataset.name}, batch {plan.batching.size} on {counted(comm.size, 'rank')}: "
-        f"{params.nbytes:,} bytes of parameters; a rank computes for {1e3 * min(computing):.2f} to {1e3 * max(computing):.2f} ms",
+        f"{replica.model.name} on {dataset.name}, batch {plan.batching.size} on "
+        f"{counted(comm.size, 'rank')}: {params.nbytes:,} bytes of parameters; a rank computes "
+        f"for {1e3 * min(computing):.2f} to {1e3 * max(computing):.2f} ms",
         *_rows(StepTimes(computing, reduced, agreed, mixed, votes)),
     ]
     return "\n".join(lines)
@@ -76,7 +88,10 @@ def _rows(measured: StepTimes) -> list[str]:
     steps = predicted(measured)
     sync = steps["sync"]
     lines = ["", "| | step | speed |", "|---|---|---|"]
-    lines += [f"| --strategy {name} | {1e3 * step:.2f} ms | {sync / step:.2f}x |" for name, step in steps.items()]
+    lines += [
+        f"| --strategy {name} | {1e3 * step:.2f} ms | {sync / step:.2f}x |"
+        for name, step in steps.items()
+    ]
     return [*lines, "", f"advice: {_advice(steps)}"]
 
 
@@ -103,5 +118,11 @@ def _advice(steps: dict[str, float]) -> str:
     local = min(ROUNDS, key=steps.__getitem__)
     gain = steps[first] / steps[local]
     if gain < MIN_SPEEDUP:
-        return f"--strategy {first}; local steps would be {gain:.2f}x as fast, which is not worth the risk to accuracy"
-    return f"--strategy {local}: {gain:.1f}x as fast as {first}; compare their losses, since replicas differ between rounds"
+        return (
+            f"--strategy {first}; local steps would be {gain:.2f}x as fast, which is not worth the "
+            "risk to accuracy"
+        )
+    return (
+        f"--strategy {local}: {gain:.1f}x as fast as {first}; compare their losses, since replicas "
+        "differ between rounds"
+    )

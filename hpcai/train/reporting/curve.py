@@ -24,7 +24,9 @@ DECADE = 10.0
 
 
 def require_matplotlib() -> None:
-    """Raise UsageError if matplotlib is missing, so that --plot fails before training instead of after it."""
+    """Raise UsageError if matplotlib is missing, so that --plot fails before training instead of
+    after it.
+    """
     from importlib.util import find_spec
 
     if find_spec("matplotlib") is None:
@@ -33,15 +35,27 @@ def require_matplotlib() -> None:
 
 def loss_unit(loss: str, dataset: Dataset) -> str:
     """Return the unit of a loss of that name; empty if it is not known."""
-    known = loss != "mean_squared_error" or ((dataset.encoding or {}).get("label") or {}).get("kind") == "number"
+    known = (
+        loss != "mean_squared_error"
+        or ((dataset.encoding or {}).get("label") or {}).get("kind") == "number"
+    )
     return UNITS.get(loss, "") if known else ""
 
 
-def plot(metrics: Path, history: list[dict[str, Any]], path: Path, title: str, unit: str = "", target: str = "") -> None:
-    """Write a PNG with the loss of every step, its mean in every epoch, and the test loss. Test accuracy, or regression errors in
-    the target's unit, are drawn below if they are known.
+def plot(
+    metrics: Path,
+    history: list[dict[str, Any]],
+    path: Path,
+    title: str,
+    unit: str = "",
+    target: str = "",
+) -> None:
+    """Write a PNG with the loss of every step, its mean in every epoch, and the test loss.
 
-    metrics: the metrics file. history: the records of epochs. unit: the loss's unit. target: the name of the regression target.
+    Test accuracy, or regression errors in the target's unit, are drawn below if they are known.
+
+    metrics: the metrics file. history: the records of epochs. unit: the loss's unit. target: the
+    name of the regression target.
     """
     import matplotlib
 
@@ -57,7 +71,9 @@ def plot(metrics: Path, history: list[dict[str, Any]], path: Path, title: str, u
         squeeze=False,
         height_ratios=[3, 2][: 1 + bool(scores)],
     )
-    steps = [(record["step"], _number(record["loss"])) for record in map(json.loads, lines(metrics))]
+    steps = [
+        (record["step"], _number(record["loss"])) for record in map(json.loads, lines(metrics))
+    ]
     _draw_losses(panels[0, 0], steps, history)
     panels[0, 0].set(ylabel=f"loss ({unit})" if unit else "loss", title=escape_mathtext(title))
     if scores:
@@ -71,20 +87,35 @@ def plot(metrics: Path, history: list[dict[str, Any]], path: Path, title: str, u
 
 
 def _draw_losses(axes: Any, steps: list[tuple[int, float]], history: list[dict[str, Any]]) -> None:
-    """Draw the losses of steps and of epochs: an epoch's mean is in its middle, and the test loss at its end."""
+    """Draw the losses of steps and of epochs: an epoch's mean is in its middle, and the test loss
+    at its end.
+    """
     ends = [record["step"] for record in history]
     middles = [(a + b) / 2 for a, b in zip([0, *ends], ends, strict=False)]
-    means, tests = ([_number(record.get(key)) for record in history] for key in ("loss", "test_loss"))
-    axes.plot([step for step, _ in steps], [loss for _, loss in steps], color="0.75", linewidth=0.8, label="step")
+    means, tests = (
+        [_number(record.get(key)) for record in history] for key in ("loss", "test_loss")
+    )
+    axes.plot(
+        [step for step, _ in steps],
+        [loss for _, loss in steps],
+        color="0.75",
+        linewidth=0.8,
+        label="step",
+    )
     axes.plot(middles, means, color="tab:blue", marker="o", markersize=4, label="mean of epoch")
     axes.plot(ends, tests, color="tab:orange", marker="s", markersize=4, label="test")
     finite = [loss for loss in means + tests if isfinite(loss)]
-    axes.set_yscale("log" if finite and min(finite) > 0 and max(finite) / min(finite) >= DECADE else "linear")
+    axes.set_yscale(
+        "log" if finite and min(finite) > 0 and max(finite) / min(finite) >= DECADE else "linear"
+    )
     axes.legend()
 
 
 def _scores(history: list[dict[str, Any]]) -> dict[str, list[float]]:
-    """Return the epochs' test metrics other than the loss, by key. A metric that no epoch has is left out."""
+    """Return the epochs' test metrics other than the loss, by key.
+
+    A metric that no epoch has is left out.
+    """
     keys = ("test_accuracy", "test_mae", "test_rmse")
     series = {key: [_number(record.get(key)) for record in history] for key in keys}
     return {key: values for key, values in series.items() if any(map(isfinite, values))}
@@ -95,9 +126,21 @@ def _draw_scores(axes: Any, ends: list[int], scores: dict[str, list[float]], tar
         axes.plot(ends, scores["test_accuracy"], color="tab:orange", marker="s", markersize=4)
         axes.set_ylabel("test accuracy (fraction)")
         return
-    for key, label, color in (("test_mae", "mean absolute", "tab:green"), ("test_rmse", "root mean square", "tab:orange")):
-        axes.plot(ends, scores.get(key, [nan] * len(ends)), color=color, marker="s", markersize=4, label=label)
-    axes.set(ylabel=f"test error (unit of {escape_mathtext(target) or 'the target'})", ylim=(0, None))
+    for key, label, color in (
+        ("test_mae", "mean absolute", "tab:green"),
+        ("test_rmse", "root mean square", "tab:orange"),
+    ):
+        axes.plot(
+            ends,
+            scores.get(key, [nan] * len(ends)),
+            color=color,
+            marker="s",
+            markersize=4,
+            label=label,
+        )
+    axes.set(
+        ylabel=f"test error (unit of {escape_mathtext(target) or 'the target'})", ylim=(0, None)
+    )
     axes.yaxis.set_major_formatter("{x:,g}")
     axes.legend()
 
@@ -107,7 +150,12 @@ def _number(value: float | None) -> float:
 
 
 def range_test(
-    rates: list[float], losses: list[float], smoothed: list[float], rate: float | None, path: Path, title: str
+    rates: list[float],
+    losses: list[float],
+    smoothed: list[float],
+    rate: float | None,
+    path: Path,
+    title: str,
 ) -> None:
     """Write a PNG of a learning-rate range test: losses over rates, and the suggested rate, if any."""
     import matplotlib
@@ -122,7 +170,8 @@ def range_test(
         axes.axvline(rate, color="tab:orange", linestyle="--", label=f"suggestion: {rate:.2g}")
     low = min(smoothed)
     high = smoothed[0]
-    height = abs(high - low) or abs(high) or 1.0  # a loss that only grows begins with its lowest value
+    # a loss that only grows begins with its lowest value
+    height = abs(high - low) or abs(high) or 1.0
     axes.set(
         xscale="log",
         xlabel="learning rate",

@@ -1,4 +1,6 @@
-"""The provenance of a checkpoint: all options, the versions of packages and kernels, the code's commit, the machine."""
+"""The provenance of a checkpoint: all options, the versions of packages and kernels, the code's
+commit, the machine.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +22,16 @@ from hpcai.train.options.record import OptionsRecord
 PACKAGES = ("numpy", "mpi4py", "numba", "ml_dtypes", "threadpoolctl", "cupy", "torch")
 
 GIT_S = 5.0
-"""The time limit of git, which is slow on some file systems. After it, the commit is not recorded."""
+"""The time limit of git, which is slow on some file systems. After it, the commit is not recorded.
+"""
 
 
 @functools.lru_cache(maxsize=1)
 def for_options(record: OptionsRecord) -> dict[str, Any]:
-    """Return the provenance of a run with these options, as JSON. Only a run's first call takes time."""
+    """Return the provenance of a run with these options, as JSON.
+
+    Only a run's first call takes time.
+    """
     option_values = json.loads(strict_json.dumps(record.by_name()))
     recorded = {"options": option_values} | surroundings()
     if option_values["device"] == "cuda":
@@ -43,12 +49,25 @@ def _gpu() -> str:
 
 @functools.cache
 def surroundings() -> dict[str, Any]:
-    """Return versions, code and machine, which do not change during a process. Cost: about 10 ms, for git."""
+    """Return versions, code and machine, which do not change during a process.
+
+    Cost: about 10 ms, for git.
+    """
     versions = {name: version for name in PACKAGES if (version := _version(name))}
     return {
-        "versions": {"hpcai": __version__, "python": platform.python_version(), **versions, "kernels": native.digest()},
+        "versions": {
+            "hpcai": __version__,
+            "python": platform.python_version(),
+            **versions,
+            "kernels": native.digest(),
+        },
         "code": _code(),
-        "machine": {"host": platform.node(), "system": platform.platform(), "cores": os.cpu_count(), "lanes": native.lanes()},
+        "machine": {
+            "host": platform.node(),
+            "system": platform.platform(),
+            "cores": os.cpu_count(),
+            "lanes": native.lanes(),
+        },
         "by": _user(),
     }
 
@@ -63,17 +82,24 @@ def _version(package: str) -> str:
 
 
 def _code() -> dict[str, str] | None:
-    """Return the current folder's commit and the SHA-256 of its uncommitted changes ("" if none); None without git."""
+    """Return the current folder's commit and the SHA-256 of its uncommitted changes ("" if none);
+    None without git.
+    """
     commit = _git("rev-parse", "HEAD")
     changes = _git("diff", "HEAD", "--binary", "--no-ext-diff")
     if commit is None or changes is None:
         return None
-    return {"commit": commit.decode().strip(), "changes": hashlib.sha256(changes).hexdigest() if changes else ""}
+    return {
+        "commit": commit.decode().strip(),
+        "changes": hashlib.sha256(changes).hexdigest() if changes else "",
+    }
 
 
 def _git(*arguments: str) -> bytes | None:
     try:
-        return subprocess.run(["git", *arguments], capture_output=True, timeout=GIT_S, check=True).stdout
+        return subprocess.run(
+            ["git", *arguments], capture_output=True, timeout=GIT_S, check=True
+        ).stdout
     except (OSError, subprocess.SubprocessError):
         return None
 

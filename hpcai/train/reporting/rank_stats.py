@@ -1,6 +1,8 @@
-"""Statistics of all ranks during a run: waiting times, the residual of compression, energy and free disk space.
+"""Statistics of all ranks during a run: waiting times, the residual of compression, energy and free
+disk space.
 
-Rank 0 requests them every few seconds by a vote (see signals.py), so that all ranks combine them after the same step.
+Rank 0 requests them every few seconds by a vote (see signals.py), so that all ranks combine them
+after the same step.
 """
 
 from __future__ import annotations
@@ -28,17 +30,23 @@ INTERVAL_S = 10.0
 """Seconds between two gatherings of the statistics."""
 
 MAX_OVERHEAD = 1e-3
-"""Statistics are gathered less often if they take more than this fraction of the time, as with very large residuals."""
+"""Statistics are gathered less often if they take more than this fraction of the time, as with very
+large residuals.
+"""
 
 MIN_SPAN_S = 1.0
 """The waiting fraction of a shorter interval is noise, and is not reported."""
 
 MAX_LISTED_RANKS = 64
-"""With more ranks than this, waiting times are not reported by rank; only the slowest rank is named."""
+"""With more ranks than this, waiting times are not reported by rank; only the slowest rank is
+named.
+"""
 
 
 class RankTotals(NamedTuple):
-    """The statistics of some ranks since the last time. Parameter servers always wait, so they count only for the last two.
+    """The statistics of some ranks since the last time.
+
+    Parameter servers always wait, so they count only for the last two.
 
     waited_s: the sum of the waiting times. least_waited: the shortest of them, and its rank.
     by_rank: the waiting times; empty if there are more than MAX_LISTED_RANKS ranks.
@@ -87,7 +95,9 @@ class RankStats:
         """Reset the waiting times, after the set of ranks has changed."""
         self.before = 0.0, 0.0
 
-    def compare(self, replica: Replica, comm: Communicator, waiting: stragglers.WaitTimer) -> dict[str, Any]:
+    def compare(
+        self, replica: Replica, comm: Communicator, waiting: stragglers.WaitTimer
+    ) -> dict[str, Any]:
         """Return the statistics of all ranks, as the values of the event "ranks". Collective."""
         workers = comm.size - waiting.servers
         began = perf_counter()
@@ -96,8 +106,13 @@ class RankStats:
         totals = comm.allreduce_object(own, RankTotals.merge)
         self.due = perf_counter() + max(INTERVAL_S, spent_s / MAX_OVERHEAD)
         self.energy = energy.sum_over_machines(list(totals.readings.items()))
-        free_bytes = self._free_bytes() if comm.rank == 0 else None  # a request to the shared file system
-        values: dict[str, Any] = {"energy": self.energy, "residual": totals.residual, "free_bytes": free_bytes}
+        # a request to the shared file system
+        free_bytes = self._free_bytes() if comm.rank == 0 else None
+        values: dict[str, Any] = {
+            "energy": self.energy,
+            "residual": totals.residual,
+            "free_bytes": free_bytes,
+        }
         if workers > 1 and totals.by_rank:
             values["waited_s"] = [waited_s for _, waited_s in totals.by_rank]
         if workers > 1 and totals.shortest_s > MIN_SPAN_S:
@@ -106,12 +121,16 @@ class RankStats:
             values |= {"waiting_share": cost_s / totals.longest_s, "late_rank": late_rank}
         return values
 
-    def _own_totals(self, replica: Replica, rank: int, workers: int, waiting: stragglers.WaitTimer) -> RankTotals:
+    def _own_totals(
+        self, replica: Replica, rank: int, workers: int, waiting: stragglers.WaitTimer
+    ) -> RankTotals:
         """Return this rank's statistics since the last call."""
         waited_s = waiting.waited_s - self.before[0]
         spent_s = waiting.spent_s - self.before[1]
         self.before = waiting.waited_s, waiting.spent_s
-        own = RankTotals(residual=residual_norm(replica), readings={self.machine: self.meter.read()})
+        own = RankTotals(
+            residual=residual_norm(replica), readings={self.machine: self.meter.read()}
+        )
         if rank >= workers:
             return own
         return own._replace(
@@ -132,6 +151,10 @@ class RankStats:
 def residual_norm(replica: Replica) -> float | None:
     """Return the norm of this rank's residual over all buckets; None without error feedback."""
     compression = find_state(replica.state, CompressionState)
-    norms = [] if compression is None else [reducer.residual_norm(replica.mesh.dp) for reducer in compression.reducers]
+    norms = (
+        []
+        if compression is None
+        else [reducer.residual_norm(replica.mesh.dp) for reducer in compression.reducers]
+    )
     known = [norm for norm in norms if norm is not None]
     return math.hypot(*known) if known else None

@@ -1,4 +1,6 @@
-"""The outputs of a run for users and programs: progress, the final table, metrics, summary and plot."""
+"""The outputs of a run for users and programs: progress, the final table, metrics, summary and
+plot.
+"""
 
 from __future__ import annotations
 
@@ -43,11 +45,16 @@ from hpcai.train.reporting.stragglers import WaitTimer
 from hpcai.train.state.arrays import whole_layout
 
 RECENT_STEPS, NOISE = 10, 1.2
-"""A run from --weights warns if the mean loss of this many steps is this many times the loss at which the run began."""
+"""A run from --weights warns if the mean loss of this many steps is this many times the loss at
+which the run began.
+"""
 
 
 class Reporter:
-    """The reports of training, through the run's events. Every rank makes the same calls; only rank 0 prints and writes."""
+    """The reports of training, through the run's events.
+
+    Every rank makes the same calls; only rank 0 prints and writes.
+    """
 
     def __init__(
         self,
@@ -78,7 +85,10 @@ class Reporter:
         self.last: deque[StepReport] = deque(maxlen=KEPT_STEPS)
         self.corruptions: list[dict[str, Any]] = []
         self.checked_steps = 0
-        self.waiting, self.rank_stats = WaitTimer(run.comm, replica.role.servers), RankStats(replica, self.folder)
+        self.waiting, self.rank_stats = (
+            WaitTimer(run.comm, replica.role.servers),
+            RankStats(replica, self.folder),
+        )
         self.has_warned = False
         run.options = record.by_name()
         run.new_line = partial(ProgressLine, total, per_epoch, unit=dataset.unit)
@@ -89,7 +99,9 @@ class Reporter:
         return self.run.comm
 
     def open(self, changes: str = "") -> None:
-        """Open the run's events; print where the run begins and remarks on its options. On rank 0. Raises: OSError.
+        """Open the run's events; print where the run begins and remarks on its options. On rank 0.
+
+        Raises: OSError.
 
         changes: describes the options that differ from the resumed checkpoint's.
         """
@@ -97,7 +109,12 @@ class Reporter:
         axes = self.replica.mesh.sizes
         arrays = [slot.name for slot in self.replica.whole.layout.slots]
         for remark in self.record.remarks(
-            axes, self.dataset.train_samples, self.per_epoch, self.total, self.dataset.validates, arrays
+            axes,
+            self.dataset.train_samples,
+            self.per_epoch,
+            self.total,
+            self.dataset.validates,
+            arrays,
         ):
             self.advise(remark)
 
@@ -105,7 +122,10 @@ class Reporter:
         self.run.events.emit(kind, self.progress.step, values)
 
     def settle(self) -> None:
-        """Report the ranks' statistics for the last time, and find the straggler of the whole run. Collective."""
+        """Report the ranks' statistics for the last time, and find the straggler of the whole run.
+
+        Collective.
+        """
         self.waiting.settle()
         self.compare()
 
@@ -114,7 +134,10 @@ class Reporter:
         self._emit("ranks", self.rank_stats.compare(self.replica, self.comm, self.waiting))
 
     def switch_ranks(self, replica: Replica, progress: Progress) -> None:
-        """Continue on the run's new ranks. A new rank 0 takes its last steps for those of the summary."""
+        """Continue on the run's new ranks.
+
+        A new rank 0 takes its last steps for those of the summary.
+        """
         self.replica = replica
         self.progress = progress
         self.waiting = WaitTimer(self.comm, replica.role.servers)
@@ -151,25 +174,40 @@ class Reporter:
         shown = {} if record["loss"] is None else {"loss": record["loss"]}
         events.line.show(number, shown, lambda: self._samples_per_s(last=50))
         if self.progress.initial_loss is not None and len(self.reports) >= RECENT_STEPS:
-            losses = [report.loss_sum / report.targets for report in (*self.reports[:1], *self.reports[-RECENT_STEPS:])]
-            if (recent := statistics.fmean(losses[1:])) > NOISE * max(self.progress.initial_loss, losses[0]):
+            losses = [
+                report.loss_sum / report.targets
+                for report in (*self.reports[:1], *self.reports[-RECENT_STEPS:])
+            ]
+            if (recent := statistics.fmean(losses[1:])) > NOISE * max(
+                self.progress.initial_loss, losses[0]
+            ):
                 self._warn_of_rise(f"the loss of the last {RECENT_STEPS} steps", recent)
 
     def initial(self, loss: float, accuracy: float | None) -> None:
         """Report the evaluation before the first step."""
         score = "" if accuracy is None else f"   test accuracy {accuracy:.4f}"
-        self.say(f"before the first step   test loss {loss:.4f}{score}   {perf_counter() - self.epoch_started:.1f} s")
+        self.say(
+            f"before the first step   test loss {loss:.4f}{score}   "
+            f"{perf_counter() - self.epoch_started:.1f} s"
+        )
         self.epoch_started = perf_counter()
 
     def _warn_of_rise(self, name: str, loss: float) -> None:
         """Warn, once, that training has made the model of --weights worse."""
         if not self.has_warned:
             self.has_warned = True
-            earlier = any(record["test_loss"] < (self.progress.initial_loss or 0) for record in self.progress.history)
-            advice = "take fewer --epochs, or --keep-best test_loss" if earlier else f"try --lr {self.settings.lr / 10:g}"
+            earlier = any(
+                record["test_loss"] < (self.progress.initial_loss or 0)
+                for record in self.progress.history
+            )
+            advice = (
+                "take fewer --epochs, or --keep-best test_loss"
+                if earlier
+                else f"try --lr {self.settings.lr / 10:g}"
+            )
             self.run.events.warn(
-                f"{name} is {loss:.4f}, above the test loss {self.progress.initial_loss:.4f} before the first "
-                f"step: training makes the model worse; {advice}"
+                f"{name} is {loss:.4f}, above the test loss {self.progress.initial_loss:.4f} "
+                f"before the first step: training makes the model worse; {advice}"
             )
 
     def _record(self, number: int, lr: float, report: StepReport) -> dict[str, Any]:
@@ -179,7 +217,8 @@ class Reporter:
             "epoch": (number - 1) // self.per_epoch + 1,
             "loss": None if self.progress.privacy else report.loss_sum / report.targets,
             "lr": lr,
-            "grad_norm": report.grad_norm if isfinite(report.grad_norm) else None,  # a step that f16 skipped
+            # a step that f16 skipped
+            "grad_norm": report.grad_norm if isfinite(report.grad_norm) else None,
             "samples_per_s": report.targets / report.step_s,
             "step_ms": 1e3 * report.step_s,
             "comm_ms": 1e3 * report.comm_s,
@@ -191,53 +230,92 @@ class Reporter:
             return
         accuracy = record["test_accuracy"]
         number = self.progress.epochs
-        score = f"test loss {record['test_loss']:.4f}" + ("" if accuracy is None else f"   test accuracy {accuracy:.4f}")
+        score = f"test loss {record['test_loss']:.4f}" + (
+            "" if accuracy is None else f"   test accuracy {accuracy:.4f}"
+        )
         if "validation_loss" in record:
             score += f"   validation loss {record['validation_loss']:.4f}"
             validation_accuracy = record["validation_accuracy"]
             score += "" if validation_accuracy is None else f" accuracy {validation_accuracy:.4f}"
-        score += f"   {extra}" if (extra := metrics.format_regression(record, self.dataset.target_name)) else ""
+        score += (
+            f"   {extra}"
+            if (extra := metrics.format_regression(record, self.dataset.target_name))
+            else ""
+        )
         seconds = perf_counter() - self.epoch_started
         first = (
-            f"epsilon {accounting.rounded_up(record['epsilon']):.3f}" if self.progress.privacy else f"loss {record['loss']:.4f}"
+            f"epsilon {accounting.rounded_up(record['epsilon']):.3f}"
+            if self.progress.privacy
+            else f"loss {record['loss']:.4f}"
         )
         if number == 1 or number % 20 == 0 or self.settings.prints_each_epoch:
-            self.say(f"epoch {number:>3}/{-(-self.total // self.per_epoch)}   {first}   {score}   {seconds:.1f} s")
+            self.say(
+                f"epoch {number:>3}/{-(-self.total // self.per_epoch)}   {first}   {score}   "
+                f"{seconds:.1f} s"
+            )
         self.epoch_started = perf_counter()
         self._emit("epoch", record | {"epoch": number})
-        if self.progress.initial_loss is not None and record["test_loss"] > self.progress.initial_loss:
+        if (
+            self.progress.initial_loss is not None
+            and record["test_loss"] > self.progress.initial_loss
+        ):
             self._warn_of_rise("the test loss", record["test_loss"])
 
-    def finish(self, timelines: trace.Timelines, text: str, extras: dict[str, Any]) -> dict[str, Any]:
-        """Write the summary, plot and trace, print the tables and the sampled text, and return the summary. Call it on rank 0.
+    def finish(
+        self, timelines: trace.Timelines, text: str, extras: dict[str, Any]
+    ) -> dict[str, Any]:
+        """Write the summary, plot and trace, print the tables and the sampled text, and return the
+        summary.
 
-        timelines: of the last step, by rank. extras: the summary's entries about classes, outputs and the best epoch.
+        Call it on rank 0.
+
+        timelines: of the last step, by rank. extras: the summary's entries about classes, outputs
+        and the best epoch.
         """
         self.run.events.close_metrics()
         path = self.folder / "summary.json"
-        earlier = read_summary(path) if not self.reports and self.progress.step == self.first else {}
+        earlier = (
+            read_summary(path) if not self.reports and self.progress.step == self.first else {}
+        )
         if earlier.get("steps", -1) >= self.progress.step:
-            more = "a greater --patience, or none," if "stopped_early" in extras else "more --epochs or --steps"
+            more = (
+                "a greater --patience, or none,"
+                if "stopped_early" in extras
+                else "more --epochs or --steps"
+            )
             self.say(f"nothing was left to do; give {more} to continue")
             say(text)
             return earlier
-        if skipped := sum(not isfinite(report.grad_norm) for report in self.reports):  # a step that f16 skipped
+        if skipped := sum(not isfinite(report.grad_norm) for report in self.reports):
+            # a step that f16 skipped
             self.advise(
-                f"{skipped:,} of {counted(len(self.reports), 'step')} changed no parameter: with --dtype f16 a gradient "
-                "overflowed, so the scale of the loss was halved; train longer, or take --dtype bf16"
+                f"{skipped:,} of {counted(len(self.reports), 'step')} changed no parameter: with "
+                "--dtype f16 a gradient overflowed, so the scale of the loss was halved; train "
+                "longer, or take --dtype bf16"
             )
         summary = json.loads(strict_json.dumps(self._summary(timelines) | extras))
         write_summary(path, summary)
         self._emit("end", summary)
         written = [path, self.metrics_path, self.folder / "checkpoints"]
         if self.files.plot:
-            title = f"{self.dataset.name}, {self.replica.model.name}, {counted(self.comm.size, 'rank')}"
+            title = (
+                f"{self.dataset.name}, {self.replica.model.name}, {counted(self.comm.size, 'rank')}"
+            )
             unit = curve.loss_unit(self.replica.whole.loss.name, self.dataset)
             target = self.dataset.target_name
-            curve.plot(self.metrics_path, self.progress.history, self.folder / "loss.png", title, unit, target)
+            curve.plot(
+                self.metrics_path,
+                self.progress.history,
+                self.folder / "loss.png",
+                title,
+                unit,
+                target,
+            )
             written.append(self.folder / "loss.png")
         if self.files.trace_file:
-            written += trace.write_outputs(self.files.trace_file, timelines, self.replica, self.files.plot)
+            written += trace.write_outputs(
+                self.files.trace_file, timelines, self.replica, self.files.plot
+            )
             if not any(timelines.values()):
                 self.say("no step was made, so there is no trace")
         print(summaries.table(summary, written, self.dataset.target_name), flush=True)
@@ -248,8 +326,14 @@ class Reporter:
 
     @contextlib.contextmanager
     def closing(self) -> Iterator[None]:
-        """Close the run's events and the energy meter when the body ends. The sinks first receive an error of the body."""
-        with contextlib.closing(self.rank_stats.meter), self.run.events.closing(lambda: self.progress.step):
+        """Close the run's events and the energy meter when the body ends.
+
+        The sinks first receive an error of the body.
+        """
+        with (
+            contextlib.closing(self.rank_stats.meter),
+            self.run.events.closing(lambda: self.progress.step),
+        ):
             yield
 
     def _summary(self, timelines: trace.Timelines) -> dict[str, Any]:
@@ -257,12 +341,18 @@ class Reporter:
         summary = {
             "ranks": self.comm.size,
             "seed": self.settings.seed,
-            "versions": {"hpcai": __version__, "python": platform.python_version(), "numpy": np.__version__},
+            "versions": {
+                "hpcai": __version__,
+                "python": platform.python_version(),
+                "numpy": np.__version__,
+            },
             "mpi": self.comm.transport.describe(),
             "mesh": self.replica.mesh.sizes._asdict(),
             "memory": memory_bytes(self.replica.buffers),
             "steps": self.progress.step,
-            "parameters": sum(slot.stop - slot.start for slot in whole_layout(self.replica.whole).slots),
+            "parameters": sum(
+                slot.stop - slot.start for slot in whole_layout(self.replica.whole).slots
+            ),
             "epoch_losses": [record["loss"] for record in self.progress.history],
             "epoch_test_accuracies": [record["test_accuracy"] for record in self.progress.history],
             "test_loss": last["test_loss"],
@@ -277,7 +367,9 @@ class Reporter:
             "format": journal.FORMAT,
         }
         samples = sum(report.targets for report in self.reports)
-        summary["energy"] = energy.with_rates(self.rank_stats.energy, len(self.reports), samples, self.settings.carbon_intensity)
+        summary["energy"] = energy.with_rates(
+            self.rank_stats.energy, len(self.reports), samples, self.settings.carbon_intensity
+        )
         if self.progress.privacy is not None:
             summary["privacy"] = ledger.statement(self.progress.privacy)
         if self.replica.base is not None:
@@ -295,15 +387,24 @@ class Reporter:
         if self.replica.mesh.pp.size > 1 and timelines[0]:
             summary["bubble"], summary["bubble_in_theory"] = trace.bubbles(self.replica, timelines)
         if self.settings.is_guarded:
-            summary["guard"] = {"checked_steps": self.checked_steps, "corruptions": self.corruptions}
+            summary["guard"] = {
+                "checked_steps": self.checked_steps,
+                "corruptions": self.corruptions,
+            }
         if self.run.recoveries:
             summary["recoveries"] = self.run.recoveries
         if find_state(self.replica.state, CompressionState) is not None:
             summary["compression"] = summaries.compression(self.replica)
-        return summary | {key: last[key] for key in ("weight_norm", "test_mae", "test_rmse", "test_r2") if key in last}
+        return summary | {
+            key: last[key]
+            for key in ("weight_norm", "test_mae", "test_rmse", "test_r2")
+            if key in last
+        }
 
     def _samples_per_s(self, last: int | None = None) -> float:
-        """Return the speed over the last steps, without the very first step, which compiles or loads kernels."""
+        """Return the speed over the last steps, without the very first step, which compiles or
+        loads kernels.
+        """
         reports = (self.reports[1:] or self.reports)[-(last or 0) :]
         return sum(r.targets for r in reports) / sum(r.step_s for r in reports) if reports else 0.0
 

@@ -1,4 +1,6 @@
-"""Stragglers: the rank for which the others waited in the steps of a run, and the time that this cost."""
+"""Stragglers: the rank for which the others waited in the steps of a run, and the time that this
+cost.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,10 @@ class WaitTimer:
     """The time that this rank waited in all steps so far except the first, which compiles kernels."""
 
     def __init__(self, comm: Communicator, servers: int = 0):
-        """servers: the number of parameter servers. They are the last ranks and always wait, so they are not compared."""
+        """servers: the number of parameter servers.
+
+        They are the last ranks and always wait, so they are not compared.
+        """
         self.comm = comm
         self.servers = servers
         self.steps = 0
@@ -43,30 +48,46 @@ class WaitTimer:
 
     def _waited_s(self) -> float:
         """Return the seconds that this rank has waited on all communicators of the run."""
-        # Ranks meet before they compress by node. On their node they then wait for a rail's transfer, not for a late rank.
+        # Ranks meet before they compress by node. On their node they then wait for a rail's
+        # transfer, not for a late rank.
         return sum(comm.waited_s for comm in self.comm.family if not is_level(comm))
 
     def settle(self) -> None:
-        """Compare the ranks, and set `summary` on rank 0; it stays None with one rank or only one step. Collective."""
+        """Compare the ranks, and set `summary` on rank 0; it stays None with one rank or only one
+        step.
+
+        Collective.
+        """
         by_rank = self.comm.gather_object((self.waited_s, self.spent_s))
         times = (by_rank or [])[: self.comm.size - self.servers]
         if len(times) > 1 and all(spent for _, spent in times):
-            self.summary = find_straggler([waited for waited, _ in times], max(spent for _, spent in times))
+            self.summary = find_straggler(
+                [waited for waited, _ in times], max(spent for _, spent in times)
+            )
 
 
 def find_straggler(waited_s: list[float], spent_s: float) -> dict[str, Any]:
-    """Return the straggler and its cost. The straggler is the rank that waited least, since the others waited for it.
+    """Return the straggler and its cost.
+
+    The straggler is the rank that waited least, since the others waited for it.
 
     >>> find_straggler([3.0, 1.0, 3.5], 20.0)
     {'waited_s': [3.0, 1.0, 3.5], 'late_rank': 1, 'cost_s': 2.25, 'share': 0.1125}
     """
     least = min(waited_s)
     cost_s = straggler_cost_s(sum(waited_s), least, len(waited_s))
-    return {"waited_s": waited_s, "late_rank": waited_s.index(least), "cost_s": cost_s, "share": cost_s / spent_s}
+    return {
+        "waited_s": waited_s,
+        "late_rank": waited_s.index(least),
+        "cost_s": cost_s,
+        "share": cost_s / spent_s,
+    }
 
 
 def straggler_cost_s(total_s: float, least_s: float, ranks: int) -> float:
-    """Return how much longer the other ranks waited on average than the straggler, from the sum and the least of all waits."""
+    """Return how much longer the other ranks waited on average than the straggler, from the sum and
+    the least of all waits.
+    """
     return (total_s - least_s) / (ranks - 1) - least_s
 
 
@@ -77,4 +98,10 @@ def row(summary: dict[str, Any]) -> list[tuple[str, str]]:
         return []
     cost_s = waiting["cost_s"]
     cost = f"{cost_s:.1f} s" if cost_s >= 1 else f"{1e3 * cost_s:.0f} ms"
-    return [("waiting", f"ranks waited {cost} ({waiting['share']:.0%} of the steps' time) for rank {waiting['late_rank']}")]
+    return [
+        (
+            "waiting",
+            f"ranks waited {cost} ({waiting['share']:.0%} of the steps' time) for rank "
+            f"{waiting['late_rank']}",
+        )
+    ]

@@ -1,5 +1,6 @@
-"""The timeline of a step: when each rank worked on which micro-batch. It is reported as a file in Chrome's trace format, as a
-plot, and as the fraction of idle time.
+"""The timeline of a step: when each rank worked on which micro-batch.
+
+It is reported as a file in Chrome's trace format, as a plot, and as the fraction of idle time.
 """
 
 from __future__ import annotations
@@ -26,11 +27,15 @@ Timelines = dict[int, list[TimedAction]]
 
 
 def gather(replica: Replica, all_ranks: bool) -> Timelines:
-    """Return on rank 0 the work in the last step, in seconds since the first start; nothing on other ranks. Collective.
+    """Return on rank 0 the work in the last step, in seconds since the first start; nothing on
+    other ranks.
+
+    Collective.
 
     A barrier aligns the clocks of different nodes.
 
-    Args:   all_ranks: False takes only the ranks of rank 0's pipeline.
+    Args:
+        all_ranks: False takes only the ranks of rank 0's pipeline.
     """
     mesh = replica.mesh
     mesh.world.barrier()
@@ -42,14 +47,19 @@ def gather(replica: Replica, all_ranks: bool) -> Timelines:
         return {}
     begin = min((work[3] for _, works in gathered for work in works), default=0.0)
     return {
-        rank: [TimedAction(schedules.Action(*work[:3]), work[3] - begin, work[4] - begin) for work in works]
+        rank: [
+            TimedAction(schedules.Action(*work[:3]), work[3] - begin, work[4] - begin)
+            for work in works
+        ]
         for rank, works in gathered
     }
 
 
 def write(path: Path, timelines: Timelines, replica: Replica) -> None:
-    """Write a file in Chrome's trace format, for chrome://tracing or Perfetto. Each pair of data- and tensor-parallel rank is
-    shown as a process, and each pipeline rank as a thread.
+    """Write a file in Chrome's trace format, for chrome://tracing or Perfetto.
+
+    Each pair of data- and tensor-parallel rank is shown as a process, and each pipeline rank as a
+    thread.
     """
     events: list[dict[str, Any]] = []
     for rank, works in timelines.items():
@@ -64,15 +74,24 @@ def write(path: Path, timelines: Timelines, replica: Replica) -> None:
                     "dur": round(1e6 * (work.end - work.start), 1),
                     "pid": dp * replica.mesh.tp.size + tp,
                     "tid": stage,
-                    "args": {"rank": rank, "micro_batch": work.action.micro, "chunk": work.action.chunk},
+                    "args": {
+                        "rank": rank,
+                        "micro_batch": work.action.micro,
+                        "chunk": work.action.chunk,
+                    },
                 }
             )
     path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(strict_json.dumps({"traceEvents": events, "displayTimeUnit": "ms"}) + "\n", encoding="utf-8")
+    path.write_text(
+        strict_json.dumps({"traceEvents": events, "displayTimeUnit": "ms"}) + "\n", encoding="utf-8"
+    )
 
 
 def write_outputs(path: Path, timelines: Timelines, replica: Replica, plots: bool) -> list[Path]:
-    """Write the trace file, and with --plot a PNG next to it. Return their paths; no paths if no step was made."""
+    """Write the trace file, and with --plot a PNG next to it.
+
+    Return their paths; no paths if no step was made.
+    """
     if not any(timelines.values()):
         return []
     write(path, timelines, replica)
@@ -86,7 +105,10 @@ def write_outputs(path: Path, timelines: Timelines, replica: Replica, plots: boo
 
 
 def plot(path: Path, timelines: list[list[TimedAction]], title: str) -> None:
-    """Write a plot with a row of bars for each rank. A bar shows its micro-batch's number if it is wide enough."""
+    """Write a plot with a row of bars for each rank.
+
+    A bar shows its micro-batch's number if it is wide enough.
+    """
     import matplotlib
 
     matplotlib.use("Agg")
@@ -97,7 +119,10 @@ def plot(path: Path, timelines: list[list[TimedAction]], title: str) -> None:
     draw(axes, timelines, max((work.end for works in timelines for work in works), default=0.0))
     kinds = sorted({work.action.kind for works in timelines for work in works})
     figure.legend(
-        [Patch(color=COLORS[kind]) for kind in kinds], [NAMES[kind] for kind in kinds], loc="outside right upper", fontsize=8
+        [Patch(color=COLORS[kind]) for kind in kinds],
+        [NAMES[kind] for kind in kinds],
+        loc="outside right upper",
+        fontsize=8,
     )
     axes.set(xlabel="ms", ylabel="rank", yticks=range(len(timelines)), title=title)
     figure.savefig(path, dpi=130)
@@ -119,20 +144,41 @@ def draw(axes: Any, timelines: list[list[TimedAction]], end: float) -> None:
             )
             if work.end - work.start > 0.015 * end:
                 middle = 500 * (work.start + work.end)
-                axes.text(middle, rank, str(work.action.micro), ha="center", va="center", color="white", fontsize=7)
+                axes.text(
+                    middle,
+                    rank,
+                    str(work.action.micro),
+                    ha="center",
+                    va="center",
+                    color="white",
+                    fontsize=7,
+                )
     axes.invert_yaxis()
 
 
 def bubbles(replica: Replica, timelines: Timelines) -> tuple[float, float]:
-    """Return the fraction of idle time in rank 0's pipeline: as measured, and in theory for the measured mean times."""
-    pipeline = [works for rank, works in timelines.items() if _mesh_coordinates(replica, rank)[0] == (0, 0)]
+    """Return the fraction of idle time in rank 0's pipeline: as measured, and in theory for the
+    measured mean times.
+    """
+    pipeline = [
+        works for rank, works in timelines.items() if _mesh_coordinates(replica, rank)[0] == (0, 0)
+    ]
     mean = {}
     for kind in "FBIW":
-        times = [work.end - work.start for works in pipeline for work in works if work.action.kind == kind]
+        times = [
+            work.end - work.start
+            for works in pipeline
+            for work in works
+            if work.action.kind == kind
+        ]
         mean[kind] = fmean(times) if times else 0.0
     seconds = {"F": mean["F"], "I": mean["I"] + mean["B"] / 2, "W": mean["W"] + mean["B"] / 2}
     theory = schedules.bubble_in_theory(
-        replica.pipeline_schedule, replica.mesh.pp.size, replica.micro_batches, seconds, replica.chunks
+        replica.pipeline_schedule,
+        replica.mesh.pp.size,
+        replica.micro_batches,
+        seconds,
+        replica.chunks,
     )
     return schedules.bubble(pipeline), theory
 

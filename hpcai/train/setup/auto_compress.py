@@ -1,4 +1,6 @@
-"""--compress auto: predict from measurements which codec is fastest for this model on this machine, and print why."""
+"""--compress auto: predict from measurements which codec is fastest for this model on this machine,
+and print why.
+"""
 
 from __future__ import annotations
 
@@ -31,10 +33,14 @@ from hpcai.train.setup import memory_check
 from hpcai.train.step import cut_micro_batches
 
 CANDIDATES = ("none", "bf16", "int8", "int4", "powersgd:4")
-"""The choices that "auto" considers: no compression, and the codecs that cost no accuracy in bench/results/convergence.md."""
+"""The choices that "auto" considers: no compression, and the codecs that cost no accuracy in
+bench/results/convergence.md.
+"""
 
 BACKWARD_FRACTION = 2 / 3
-"""The fraction of a step's compute time that backward takes: it has two matrix products for each one of forward."""
+"""The fraction of a step's compute time that backward takes: it has two matrix products for each
+one of forward.
+"""
 
 TABLE_CODECS = (
     "none",
@@ -54,13 +60,18 @@ TABLE_CODECS = (
 
 
 def choose(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
-    """Return the codec for --compress auto: the resumed run's, else the best prediction. Collective.
+    """Return the codec for --compress auto: the resumed run's, else the best prediction.
+
+    Collective.
 
     Rank 0 prints the codec and the reason on stderr.
     """
     resumed = comm.on_root(lambda: plan.origins.resumed_meta.get("compress"))
     if resumed is not None and is_own_codec(resumed):  # a checkpoint must not choose code to run
-        raise UsageError(f"--compress auto: the resumed run had a codec of its own; give --compress {resumed}, or another codec")
+        raise UsageError(
+            f"--compress auto: the resumed run had a codec of its own; give --compress {resumed}, "
+            "or another codec"
+        )
     if resumed is not None:
         reason = "as in the run that is resumed"
         name = resumed
@@ -68,9 +79,13 @@ def choose(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
         reason = "there is only one rank"
         name = "none"
     else:
-        predictions = predicted(plan, new_replica(uncompressed(plan), dataset, comm), dataset, comm, CANDIDATES)
+        predictions = predicted(
+            plan, new_replica(uncompressed(plan), dataset, comm), dataset, comm, CANDIDATES
+        )
         best = advice.best(predictions)
-        reason = "; ".join(f"{prediction.name} {1e3 * prediction.seconds:.2f} ms" for prediction in predictions)
+        reason = "; ".join(
+            f"{prediction.name} {1e3 * prediction.seconds:.2f} ms" for prediction in predictions
+        )
         name = best.name
     if comm.rank == 0:
         print(f"--compress auto takes {name} ({reason})", file=sys.stderr)
@@ -80,9 +95,12 @@ def choose(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
 def predicted(
     plan: TrainingPlan, plain: Replica, dataset: Dataset, comm: Communicator, names: tuple[str, ...]
 ) -> list[Prediction]:
-    """Predict, for each codec, how much longer the exchange of gradients makes a step. Collective; the same on all ranks.
+    """Predict, for each codec, how much longer the exchange of gradients makes a step.
 
-    With overlap, the time that backward hides is subtracted, and measuring that time changes the replica's parameters.
+    Collective; the same on all ranks.
+
+    With overlap, the time that backward hides is subtracted, and measuring that time changes the
+    replica's parameters.
     """
     largest = max(4 * (bucket.stop - bucket.start) for bucket in plain.buckets)
     link = advice.measure_link(comm, largest, plan.reduction.algorithm)
@@ -91,20 +109,30 @@ def predicted(
     exact_sums: Sequence[Any] = [exact()] * len(sizes)
     predictions = []
     for name in names:
-        reducers = build_reducers(compression.with_codec(name), plain.model, plain.buckets, comm.size)
-        predictions.append(advice.predict(list(zip(sizes, reducers or exact_sums, strict=True)), comm, link)._replace(name=name))
+        reducers = build_reducers(
+            compression.with_codec(name), plain.model, plain.buckets, comm.size
+        )
+        predictions.append(
+            advice.predict(
+                list(zip(sizes, reducers or exact_sums, strict=True)), comm, link
+            )._replace(name=name)
+        )
     if not isinstance(plain.carrier, Background) or len(sizes) == 1:
         return predictions
     backward_s = BACKWARD_FRACTION * computing_s(plain, plan.batching.size, dataset, comm, steps=5)
     return advice.with_overlap(predictions, advice.measure_overlap(comm, largest), backward_s)
 
 
-def computing_s(replica: Replica, batch: int, dataset: Dataset, comm: Communicator, steps: int = 12) -> float:
+def computing_s(
+    replica: Replica, batch: int, dataset: Dataset, comm: Communicator, steps: int = 12
+) -> float:
     """Return the largest `own_computing_s` of all ranks. Collective."""
     return comm.allreduce_object(own_computing_s(replica, batch, dataset, comm, steps), max)
 
 
-def own_computing_s(replica: Replica, batch: int, dataset: Dataset, comm: Communicator, steps: int = 12) -> float:
+def own_computing_s(
+    replica: Replica, batch: int, dataset: Dataset, comm: Communicator, steps: int = 12
+) -> float:
     """Return the median seconds of forward, backward and optimizer on this rank's samples.
 
     Changes the replica's parameters and optimizer state. Collective.
@@ -125,13 +153,18 @@ def own_computing_s(replica: Replica, batch: int, dataset: Dataset, comm: Commun
             1.0 / batch,
             step,
         )
-        base.optimizer.update(replica.params, replica.buffers.grads, replica.buffers.optimizer, step, 1e-6, 1.0)
+        base.optimizer.update(
+            replica.params, replica.buffers.grads, replica.buffers.optimizer, step, 1e-6, 1.0
+        )
         times.append(perf_counter() - begin)
     return statistics.median(times[2:])
 
 
 def table(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
-    """Return a Markdown table with the predicted cost of each choice, for `python -m hpcai.doctor --compress`. Collective.
+    """Return a Markdown table with the predicted cost of each choice, for `python -m hpcai.doctor
+    --compress`.
+
+    Collective.
 
     Raises: UsageError for another dtype than f32, a mesh or ZeRO, and if memory is too small.
     """
@@ -142,24 +175,28 @@ def table(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
     predictions = predicted(plan, plain, dataset, comm, TABLE_CODECS)
     sender = "node" if has_two_levels(comm.layout) else "rank"
     lines = [
-        f"{plain.model.name} on {dataset.name}, batch {plan.batching.size} on {counted(comm.size, 'rank')}: "
-        f"{plain.buffers.grads.nbytes:,} bytes of gradient in {counted(len(plain.buckets), 'bucket')}; "
-        f"forward, backward and optimizer take {1e3 * computing:.2f} ms",
+        f"{plain.model.name} on {dataset.name}, batch {plan.batching.size} on "
+        f"{counted(comm.size, 'rank')}: {plain.buffers.grads.nbytes:,} bytes of gradient in "
+        f"{counted(len(plain.buckets), 'bucket')}; forward, backward and optimizer take "
+        f"{1e3 * computing:.2f} ms",
         "",
-        f"| --compress | sent by a {sender} | coding | transport | of that hidden by backward | step | speed |",
+        f"| --compress | sent by a {sender} | coding | transport | of that hidden by backward | "
+        "step | speed |",
         "|---|---|---|---|---|---|---|",
     ]
     for prediction in predictions:
         step = computing + prediction.seconds
         plain_step = computing + predictions[0].seconds
         lines.append(
-            f"| {prediction.name} | {prediction.sent:,.0f} B | {1e3 * prediction.coding_s:.2f} ms | "
-            f"{1e3 * prediction.wire_s:.2f} ms | {1e3 * prediction.hidden_s:.2f} ms | "
+            f"| {prediction.name} | {prediction.sent:,.0f} B | {1e3 * prediction.coding_s:.2f} ms "
+            f"| {1e3 * prediction.wire_s:.2f} ms | {1e3 * prediction.hidden_s:.2f} ms | "
             f"{1e3 * step:.2f} ms | {plain_step / step:.2f}x |"
         )
     best = advice.best([candidate for candidate in predictions if candidate.name in CANDIDATES])
     recommendation = (
-        "do not compress: no codec that keeps the accuracy is faster" if best.name == "none" else f"--compress {best.name}"
+        "do not compress: no codec that keeps the accuracy is faster"
+        if best.name == "none"
+        else f"--compress {best.name}"
     )
     return "\n".join([*lines, "", f"advice: {recommendation}"])
 

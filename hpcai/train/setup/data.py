@@ -36,7 +36,9 @@ from hpcai.train.private import data as private_data
 from hpcai.train.setup import data_files
 
 MAX_RUN_DAYS = 7
-"""For a checkpoint that lacks the date which its chat template wrote, this many days before the checkpoint are tried."""
+"""For a checkpoint that lacks the date which its chat template wrote, this many days before the
+checkpoint are tried.
+"""
 
 
 class _Reading(NamedTuple):
@@ -57,11 +59,15 @@ def load(settings: DataSettings, origins: Origins, comm: Communicator) -> Datase
     """Return the data set on all ranks. Collective."""
     if data_files.is_read_together(settings):
         return data_files.dataset(settings, origins, comm, lambda: tokens_of(settings, origins))
-    return broadcast_dataset(comm, lambda: load_local(settings, origins), function=function_of(settings))
+    return broadcast_dataset(
+        comm, lambda: load_local(settings, origins), function=function_of(settings)
+    )
 
 
 def function_of(settings: DataSettings) -> str:
-    """Return how messages name the user's function or objects that make the data; empty if hpcai reads them."""
+    """Return how messages name the user's function or objects that make the data; empty if hpcai
+    reads them.
+    """
     return "" if settings.own is None else f"--data {settings.own.name}"
 
 
@@ -82,7 +88,11 @@ def load_local(settings: DataSettings, origins: Origins) -> Dataset:
             template=template and template._replace(now=reading.time),
             as_released=reading.as_released,
         )
-        with progress.waiting_for(function_of(settings)) if settings.own else contextlib.nullcontext():
+        with (
+            progress.waiting_for(function_of(settings))
+            if settings.own
+            else contextlib.nullcontext()
+        ):
             return load_like(lambda options: _load(settings, options), data_options)
 
     reading = _Reading(time)
@@ -97,59 +107,82 @@ def load_local(settings: DataSettings, origins: Origins) -> Dataset:
     return as_checkpoint_read(dataset, resumed) if resumed and dataset.samples is None else dataset
 
 
-def _earlier_readings(settings: DataSettings, origins: Origins, resumed: dict[str, Any], time: str) -> Iterator[_Reading]:
+def _earlier_readings(
+    settings: DataSettings, origins: Origins, resumed: dict[str, Any], time: str
+) -> Iterator[_Reading]:
     """Yield the ways in which an earlier version may have read the file of a resumed run."""
     yield _Reading(time, as_released=True)
     if not sources.is_chat(settings.source):
         yield _Reading(as_released=True, with_settings=True)
     elif time and TEMPLATE_TIME not in resumed:
         manifest = Path(origins.resumed_path) / naming.MANIFEST
-        written = datetime.fromtimestamp(manifest.stat().st_mtime) if manifest.is_file() else datetime.now()
+        written = (
+            datetime.fromtimestamp(manifest.stat().st_mtime)
+            if manifest.is_file()
+            else datetime.now()
+        )
         for days in (*range(MAX_RUN_DAYS + 1), -1):  # the run's time zone may have been ahead
-            yield _Reading((written - timedelta(days)).isoformat(timespec="seconds"), as_released=True)
+            yield _Reading(
+                (written - timedelta(days)).isoformat(timespec="seconds"), as_released=True
+            )
 
 
 def _with_fingerprint(
     expected: Contents, read: Callable[[_Reading], Dataset], readings: list[_Reading]
 ) -> tuple[_Reading, Dataset]:
-    """Return the first reading that gives this fingerprint, else the first of all, and its data set."""
+    """Return the first reading that gives this fingerprint, else the first of all, and its data
+    set.
+    """
     for reading in readings:
         with contextlib.suppress(DataError):
             dataset = read(reading)
-            if dataset.samples is not None or not changed(expected, dataset.contents or contents(dataset)):
+            if dataset.samples is not None or not changed(
+                expected, dataset.contents or contents(dataset)
+            ):
                 return reading, dataset
     return readings[0], read(readings[0])
 
 
 def _load(settings: DataSettings, reading: DataOptions) -> Dataset:
-    """Read the data set. reading: that of `settings`, with the tokenizer and an earlier run's encoding."""
+    """Read the data set.
+
+    reading: that of `settings`, with the tokenizer and an earlier run's encoding.
+    """
     if settings.is_private:
         return private_data.load(settings, reading)
     if settings.own is not None:
         dataset = user_objects.data(settings.own, reading.validation, reading)
         if settings.table_flags and "columns" not in (dataset.encoding or {}):
             raise UsageError(
-                f"{settings.table_flags[0]} is for tables, but --data {settings.source} gave arrays or samples; "
-                "give (DataFrame, LABEL)"
+                f"{settings.table_flags[0]} is for tables, but --data {settings.source} gave "
+                "arrays or samples; give (DataFrame, LABEL)"
             )
     else:
-        dataset = sources.load_dataset(settings.source, Path(settings.folder) if settings.folder else None, reading)
+        dataset = sources.load_dataset(
+            settings.source, Path(settings.folder) if settings.folder else None, reading
+        )
     if settings.for_own_model:
         return dataset
     dataset = arrays.with_flat_labels(dataset)
     return arrays.standardized(dataset) if reading.like is None else dataset
 
 
-def tokens_of(settings: DataSettings, origins: Origins, with_settings: bool = False, as_released: bool = False) -> Tokens:
+def tokens_of(
+    settings: DataSettings, origins: Origins, with_settings: bool = False, as_released: bool = False
+) -> Tokens:
     """Return the run's tokenizer: that of --tokenizer, else of the resumed run, else of --weights.
 
     with_settings, as_released: see data.text.of_file. Raises: CheckpointError, UsageError.
     """
     path = tokenizer(settings, origins)
     if path is None:
-        is_text = sources.form_of(settings.source) == "text" and not sources.is_loaded(settings.source)
+        is_text = sources.form_of(settings.source) == "text" and not sources.is_loaded(
+            settings.source
+        )
         if is_text and origins.weights and hub.folder_of(origins.weights):
-            return load_tokenizer(origins.weights, finding.newest(origins.weights).described.inputs.classes)
+            return load_tokenizer(
+                origins.weights, finding.newest(origins.weights).described.inputs.classes
+            )
         return BYTES
     source = origins.weights or ("" if settings.tokenizer else str(path.parent))
     classes = 0
@@ -157,21 +190,31 @@ def tokens_of(settings: DataSettings, origins: Origins, with_settings: bool = Fa
     with contextlib.suppress(CheckpointError):  # a new run has no checkpoint yet
         if source:
             checkpoint = finding.newest(source)
-            classes, own = checkpoint.meta.get("inputs", {}).get("classes", 0), finding.find_file(checkpoint.path, FILE)
+            classes, own = (
+                checkpoint.meta.get("inputs", {}).get("classes", 0),
+                finding.find_file(checkpoint.path, FILE),
+            )
     if settings.tokenizer and classes and (own is None or not _is_copy(own, path)):
-        classes = max(classes, of_file(path, False, 0, as_released).size)  # the user's own added tokens are never dropped
+        # the user's own added tokens are never dropped
+        classes = max(classes, of_file(path, False, 0, as_released).size)
     tokens = of_file(path, with_settings, classes, as_released)
-    return tokens._replace(size=max(tokens.size, classes))  # some models know more tokens than their tokenizer has
+    # some models know more tokens than their tokenizer has
+    return tokens._replace(size=max(tokens.size, classes))
 
 
 def _is_copy(copy: Path, original: Path) -> bool:
     """Return whether a tokenizer.json is another one, as it is or with its settings resolved."""
     content = copy.read_bytes()
-    return content == original.read_bytes() or content == tokenizer_folder.read(original.parent, [FILE]).get(original.name)
+    return content == original.read_bytes() or content == tokenizer_folder.read(
+        original.parent, [FILE]
+    ).get(original.name)
 
 
 def tokenizer(settings: DataSettings, origins: Origins) -> Path | None:
-    """Return the path of the run's tokenizer.json; None if tokens are bytes. Raises: UsageError if --tokenizer has none."""
+    """Return the path of the run's tokenizer.json; None if tokens are bytes.
+
+    Raises: UsageError if --tokenizer has none.
+    """
     if sources.form_of(settings.source) != "text":
         return None
     stored = _resumed_file(origins, FILE)
@@ -182,7 +225,11 @@ def tokenizer(settings: DataSettings, origins: Origins) -> Path | None:
         if beside.is_file():
             return beside
     if settings.tokenizer is None:
-        return finding.find_file(finding.newest(origins.weights).path, FILE) if origins.weights else None
+        return (
+            finding.find_file(finding.newest(origins.weights).path, FILE)
+            if origins.weights
+            else None
+        )
     named = Path(settings.tokenizer)
     if existing := next((path for path in (named, named / FILE) if path.is_file()), None):
         return stored if stored and _is_copy(stored, existing) else existing
@@ -190,27 +237,36 @@ def tokenizer(settings: DataSettings, origins: Origins) -> Path | None:
 
 
 def _resumed_file(origins: Origins, name: str) -> Path | None:
-    """Return a file that the resumed run keeps beside its checkpoints or in its folder; None if there is none."""
+    """Return a file that the resumed run keeps beside its checkpoints or in its folder; None if
+    there is none.
+    """
     if origins.folder.resume == "never":
         return None
-    if origins.folder.resume == "auto" and (in_run_dir := Path(origins.folder.run_dir) / name).is_file():
+    if (
+        origins.folder.resume == "auto"
+        and (in_run_dir := Path(origins.folder.run_dir) / name).is_file()
+    ):
         return in_run_dir
     with contextlib.suppress(CheckpointError, OSError):  # reported when the checkpoint is read
         has_bytes = origins.resumed_meta.get("inputs", {}).get("classes") == BYTES.size
-        if (resumed := origins.resumed_path) and not has_bytes:  # above such a run a tokenizer may lie by chance
+        if (resumed := origins.resumed_path) and not has_bytes:
+            # above such a run a tokenizer may lie by chance
             return finding.find_file(resumed, name)
     return None
 
 
 def chat_template(settings: DataSettings, origins: Origins) -> chat.ChatTemplate | None:
-    """Return the template of a run on conversations: the resumed run's, else that of --tokenizer or --weights, else a plain one.
+    """Return the template of a run on conversations: the resumed run's, else that of --tokenizer or
+    --weights, else a plain one.
 
     Raises: CheckpointError, UsageError.
     """
     if not sources.is_chat(settings.source):
         return None
     if resumed := origins.resumed_path:
-        stored = _resumed_file(origins, chat.TEMPLATE_FILE) or _resumed_file(origins, chat.CONFIG_FILE)
+        stored = _resumed_file(origins, chat.TEMPLATE_FILE) or _resumed_file(
+            origins, chat.CONFIG_FILE
+        )
         if template := chat.find(resumed) or (stored and chat.in_folder(stored.parent)):
             return template
     if (
@@ -231,12 +287,17 @@ def chat_template(settings: DataSettings, origins: Origins) -> chat.ChatTemplate
 
 
 def broadcast_dataset(
-    comm: Communicator, load: Callable[[], Dataset], elsewhere: Callable[[], Dataset] | None = None, function: str = ""
+    comm: Communicator,
+    load: Callable[[], Dataset],
+    elsewhere: Callable[[], Dataset] | None = None,
+    function: str = "",
 ) -> Dataset:
-    """Load the data set on rank 0 and broadcast it, so that one process reads the files and all ranks raise the same error.
+    """Load the data set on rank 0 and broadcast it, so that one process reads the files and all
+    ranks raise the same error.
 
-    Collective. The ranks of a node hold one copy of large arrays and of sparse rows. Other objects that produce samples are not
-    sent: every other rank makes its own by calling `elsewhere`, by default `load`. function: see `function_of`.
+    Collective. The ranks of a node hold one copy of large arrays and of sparse rows. Other objects
+    that produce samples are not sent: every other rank makes its own by calling `elsewhere`, by
+    default `load`. function: see `function_of`.
     """
     ranks = CommunicatorRanks(comm)
     loaded: list[Dataset] = []
@@ -244,8 +305,12 @@ def broadcast_dataset(
     def describe() -> tuple[Dataset, bool, bool]:
         dataset = load()
         loaded.append(dataset if dataset.contents else dataset._replace(contents=contents(dataset)))
-        empty: dict[str, Any] = {name: (array.shape, array.dtype) for name, array in _arrays(loaded[0]).items()}
-        is_sparse = dataset.samples is not None and all(isinstance(part, SparseRows) for part in dataset.samples)
+        empty: dict[str, Any] = {
+            name: (array.shape, array.dtype) for name, array in _arrays(loaded[0]).items()
+        }
+        is_sparse = dataset.samples is not None and all(
+            isinstance(part, SparseRows) for part in dataset.samples
+        )
         return loaded[0]._replace(samples=None, **empty), dataset.samples is not None, is_sparse
 
     with liveness.waiting_for(function, comm):
@@ -271,7 +336,8 @@ def broadcast_dataset(
 def _samples(comm: Communicator, load: Callable[[], Dataset]) -> tuple[Any, ...] | None:
     """Return this rank's objects that produce samples. Collective.
 
-    Raises: if one rank fails, its own error on that rank, and DataError with the first error on the other ranks.
+    Raises: if one rank fails, its own error on that rank, and DataError with the first error on the
+        other ranks.
     """
     own_error: Exception | None = None
 
@@ -282,7 +348,9 @@ def _samples(comm: Communicator, load: Callable[[], Dataset]) -> tuple[Any, ...]
             return samples, [len(part) for part in samples or ()]
         except Exception as error:
             own_error = error
-            raise DataError(f"another rank could not make the data: {type(error).__name__}: {error}") from None
+            raise DataError(
+                f"another rank could not make the data: {type(error).__name__}: {error}"
+            ) from None
 
     try:
         samples, lengths = CommunicatorRanks(comm).on_all(make)
@@ -293,10 +361,21 @@ def _samples(comm: Communicator, load: Callable[[], Dataset]) -> tuple[Any, ...]
         raise own_error
     of_root = comm.broadcast_object(lengths)
     if other := votes.first(comm, lengths != of_root and f"rank {comm.rank} {lengths}"):
-        raise DataError(f"the data objects of rank 0 have lengths {of_root}, but on {other}; lengths must be equal")
+        raise DataError(
+            f"the data objects of rank 0 have lengths {of_root}, but on {other}; lengths must be "
+            "equal"
+        )
     return samples
 
 
 def _arrays(dataset: Dataset) -> dict[str, Any]:
-    names = ("x_train", "y_train", "x_test", "y_test", "x_validation", "y_validation", "sample_weights")
+    names = (
+        "x_train",
+        "y_train",
+        "x_test",
+        "y_test",
+        "x_validation",
+        "y_validation",
+        "sample_weights",
+    )
     return {name: array for name in names if (array := getattr(dataset, name)) is not None}

@@ -1,4 +1,6 @@
-"""Opens the data that the ranks read together: --data data-files:PATH, token-files:PATH, and loaders that are given to `fit`."""
+"""Opens the data that the ranks read together: --data data-files:PATH, token-files:PATH, and
+loaders that are given to `fit`.
+"""
 
 from __future__ import annotations
 
@@ -26,45 +28,78 @@ if TYPE_CHECKING:
 
 
 def loaders_in(data: Any) -> tuple[Loader, ...]:
-    """Return the loaders that the argument `data` of `fit` consists of, if any. Raises: UsageError unless two or three."""
+    """Return the loaders that the argument `data` of `fit` consists of, if any.
+
+    Raises: UsageError unless two or three.
+    """
     module = sys.modules.get("hpcai.data.loading.loader")  # without this module there is no loader
     parts = tuple(data) if isinstance(data, (tuple, list)) and len(data) < 5 else (data,)
     count = sum(isinstance(part, module.Loader) for part in parts) if module else 0
     if count and not 2 <= count == len(parts) <= 3:
-        raise UsageError(f"data: expected loaders as (training, test) or (training, test, validation), got {count} of them")
+        raise UsageError(
+            "data: expected loaders as (training, test) or (training, test, validation), got "
+            f"{count} of them"
+        )
     return parts if count else ()
 
 
 def with_loader_options(data: Any, options: dict[str, Any]) -> dict[str, Any]:
-    """Return the options of `fit` with the batch and the seed of the training loader, if any. Raises: UsageError for others."""
+    """Return the options of `fit` with the batch and the seed of the training loader, if any.
+
+    Raises: UsageError for others.
+    """
     if not (loaders := loaders_in(data)):
         return options
     if loaders[0].drop_last:
-        raise UsageError("expected a training loader without drop_last, since fit trains on every sample")
+        raise UsageError(
+            "expected a training loader without drop_last, since fit trains on every sample"
+        )
     own = {"batch": loaders[0].batch, "seed": loaders[0].seed}
-    if name := next((name for name, value in own.items() if options.get(name, value) != value), None):
-        raise UsageError(f"{name}: expected the training loader's {own[name]}, got {options[name]}; give it to the loader only")
+    if name := next(
+        (name for name, value in own.items() if options.get(name, value) != value), None
+    ):
+        raise UsageError(
+            f"{name}: expected the training loader's {own[name]}, got {options[name]}; give it to "
+            "the loader only"
+        )
     return options | own
 
 
 def is_read_together(settings: DataSettings) -> bool:
     """Return whether the data are read through loaders. Raises: UsageError, as `loaders_in`."""
-    return bool(loaders_in(settings.own and settings.own.value)) or sources.is_loaded(settings.source)
+    return bool(loaders_in(settings.own and settings.own.value)) or sources.is_loaded(
+        settings.source
+    )
 
 
-def dataset(settings: DataSettings, origins: Origins, comm: Communicator, tokens: Callable[[], Tokens]) -> Dataset:
-    """Return a data set that the ranks read together. Collective. tokens: returns the run's tokenizer, on rank 0.
+def dataset(
+    settings: DataSettings, origins: Origins, comm: Communicator, tokens: Callable[[], Tokens]
+) -> Dataset:
+    """Return a data set that the ranks read together.
+
+    Collective. tokens: returns the run's tokenizer, on rank 0.
 
     Raises: UsageError, DataError, on all ranks.
     """
-    from hpcai.data.loading import fitting, training  # here, since other runs need none of their modules
+    # here, since other runs need none of their modules
+    from hpcai.data.loading import fitting, training
 
     loaders = loaders_in(settings.own and settings.own.value)
     tokenizer = functools.cache(tokens) if sources.form_of(settings.source) == "text" else None
-    vocabulary = comm.on_root(lambda: _vocabulary(settings, origins.weights, tokenizer())) if tokenizer else 0
-    resumed, parent = comm.on_root(lambda: (origins.readable_resumed_meta(), origins.readable_parent_meta()))
+    vocabulary = (
+        comm.on_root(lambda: _vocabulary(settings, origins.weights, tokenizer()))
+        if tokenizer
+        else 0
+    )
+    resumed, parent = comm.on_root(
+        lambda: (origins.readable_resumed_meta(), origins.readable_parent_meta())
+    )
     warnings: list[str] = []
-    parts = _of_loaders(loaders, settings, comm, warnings) if loaders else _open(settings, comm, vocabulary, warnings)
+    parts = (
+        _of_loaders(loaders, settings, comm, warnings)
+        if loaders
+        else _open(settings, comm, vocabulary, warnings)
+    )
     resumed_window = (resumed.get("data") or {}).get(training.WINDOW)
     if resumed_window and parts[0].window:
         parts[0].window = resumed_window
@@ -80,61 +115,110 @@ def dataset(settings: DataSettings, origins: Origins, comm: Communicator, tokens
 
 
 def _vocabulary(settings: DataSettings, weights: str | None, tokens: Tokens) -> int:
-    """Return the number of tokens that token files may use. Raises: UsageError without their tokenizer."""
+    """Return the number of tokens that token files may use.
+
+    Raises: UsageError without their tokenizer.
+    """
     if tokens is BYTES:
-        raise UsageError(f"--data {settings.source}: expected the tokenizer that made the files; give --tokenizer FILE")
+        raise UsageError(
+            f"--data {settings.source}: expected the tokenizer that made the files; give "
+            "--tokenizer FILE"
+        )
     _require_one_tokenizer(settings, weights)
     return tokens.size
 
 
 def _require_one_tokenizer(settings: DataSettings, weights: str | None) -> None:
-    """Raise UsageError if the token files, --tokenizer and --weights have tokenizers with different vocabularies."""
+    """Raise UsageError if the token files, --tokenizer and --weights have tokenizers with different
+    vocabularies.
+    """
     paths: list[Path | None] = [Path(sources.place_of(settings.source, settings.folder)) / FILE]
     if settings.tokenizer:
-        paths.append(Path(settings.tokenizer) / FILE if Path(settings.tokenizer).is_dir() else Path(settings.tokenizer))
+        paths.append(
+            Path(settings.tokenizer) / FILE
+            if Path(settings.tokenizer).is_dir()
+            else Path(settings.tokenizer)
+        )
     with contextlib.suppress(CheckpointError):
         paths += [finding.find_file(finding.newest(weights).path, FILE)] if weights else []
     require_one_vocabulary(paths)
 
 
-def _open(settings: DataSettings, comm: Communicator, vocabulary: int, warnings: list[str]) -> list[FileSource]:
-    """Return the sources for training, testing and maybe validation of --data KIND:PATH, within one limit on memory. Collective.
+def _open(
+    settings: DataSettings, comm: Communicator, vocabulary: int, warnings: list[str]
+) -> list[FileSource]:
+    """Return the sources for training, testing and maybe validation of --data KIND:PATH, within one
+    limit on memory.
 
-    vocabulary: for token files, the size of the tokenizer; else 0. warnings: gets those about files that are left out.
+    Collective.
+
+    vocabulary: for token files, the size of the tokenizer; else 0. warnings: gets those about files
+    that are left out.
     """
-    from hpcai.data.loading import encoders, feed, file_source, held_out, index, listing, loader, media, survey
+    from hpcai.data.loading import (
+        encoders,
+        feed,
+        file_source,
+        held_out,
+        index,
+        listing,
+        loader,
+        media,
+        survey,
+    )
     from hpcai.data.loading.formats.format import ReadOptions
     from hpcai.data.loading.storage import Storage
 
     ranks = CommunicatorRanks(comm)
     limit = loader.memory_limit(settings.loader.memory, ranks)
     ignored = tuple(settings.reading.ignore)
-    reading = ReadOptions(limit // 2, skip_broken=settings.loader.skip_broken, ignore=ignored, as_table=True)
+    reading = ReadOptions(
+        limit // 2, skip_broken=settings.loader.skip_broken, ignore=ignored, as_table=True
+    )
     if vocabulary:
-        reading = reading._replace(context=settings.reading.context, token_dtype=encoders.token_dtype(vocabulary))
+        reading = reading._replace(
+            context=settings.reading.context, token_dtype=encoders.token_dtype(vocabulary)
+        )
     places = listing.places_of(sources.place_of(settings.source, settings.folder))
     indexes = index.build_splits(places, reading, Storage(), ranks, held_out.training_splits)
-    ranks.on_all(lambda: media.require_for([column for split in indexes.values() for column in split.columns]))
+    ranks.on_all(
+        lambda: media.require_for(
+            [column for split in indexes.values() for column in split.columns]
+        )
+    )
     indexes = {name: survey.intact_index(split, ranks, warnings) for name, split in indexes.items()}
     divide = functools.partial(held_out.divide, indexes, settings.reading.validation)
     holds_out = settings.reading.validation is not None or not held_out.has_test_files(indexes)
     divided = ranks.share(divide) if holds_out else divide()
     train, *others = feed.feeds_within(divided, ranks, limit)
-    return [file_source.FileSource(train, window=train.default_window()), *map(file_source.FileSource, others)]
+    return [
+        file_source.FileSource(train, window=train.default_window()),
+        *map(file_source.FileSource, others),
+    ]
 
 
-def _of_loaders(loaders: Sequence[Loader], settings: DataSettings, comm: Communicator, warnings: list[str]) -> list[FileSource]:
+def _of_loaders(
+    loaders: Sequence[Loader], settings: DataSettings, comm: Communicator, warnings: list[str]
+) -> list[FileSource]:
     """Return the sources of a user's loaders. As `_open`."""
     from hpcai.data.loading import feed, held_out, splits, survey
     from hpcai.data.loading.file_source import FileSource
 
     if any(loader.feed.ranks.size != comm.size for loader in loaders):
-        raise UsageError("expected loaders of the ranks that train; give fit and the loaders the same comm")
+        raise UsageError(
+            "expected loaders of the ranks that train; give fit and the loaders the same comm"
+        )
     if settings.reading.ignore:
         raise UsageError("ignore_columns: expected none with loaders; give each loader ignore=")
     if loaders[0].feed.index.format.options.context:
-        raise UsageError("for token files give fit data='token-files:PATH', with tokenizer= and context=, in place of loaders")
-    parts = [FileSource(survey.intact(one.feed, warnings), one.decoder.steps, one.workers, one.window) for one in loaders]
+        raise UsageError(
+            "for token files give fit data='token-files:PATH', with tokenizer= and context=, in "
+            "place of loaders"
+        )
+    parts = [
+        FileSource(survey.intact(one.feed, warnings), one.decoder.steps, one.workers, one.window)
+        for one in loaders
+    ]
     if settings.reading.validation is None:
         return parts
     train = parts[0]
@@ -142,6 +226,12 @@ def _of_loaders(loaders: Sequence[Loader], settings: DataSettings, comm: Communi
     indexes = dict(zip(splits.NAMED, (part.feed.index for part in parts), strict=False))
     kept, _, held = ranks.share(lambda: held_out.divide(indexes, settings.reading.validation))
     train.feed.release()
-    kept_feed, held_feed = feed.feeds_within([kept, held], ranks, train.feed.memory, train.feed.caches)
+    kept_feed, held_feed = feed.feeds_within(
+        [kept, held], ranks, train.feed.memory, train.feed.caches
+    )
     window = min(train.window, kept.samples)
-    return [FileSource(kept_feed, train.steps, loaders[0].workers, window), parts[1], FileSource(held_feed, train.steps)]
+    return [
+        FileSource(kept_feed, train.steps, loaders[0].workers, window),
+        parts[1],
+        FileSource(held_feed, train.steps),
+    ]

@@ -1,8 +1,10 @@
-"""A rank's persistent state as runs of flat arrays, from which a checkpoint can be read on any mesh.
+"""A rank's persistent state as runs of flat arrays, from which a checkpoint can be read on any
+mesh.
 
-A whole array is flat, in the layout of the model on a single rank. Every rank's arrays are pieces of the whole array: some layers
-(pipeline), a part of each array (tensor), a shard of a part (ZeRO). Each entry of the state, a `PersistentArray`, has a placement
-that says which ranks hold it, so that writing is one loop. restoring.py reads the state again.
+A whole array is flat, in the layout of the model on a single rank. Every rank's arrays are pieces
+of the whole array: some layers (pipeline), a part of each array (tensor), a shard of a part (ZeRO).
+Each entry of the state, a `PersistentArray`, has a placement that says which ranks hold it, so that
+writing is one loop. restoring.py reads the state again.
 """
 
 from __future__ import annotations
@@ -21,11 +23,16 @@ from hpcai.strategies.strategy import PersistentArray
 from hpcai.train.replica import Replica
 
 SMALLEST_SHARD_BYTES = 1 << 20
-"""Each data-parallel rank writes a chunk of the replicated arrays. Fewer ranks write if chunks would be smaller than this."""
+"""Each data-parallel rank writes a chunk of the replicated arrays.
+
+Fewer ranks write if chunks would be smaller than this.
+"""
 
 
 def whole_layout(model: Model) -> Layout:
-    """Return the layout of the whole model on a single rank, for any division of `model` among ranks."""
+    """Return the layout of the whole model on a single rank, for any division of `model` among
+    ranks.
+    """
     return arena.layout({name: p.whole or p.shape for name, p in models.parameters(model).items()})
 
 
@@ -36,7 +43,10 @@ def flat_layout(replica: Replica) -> FlatLayout:
 
 
 def layout_index(replica: Replica) -> int:
-    """Return the index of this rank's layout in the mesh. Ranks that differ only in dp have the same layout."""
+    """Return the index of this rank's layout in the mesh.
+
+    Ranks that differ only in dp have the same layout.
+    """
     return replica.mesh.pp.rank * replica.mesh.tp.size + replica.mesh.tp.rank
 
 
@@ -45,7 +55,11 @@ def runs(replica: Replica) -> list[ArrayRun]:
     dp = replica.mesh.dp
     entries = replica.persistent()
     own_runs = list[ArrayRun]()
-    shared_bytes = sum(entry.array.nbytes for entry in entries if entry.array is not None and entry.placement == "replicated")
+    shared_bytes = sum(
+        entry.array.nbytes
+        for entry in entries
+        if entry.array is not None and entry.placement == "replicated"
+    )
     writers = max(1, min(dp.size, shared_bytes // SMALLEST_SHARD_BYTES))
     for entry in entries:
         array = entry.array
@@ -55,11 +69,15 @@ def runs(replica: Replica) -> list[ArrayRun]:
             chunk = schedule.split(array.size, writers, dp.rank)
             own_runs.append(ArrayRun(entry.name, chunk.start, array[chunk]))
         elif entry.placement == "shard":
-            own_runs += [ArrayRun(entry.name, piece.flat.start, array[piece.shard]) for piece in entry.pieces]
+            own_runs += [
+                ArrayRun(entry.name, piece.flat.start, array[piece.shard]) for piece in entry.pieces
+            ]
         elif entry.placement == "per_rank":
             own_runs.append(ArrayRun(f"{entry.name}.{dp.rank}", entry.start, array))
         elif entry.placement == "per_node":
-            own_runs.append(ArrayRun(f"{entry.name}.{dp.layout.node_of(dp.rank)}", entry.start, array))
+            own_runs.append(
+                ArrayRun(f"{entry.name}.{dp.layout.node_of(dp.rank)}", entry.start, array)
+            )
         elif entry.placement == "owner_share":
             own_runs.append(ArrayRun(entry.name, entry.start, array))
         elif entry.placement == "global" and dp.rank == 0:
@@ -71,7 +89,11 @@ def runs(replica: Replica) -> list[ArrayRun]:
 
 def counters(replica: Replica) -> list[Any]:
     """Return the reducers' counters, which a manifest stores as a list, as JSON."""
-    return [entry.counter for entry in replica.persistent() if entry.placement == "counter" and not _is_named(entry)]
+    return [
+        entry.counter
+        for entry in replica.persistent()
+        if entry.placement == "counter" and not _is_named(entry)
+    ]
 
 
 def named_counters(replica: Replica) -> dict[str, Any]:
@@ -85,10 +107,17 @@ def _is_named(entry: PersistentArray) -> bool:
     )
 
 
-def put_counters(entries: list[PersistentArray], reducer_counters: list[Any], named: dict[str, Any]) -> None:
-    """Set the counters from saved ones. Reducer i gets counter i, or the last counter if there are fewer."""
+def put_counters(
+    entries: list[PersistentArray], reducer_counters: list[Any], named: dict[str, Any]
+) -> None:
+    """Set the counters from saved ones.
+
+    Reducer i gets counter i, or the last counter if there are fewer.
+    """
     reducers = [entry for entry in entries if entry.placement == "counter" and not _is_named(entry)]
-    for entry, counter in [*zip(reducers, _repeat_last(reducer_counters, len(reducers)), strict=False)]:
+    for entry, counter in [
+        *zip(reducers, _repeat_last(reducer_counters, len(reducers)), strict=False)
+    ]:
         assert entry.put is not None
         entry.put(counter)
     for entry in entries:

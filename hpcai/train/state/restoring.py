@@ -1,7 +1,8 @@
 """Restores a rank's persistent state from a checkpoint of any mesh and number of ranks.
 
-`read` takes this rank's share of each array from the files, and leaves the replica as it is, so that an older checkpoint can be
-tried after an error. `restore` then exchanges the shares among the data-parallel ranks (see checkpoint/assembly.py).
+`read` takes this rank's share of each array from the files, and leaves the replica as it is, so
+that an older checkpoint can be tried after an error. `restore` then exchanges the shares among the
+data-parallel ranks (see checkpoint/assembly.py).
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ from hpcai.train.replica import Replica
 from hpcai.train.state import arrays
 
 Filling = Callable[[], None]
-"""Fills entries of the state from what was read. All data-parallel ranks call their fillings in the same order."""
+"""Fills entries of the state from what was read.
+
+All data-parallel ranks call their fillings in the same order.
+"""
 
 
 class LoadedState(NamedTuple):
@@ -36,13 +40,17 @@ class LoadedState(NamedTuple):
 
 
 def stored_name(source: CheckpointReader, entry: PersistentArray) -> str:
-    """Return the checkpoint's name for the entry, or for the entry's fallback array; empty if the checkpoint has neither."""
+    """Return the checkpoint's name for the entry, or for the entry's fallback array; empty if the
+    checkpoint has neither.
+    """
     names = (entry.name, f"replica.{entry.name}", entry.fallback)
     return next((name for name in names if name in source.dtypes), "")
 
 
 def read(replica: Replica, source: CheckpointReader, only_parameters: bool = False) -> LoadedState:
-    """Read this rank's share of a checkpoint. Collective among data-parallel ranks, before it reads anything.
+    """Read this rank's share of a checkpoint.
+
+    Collective among data-parallel ranks, before it reads anything.
 
     only_parameters: take only the parameters, with the terms of LoRA's adapters.
     Raises: CheckpointError, on the ranks that meet a damage.
@@ -54,8 +62,13 @@ def read(replica: Replica, source: CheckpointReader, only_parameters: bool = Fal
     return LoadedState(fillings, replica.untrained.read(source, resumes=not only_parameters))
 
 
-def restore(replica: Replica, loaded: LoadedState, reducer_counters: list[Any], named: dict[str, Any]) -> None:
-    """Fill this rank's state from what `read` returned, and from counters. Collective among data-parallel ranks."""
+def restore(
+    replica: Replica, loaded: LoadedState, reducer_counters: list[Any], named: dict[str, Any]
+) -> None:
+    """Fill this rank's state from what `read` returned, and from counters.
+
+    Collective among data-parallel ranks.
+    """
     while loaded.fillings:
         loaded.fillings.pop(0)()  # which frees its share
     arrays.put_counters(replica.persistent(), reducer_counters, named)
@@ -74,7 +87,9 @@ class _StateReader:
         self.same_layout = source.same_layout(self.layout, self.index)
         self.everything = [slice(0, self.layout.size)]
         self.dtype = np.dtype(np.float64 if replica.params.dtype == np.float64 else np.float32)
-        self.merges = isinstance(source, PretrainedReader) or (only_parameters and source.described.adapters is not None)
+        self.merges = isinstance(source, PretrainedReader) or (
+            only_parameters and source.described.adapters is not None
+        )
 
     def read(self, entries: Sequence[PersistentArray]) -> list[Filling]:
         """Read what these entries need."""
@@ -83,30 +98,43 @@ class _StateReader:
         own_copies = []
         for entry in entries:
             name = "params" if self.merges else stored_name(self.source, entry)
-            if not name or entry.name in consistency.PARTIAL or entry.placement not in ("replicated", "shard", "per_rank"):
+            if (
+                not name
+                or entry.name in consistency.PARTIAL
+                or entry.placement not in ("replicated", "shard", "per_rank")
+            ):
                 continue
-            if entry.placement == "per_rank" and self._copies(name) == (entry.among or self.dp.size):
+            if entry.placement == "per_rank" and self._copies(name) == (
+                entry.among or self.dp.size
+            ):
                 own_copies.append((name, entry))
             else:
                 takers.setdefault(name, []).append(entry)
 
         # Servers and workers have other entries, but every rank reads a share for all.
         names = self.dp.allreduce_object(set(takers), operator.or_)
-        holders = self.dp.allreduce_object(max((entry.among or self.dp.size for entry in residuals), default=0), max)
+        holders = self.dp.allreduce_object(
+            max((entry.among or self.dp.size for entry in residuals), default=0), max
+        )
         levels = self.dp.levels() if _placed(residuals, "per_node") else None
 
         fillings = []
         for name in sorted(names):
             fillings += self._whole(name, takers.get(name, []))
         for name, entry in own_copies:
-            fillings.append(partial(_put, self._share(f"{name}.{self.dp.rank}", ALONE), _destinations([entry])))
+            fillings.append(
+                partial(_put, self._share(f"{name}.{self.dp.rank}", ALONE), _destinations([entry]))
+            )
         fillings.append(self._globals(_placed(entries, "global")))
         if holders and ("memory" in self.source.dtypes or "residual" in self.source.dtypes):
             fillings += self._residuals(residuals, holders, levels and levels.node)
         return fillings
 
     def _whole(self, name: str, entries: Sequence[PersistentArray]) -> list[Filling]:
-        """Read a share of an array that is the same for all ranks. If each writer had its own, that is the mean of theirs."""
+        """Read a share of an array that is the same for all ranks.
+
+        If each writer had its own, that is the mean of theirs.
+        """
         share = self._merged_share() if self.merges else self._share(name, _readers(self.dp))
         copies = self._copies(name)
         if not copies:
@@ -115,7 +143,10 @@ class _StateReader:
         return [partial(_zero, means), self._adding([Summand(share, self.everything)], means)]
 
     def _globals(self, entries: Sequence[PersistentArray]) -> Filling:
-        """Read, on the first rank, the arrays that are in no layout. They fit only the layout that wrote them."""
+        """Read, on the first rank, the arrays that are in no layout.
+
+        They fit only the layout that wrote them.
+        """
         stored = {}
         if self.dp.rank == 0 and self.same_layout == self.index:
             names = [entry.name for entry in entries if self.source.spans(entry.name, self.index)]
@@ -125,16 +156,25 @@ class _StateReader:
             by_name = self.dp.broadcast_object(stored)
             for entry in entries:
                 values = by_name.get(entry.name)
-                if values is not None and entry.array is not None and values.size == entry.array.size:
-                    entry.array[...] = to_library(values, namespace(entry.array)).reshape(entry.array.shape)
+                if (
+                    values is not None
+                    and entry.array is not None
+                    and values.size == entry.array.size
+                ):
+                    entry.array[...] = to_library(values, namespace(entry.array)).reshape(
+                        entry.array.shape
+                    )
 
         return put
 
-    def _residuals(self, entries: Sequence[PersistentArray], holders: int, node: Communicator | None) -> list[Filling]:
-        """Read shares of the residuals, such that the mean gradient is owed what it was owed in the checkpoint.
+    def _residuals(
+        self, entries: Sequence[PersistentArray], holders: int, node: Communicator | None
+    ) -> list[Filling]:
+        """Read shares of the residuals, such that the mean gradient is owed what it was owed in the
+        checkpoint.
 
-        A rank or a node gets its own residual again if there are as many of them as before. All other residuals go into a pool,
-        which is divided evenly.
+        A rank or a node gets its own residual again if there are as many of them as before. All
+        other residuals go into a pool, which is divided evenly.
 
         holders: how many ranks compute gradients. node: this node's ranks, if nodes have residuals.
         """
@@ -168,13 +208,17 @@ class _StateReader:
         return fillings
 
     def _owed(self, entries: Sequence[PersistentArray], ranks_per_node: float) -> list[Filling]:
-        """Read a share of the residuals of the chunks' owners, which are in units of the mean gradient. Elements that have no
-        owner now go to the other residuals.
+        """Read a share of the residuals of the chunks' owners, which are in units of the mean
+        gradient.
+
+        Elements that have no owner now go to the other residuals.
         """
         share = self._share("owed", _readers(self.dp))
         owners = _destinations(_placed(entries, "owner_share"))
         unowned = [entry for entry in entries if not entry.has_owners]
-        others = _destinations(_placed(unowned, "per_rank")) + _destinations(_placed(unowned, "per_node"), ranks_per_node)
+        others = _destinations(_placed(unowned, "per_rank")) + _destinations(
+            _placed(unowned, "per_node"), ranks_per_node
+        )
 
         def add_to_others() -> None:
             if votes.any_true(self.dp, others):
@@ -189,7 +233,9 @@ class _StateReader:
         return assembly.read_share(self.source, name, self.layout, readers, self.index)
 
     def _merged_share(self) -> Array:
-        """Return this rank's chunk of parameters that are converted or computed as they are read, in an array of zeros."""
+        """Return this rank's chunk of parameters that are converted or computed as they are read,
+        in an array of zeros.
+        """
         chunk = self.dp.chunk(self.layout.size)
         flat = np.zeros(self.layout.size, self.dtype)
         adapters.fill_merged(flat, self.layout, [chunk], self.source)
@@ -198,8 +244,12 @@ class _StateReader:
         return share
 
     def _copies(self, name: str) -> int:
-        """Return how many ranks or nodes have written an array of their own under this name, for this rank's parameters."""
-        layouts = range(len(self.source.layouts)) if self.same_layout is None else [self.same_layout]
+        """Return how many ranks or nodes have written an array of their own under this name, for
+        this rank's parameters.
+        """
+        layouts = (
+            range(len(self.source.layouts)) if self.same_layout is None else [self.same_layout]
+        )
         return max(self.source.copies(name, layout) for layout in layouts)
 
 
@@ -216,7 +266,10 @@ def _destinations(entries: Sequence[PersistentArray], weight: float = 1.0) -> li
     destinations = []
     for entry in entries:
         if entry.array is not None and entry.placement == "shard":
-            destinations += [Destination(piece.flat.start, entry.array[piece.shard], weight) for piece in entry.pieces]
+            destinations += [
+                Destination(piece.flat.start, entry.array[piece.shard], weight)
+                for piece in entry.pieces
+            ]
         elif entry.array is not None:
             destinations.append(Destination(entry.start, entry.array, weight))
     return destinations

@@ -1,8 +1,9 @@
-"""Copies of a rank's state at one moment: `Snapshot` for writing a checkpoint, `Undo` for repeating a step after a failure.
+"""Copies of a rank's state at one moment: `Snapshot` for writing a checkpoint, `Undo` for repeating
+a step after a failure.
 
-A GPU copies its arrays to the host on a separate stream and computes meanwhile. Only work that changes an array waits for the
-copies, so the next step's forward pass does not wait. Source: the snapshots of CheckFreq (Mohan, Phanishayee & Chidambaram, FAST
-2021).
+A GPU copies its arrays to the host on a separate stream and computes meanwhile. Only work that
+changes an array waits for the copies, so the next step's forward pass does not wait.
+Source: the snapshots of CheckFreq (Mohan, Phanishayee & Chidambaram, FAST 2021).
 """
 
 from __future__ import annotations
@@ -53,13 +54,17 @@ class Snapshot:
 
     @contextlib.contextmanager
     def copying(self) -> Iterator[Callable[[Array, Array], None]]:
-        """Yield a function copy(into, x), for a contiguous array `x` and an equally large part of the buffer."""
+        """Yield a function copy(into, x), for a contiguous array `x` and an equally large part of
+        the buffer.
+        """
         if self._xp is np:
             yield copy_into
             return
         if self._watched is None:
             self._stream = self._xp.cuda.Stream(non_blocking=True)
-            self._watched = streams.WatchedWork(self._transport, self._xp.cuda.Event(block=True, disable_timing=True))
+            self._watched = streams.WatchedWork(
+                self._transport, self._xp.cuda.Event(block=True, disable_timing=True)
+            )
         self._stream.wait_event(self._xp.cuda.get_current_stream().record())
         with self._watched.giving(COPIES_LABEL, self._stream):
             yield self._copy
@@ -72,14 +77,20 @@ class Snapshot:
         cuda.memcpyAsync(to, x.data.ptr, x.nbytes, cuda.memcpyDefault, self._stream.ptr)  # type: ignore[attr-defined]
 
     def wait_before_change(self) -> None:
-        """Make later work on the current stream wait for the copies. Call this before the first change of a copied array."""
+        """Make later work on the current stream wait for the copies.
+
+        Call this before the first change of a copied array.
+        """
         if not self._may_change:
             assert self._watched is not None
             self._may_change = True
             self._xp.cuda.get_current_stream().wait_event(self._watched.event)
 
     def waiter(self) -> Callable[[], None]:
-        """Return a function that waits until the copies are in the buffer. Any thread may call that function, once."""
+        """Return a function that waits until the copies are in the buffer.
+
+        Any thread may call that function, once.
+        """
         arrays = self._arrays
         self._arrays = []
         if not arrays or self._watched is None:
@@ -88,7 +99,10 @@ class Snapshot:
 
 
 def _wait(event: Any, arrays: list[Array], pinning: pinned.Pinned | None) -> None:
-    """Wait for the event. `pinning` keeps the buffer pinned until then, even if a recovery replaces the replica."""
+    """Wait for the event.
+
+    `pinning` keeps the buffer pinned until then, even if a recovery replaces the replica.
+    """
     arrays[0].device.use()  # type: ignore[attr-defined]
     event.synchronize()
     arrays.clear()
@@ -96,7 +110,10 @@ def _wait(event: Any, arrays: list[Array], pinning: pinned.Pinned | None) -> Non
 
 @dataclass
 class Undo:
-    """A copy of the state that step `step` changes before it is decided, such as residuals. Each step reuses the arrays."""
+    """A copy of the state that step `step` changes before it is decided, such as residuals.
+
+    Each step reuses the arrays.
+    """
 
     step: int = -1
     untrained: UntrainedState | None = None
@@ -107,18 +124,25 @@ class Undo:
         """Copy the state with which step `step` begins."""
         early = [entry for entry in entries if entry.early]
         last = self._before if len(self._before) == len(early) else [(None, None)] * len(early)
-        self._before = [(_copied(entry.array, into), entry.counter) for entry, (into, _) in zip(early, last, strict=True)]
+        self._before = [
+            (_copied(entry.array, into), entry.counter)
+            for entry, (into, _) in zip(early, last, strict=True)
+        ]
         if self.untrained is not None:
             self._untrained_before = self.untrained.before_step()
         self.step = step
 
     def restore(self, step: int, entries: list[PersistentArray]) -> None:
-        """Restore the state with which step `step` began, if it was copied, so that the step can be repeated."""
+        """Restore the state with which step `step` began, if it was copied, so that the step can be
+        repeated.
+        """
         if self.step != step:
             return
         if self.untrained is not None and self._untrained_before:
             self.untrained.access.write(self._untrained_before)
-        for entry, (array, counter) in zip([entry for entry in entries if entry.early], self._before, strict=True):
+        for entry, (array, counter) in zip(
+            [entry for entry in entries if entry.early], self._before, strict=True
+        ):
             if entry.array is not None:
                 entry.array[...] = array
             elif entry.put is not None:

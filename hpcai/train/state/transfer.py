@@ -1,8 +1,9 @@
-"""Rebuilds a replica on another set of ranks, from this rank's former replica and from other ranks, in one loop over the state.
+"""Rebuilds a replica on another set of ranks, from this rank's former replica and from other ranks,
+in one loop over the state.
 
-Residuals of compression are kept. The mean divides by the number of ranks, so a residual is scaled by the ratio of the new number
-of ranks to the old number. Where a node has one residual, its ranks sum what they held, and cut the sum into the new chunks. What
-a lost rank held is lost.
+Residuals of compression are kept. The mean divides by the number of ranks, so a residual is scaled
+by the ratio of the new number of ranks to the old number. Where a node has one residual, its ranks
+sum what they held, and cut the sum into the new chunks. What a lost rank held is lost.
 """
 
 from __future__ import annotations
@@ -20,17 +21,27 @@ from hpcai.train.replica import Decided, Replica, new_replica
 
 
 def rebuild_replica(
-    plan: TrainingPlan, dataset: Dataset, comm: Communicator, old: Replica | None, alive: set[int], decided: Decided, joined: bool
+    plan: TrainingPlan,
+    dataset: Dataset,
+    comm: Communicator,
+    old: Replica | None,
+    alive: set[int],
+    decided: Decided,
+    joined: bool,
 ) -> Replica:
     """Return a replica on the ranks of `comm`, at the same step. Collective.
 
-    old: this rank's former replica; None on a rank that joins. alive: the surviving ranks of `old`, which come first in `comm`.
-    decided: the last decided step. joined: whether any ranks join. Raises: RankFailed.
+    old: this rank's former replica; None on a rank that joins. alive: the surviving ranks of `old`,
+    which come first in `comm`.
+    decided: the last decided step. joined: whether any ranks join.
+    Raises: RankFailed.
     """
     base = None if old is None else old.base
     gpu = device.gpu_after_failure(plan.compute, comm, joins=old is None)
     bucket_bytes = _bucket_bytes(old, comm)
-    fresh = new_replica(plan.for_ranks(comm.size), dataset, comm, base=base, bucket_bytes=bucket_bytes, gpu=gpu)
+    fresh = new_replica(
+        plan.for_ranks(comm.size), dataset, comm, base=base, bucket_bytes=bucket_bytes, gpu=gpu
+    )
     carry_over(old, fresh, alive)
     if joined:
         broadcast_state(fresh)
@@ -44,7 +55,10 @@ def rebuild_replica(
 
 
 def _bucket_bytes(old: Replica | None, comm: Communicator) -> int | None:
-    """Return the survivors' size of buckets between nodes, if any. It stays, since reducers keep state by bucket. Collective."""
+    """Return the survivors' size of buckets between nodes, if any.
+
+    It stays, since reducers keep state by bucket. Collective.
+    """
     if len(comm.layout.nodes) == 1:
         return None
     own = old.bucket_bytes if old is not None and len(old.mesh.world.layout.nodes) > 1 else None
@@ -52,10 +66,18 @@ def _bucket_bytes(old: Replica | None, comm: Communicator) -> int | None:
 
 
 def carry_over(old: Replica | None, fresh: Replica, alive: set[int]) -> None:
-    """Fill the state of a fresh replica from this rank's former replica, if any, and from other ranks. Collective."""
+    """Fill the state of a fresh replica from this rank's former replica, if any, and from other
+    ranks.
+
+    Collective.
+    """
     dp = fresh.mesh.dp
     old_entries = [] if old is None else old.persistent()
-    by_name = {entry.name: entry for entry in old_entries if entry.placement in ("replicated", "shard", "global", "counter")}
+    by_name = {
+        entry.name: entry
+        for entry in old_entries
+        if entry.placement in ("replicated", "shard", "global", "counter")
+    }
     replica_state = {entry.name: entry for entry in old_entries if _is_replica_state(entry)}
     residual = _rescaled_residual(old, dp.size)
     node_residual = _summed_on_node(residual, fresh)
@@ -72,7 +94,11 @@ def carry_over(old: Replica | None, fresh: Replica, alive: set[int]) -> None:
             _take_shard(entry, _assemble(entry, fresh.model.layout.size, old_entries, alive, dp))
         elif entry.placement == "replicated" and source is not None:
             was_sharded = source.placement == "shard"
-            array[:] = _assemble(entry, fresh.model.layout.size, old_entries, alive, dp) if was_sharded else source.array
+            array[:] = (
+                _assemble(entry, fresh.model.layout.size, old_entries, alive, dp)
+                if was_sharded
+                else source.array
+            )
         elif _is_replica_state(entry):
             if (source := replica_state.get(entry.name) or by_name.get(entry.fallback)) is not None:
                 array[...] = source.array
@@ -80,7 +106,12 @@ def carry_over(old: Replica | None, fresh: Replica, alive: set[int]) -> None:
             array[:] = residual[entry.start : entry.start + array.size]
         elif entry.placement == "per_node" and node_residual is not None:
             array[:] = node_residual[entry.start : entry.start + array.size]
-        elif entry.placement == "global" and same_buckets and source is not None and _same_shape(source.array, array):
+        elif (
+            entry.placement == "global"
+            and same_buckets
+            and source is not None
+            and _same_shape(source.array, array)
+        ):
             array[...] = source.array
     fresh.untrained.take_over(None if old is None else old.untrained)
     if old is not None and old.balance is not None and fresh.balance is not None:
@@ -92,13 +123,17 @@ def _same_shape(source: Array | None, target: Array) -> bool:
 
 
 def _is_replica_state(entry: PersistentArray) -> bool:
-    """Return whether the entry is the state of a replica that differs from other replicas, rather than a residual."""
+    """Return whether the entry is the state of a replica that differs from other replicas, rather
+    than a residual.
+    """
     return entry.placement == "per_rank" and entry.name.startswith("replica.")
 
 
 def _start_newcomers_at_mean(fresh: Replica, new: bool) -> None:
-    """Give new replicas the mean of the other replicas' own state. The next exchange then has the same result as without them,
-    and the inner optimizer's moments fit the step number. Collective. new: whether this rank joins.
+    """Give new replicas the mean of the other replicas' own state.
+
+    The next exchange then has the same result as without them, and the inner optimizer's moments
+    fit the step number. Collective. new: whether this rank joins.
     """
     dp = fresh.mesh.dp
     survivors = dp.allreduce(np.array([float(not new)]))[0]
@@ -110,48 +145,73 @@ def _start_newcomers_at_mean(fresh: Replica, new: bool) -> None:
 
 
 def _rescaled_residual(old: Replica | None, ranks: int) -> Array | None:
-    """Return this rank's total residual, flat and scaled for `ranks` ranks; None if the rank keeps no residual."""
+    """Return this rank's total residual, flat and scaled for `ranks` ranks; None if the rank keeps
+    no residual.
+    """
     entries = [] if old is None else old.persistent()
     placements = ("per_rank", "per_node", "owner_share")
-    residuals = [entry for entry in entries if entry.placement in placements and not _is_replica_state(entry)]
+    residuals = [
+        entry for entry in entries if entry.placement in placements and not _is_replica_state(entry)
+    ]
     if old is None or not residuals:
         return None
     dp = old.mesh.dp
     flat = namespace(old.params).zeros(old.model.layout.size, np.float32)
     for entry in residuals:
         assert entry.array is not None
-        weight = dp.size if entry.placement == "owner_share" else 1  # an owner's residual is in units of the mean
+        # an owner's residual is in units of the mean
+        weight = dp.size if entry.placement == "owner_share" else 1
         flat[entry.start : entry.start + entry.array.size] += np.float32(weight) * entry.array
     flat *= np.float32(ranks / dp.size)
     return flat
 
 
 def _summed_on_node(residual: Array | None, fresh: Replica) -> Array | None:
-    """Return the sum of the ranks' flat residuals on this node; None unless `fresh` has a residual for each node. Collective."""
+    """Return the sum of the ranks' flat residuals on this node; None unless `fresh` has a residual
+    for each node.
+
+    Collective.
+    """
     if not any(entry.placement == "per_node" for entry in fresh.persistent()):
         return None
     levels = fresh.mesh.dp.levels()
     assert levels is not None
-    total = namespace(fresh.params).zeros(fresh.model.layout.size, np.float32) if residual is None else residual.copy()
+    total = (
+        namespace(fresh.params).zeros(fresh.model.layout.size, np.float32)
+        if residual is None
+        else residual.copy()
+    )
     levels.node.allreduce(total)
     return total
 
 
 def _assemble(
-    entry: PersistentArray, size: int, old_entries: list[PersistentArray], alive: set[int], comm: Communicator
+    entry: PersistentArray,
+    size: int,
+    old_entries: list[PersistentArray],
+    alive: set[int],
+    comm: Communicator,
 ) -> Array:
-    """Return a flat array assembled from the survivors' shards and their mirrors of lost shards, or from the one rank that held
-    the whole array. Collective.
+    """Return a flat array assembled from the survivors' shards and their mirrors of lost shards, or
+    from the one rank that held the whole array.
 
-    The arrays are summed as integers, which keeps every bit: each element is zero on all ranks but one.
+    Collective.
+
+    The arrays are summed as integers, which keeps every bit: each element is zero on all ranks but
+    one.
     """
     assert entry.array is not None
     whole = namespace(entry.array).zeros(size, entry.array.dtype)
     for old_entry in old_entries:
-        if old_entry.name == entry.name and old_entry.placement == "replicated" and old_entry.array is not None:
+        if (
+            old_entry.name == entry.name
+            and old_entry.placement == "replicated"
+            and old_entry.array is not None
+        ):
             whole[:] = old_entry.array
         if old_entry.name == entry.name and (
-            old_entry.placement == "shard" or (old_entry.placement == "mirror" and old_entry.source_rank not in alive)
+            old_entry.placement == "shard"
+            or (old_entry.placement == "mirror" and old_entry.source_rank not in alive)
         ):
             for piece in old_entry.pieces:
                 assert old_entry.array is not None
@@ -174,7 +234,9 @@ def broadcast_state(fresh: Replica, root: int = 0) -> None:
         if entry.placement in ("replicated", "global") and entry.array is not None:
             dp.broadcast(entry.array, root)
     fresh.untrained.broadcast(root)
-    counters = dp.broadcast_object({entry.name: entry.counter for entry in entries if entry.placement == "counter"}, root)
+    counters = dp.broadcast_object(
+        {entry.name: entry.counter for entry in entries if entry.placement == "counter"}, root
+    )
     for entry in entries:
         if entry.put is not None:
             entry.put(counters[entry.name])

@@ -1,11 +1,12 @@
 """The state of a replica that no optimizer updates, and how it stays equal on all ranks.
 
-There are two kinds. *Constants* come from files or options: LoRA's base model, a teacher, class weights. A checkpoint names their
-source. The *model's state* (nn/untrained.py) comes from the user's program, so ranks take rank 0's and checkpoints hold it.
+There are two kinds. *Constants* come from files or options: LoRA's base model, a teacher, class
+weights. A checkpoint names their source. The *model's state* (nn/untrained.py) comes from the
+user's program, so ranks take rank 0's and checkpoints hold it.
 
-Forward passes may write the model's state. Ranks find out which values change after the first step, and around each evaluation
-and checkpoint. They take rank 0's of these after every synchronous step, as under DistributedDataParallel. Other values cost a
-step nothing.
+Forward passes may write the model's state. Ranks find out which values change after the first step,
+and around each evaluation and checkpoint. They take rank 0's of these after every synchronous step,
+as under DistributedDataParallel. Other values cost a step nothing.
 """
 
 from __future__ import annotations
@@ -29,7 +30,9 @@ from hpcai.reduce.verify import digest
 
 
 class UntrainedRules(NamedTuple):
-    """The features of a run that change how ranks share these arrays: --strategy sync, --guard, --robust and --private."""
+    """The features of a run that change how ranks share these arrays: --strategy sync, --guard,
+    --robust and --private.
+    """
 
     is_sync: bool = True
     is_guarded: bool = False
@@ -38,13 +41,21 @@ class UntrainedRules(NamedTuple):
 
 
 class UntrainedState:
-    """One rank's constants and model's state. Creating it gives all ranks rank 0's state. Collective.
+    """One rank's constants and model's state.
 
-    exists: whether the model is of a kind that can have state. source: the rank whose values count. changing: the names of
-    the values that passes write; equal on all ranks.
+    Creating it gives all ranks rank 0's state. Collective.
+
+    exists: whether the model is of a kind that can have state. source: the rank whose values count.
+    changing: the names of the values that passes write; equal on all ranks.
     """
 
-    def __init__(self, access: StateAccess, constants: Mapping[str, Array], rules: UntrainedRules, dp: Communicator):
+    def __init__(
+        self,
+        access: StateAccess,
+        constants: Mapping[str, Array],
+        rules: UntrainedRules,
+        dp: Communicator,
+    ):
         self.access = access
         self.constants = constants
         self.source = 0
@@ -72,7 +83,11 @@ class UntrainedState:
         self._flipped.clear()
 
     def after_step(self) -> None:
-        """Make the values that the step has written equal on all ranks, if all ranks make each step together. Collective."""
+        """Make the values that the step has written equal on all ranks, if all ranks make each step
+        together.
+
+        Collective.
+        """
         if not self.exists or not self._rules.is_sync:
             return
         if self._has_stepped:
@@ -91,21 +106,35 @@ class UntrainedState:
         self._check_resting()
         found = set(self._dp.allreduce_object(self._written, operator.or_))
         ranks_by_name = self._dp.allreduce_object(Counter(self._altered()), operator.add)
-        found.update(name for name, ranks in ranks_by_name.items() if not self._may_be_damage(name, ranks))
+        found.update(
+            name for name, ranks in ranks_by_name.items() if not self._may_be_damage(name, ranks)
+        )
         if self._rules.is_private and self._dp.rank == 0 and (new := sorted(found - self.changing)):
-            _warn(f"the model writes {name_list(new)}; no noise protects such values, so with --private checkpoints lack them")
+            _warn(
+                f"the model writes {name_list(new)}; no noise protects such values, so with "
+                "--private checkpoints lack them"
+            )
         self.changing |= found
 
     def _may_be_damage(self, name: str, ranks: int) -> bool:
-        """Return whether the guard must judge a value that has changed on so many ranks although no write was seen.
+        """Return whether the guard must judge a value that has changed on so many ranks although no
+        write was seen.
 
-        Writes through `tensor.data` leave no mark. But memory does not fail in the same array on two ranks.
+        Writes through `tensor.data` leave no mark. But memory does not fail in the same array on
+        two ranks.
         """
-        return self._rules.is_guarded and self._has_stepped and ranks == 1 and not name.endswith(SERIALIZED)
+        return (
+            self._rules.is_guarded
+            and self._has_stepped
+            and ranks == 1
+            and not name.endswith(SERIALIZED)
+        )
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
-        """Note the values that the model writes within this context, so that the guard takes no write for damage."""
+        """Note the values that the model writes within this context, so that the guard takes no
+        write for damage.
+        """
         if not self._rules.is_guarded:
             yield
             return
@@ -115,13 +144,25 @@ class UntrainedState:
         try:
             yield
         finally:
-            self._written.update(name for name, version in self.access.versions().items() if version != before.get(name))
+            self._written.update(
+                name
+                for name, version in self.access.versions().items()
+                if version != before.get(name)
+            )
 
     def damaged(self) -> list[str]:
-        """Return the names of this rank's values that should have stayed as they were, but have not. Collective."""
+        """Return the names of this rank's values that should have stayed as they were, but have
+        not.
+
+        Collective.
+        """
         self._find_changing()
         now = _digests(self.constants)
-        return [*(name for name in now if now[name] != self._constant_digests[name]), *self._altered(), *self._flipped]
+        return [
+            *(name for name in now if now[name] != self._constant_digests[name]),
+            *self._altered(),
+            *self._flipped,
+        ]
 
     def _marks(self) -> dict[str, tuple[Hashable, str]]:
         """Return the version and the digest of each changing array."""
@@ -134,7 +175,11 @@ class UntrainedState:
         if not self._resting:
             return
         for name, (version, bits) in self._marks().items():
-            if name in self._resting and self._resting[name][0] == version and self._resting[name][1] != bits:
+            if (
+                name in self._resting
+                and self._resting[name][0] == version
+                and self._resting[name][1] != bits
+            ):
                 self._flipped.add(name)
 
     def before_step(self) -> dict[str, Array]:
@@ -143,7 +188,11 @@ class UntrainedState:
         return copied(self.access, names) if names else {}
 
     def take_over(self, old: UntrainedState | None) -> None:
-        """Continue the state of the ranks' former replicas; None on a rank that joins, which is never rank 0. Collective."""
+        """Continue the state of the ranks' former replicas; None on a rank that joins, which is
+        never rank 0.
+
+        Collective.
+        """
         if old is not None:
             self._constant_digests = old._constant_digests
             self.changing = set(old.changing)
@@ -156,7 +205,9 @@ class UntrainedState:
         return self.access.read(set(self.access.names()) - left_out)
 
     def read(self, checkpoint: CheckpointReader, resumes: bool) -> dict[str, Array]:
-        """Return the values to take from a checkpoint, on rank 0, and warn of the others. resumes: False for --weights.
+        """Return the values to take from a checkpoint, on rank 0, and warn of the others.
+
+        resumes: False for --weights.
 
         Raises: CheckpointError if the checkpoint is damaged.
         """
@@ -173,7 +224,10 @@ class UntrainedState:
             for name in own_settings(self.access, taken):
                 del taken[name]
         if kept := [name for name in present if name not in taken]:
-            _warn(f"{checkpoint.path} has no fitting values of {name_list(kept)}; the model keeps those of rank 0")
+            _warn(
+                f"{checkpoint.path} has no fitting values of {name_list(kept)}; the model keeps "
+                "those of rank 0"
+            )
         if unused := [name for name in stored if name not in names]:
             _warn(f"{checkpoint.path} has {name_list(unused)}, which the model lacks")
         return taken
@@ -187,8 +241,12 @@ class UntrainedState:
         return _digests(self.access.read(set(self.access.names()) - self.changing))
 
     def _altered(self) -> list[str]:
-        """Return the names of the values that were not known to change, and differ from those that all ranks were given."""
-        return [name for name, now in self._present_digests().items() if now != self._digests.get(name)]
+        """Return the names of the values that were not known to change, and differ from those that
+        all ranks were given.
+        """
+        return [
+            name for name, now in self._present_digests().items() if now != self._digests.get(name)
+        ]
 
     def _share_changing(self) -> None:
         if not self.changing or self._dp.size == 1 or self._rules.is_private:
@@ -196,7 +254,13 @@ class UntrainedState:
         own = self.access.read(self.changing)
         shared = self._medians(own) if self._rules.is_robust else self._from_source(self.changing)
         # A value with the shape of a rank's batch belongs to that rank.
-        self.access.write({name: array for name, array in shared.items() if name not in own or fits(name, array, own[name])})
+        self.access.write(
+            {
+                name: array
+                for name, array in shared.items()
+                if name not in own or fits(name, array, own[name])
+            }
+        )
         if self._rules.is_guarded:
             self._resting = self._marks()
 
@@ -212,11 +276,19 @@ class UntrainedState:
         return bundle.unpack(dp.broadcast(packed, self.source))
 
     def _medians(self, own: dict[str, Array]) -> dict[str, Array]:
-        """Return the median over ranks of each element; of a serialized value, the most frequent one. Collective."""
+        """Return the median over ranks of each element; of a serialized value, the most frequent
+        one.
+
+        Collective.
+        """
         gathered = [bundle.unpack(packed) for packed in self._dp.allgather_object(bundle.pack(own))]
         medians = {}
         for name, array in own.items():
-            copies = [values[name] for values in gathered if name in values and fits(name, values[name], array)]
+            copies = [
+                values[name]
+                for values in gathered
+                if name in values and fits(name, values[name], array)
+            ]
             if name.endswith(SERIALIZED):
                 ((content, _),) = Counter(copy.tobytes() for copy in copies).most_common(1)
                 medians[name] = np.frombuffer(content, np.uint8)

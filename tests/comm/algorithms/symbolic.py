@@ -1,8 +1,9 @@
 """Runs the schedules of all ranks on symbols, under the strictest rules of MPI.
 
-Every byte of every input is a symbol of its own, a random number of 64 bits. A fold adds symbols and a division multiplies them,
-so a result tells which inputs went into it, and how often. A send completes only after its receive has started, and touching the
-bytes of a message in flight is an error.
+Every byte of every input is a symbol of its own, a random number of 64 bits. A fold adds symbols
+and a division multiplies them, so a result tells which inputs went into it, and how often. A send
+completes only after its receive has started, and touching the bytes of a message in flight is an
+error.
 """
 
 from collections import defaultdict, deque
@@ -33,9 +34,14 @@ class Simulation:
         self.layout = layout
         self.schedules = schedules
         rng = np.random.default_rng(1)
-        self.buffers = [(x.copy(), symbols(rng, schedule.scratch_bytes)) for x, schedule in zip(arrays, schedules, strict=True)]
+        self.buffers = [
+            (x.copy(), symbols(rng, schedule.scratch_bytes))
+            for x, schedule in zip(arrays, schedules, strict=True)
+        ]
         if sources is not None:
-            self.buffers = [(*buffers, source) for buffers, source in zip(self.buffers, sources, strict=True)]
+            self.buffers = [
+                (*buffers, source) for buffers, source in zip(self.buffers, sources, strict=True)
+            ]
         self.digests = digests or [1] * layout.size
         for rank, digest in enumerate(self.digests):
             self.memory(rank, DIGEST)[:] = digest
@@ -66,10 +72,14 @@ class Simulation:
         is_checked = False
 
         def touch(span, writes):
-            assert is_checked or not (writes and span.buffer == ARRAY), "the array changes before the check"
+            assert is_checked or not (writes and span.buffer == ARRAY), (
+                "the array changes before the check"
+            )
             assert not (writes and span.buffer == SOURCE), "the source changes"
             for _, message in in_flight.values():
-                assert not ((writes or isinstance(message, Receive)) and span.overlaps(message.span)), "used too early"
+                assert not (
+                    (writes or isinstance(message, Receive)) and span.overlaps(message.span)
+                ), "used too early"
             return self.memory(rank, span)
 
         for index, step in enumerate(self.schedules[rank].steps):
@@ -89,7 +99,9 @@ class Simulation:
                 case Copy() | Pack():
                     for out, source in step.copies() if isinstance(step, Pack) else [step]:
                         assert not out.overlaps(source)
-                        touch(out, True)[:] = resized(touch(source, False), out.nbytes, self.schedules[rank].widens)
+                        touch(out, True)[:] = resized(
+                            touch(source, False), out.nbytes, self.schedules[rank].widens
+                        )
                 case OnNode() if rank not in self.node_differs:
                     assert not in_flight
                     touch(step.span if step.out is None else step.out, True)
@@ -118,9 +130,15 @@ class Simulation:
             waiting.append((rank, index, step, is_checked))
             return
         ends = [waiting.popleft(), (rank, index, step, is_checked)]
-        (sender, _, send, sent_after_check), (receiver, _, receive, _) = ends if isinstance(step, Receive) else ends[::-1]
+        (sender, _, send, sent_after_check), (receiver, _, receive, _) = (
+            ends if isinstance(step, Receive) else ends[::-1]
+        )
         assert ends[0][3] == ends[1][3], "a message of the opening meets a later one"
-        assert send.span.nbytes == receive.span.nbytes if sent_after_check else send.span.nbytes <= receive.span.nbytes
+        assert (
+            send.span.nbytes == receive.span.nbytes
+            if sent_after_check
+            else send.span.nbytes <= receive.span.nbytes
+        )
         self.memory(receiver, receive.span)[: send.span.nbytes] = self.memory(sender, send.span)
         self.complete.update(end[:2] for end in ends)
 
@@ -138,7 +156,15 @@ class Simulation:
             elif isinstance(step, Fetch):
                 self.fetch({other: arrived[other] for other in ranks})
             else:
-                assert len({other._replace(span=other.span.nbytes, out=None) for other in arrived.values()}) == 1
+                assert (
+                    len(
+                        {
+                            other._replace(span=other.span.nbytes, out=None)
+                            for other in arrived.values()
+                        }
+                    )
+                    == 1
+                )
                 self.collective({other: arrived[other] for other in ranks})
         while len(arrived) < len(ranks):
             yield True
@@ -149,9 +175,13 @@ class Simulation:
         if first.out is None:
             collective(first, arrays)
             return
-        chunks = first.span._replace(start=0, stop=first.span.nbytes).cut(first.owners, first.itemsize)
+        chunks = first.span._replace(start=0, stop=first.span.nbytes).cut(
+            first.owners, first.itemsize
+        )
         for (rank, step), chunk in zip(steps.items(), chunks, strict=False):
-            self.memory(rank, step.out)[:] = divided(np.sum(arrays, 0)[chunk.start : chunk.stop], step.divisor)
+            self.memory(rank, step.out)[:] = divided(
+                np.sum(arrays, 0)[chunk.start : chunk.stop], step.divisor
+            )
 
     def fetch(self, steps):
         assert len({(step.longest, step.is_short) for step in steps.values()}) == 1
@@ -169,7 +199,10 @@ class Simulation:
 def collective(step, arrays):
     """Do what the node does. A reduce-scatter leaves rubbish outside a rank's chunk."""
     owners = range(step.owners)
-    chunks = [bytes_of(split(step.span.nbytes // step.itemsize, step.owners, owner), step.itemsize) for owner in owners]
+    chunks = [
+        bytes_of(split(step.span.nbytes // step.itemsize, step.owners, owner), step.itemsize)
+        for owner in owners
+    ]
     before = np.array(arrays)
     for local_rank, x in enumerate(arrays):
         if step.kind == "allreduce":
@@ -200,7 +233,11 @@ def resized(x, nbytes, widens):
         return x
     assert widens
     assert nbytes in (2 * x.size, x.size / 2)
-    return np.tile(x.reshape(-1, 2), 2).reshape(-1) if nbytes > x.size else x.reshape(-1, 4)[:, :2].reshape(-1)
+    return (
+        np.tile(x.reshape(-1, 2), 2).reshape(-1)
+        if nbytes > x.size
+        else x.reshape(-1, 4)[:, :2].reshape(-1)
+    )
 
 
 def bytes_of(elements, itemsize):
@@ -222,6 +259,8 @@ def check(layout, call, schedules):
         elif call.kind == "alltoall":
             expected = inputs[:, chunks[rank]].reshape(-1)
         else:
-            expected = {"allreduce": total, "allgather": gathered, "broadcast": inputs[call.root]}[call.kind]
+            expected = {"allreduce": total, "allgather": gathered, "broadcast": inputs[call.root]}[
+                call.kind
+            ]
         assert np.array_equal(result, expected), f"rank {rank} of {layout}, {call}"
     assert not simulation.mismatched

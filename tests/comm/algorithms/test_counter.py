@@ -1,4 +1,6 @@
-"""What the schedules of "auto" send on clusters of up to 1,000 nodes, by counting; and that the count is what ranks send."""
+"""What the schedules of "auto" send on clusters of up to 1,000 nodes, by counting; and that the
+count is what ranks send.
+"""
 
 import math
 from collections import Counter
@@ -7,14 +9,26 @@ from functools import partial
 import numpy as np
 import pytest
 
-from bench.counts import BUCKET_BYTES, PLACEMENTS, chain, choice, layout_of, most_bytes_leaving, schedule_of
+from bench.counts import (
+    BUCKET_BYTES,
+    PLACEMENTS,
+    chain,
+    choice,
+    layout_of,
+    most_bytes_leaving,
+    schedule_of,
+)
 from hpcai.comm import threads
 from hpcai.comm.algorithms import counter, table
 from hpcai.comm.algorithms.schedule import Call, OnNode
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.transport.threads import ThreadTransport
 
-SIZES = [(2, 6), (12, 8), *(pytest.param(nodes, 128, marks=pytest.mark.slow) for nodes in (100, 1000))]
+SIZES = [
+    (2, 6),
+    (12, 8),
+    *(pytest.param(nodes, 128, marks=pytest.mark.slow) for nodes in (100, 1000)),
+]
 
 
 @pytest.mark.parametrize("placement", PLACEMENTS)
@@ -28,31 +42,56 @@ def test_a_bucket_crosses_a_nodes_link_about_twice(nodes, per_node, placement, i
 
 @pytest.mark.parametrize("placement", PLACEMENTS)
 @pytest.mark.parametrize(("nodes", "per_node"), [(2, 6), (12, 8), (40, 4)])
-@pytest.mark.parametrize(("kind", "limit"), [("reduce_scatter", 1.05), ("allgather", 1.05), ("broadcast", 2.1)])
-def test_the_other_collectives_send_no_more_from_full_nodes(nodes, per_node, placement, kind, limit):
-    sent = most_bytes_leaving(layout_of(nodes, per_node, placement), Call(kind, BUCKET_BYTES // 4, 4))
+@pytest.mark.parametrize(
+    ("kind", "limit"), [("reduce_scatter", 1.05), ("allgather", 1.05), ("broadcast", 2.1)]
+)
+def test_the_other_collectives_send_no_more_from_full_nodes(
+    nodes, per_node, placement, kind, limit
+):
+    sent = most_bytes_leaving(
+        layout_of(nodes, per_node, placement), Call(kind, BUCKET_BYTES // 4, 4)
+    )
     assert sent <= limit * BUCKET_BYTES
 
 
 @pytest.mark.parametrize("placement", PLACEMENTS)
 @pytest.mark.parametrize(("nodes", "per_node"), SIZES)
 @pytest.mark.parametrize(
-    "call", [Call("agree"), Call("allreduce", 2, 4), Call("broadcast", 2, 4), Call("reduce_scatter", 64, 4)], ids=str
+    "call",
+    [
+        Call("agree"),
+        Call("allreduce", 2, 4),
+        Call("broadcast", 2, 4),
+        Call("reduce_scatter", 64, 4),
+    ],
+    ids=str,
 )
 def test_a_short_call_has_a_logarithmic_chain(nodes, per_node, placement, call):
-    assert math.log2(nodes) <= chain(layout_of(nodes, per_node, placement), call) <= math.log2(nodes) + 2
+    assert (
+        math.log2(nodes)
+        <= chain(layout_of(nodes, per_node, placement), call)
+        <= math.log2(nodes) + 2
+    )
 
 
-@pytest.mark.parametrize(("nodes", "per_node"), [(4, 16), (12, 8), pytest.param(100, 4, marks=pytest.mark.slow)])
-@pytest.mark.parametrize("kind", ["allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall"])
+@pytest.mark.parametrize(
+    ("nodes", "per_node"), [(4, 16), (12, 8), pytest.param(100, 4, marks=pytest.mark.slow)]
+)
+@pytest.mark.parametrize(
+    "kind", ["allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall"]
+)
 def test_the_chain_of_16_kib_does_not_grow_with_the_ranks_of_a_node(nodes, per_node, kind):
     layout = layout_of(nodes, per_node, "blocks")
-    assert chain(layout, Call(kind, 4096 // layout.size * layout.size, 4)) <= 2 * math.log2(nodes) + 2
+    assert (
+        chain(layout, Call(kind, 4096 // layout.size * layout.size, 4)) <= 2 * math.log2(nodes) + 2
+    )
 
 
 @pytest.mark.parametrize("nodes", [3, 5, 12, 100])
 def test_arrays_of_medium_size_do_not_flood_a_link_if_the_nodes_are_no_power_of_two(nodes):
-    assert most_bytes_leaving(layout_of(nodes, 8, "blocks"), Call("allreduce", 1 << 15, 4)) <= 2.1 * (4 << 15)
+    assert most_bytes_leaving(
+        layout_of(nodes, 8, "blocks"), Call("allreduce", 1 << 15, 4)
+    ) <= 2.1 * (4 << 15)
 
 
 def test_rails_become_fewer_as_chunks_get_small():
@@ -71,7 +110,9 @@ def test_a_ring_has_a_link_for_each_step():
         counter.longest_chain(schedules)
 
 
-@pytest.mark.parametrize("kind", ["allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall"])
+@pytest.mark.parametrize(
+    "kind", ["allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall"]
+)
 @pytest.mark.parametrize("length", [7, 7 << 14])
 def test_the_count_is_what_ranks_send(monkeypatch, kind, length, tmp_path):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "3")
@@ -96,7 +137,9 @@ def test_the_count_is_what_ranks_send(monkeypatch, kind, length, tmp_path):
     layout = NodeLayout.of_sizes([3, 3, 1])
     call = Call(kind, length, 4)
     for node, ranks in enumerate(layout.nodes):
-        assert sum(sent[rank] for rank in ranks) == counter.bytes_leaving(layout, node, partial(schedule_of, layout, call))
+        assert sum(sent[rank] for rank in ranks) == counter.bytes_leaving(
+            layout, node, partial(schedule_of, layout, call)
+        )
 
 
 @pytest.mark.parametrize("kind", ["allreduce", "broadcast"])

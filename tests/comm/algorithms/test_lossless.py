@@ -1,4 +1,6 @@
-"""The lossless codec below the algorithms: the same bits as without it, fewer bytes, and the same choice on all ranks."""
+"""The lossless codec below the algorithms: the same bits as without it, fewer bytes, and the same
+choice on all ranks.
+"""
 
 import contextlib
 from functools import partial
@@ -45,11 +47,15 @@ def coded_bytes(comm):
 
 
 def on_and_off(monkeypatch, size, program):
-    """Assert that all ranks get the same results with the codec as without, and that all ranks have coded."""
+    """Assert that all ranks get the same results with the codec as without, and that all ranks have
+    coded.
+    """
     runs = []
     for setting in "10":
         monkeypatch.setenv("HPCAI_LOSSLESS", setting)
-        results, counts = zip(*threads.run(size, lambda comm: (program(comm), coded_bytes(comm))), strict=True)
+        results, counts = zip(
+            *threads.run(size, lambda comm: (program(comm), coded_bytes(comm))), strict=True
+        )
         assert all(counts) if setting == "1" else not any(counts)
         runs.append(results)
     assert runs[0] == runs[1]
@@ -64,20 +70,34 @@ def on_and_off(monkeypatch, size, program):
         ("hierarchical", 6, 2),
     ],
 )
-def test_an_all_reduce_gives_the_bits_of_the_uncoded_one(algorithm, size, per_node, dtype, short, monkeypatch):
+def test_an_all_reduce_gives_the_bits_of_the_uncoded_one(
+    algorithm, size, per_node, dtype, short, monkeypatch
+):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
-    cases = [(kind, 6151, op) for kind, op in zip(KINDS, ("mean", "max", "sum", "sum", "mean"), strict=True)]
-    cases += [("normal", 1025, "sum"), ("some special", 2300, "mean"), ("normal", 10_243 * size // 2, "sum")]
+    cases = [
+        (kind, 6151, op)
+        for kind, op in zip(KINDS, ("mean", "max", "sum", "sum", "mean"), strict=True)
+    ]
+    cases += [
+        ("normal", 1025, "sum"),
+        ("some special", 2300, "mean"),
+        ("normal", 10_243 * size // 2, "sum"),
+    ]
 
     def program(comm):
-        return [comm.allreduce(values(kind, n, dtype, comm.rank), op, algorithm=algorithm).tobytes() for kind, n, op in cases]
+        return [
+            comm.allreduce(values(kind, n, dtype, comm.rank), op, algorithm=algorithm).tobytes()
+            for kind, n, op in cases
+        ]
 
     on_and_off(monkeypatch, size, program)
 
 
 @pytest.mark.parametrize("dtype", ["f32", "bf16"])
 @pytest.mark.parametrize("size", [2, 3, 5])
-def test_the_collectives_of_zero_give_the_same_bits_also_on_unaligned_arrays(size, dtype, short, monkeypatch):
+def test_the_collectives_of_zero_give_the_same_bits_also_on_unaligned_arrays(
+    size, dtype, short, monkeypatch
+):
     def program(comm):
         results = []
         for kind in KINDS:
@@ -94,20 +114,28 @@ def test_the_collectives_of_zero_give_the_same_bits_also_on_unaligned_arrays(siz
     on_and_off(monkeypatch, size, program)
 
 
-def test_nodes_of_different_sizes_give_the_same_bits_with_a_trial_and_with_the_codec(short, monkeypatch):
+def test_nodes_of_different_sizes_give_the_same_bits_with_a_trial_and_with_the_codec(
+    short, monkeypatch
+):
     """One of the five ranks has no rail, and codes nothing."""
     made_up_trials(monkeypatch, gbit=1, coded=0.85)
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "3")
 
     def program(comm):
-        return comm.allreduce(values("normal", 9001, seed=comm.rank), algorithm="hierarchical").tobytes(), coded_bytes(comm) > 0
+        return comm.allreduce(
+            values("normal", 9001, seed=comm.rank), algorithm="hierarchical"
+        ).tobytes(), coded_bytes(comm) > 0
 
     runs = {}
     for setting in ("0", "1", "auto"):
         monkeypatch.setenv("HPCAI_LOSSLESS", setting)
         runs[setting] = threads.run(5, program)
     assert len({result for run in runs.values() for result, _ in run}) == 1
-    assert sum(has_coded for _, has_coded in runs["1"]) == sum(has_coded for _, has_coded in runs["auto"]) == 4
+    assert (
+        sum(has_coded for _, has_coded in runs["1"])
+        == sum(has_coded for _, has_coded in runs["auto"])
+        == 4
+    )
 
 
 def test_arrays_on_a_gpu_are_sent_plain_beside_coded_host_arrays(short, monkeypatch):
@@ -123,20 +151,26 @@ def test_arrays_on_a_gpu_are_sent_plain_beside_coded_host_arrays(short, monkeypa
 
 
 @pytest.mark.parametrize(
-    "size, dtype, least", [(2, "f32", 1.19), (4, "f32", 1.19), (2, "bf16", 1.47), (2, "f64", 1), (2, "f16", 1)]
+    "size, dtype, least",
+    [(2, "f32", 1.19), (4, "f32", 1.19), (2, "bf16", 1.47), (2, "f64", 1), (2, "f16", 1)],
 )
 def test_fewer_bytes_are_sent(size, dtype, least, monkeypatch):
     sent = []
     send = ThreadTransport.send
     monkeypatch.setattr(
-        ThreadTransport, "send", lambda self, x, to, lane: sent.append(x.nbytes * (lane == LANE)) or send(self, x, to, lane)
+        ThreadTransport,
+        "send",
+        lambda self, x, to, lane: sent.append(x.nbytes * (lane == LANE)) or send(self, x, to, lane),
     )
     monkeypatch.setenv("HPCAI_NODE", "0")
     totals = []
     for setting in "01":
         monkeypatch.setenv("HPCAI_LOSSLESS", setting)
         threads.run(
-            size, lambda comm: comm.allreduce(values("normal", 300_000, seed=comm.rank).astype(DTYPES[dtype]), algorithm="ring")
+            size,
+            lambda comm: comm.allreduce(
+                values("normal", 300_000, seed=comm.rank).astype(DTYPES[dtype]), algorithm="ring"
+            ),
         )
         totals.append(sum(sent) - sum(totals))
     assert totals[0] == totals[1] if least == 1 else totals[0] / totals[1] > least
@@ -144,19 +178,44 @@ def test_fewer_bytes_are_sent(size, dtype, least, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "size, flags", [(2, ""), (3, "--zero 2"), (4, "--zero 3"), (3, "--dtype bf16"), (2, "--strategy local:2")]
+    "size, flags",
+    [(2, ""), (3, "--zero 2"), (4, "--zero 3"), (3, "--dtype bf16"), (2, "--strategy local:2")],
 )
-def test_training_gives_the_same_bits_also_if_the_codec_changes_at_a_resume(size, flags, short, tmp_path, monkeypatch):
-    for run, setting, steps in (("plain", "0", 8), ("coded", "1", 8), ("resumed", "1", 4), ("resumed", "0", 8)):
+def test_training_gives_the_same_bits_also_if_the_codec_changes_at_a_resume(
+    size, flags, short, tmp_path, monkeypatch
+):
+    for run, setting, steps in (
+        ("plain", "0", 8),
+        ("coded", "1", 8),
+        ("resumed", "1", 4),
+        ("resumed", "0", 8),
+    ):
         monkeypatch.setenv("HPCAI_LOSSLESS", setting)
-        chosen = options(tmp_path, *flags.split(), "--hidden", "64", "--steps", str(steps), "--resume", "auto", run=run)
+        chosen = options(
+            tmp_path,
+            *flags.split(),
+            "--hidden",
+            "64",
+            "--steps",
+            str(steps),
+            "--resume",
+            "auto",
+            run=run,
+        )
         coded = []
         with monkeypatch.context() as patch:
             decode = lossless._decode_into
-            patch.setattr(lossless, "_decode_into", lambda *args, coded=coded, decode=decode: coded.append(1) or decode(*args))
+            patch.setattr(
+                lossless,
+                "_decode_into",
+                lambda *args, coded=coded, decode=decode: coded.append(1) or decode(*args),
+            )
             threads.run(size, partial(fit, chosen))
         assert bool(coded) == (setting == "1")
-    plain, *others = ({name: x.tobytes() for name, x in final(tmp_path, run).items()} for run in ("plain", "coded", "resumed"))
+    plain, *others = (
+        {name: x.tobytes() for name, x in final(tmp_path, run).items()}
+        for run in ("plain", "coded", "resumed")
+    )
     assert others == [plain, plain]
 
 
@@ -172,7 +231,10 @@ def calls_coded(comm, kinds, n=4000):
 
 @pytest.fixture
 def trials(short, monkeypatch):
-    """The trials' times as fractions of the plain time, in place of measured times. The last one repeats."""
+    """The trials' times as fractions of the plain time, in place of measured times.
+
+    The last one repeats.
+    """
     fractions = []
 
     def made_up(self, is_first):
@@ -184,7 +246,13 @@ def trials(short, monkeypatch):
     monkeypatch.delenv("HPCAI_LOSSLESS", raising=False)
     made_up_trials(monkeypatch, gbit=1)
     monkeypatch.setattr(links.Links, "_try_codec", made_up)
-    for name, value in {"CODED_CALLS": 3, "SHORT_PAUSE": 2, "LONG_PAUSE": 4, "SECOND_TRIALS": (3,), "TRIAL_EVERY": 12}.items():
+    for name, value in {
+        "CODED_CALLS": 3,
+        "SHORT_PAUSE": 2,
+        "LONG_PAUSE": 4,
+        "SECOND_TRIALS": (3,),
+        "TRIAL_EVERY": 12,
+    }.items():
         monkeypatch.setattr(lossless_choice, name, value)
     return fractions
 
@@ -200,7 +268,9 @@ def trials(short, monkeypatch):
         ([0.85], "nrrrrrrrrrr", "11110000100"),
     ],
 )
-def test_the_codec_runs_while_the_link_is_slow_and_the_arrays_become_shorter(fractions, kinds, expected, trials):
+def test_the_codec_runs_while_the_link_is_slow_and_the_arrays_become_shorter(
+    fractions, kinds, expected, trials
+):
     trials += fractions
     kinds = [{"n": "normal", "r": "random bits"}[letter] for letter in kinds]
     assert threads.run(3, calls_coded, kinds) == [[digit == "1" for digit in expected]] * 3
@@ -218,7 +288,9 @@ def test_the_codec_pauses_if_the_program_computes_on_the_core_of_the_transfers(t
 def test_an_array_too_short_to_outweigh_the_trial_s_overhead_is_not_coded(trials):
     """The trial has 1024 bytes, and an overhead of 0.106 against 0.166 saved."""
     trials.append(0.94)
-    assert threads.run(2, lambda comm: [calls_coded(comm, ["normal"], n)[0] for n in (160, 165)])[0] == [False, True]
+    assert threads.run(2, lambda comm: [calls_coded(comm, ["normal"], n)[0] for n in (160, 165)])[
+        0
+    ] == [False, True]
 
 
 def test_ranks_of_one_machine_run_no_trial(trials, monkeypatch):
@@ -227,7 +299,10 @@ def test_ranks_of_one_machine_run_no_trial(trials, monkeypatch):
     assert threads.run(2, calls_coded, ["normal"]) == [[False]] * 2
 
 
-@pytest.mark.parametrize("settings, expected", [(("1", "", "auto"), True), (("1", "0", "1"), False), (("", "", "0"), False)])
+@pytest.mark.parametrize(
+    "settings, expected",
+    [(("1", "", "auto"), True), (("1", "0", "1"), False), (("", "", "0"), False)],
+)
 def test_ranks_with_different_variables_agree(settings, expected, trials, monkeypatch):
     unread = list(settings)
     monkeypatch.setattr(links, "environment", SimpleNamespace(value_of=lambda name: unread.pop()))
@@ -250,7 +325,10 @@ def test_a_rank_that_alone_switches_the_codec_off_takes_no_frame_for_values(shor
 
     def program(comm):
         x = np.ones(4000, np.float32)
-        with lossless_choice.switched_off() if comm.rank else contextlib.nullcontext(), pytest.raises(RankMismatch):
+        with (
+            lossless_choice.switched_off() if comm.rank else contextlib.nullcontext(),
+            pytest.raises(RankMismatch),
+        ):
             comm.allreduce(x)
         return (x == 1).all()
 

@@ -1,4 +1,6 @@
-"""The step that copies many chunks by rule: the kernels do as Python does, and schedules grow with the nodes alone."""
+"""The step that copies many chunks by rule: the kernels do as Python does, and schedules grow with
+the nodes alone.
+"""
 
 import random
 
@@ -22,10 +24,17 @@ def random_pack(draw):
     count = draw.randint(1, 60)
     chunks = range(draw.randrange(parts), parts, draw.randint(1, 3))
     pieces = ChunkPieces(
-        Span(ARRAY, 8, 8 + 2 * count), 2, parts, chunks, draw.randrange(ceil_div(count, parts)), draw.randint(1, 9)
+        Span(ARRAY, 8, 8 + 2 * count),
+        2,
+        parts,
+        chunks,
+        draw.randrange(ceil_div(count, parts)),
+        draw.randint(1, 9),
     )
     cell_length = draw.randint(1, 12)
-    slots = Slots(ROOM, draw.choice([2, 4]), cell_length, cell_length + draw.randint(0, 3), draw.randint(0, 2))
+    slots = Slots(
+        ROOM, draw.choice([2, 4]), cell_length, cell_length + draw.randint(0, 3), draw.randint(0, 2)
+    )
     return Pack(pieces, slots, unpacks=draw.random() < 0.5)
 
 
@@ -44,8 +53,18 @@ def test_the_kernels_make_the_copies_that_the_step_lists():
         expected = memory.copy()
         out_dtype, source_dtype = ("f2", slot_dtype) if step.unpacks else (slot_dtype, "f2")
         for out, source in step.copies():
-            expected[out.start : out.stop].view(out_dtype)[:] = memory[source.start : source.stop].view(source_dtype)
-        executor.add(1, rows, np.array([native_executor._rule(step)], np.int64).tobytes(), 64, *codes, False, 0)
+            expected[out.start : out.stop].view(out_dtype)[:] = memory[
+                source.start : source.stop
+            ].view(source_dtype)
+        executor.add(
+            1,
+            rows,
+            np.array([native_executor._rule(step)], np.int64).tobytes(),
+            64,
+            *codes,
+            False,
+            0,
+        )
         assert executor.run(1, memory.ctypes.data, memory) == 0
         assert np.array_equal(memory, expected), step
 

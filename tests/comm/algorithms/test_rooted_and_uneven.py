@@ -1,4 +1,6 @@
-"""The schedules of reduce, gather, scatter, allgatherv and alltoallv: on symbols under MPI's strictest rules, and counted."""
+"""The schedules of reduce, gather, scatter, allgatherv and alltoallv: on symbols under MPI's
+strictest rules, and counted.
+"""
 
 import functools
 
@@ -30,13 +32,20 @@ def counts_of(layout, rank, matrix):
     node, local_rank = layout.locate(rank)
     rows = np.pad(matrix[list(layout.nodes[node])], ((0, 0), (0, 1)))
     served = uneven.served_ranks(layout, len(rows))[local_rank]
-    return uneven.Counts(matrix[:, rank], (rows.cumsum(1) - rows)[:, served], rows[:, served], int(rows.sum(1).max()))
+    return uneven.Counts(
+        matrix[:, rank], (rows.cumsum(1) - rows)[:, served], rows[:, served], int(rows.sum(1).max())
+    )
 
 
 @pytest.mark.parametrize("hosts", LAYOUTS)
 @pytest.mark.parametrize("length", [0, 3, 60])
 def test_schedules_give_the_results_without_buffered_sends(monkeypatch, hosts, length):
-    for name, value in {"GROUP_BYTES": 20, "WINDOW_BYTES": 50, "RAIL_BYTES": 8, "BYTES_PER_PEER": 20}.items():
+    for name, value in {
+        "GROUP_BYTES": 20,
+        "WINDOW_BYTES": 50,
+        "RAIL_BYTES": 8,
+        "BYTES_PER_PEER": 20,
+    }.items():
         monkeypatch.setattr(rooted, name, value)
     monkeypatch.setattr(uneven, "RING_NODE_BYTES", 20)
     monkeypatch.setattr(schedule, "MAX_IN_FLIGHT", 12)
@@ -46,8 +55,13 @@ def test_schedules_give_the_results_without_buffered_sends(monkeypatch, hosts, l
     root = int(rng.integers(layout.size))
 
     def check(algorithm, arguments_of, sources, expected):
-        schedules = [build(algorithm, layout, rank, *arguments_of(rank), pacing=Pacing(4, 2)) for rank in ranks]
-        results = Simulation(layout, schedules, [np.zeros_like(x) for x in expected], sources=sources).run()
+        schedules = [
+            build(algorithm, layout, rank, *arguments_of(rank), pacing=Pacing(4, 2))
+            for rank in ranks
+        ]
+        results = Simulation(
+            layout, schedules, [np.zeros_like(x) for x in expected], sources=sources
+        ).run()
         assert [x.tolist() for x in results] == [x.tolist() for x in expected]
 
     def on_root(x):
@@ -56,14 +70,31 @@ def test_schedules_give_the_results_without_buffered_sends(monkeypatch, hosts, l
     parts = symbols(rng, (layout.size, length))
     check(rooted.gather, lambda rank: (length, root), parts, on_root(parts.reshape(-1)))
     check(rooted.scatter, lambda rank: (length, root), on_root(parts.reshape(-1)), parts)
-    check(rooted.reduce, lambda rank: [Call("reduce", length, divisor=7, root=root)], parts, on_root(divided(parts.sum(0), 7)))
-    matrix = rng.integers(length + 1, size=(layout.size, layout.size)) * (rng.random((layout.size, layout.size)) < 0.7)
+    check(
+        rooted.reduce,
+        lambda rank: [Call("reduce", length, divisor=7, root=root)],
+        parts,
+        on_root(divided(parts.sum(0), 7)),
+    )
+    matrix = rng.integers(length + 1, size=(layout.size, layout.size)) * (
+        rng.random((layout.size, layout.size)) < 0.7
+    )
     sources = [symbols(rng, total) for total in matrix[:, 0]]
-    check(uneven.allgatherv, lambda rank: [matrix[:, 0]], sources, [np.concatenate(sources)] * layout.size)
+    check(
+        uneven.allgatherv,
+        lambda rank: [matrix[:, 0]],
+        sources,
+        [np.concatenate(sources)] * layout.size,
+    )
     sources = [symbols(rng, total) for total in matrix.sum(1)]
     rows = [np.split(x, counts.cumsum()) for x, counts in zip(sources, matrix, strict=True)]
     expected = [np.concatenate([row[rank] for row in rows]) for rank in ranks]
-    check(uneven.alltoallv, lambda rank: (len(sources[rank]), counts_of(layout, rank, matrix)), sources, expected)
+    check(
+        uneven.alltoallv,
+        lambda rank: (len(sources[rank]), counts_of(layout, rank, matrix)),
+        sources,
+        expected,
+    )
 
 
 def messages(built, kind):
@@ -73,7 +104,10 @@ def messages(built, kind):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("algorithm, at_root, elsewhere", [(rooted.gather, Receive, Send), (rooted.scatter, Send, Receive)])
+@pytest.mark.parametrize(
+    "algorithm, at_root, elsewhere",
+    [(rooted.gather, Receive, Send), (rooted.scatter, Send, Receive)],
+)
 def test_the_root_of_1000_nodes_has_few_or_long_messages(algorithm, at_root, elsewhere):
     short = {rank: build(algorithm, LARGE, rank, 8, 0) for rank in range(0, LARGE.size, PER_NODE)}
     assert len(messages(short[0], at_root)) <= 12
@@ -82,7 +116,9 @@ def test_the_root_of_1000_nodes_has_few_or_long_messages(algorithm, at_root, els
     of_root = messages(build(algorithm, LARGE, 0, part_bytes, 0), at_root)
     assert [step.span.nbytes for step in of_root] == [PER_NODE * part_bytes] * (NODES - 1)
     leader = build(algorithm, LARGE, 500 * PER_NODE, 16 * part_bytes, 0)
-    assert sum(step.span.nbytes for step in messages(leader, elsewhere)) == PER_NODE * 16 * part_bytes
+    assert (
+        sum(step.span.nbytes for step in messages(leader, elsewhere)) == PER_NODE * 16 * part_bytes
+    )
     assert leader.scratch_bytes < 2 * rooted.WINDOW_BYTES
     assert not messages(build(algorithm, LARGE, 500 * PER_NODE + 1, part_bytes, 0), Send | Receive)
 
@@ -91,9 +127,23 @@ def test_the_root_of_1000_nodes_has_few_or_long_messages(algorithm, at_root, els
 def test_a_reduction_of_1000_nodes_sends_the_array_once_along_a_short_chain():
     call = Call("reduce", 1 << 22, 4, root=5)
     schedule_of = functools.cache(lambda rank: build(rooted.reduce, LARGE, rank, call))
-    assert call.array.nbytes <= counter.bytes_leaving(LARGE, 7, schedule_of) <= call.array.nbytes + OPENING_BYTES
-    assert sum(step.span.nbytes for rank in LARGE.nodes[0] for step in messages(schedule_of(rank), Receive)) == 2 << 24
-    assert counter.longest_chain({rank: schedule_of(rank) for rank in range(3, LARGE.size, PER_NODE)}) == 9
+    assert (
+        call.array.nbytes
+        <= counter.bytes_leaving(LARGE, 7, schedule_of)
+        <= call.array.nbytes + OPENING_BYTES
+    )
+    assert (
+        sum(
+            step.span.nbytes
+            for rank in LARGE.nodes[0]
+            for step in messages(schedule_of(rank), Receive)
+        )
+        == 2 << 24
+    )
+    assert (
+        counter.longest_chain({rank: schedule_of(rank) for rank in range(3, LARGE.size, PER_NODE)})
+        == 9
+    )
 
 
 @pytest.mark.slow
@@ -101,7 +151,10 @@ def test_a_reduction_of_1000_nodes_sends_the_array_once_along_a_short_chain():
 def test_an_uneven_allgather_of_1000_nodes_crosses_each_link_once(longest, rounds):
     lengths = np.random.default_rng(0).integers(longest, size=LARGE.size)
     leader = build(uneven.allgatherv, LARGE, 7 * PER_NODE, lengths)
-    assert sum(step.span.nbytes for step in messages(leader, Receive)) == lengths.sum() - lengths[LARGE.nodes[7]].sum()
+    assert (
+        sum(step.span.nbytes for step in messages(leader, Receive))
+        == lengths.sum() - lengths[LARGE.nodes[7]].sum()
+    )
     work = counter.work_of(leader)
     assert work.sent_bytes <= 1.01 * lengths.sum()
     assert work.rounds <= OPENING_ROUNDS + rounds
@@ -114,7 +167,9 @@ def test_an_uneven_alltoall_of_1000_nodes_has_a_message_for_each_node():
     rng = np.random.default_rng(0)
     lengths = rng.integers(100, size=(PER_NODE, NODES))
     lengths[:, 900:] = 0
-    counts = uneven.Counts(rng.integers(100, size=LARGE.size), lengths.cumsum(1) - lengths, lengths, 100 * LARGE.size)
+    counts = uneven.Counts(
+        rng.integers(100, size=LARGE.size), lengths.cumsum(1) - lengths, lengths, 100 * LARGE.size
+    )
     built = build(uneven.alltoallv, LARGE, 7 * PER_NODE + 3, counts.longest, counts)
     assert len(messages(built, Send)) == 899
     assert len(messages(built, Receive)) == NODES - 1

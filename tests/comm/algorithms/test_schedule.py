@@ -1,4 +1,6 @@
-"""Every schedule gives its collective's result, without deadlock and without using a buffer too early (see symbolic.py)."""
+"""Every schedule gives its collective's result, without deadlock and without using a buffer too
+early (see symbolic.py).
+"""
 
 import itertools
 import random
@@ -43,9 +45,15 @@ def small_limits(monkeypatch):
 def draw_call(draw, kind, size):
     reduces = kind in ("allreduce", "reduce_scatter")
     itemsize = draw.choice([2, 4]) if reduces else draw.choice([1, 3, 4])
-    length = size * draw.randint(1, 3) if kind == "alltoall" else draw.choice([1, size + 1, draw.randint(1, 9 * size)])
+    length = (
+        size * draw.randint(1, 3)
+        if kind == "alltoall"
+        else draw.choice([1, size + 1, draw.randint(1, 9 * size)])
+    )
     root = draw.randrange(size) if kind == "broadcast" else 0
-    return Call(kind, length, itemsize, reduces and itemsize == 2 and size > 2, size if reduces else 1, root)
+    return Call(
+        kind, length, itemsize, reduces and itemsize == 2 and size > 2, size if reduces else 1, root
+    )
 
 
 def schedules_of(layout, call, algorithm, pacing):
@@ -55,16 +63,25 @@ def schedules_of(layout, call, algorithm, pacing):
 def check_all(monkeypatch, layout, draw):
     for kind, algorithm in itertools.product(KINDS, ALGORITHMS):
         call = draw_call(draw, kind, layout.size)
-        if algorithm == table.SHORT and (len(layout.nodes) == 1 or opening.carried_bytes(call, layout.size) > 1 << 14):
+        if algorithm == table.SHORT and (
+            len(layout.nodes) == 1 or opening.carried_bytes(call, layout.size) > 1 << 14
+        ):
             continue
-        monkeypatch.setattr(opening, "SHORT_BYTES", opening.carried_bytes(call, layout.size) if algorithm == table.SHORT else 0)
+        monkeypatch.setattr(
+            opening,
+            "SHORT_BYTES",
+            opening.carried_bytes(call, layout.size) if algorithm == table.SHORT else 0,
+        )
         for module in (hierarchical, pairwise):
             monkeypatch.setattr(module, "BLOCK_BYTES", draw.choice([16, 1000]) * layout.size)
         pacing = Pacing(draw.choice([8, 20, 1 << 20]), draw.randint(1, 4), draw.choice([0, 50]))
         symbolic.check(layout, call, schedules_of(layout, call, algorithm, pacing))
 
 
-@pytest.mark.parametrize("size", [size if size < 9 else pytest.param(size, marks=pytest.mark.slow) for size in range(2, 65)])
+@pytest.mark.parametrize(
+    "size",
+    [size if size < 9 else pytest.param(size, marks=pytest.mark.slow) for size in range(2, 65)],
+)
 def test_every_schedule_gives_its_result(monkeypatch, size):
     draw = random.Random(size)
     per_node = draw.randint(2, max(2, size // 2))
@@ -83,11 +100,18 @@ def test_larger_layouts(monkeypatch, name):
 
 @pytest.mark.parametrize("hosts", ["ab", "abc", "aabb", "aab", "abcabca", "abcde"])
 def test_any_two_different_calls_end_in_a_mismatch_on_all_ranks(monkeypatch, hosts):
-    """Also if only one rank of a node differs. The simulation asserts that no array changes, and that no message is too long."""
+    """Also if only one rank of a node differs.
+
+    The simulation asserts that no array changes, and that no message is too long.
+    """
     monkeypatch.setattr(opening, "SHORT_BYTES", 1 << 11)
     layout = NodeLayout(hosts)
     draw = random.Random(hosts)
-    calls = [(draw_call(draw, kind, layout.size), algorithm) for kind in KINDS for algorithm in ALGORITHMS[:2]]
+    calls = [
+        (draw_call(draw, kind, layout.size), algorithm)
+        for kind in KINDS
+        for algorithm in ALGORITHMS[:2]
+    ]
     calls.append((Call("agree"), ""))
     built = [schedules_of(layout, call, algorithm, FABRIC) for call, algorithm in calls]
     for usual, odd in itertools.permutations(range(len(calls)), 2):
@@ -95,7 +119,9 @@ def test_any_two_different_calls_end_in_a_mismatch_on_all_ranks(monkeypatch, hos
         chosen = [odd if rank == odd_rank else usual for rank in range(layout.size)]
         arrays = [np.ones(calls[number][0].array.nbytes, np.uint64) for number in chosen]
         schedules = [built[number][rank] for rank, number in enumerate(chosen)]
-        simulation = symbolic.Simulation(layout, schedules, arrays, [1 + number for number in chosen])
+        simulation = symbolic.Simulation(
+            layout, schedules, arrays, [1 + number for number in chosen]
+        )
         simulation.run()
         assert simulation.mismatched == set(range(layout.size))
 
@@ -111,7 +137,9 @@ def folding_twice(steps):
 
 
 def waiting_for_each_send(steps):
-    """Start each send before its receive, and wait for it at once: every rank then waits for its neighbor."""
+    """Start each send before its receive, and wait for it at once: every rank then waits for its
+    neighbor.
+    """
     send = next(step for step in steps if isinstance(step, Send) and step.span.buffer == 0)
     index = steps.index(send) - 1
     return [*steps[:index], send, Await(send.slot), *steps[index:]]
@@ -134,7 +162,10 @@ def folding_early(steps):
 def test_the_simulation_finds_planted_faults(plant, complaint):
     layout = NodeLayout(range(3))
     call = Call("allreduce", 12, 4)
-    schedules = [schedule._replace(steps=plant(schedule.steps)) for schedule in schedules_of(layout, call, "ring", FABRIC)]
+    schedules = [
+        schedule._replace(steps=plant(schedule.steps))
+        for schedule in schedules_of(layout, call, "ring", FABRIC)
+    ]
     with pytest.raises(AssertionError, match=complaint):
         symbolic.check(layout, call, schedules)
 
@@ -152,5 +183,9 @@ def test_parts_cover_the_array_and_are_even(n, parts):
 def test_pieces_cover_each_part_in_order(n, parts, max_elements):
     found = list(pieces(n, parts, max_elements))
     for part in range(parts):
-        assert [i for piece in found for i in range(n)[piece[part]]] == list(range(n)[split(n, parts, part)])
-    assert all(sum(part.stop - part.start for part in piece) <= max(parts, max_elements) for piece in found)
+        assert [i for piece in found for i in range(n)[piece[part]]] == list(
+            range(n)[split(n, parts, part)]
+        )
+    assert all(
+        sum(part.stop - part.start for part in piece) <= max(parts, max_elements) for piece in found
+    )

@@ -1,4 +1,6 @@
-"""The native and the Python executor on simulated nodes, under real MPI: equal bytes, different calls, and what waits must do."""
+"""The native and the Python executor on simulated nodes, under real MPI: equal bytes, different
+calls, and what waits must do.
+"""
 
 import itertools
 import os
@@ -35,23 +37,40 @@ def across_nodes(comm, monkeypatch, per_node=1, executor="auto", cyclic=False):
 
 
 def random_call(rng, size):
-    """Return a function that makes a drawn call on random bits, NaNs and infinities too, and returns the result's bytes."""
-    kind = rng.choice(["allreduce", "allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall"])
+    """Return a function that makes a drawn call on random bits, NaNs and infinities too, and
+    returns the result's bytes.
+    """
+    kind = rng.choice(
+        ["allreduce", "allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall"]
+    )
     dtype = list((DTYPES | CPU_DTYPES).values())[rng.integers(len(DTYPES | CPU_DTYPES))]
     length = size * int(rng.integers(rng.choice([2, 50, 3000, 20_000])))
     seed = int(rng.integers(1 << 30))
     length += 0 if kind == "alltoall" else int(rng.integers(size))
     named = {} if kind == "alltoall" else {"algorithm": str(rng.choice(["auto", "auto", "ring"]))}
     if kind == "allreduce":
-        named["algorithm"] = str(rng.choice(["auto", "auto", "ring", "halving_doubling", "hierarchical"]))
+        named["algorithm"] = str(
+            rng.choice(["auto", "auto", "ring", "halving_doubling", "hierarchical"])
+        )
     if kind in ("allreduce", "reduce_scatter"):
-        named["op"] = str(rng.choice(["sum", "mean", "prod"] if dtype.kind == "c" else ["sum", "mean", "prod", "max", "min"]))
+        named["op"] = str(
+            rng.choice(
+                ["sum", "mean", "prod"]
+                if dtype.kind == "c"
+                else ["sum", "mean", "prod", "max", "min"]
+            )
+        )
     if kind == "broadcast":
         named["root"] = int(rng.integers(size))
 
     def call(comm):
-        x = np.frombuffer(bytearray(np.random.default_rng([seed, comm.rank]).bytes(length * dtype.itemsize)), dtype)
-        return getattr(comm, kind)(x.reshape(size, -1) if kind == "alltoall" else x, **named).tobytes()
+        x = np.frombuffer(
+            bytearray(np.random.default_rng([seed, comm.rank]).bytes(length * dtype.itemsize)),
+            dtype,
+        )
+        return getattr(comm, kind)(
+            x.reshape(size, -1) if kind == "alltoall" else x, **named
+        ).tobytes()
 
     return call, kind in ("allreduce", "allgather", "broadcast")
 
@@ -95,10 +114,24 @@ def different_calls(comm):
     calls = []
     for length in (0, comm.size, comm.size << 16):
         x = np.full((comm.size, length // comm.size), comm.rank + 1.0, np.float32)
-        calls += [(getattr(comm, kind), x) for kind in ("allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")]
-    calls += [(lambda x, name=name: comm.allreduce(x, algorithm=name), x) for name in ("ring", "halving_doubling")]
-    without_array = (lambda x: comm.barrier(), lambda x: comm.split(0), lambda x: comm.allgather_object("x" * 999))
-    return [*calls, *((call, x) for call in without_array), (lambda x: comm.allreduce(x, "unknown"), x)]
+        calls += [
+            (getattr(comm, kind), x)
+            for kind in ("allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")
+        ]
+    calls += [
+        (lambda x, name=name: comm.allreduce(x, algorithm=name), x)
+        for name in ("ring", "halving_doubling")
+    ]
+    without_array = (
+        lambda x: comm.barrier(),
+        lambda x: comm.split(0),
+        lambda x: comm.allgather_object("x" * 999),
+    )
+    return [
+        *calls,
+        *((call, x) for call in without_array),
+        (lambda x: comm.allreduce(x, "unknown"), x),
+    ]
 
 
 def check_all_pairs(comm):
@@ -135,8 +168,13 @@ def test_any_two_different_calls_raise_on_all_threads(monkeypatch, shared):
 @pytest.mark.parametrize("lengths", [(0, 0, 0), (5, 5000, 0), (200, 70_000, 131)])
 def test_objects_of_any_lengths_are_gathered_between_nodes(monkeypatch, lengths):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
-    values = [np.random.default_rng(rank).bytes(length) + bytes(3) for rank, length in enumerate(lengths)]
-    assert threads.run(3, lambda comm: (comm.allgather_object(values[comm.rank]), comm.calls)) == [(values, 1)] * 3
+    values = [
+        np.random.default_rng(rank).bytes(length) + bytes(3) for rank, length in enumerate(lengths)
+    ]
+    assert (
+        threads.run(3, lambda comm: (comm.allgather_object(values[comm.rank]), comm.calls))
+        == [(values, 1)] * 3
+    )
 
 
 @pytest.mark.mpi(min_size=2)
@@ -208,7 +246,10 @@ def test_threads_get_the_python_executor():
 
 @needs_kernels
 def test_waiting_on_the_node_for_a_transfer_is_no_lateness(monkeypatch):
-    """Rank 1 is on no rail, and waits while rank 0 sends. Only what the executor has counted in the opening may count."""
+    """Rank 1 is on no rail, and waits while rank 0 sends.
+
+    Only what the executor has counted in the opening may count.
+    """
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
     send = ThreadTransport.send
 
@@ -222,7 +263,9 @@ def test_waiting_on_the_node_for_a_transfer_is_no_lateness(monkeypatch):
         before = comm.waited_s
         in_openings = comm.runner.executor.waited_s
         comm.allreduce(x)
-        return comm.waited_s - before == pytest.approx(comm.runner.executor.waited_s - in_openings, abs=1e-9)
+        return comm.waited_s - before == pytest.approx(
+            comm.runner.executor.waited_s - in_openings, abs=1e-9
+        )
 
     monkeypatch.setattr(ThreadTransport, "send", slow_send)
     assert threads.run(3, program) == [True] * 3

@@ -1,4 +1,6 @@
-"""Collectives of arrays on GPUs, with ranks as threads: the same bytes as on CPUs, whichever way the arrays take."""
+"""Collectives of arrays on GPUs, with ranks as threads: the same bytes as on CPUs, whichever way
+the arrays take.
+"""
 
 import numpy as np
 import pytest
@@ -67,13 +69,25 @@ def test_reductions_have_the_bytes_of_the_cpu(size, way):
 @pytest.mark.parametrize("order", "CF")
 def test_complex_and_unsigned_arrays_and_products_have_the_bytes_of_the_cpu(order, way):
     def program(comm):
-        for dtype, op in (("c8", "mean"), ("c16", "prod"), ("u2", "max"), ("f4", "prod"), ("i8", "prod"), ("i4", "mean")):
-            values = (np.arange(35).reshape(7, 5) + comm.rank).astype(dtype) * (1 - 2j if dtype[0] == "c" else 1)
+        for dtype, op in (
+            ("c8", "mean"),
+            ("c16", "prod"),
+            ("u2", "max"),
+            ("f4", "prod"),
+            ("i8", "prod"),
+            ("i4", "mean"),
+        ):
+            values = (np.arange(35).reshape(7, 5) + comm.rank).astype(dtype) * (
+                1 - 2j if dtype[0] == "c" else 1
+            )
             expected = comm.allreduce(values.copy(), op)
             x, y = (way(comm, values) if order == "C" else way(comm, values.T).T for _ in range(2))
             assert comm.allreduce(x, op).get().tobytes() == expected.tobytes()
             if order == "C":
-                assert comm.reduce_scatter(y, op).get().tobytes() == expected.reshape(-1)[comm.chunk(35)].tobytes()
+                assert (
+                    comm.reduce_scatter(y, op).get().tobytes()
+                    == expected.reshape(-1)[comm.chunk(35)].tobytes()
+                )
 
     threads.run(2, program)
 
@@ -81,13 +95,24 @@ def test_complex_and_unsigned_arrays_and_products_have_the_bytes_of_the_cpu(orde
 @pytest.mark.parametrize("size", [2, 3])
 def test_other_collectives_move_the_bytes_unchanged(size, way):
     def program(comm):
-        for columns, dtype in ((1, np.uint8), (7, np.complex128), (801, np.bool_), (801, np.float32)):
+        for columns, dtype in (
+            (1, np.uint8),
+            (7, np.complex128),
+            (801, np.bool_),
+            (801, np.float32),
+        ):
             whole = np.arange(size * size * columns).reshape(size, size, columns).astype(dtype)
             own_chunk = np.zeros_like(whole[0])
             own_chunk[comm.rank] = whole[0, comm.rank]
             assert comm.allgather(way(comm, own_chunk)).get().tobytes() == whole[0].tobytes()
-            assert comm.broadcast(way(comm, whole[comm.rank]), size - 1).get().tobytes() == whole[-1].tobytes()
-            assert comm.alltoall(way(comm, whole[comm.rank])).get().tobytes() == whole[:, comm.rank].tobytes()
+            assert (
+                comm.broadcast(way(comm, whole[comm.rank]), size - 1).get().tobytes()
+                == whole[-1].tobytes()
+            )
+            assert (
+                comm.alltoall(way(comm, whole[comm.rank])).get().tobytes()
+                == whole[:, comm.rank].tobytes()
+            )
 
     threads.run(size, program)
 
@@ -119,14 +144,23 @@ def test_between_nodes(size, per_node, monkeypatch):
     xp = device.library("cupy")
 
     sizes = 0, 3, 101, 4099
-    calls = [(name, n, OPS[(i + j) % len(OPS)]) for i, name in enumerate(("bf16", "f32", "i64")) for j, n in enumerate(sizes)]
+    calls = [
+        (name, n, OPS[(i + j) % len(OPS)])
+        for i, name in enumerate(("bf16", "f32", "i64"))
+        for j, n in enumerate(sizes)
+    ]
 
     def program(comm):
         out = {}
         for name, n, op in calls:
-            out[name, n, op] = comm.allreduce(xp.asarray(shares(size, n, name)[comm.rank]), op).get()
+            out[name, n, op] = comm.allreduce(
+                xp.asarray(shares(size, n, name)[comm.rank]), op
+            ).get()
             x = xp.asarray(shares(size, n, name)[comm.rank])
-            assert comm.allgather(comm.reduce_scatter(x, op) is None or x).get().tobytes() == comm.broadcast(x).get().tobytes()
+            assert (
+                comm.allgather(comm.reduce_scatter(x, op) is None or x).get().tobytes()
+                == comm.broadcast(x).get().tobytes()
+            )
         return out
 
     results = threads.run(size, program)
@@ -168,7 +202,9 @@ def test_nccl_is_an_algorithm_like_any_other(monkeypatch):
             x = comm.allreduce(xp.asarray(values[comm.rank]), op, algorithm="nccl")
             assert_reduced(x.get(), values, op, name)
 
-    with pytest.raises(UsageError, match='algorithm="nccl" is not possible here: rank 0: NCCL_ERROR_INVALID_USAGE'):
+    with pytest.raises(
+        UsageError, match='algorithm="nccl" is not possible here: rank 0: NCCL_ERROR_INVALID_USAGE'
+    ):
         threads.run(2, program, "f32")
     monkeypatch.setattr(xp.cuda.machine, "devices", 3)
     for name in DTYPES:
@@ -184,7 +220,8 @@ def test_calls_that_differ_in_more_are_refused_by_name():
         comm.allreduce((cupy if comm.rank else np).ones(3 + comm.rank, np.float32))
 
     with pytest.raises(
-        RankMismatch, match=r"rank 0: allreduce of float32\[3\] op sum .*rank 1: allreduce of float32\[4\] on a GPU"
+        RankMismatch,
+        match=r"rank 0: allreduce of float32\[3\] op sum .*rank 1: allreduce of float32\[4\] on a GPU",
     ):
         threads.run(2, program)
 

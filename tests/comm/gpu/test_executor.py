@@ -1,4 +1,6 @@
-"""The GPU executor gives the CPU's bytes on any layout and by any way, and its host waits and launches little."""
+"""The GPU executor gives the CPU's bytes on any layout and by any way, and its host waits and
+launches little.
+"""
 
 import ctypes
 import threading
@@ -28,7 +30,9 @@ KINDS = ("allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")
 
 
 def run_on_gpus(size, program, *arguments):
-    """Run thread ranks on GPUs of their own, if there are enough: a shared default stream would hide missing waits."""
+    """Run thread ranks on GPUs of their own, if there are enough: a shared default stream would
+    hide missing waits.
+    """
     cuda = device.library("cupy").cuda
 
     def on_own_gpu(comm):
@@ -42,14 +46,19 @@ def run_on_gpus(size, program, *arguments):
 
 
 def let_threads_take_gpus(monkeypatch):
-    """Let the transport of threads read and write device addresses at once, as a CUDA-aware MPI does."""
+    """Let the transport of threads read and write device addresses at once, as a CUDA-aware MPI
+    does.
+    """
     if device.REAL:
         pytest.skip("a host cannot read the memory of a real GPU")
 
     def taking_gpus(start):
         def started(transport, x, *more):
             if isinstance(x, DeviceBytes):
-                x = np.frombuffer((ctypes.c_char * x.nbytes).from_address(x.__array_interface__["data"][0]), np.uint8)
+                x = np.frombuffer(
+                    (ctypes.c_char * x.nbytes).from_address(x.__array_interface__["data"][0]),
+                    np.uint8,
+                )
             return start(transport, x, *more)
 
         return started
@@ -62,7 +71,10 @@ def let_threads_take_gpus(monkeypatch):
 
 @pytest.fixture(params=["aware", "pinned", "aware without IPC", "pinned without IPC"])
 def way(request, monkeypatch):
-    """How messages travel. Limits are small, so that short arrays take several rails, blocks, segments and pieces."""
+    """How messages travel.
+
+    Limits are small, so that short arrays take several rails, blocks, segments and pieces.
+    """
     if "aware" in request.param:
         let_threads_take_gpus(monkeypatch)
     if "without" in request.param:
@@ -95,7 +107,13 @@ def called(comm, kind, x, op="mean", algorithm="auto"):
 def assert_as_on_cpu(comm, kind, n, dtype, op="mean", algorithm="auto"):
     values = values_of(comm, n, dtype)
     result = called(comm, kind, device.library("cupy").asarray(values), op, algorithm)
-    assert result.get().tobytes() == called(comm, kind, values, op, algorithm).tobytes(), (kind, n, dtype, op, algorithm)
+    assert result.get().tobytes() == called(comm, kind, values, op, algorithm).tobytes(), (
+        kind,
+        n,
+        dtype,
+        op,
+        algorithm,
+    )
 
 
 def choose(monkeypatch, algorithm):
@@ -104,7 +122,14 @@ def choose(monkeypatch, algorithm):
 
 @pytest.mark.parametrize(
     "size, per_node, algorithm",
-    [(6, 2, "hierarchical"), (5, 2, "short"), (5, 3, "hierarchical"), (6, 2, "halving_doubling"), (3, 1, "ring"), (3, 3, "ring")],
+    [
+        (6, 2, "hierarchical"),
+        (5, 2, "short"),
+        (5, 3, "hierarchical"),
+        (6, 2, "halving_doubling"),
+        (3, 1, "ring"),
+        (3, 3, "ring"),
+    ],
 )
 def test_every_collective_has_the_bytes_of_the_cpu(size, per_node, algorithm, way, monkeypatch):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
@@ -112,7 +137,11 @@ def test_every_collective_has_the_bytes_of_the_cpu(size, per_node, algorithm, wa
 
     def program(comm):
         for kind in KINDS:
-            for n, dtype in ((1103, np.float32), (2, np.float32), (907, bfloat16 if "reduce" in kind else np.uint8)):
+            for n, dtype in (
+                (1103, np.float32),
+                (2, np.float32),
+                (907, bfloat16 if "reduce" in kind else np.uint8),
+            ):
                 assert_as_on_cpu(comm, kind, n, dtype)
 
     run_on_gpus(size, program)
@@ -136,7 +165,14 @@ def test_integers_and_complex_numbers_are_reduced_on_the_gpu(per_node, monkeypat
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
 
     def program(comm):
-        for dtype, op in (("u1", "sum"), ("u1", "mean"), ("u4", "max"), ("u8", "prod"), ("i4", "mean"), ("c8", "mean")):
+        for dtype, op in (
+            ("u1", "sum"),
+            ("u1", "mean"),
+            ("u4", "max"),
+            ("u8", "prod"),
+            ("i4", "mean"),
+            ("c8", "mean"),
+        ):
             for kind in KINDS[:2]:
                 assert_as_on_cpu(comm, kind, 41, dtype, op)
 
@@ -203,7 +239,13 @@ def test_on_one_node_a_collective_is_one_kernel_and_the_host_never_waits():
 def test_without_aware_mpi_copies_are_asynchronous_and_nothing_is_allocated(monkeypatch):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
     for calls in run_on_gpus(2, repeated_calls, 1200):
-        assert {call.kind for call in calls} == {"kernel", "on device", "to host", "to device", "poll"}
+        assert {call.kind for call in calls} == {
+            "kernel",
+            "on device",
+            "to host",
+            "to device",
+            "poll",
+        }
 
 
 def on_two_nodes(is_aware):
@@ -225,7 +267,9 @@ def on_two_nodes(is_aware):
 @pytest.mark.parametrize("is_aware", [True, False])
 def test_processes_on_two_nodes(is_aware):
     program = f"from tests.comm.gpu.test_executor import on_two_nodes; on_two_nodes({is_aware})"
-    settings = {"HPCAI_GPU_MPI": "1", "STANDIN_FAULTS": "aware"} if is_aware else {"HPCAI_GPU_MPI": "0"}
+    settings = (
+        {"HPCAI_GPU_MPI": "1", "STANDIN_FAULTS": "aware"} if is_aware else {"HPCAI_GPU_MPI": "0"}
+    )
     code, _, stderr = run(4, program=("-c", program), HPCAI_RANKS_PER_NODE="2", **settings)
     assert code == 0, stderr
 
@@ -235,7 +279,9 @@ def test_processes_on_two_nodes(is_aware):
 def test_the_work_of_the_host_grows_only_with_the_messages(kind, algorithm):
     for nodes in (4, 128):
         layout = NodeLayout.of_sizes([4] * nodes)
-        schedule = table.build(layout, 5, Call(kind, 6 << 20, 4), algorithm, gpu.DEVICE_PACING, opens=False)
+        schedule = table.build(
+            layout, 5, Call(kind, 6 << 20, 4), algorithm, gpu.DEVICE_PACING, opens=False
+        )
         actions = Counter(map(type, gpu_plan.plan(schedule.steps, is_staged=False)))
         assert actions.total() <= 12 + 5 * (actions[Send] + actions[Receive])
         if "reduce" not in kind and algorithm == "hierarchical":
@@ -244,14 +290,35 @@ def test_the_work_of_the_host_grows_only_with_the_messages(kind, algorithm):
 
 
 def test_an_alltoall_along_a_rail_takes_one_copy_and_one_wait():
-    schedule = table.build(NodeLayout.of_sizes([1] * 100), 5, Call("alltoall", 1_600_000), "ring", gpu.DEVICE_PACING, opens=False)
-    actions = Counter(type(action).__name__ for action in gpu_plan.plan(schedule.steps, is_staged=False))
-    assert actions == {"Copy": 1, "Record": 1, "AwaitGpu": 1, "Send": 99, "Receive": 99, "Await": 198}
+    schedule = table.build(
+        NodeLayout.of_sizes([1] * 100),
+        5,
+        Call("alltoall", 1_600_000),
+        "ring",
+        gpu.DEVICE_PACING,
+        opens=False,
+    )
+    actions = Counter(
+        type(action).__name__ for action in gpu_plan.plan(schedule.steps, is_staged=False)
+    )
+    assert actions == {
+        "Copy": 1,
+        "Record": 1,
+        "AwaitGpu": 1,
+        "Send": 99,
+        "Receive": 99,
+        "Await": 198,
+    }
 
 
 def test_the_messages_of_a_long_array_are_longer_than_on_cpus():
     schedule = table.build(
-        NodeLayout.of_sizes([4] * 3), 0, Call("allreduce", 24 << 20, 4), "hierarchical", gpu.DEVICE_PACING, False
+        NodeLayout.of_sizes([4] * 3),
+        0,
+        Call("allreduce", 24 << 20, 4),
+        "hierarchical",
+        gpu.DEVICE_PACING,
+        False,
     )
     assert [step.span.nbytes for step in schedule.steps if isinstance(step, Send)] == [8 << 20] * 4
 
@@ -299,7 +366,10 @@ def test_a_chunk_that_would_lose_changes_is_refused(size):
 
     def program(comm):
         x = xp.asarray(np.ones((3, 2), np.float32)).T
-        with pytest.raises(ValueError, match=r"expected a GPU array in C order, got shape \(2, 3\) in Fortran order"):
+        with pytest.raises(
+            ValueError,
+            match=r"expected a GPU array in C order, got shape \(2, 3\) in Fortran order",
+        ):
             comm.reduce_scatter(x)
         comm.reduce_scatter(x.T)[...] = 7
         return comm.allgather(x.T).get().tolist()

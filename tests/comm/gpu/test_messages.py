@@ -30,7 +30,9 @@ def written_late(xp, host):
 
 
 def arrays_arrive_in_order(comm, xp):
-    """Both ranks send before they receive, between all kinds of memory, and overwrite what they have sent at once."""
+    """Both ranks send before they receive, between all kinds of memory, and overwrite what they
+    have sent at once.
+    """
     other = 1 - comm.rank
     cases = list(itertools.product(LENGTHS, (xp, np), (xp, np)))
     for i, (n, sender, _) in enumerate(cases):
@@ -57,7 +59,11 @@ def memory_is_reused_in_stream_order(comm, xp):
         y = xp.empty(5000, np.float32)
         for i, source in enumerate(sources):
             x[...] = source
-            send, receive = (message.send_bare, message.receive_bare) if i % 2 else (type(comm).isend, type(comm).irecv)
+            send, receive = (
+                (message.send_bare, message.receive_bare)
+                if i % 2
+                else (type(comm).isend, type(comm).irecv)
+            )
             requests = [receive(comm, y, other, 0), send(comm, x, other, 0)]
             for request in requests:
                 request.wait()
@@ -67,7 +73,10 @@ def memory_is_reused_in_stream_order(comm, xp):
 
 
 def a_slot_is_refilled_only_after_it_was_read(comm, xp):
-    """The sender's GPU hurries, and the receiver's lags. A slot of this size has no neighbors, so it is taken again at once."""
+    """The sender's GPU hurries, and the receiver's lags.
+
+    A slot of this size has no neighbors, so it is taken again at once.
+    """
     n = slots.BLOCK_BYTES // 4
     with xp.cuda.Stream(non_blocking=True) as stream:
         arrays = [xp.asarray(values(n, [comm.rank, i])) for i in range(4)]
@@ -91,7 +100,11 @@ def layouts_are_checked_as_on_the_host(comm, xp):
         return
     assert np.array_equal(comm.recv(xp.empty((100, 60), np.float32, order="F"), 0).get(), matrix.T)
     untouched = xp.asarray(np.ones((100, 60), np.float32))
-    for words in ("which sent 24,000 bytes, Fortran-ordered float32", "dtype and shape must be", "which sent 800 bytes"):
+    for words in (
+        "which sent 24,000 bytes, Fortran-ordered float32",
+        "dtype and shape must be",
+        "which sent 800 bytes",
+    ):
         with pytest.raises(RankMismatch, match=words):
             comm.recv(untouched, 0)
     assert untouched.get().all()
@@ -111,7 +124,9 @@ def a_rank_sends_to_itself(comm, xp):
 
 
 def calls_of_repeated_messages(comm, xp):
-    """Return the kinds of this rank's calls of CUDA in an exchange, after the same exchange has run before."""
+    """Return the kinds of this rank's calls of CUDA in an exchange, after the same exchange has run
+    before.
+    """
     other = 1 - comm.rank
     x = xp.asarray(values(9000, 0))
     y = xp.empty(9000, np.float32)
@@ -208,7 +223,14 @@ WAYS = {
 def test_between_processes(way, tmp_path):
     arguments, variables, kinds = WAYS[way]
     program = ("-c", f"import {__name__} as tests; tests.between_processes()")
-    code, printed, errors = run(2, *arguments, program=program, HPCAI_TIMEOUT_S="60", XDG_CONFIG_HOME=str(tmp_path), **variables)
+    code, printed, errors = run(
+        2,
+        *arguments,
+        program=program,
+        HPCAI_TIMEOUT_S="60",
+        XDG_CONFIG_HOME=str(tmp_path),
+        **variables,
+    )
     assert code == 0, errors
     assert set(printed.rstrip("\n").split(",")) == kinds
     assert errors.count("go through the hosts") == (way == "refused IPC")

@@ -1,4 +1,6 @@
-"""Where a process is, and by which addresses others find it; tests/comm/watchdog/test_watch.py looks at the states of processes."""
+"""Where a process is, and by which addresses others find it; tests/comm/watchdog/test_watch.py
+looks at the states of processes.
+"""
 
 import io
 import os
@@ -61,7 +63,12 @@ def test_names_may_be_of_anything(tmp_path, monkeypatch, odd):
     fields = " ".join(str(n) for n in range(4, 53))
     (tmp_path / "stat").write_text(f"77 ({odd}) T {fields}\n")
     inner = open
-    monkeypatch.setattr(host, "open", lambda path, **how: inner(tmp_path / path.rsplit("/", 1)[1], **how), raising=False)
+    monkeypatch.setattr(
+        host,
+        "open",
+        lambda path, **how: inner(tmp_path / path.rsplit("/", 1)[1], **how),
+        raising=False,
+    )
     assert host._stat(77) == ("T", "22")  # proc(5) counts them from 1
 
 
@@ -79,14 +86,24 @@ def test_without_proc_nothing_is_known(monkeypatch):
 def test_addresses_are_those_of_interfaces_but_the_loopbacks(monkeypatch):
     """Fast ones first; a bridge says the speed of what it leads to, which is this host's guests."""
     fcntl = pytest.importorskip("fcntl")
-    interfaces = {"lo": "127.0.0.1", "eth0": "10.0.0.1", "down": None, "eth0:1": "10.0.0.1", "x" * 15: "192.168.5.1"}
+    interfaces = {
+        "lo": "127.0.0.1",
+        "eth0": "10.0.0.1",
+        "down": None,
+        "eth0:1": "10.0.0.1",
+        "x" * 15: "192.168.5.1",
+    }
     interfaces |= {"docker0": "172.17.0.1", "fast": "10.9.0.1"}
     speeds = {"eth0": "1000\n", "x" * 15: "-1\n", "docker0": "40000\n", "fast": "25000\n"}
     monkeypatch.setattr(host.socket, "if_nameindex", lambda: list(enumerate(interfaces, 1)))
-    monkeypatch.setattr(host.os.path, "exists", lambda path: path == "/sys/class/net/docker0/bridge")
+    monkeypatch.setattr(
+        host.os.path, "exists", lambda path: path == "/sys/class/net/docker0/bridge"
+    )
 
     def speed(path, **how):
-        if (speed := speeds.get(path.removeprefix("/sys/class/net/").removesuffix("/speed"))) is None:
+        if (
+            speed := speeds.get(path.removeprefix("/sys/class/net/").removesuffix("/speed"))
+        ) is None:
             raise OSError("no speed")
         return io.StringIO(speed)
 

@@ -20,7 +20,11 @@ def test_the_default_key_is_made_once_and_a_named_key_never(monkeypatch, tmp_pat
     identity.make_default_key()
     key = identity.read_key(identity.key_file())
     identity.make_default_key()
-    assert (len(key), identity.read_key(tmp_path / "hpcai" / "job.key"), os.listdir(tmp_path / "hpcai")) == (64, key, ["job.key"])
+    assert (
+        len(key),
+        identity.read_key(tmp_path / "hpcai" / "job.key"),
+        os.listdir(tmp_path / "hpcai"),
+    ) == (64, key, ["job.key"])
     monkeypatch.setenv("HPCAI_JOB_KEY_FILE", str(tmp_path / "named"))
     identity.make_default_key()
     with pytest.raises(UsageError, match="named cannot be read"):
@@ -73,7 +77,12 @@ def test_a_key_in_place_of_true_is_not_shown():
 def test_the_flag_changes_no_option_and_no_file_can_seem_to_set_it(tmp_path):
     assert parser.parse(["--encrypt"]) == parser.parse([])
     (tmp_path / "a.yaml").write_text("encrypt: true")
-    for arguments in (["--encrypt=true"], ["--encrypt", "false"], ["--encryp"], ["--config", str(tmp_path / "a.yaml")]):
+    for arguments in (
+        ["--encrypt=true"],
+        ["--encrypt", "false"],
+        ["--encryp"],
+        ["--config", str(tmp_path / "a.yaml")],
+    ):
         with pytest.raises(UsageError):
             parser.parse(arguments)
 
@@ -81,7 +90,12 @@ def test_the_flag_changes_no_option_and_no_file_can_seem_to_set_it(tmp_path):
 def test_new_ranks_get_the_path_of_the_key():
     assert identity.passed_on(["python"]) == ["python"]
     identity.ask()
-    assert identity.passed_on(["python"]) == ["env", "HPCAI_ENCRYPT=1", f"HPCAI_JOB_KEY_FILE={identity.key_file()}", "python"]
+    assert identity.passed_on(["python"]) == [
+        "env",
+        "HPCAI_ENCRYPT=1",
+        f"HPCAI_JOB_KEY_FILE={identity.key_file()}",
+        "python",
+    ]
 
 
 @pytest.mark.parametrize("length", [32, 4096])

@@ -11,7 +11,14 @@ ADDRESSES = {"ib0": "10.94.0.1", "eth0": "10.93.0.1", "eth1": "192.168.7.1"}
     ("environment", "expected"),
     [
         ({}, None),
-        ({"UCX_NET_DEVICES": "all", "HPCAI_INTERFACE": "", "MPIR_CVAR_CH3_INTERFACE_HOSTNAME": "node7"}, None),
+        (
+            {
+                "UCX_NET_DEVICES": "all",
+                "HPCAI_INTERFACE": "",
+                "MPIR_CVAR_CH3_INTERFACE_HOSTNAME": "node7",
+            },
+            None,
+        ),
         ({"OMPI_MCA_btl_tcp_if_include": "eth1,ib0"}, "ib0 eth1"),
         ({"OMPI_MCA_btl_tcp_if_include": "10.93.0.0/16"}, "eth0"),
         ({"OMPI_MCA_btl_tcp_if_exclude": "lo,eth0,192.168.0.0/16"}, "ib0"),
@@ -29,7 +36,9 @@ ADDRESSES = {"ib0": "10.94.0.1", "eth0": "10.93.0.1", "eth1": "192.168.7.1"}
 def test_the_variables_limit_the_interfaces(environment, expected, monkeypatch):
     monkeypatch.setattr(host, "ipv4_interfaces", lambda: ADDRESSES)
     allowed = interfaces.allowed(environment)
-    assert allowed == (None if expected is None else {name: ADDRESSES[name] for name in expected.split()})
+    assert allowed == (
+        None if expected is None else {name: ADDRESSES[name] for name in expected.split()}
+    )
 
 
 @pytest.mark.parametrize(

@@ -10,9 +10,27 @@ from hpcai.comm.launch.launcher import Launch, launch
     "environment, rank, size, local",
     [
         ({}, 0, 1, 1),
-        ({"OMPI_COMM_WORLD_RANK": "3", "OMPI_COMM_WORLD_SIZE": "8", "OMPI_COMM_WORLD_LOCAL_SIZE": "4"}, 3, 8, 4),
+        (
+            {
+                "OMPI_COMM_WORLD_RANK": "3",
+                "OMPI_COMM_WORLD_SIZE": "8",
+                "OMPI_COMM_WORLD_LOCAL_SIZE": "4",
+            },
+            3,
+            8,
+            4,
+        ),
         ({"PMI_RANK": "1", "PMI_SIZE": "2"}, 1, 2, 2),
-        ({"SLURM_PROCID": "5", "SLURM_STEP_NUM_TASKS": "6", "SLURM_STEP_TASKS_PER_NODE": "2(x3)"}, 5, 6, 2),
+        (
+            {
+                "SLURM_PROCID": "5",
+                "SLURM_STEP_NUM_TASKS": "6",
+                "SLURM_STEP_TASKS_PER_NODE": "2(x3)",
+            },
+            5,
+            6,
+            2,
+        ),
         (  # srun --mpi=pmi2
             {
                 "PMI_RANK": "2",
@@ -66,19 +84,38 @@ def variables(text):
     return dict(word.split("=") for word in text.split())
 
 
-# Rank 5 of 8, the second of 4 on its node. PALS, Flux and Cray's plugin as their documentation and source describe them.
+# Rank 5 of 8, the second of 4 on its node. PALS, Flux and Cray's plugin as their documentation and
+# source describe them.
 PMI = "PMI_RANK=5 PMI_SIZE=8"
-STEP = "SLURM_JOB_ID=77 SLURM_PROCID=5 SLURM_STEP_NUM_TASKS=8 SLURM_LOCALID=1 SLURM_STEP_TASKS_PER_NODE=4(x2) SLURM_NODEID=1"
+STEP = (
+    "SLURM_JOB_ID=77 SLURM_PROCID=5 SLURM_STEP_NUM_TASKS=8 SLURM_LOCALID=1 "
+    "SLURM_STEP_TASKS_PER_NODE=4(x2) SLURM_NODEID=1"
+)
 CRAY = f"{PMI} PMI_LOCAL_RANK=1 PMI_LOCAL_SIZE=4 PALS_RANKID=5 PALS_LOCAL_RANKID=1 PALS_NODEID=1"
-AURORA = "PALS_APID=1bfa8ab0-3232 PALS_RANKID=5 PALS_LOCAL_RANKID=1 PALS_LOCAL_SIZE=4 PALS_NODEID=1 PMIX_RANK=5 PBS_JOBID=9.pbs"
+AURORA = (
+    "PALS_APID=1bfa8ab0-3232 PALS_RANKID=5 PALS_LOCAL_RANKID=1 PALS_LOCAL_SIZE=4 PALS_NODEID=1 "
+    "PMIX_RANK=5 PBS_JOBID=9.pbs"
+)
 FLUX = "FLUX_TASK_RANK=5 FLUX_JOB_SIZE=8 FLUX_TASK_LOCAL_ID=1 FLUX_JOB_NNODES=2"
 HYDRA = f"{PMI} MPI_LOCALRANKID=1 MPI_LOCALNRANKS=4"
-OPEN_MPI = "OMPI_COMM_WORLD_RANK=5 OMPI_COMM_WORLD_SIZE=8 OMPI_COMM_WORLD_LOCAL_RANK=1 OMPI_COMM_WORLD_LOCAL_SIZE=4"
+OPEN_MPI = (
+    "OMPI_COMM_WORLD_RANK=5 OMPI_COMM_WORLD_SIZE=8 OMPI_COMM_WORLD_LOCAL_RANK=1 "
+    "OMPI_COMM_WORLD_LOCAL_SIZE=4"
+)
 
-# What outer launchers leave: a step of daemons, one a node; a step of one shell on a Cray; a Flux job of daemons.
-DAEMONS = "SLURM_JOB_ID=77 SLURM_PROCID=1 SLURM_STEP_NUM_TASKS=2 SLURM_LOCALID=0 SLURM_STEP_TASKS_PER_NODE=1(x2)"
-SHELL = "SLURM_JOB_ID=77 SLURM_PROCID=0 SLURM_STEP_NUM_TASKS=1 PMI_RANK=0 PMI_SIZE=1 PALS_RANKID=0 PALS_APID=77.0"
-OUTER_FLUX = "FLUX_TASK_RANK=1 FLUX_JOB_SIZE=2 FLUX_TASK_LOCAL_ID=0 FLUX_JOB_NNODES=2 PMI_RANK=1 PMI_SIZE=2"
+# What outer launchers leave: a step of daemons, one a node; a step of one shell on a Cray; a Flux
+# job of daemons.
+DAEMONS = (
+    "SLURM_JOB_ID=77 SLURM_PROCID=1 SLURM_STEP_NUM_TASKS=2 SLURM_LOCALID=0 "
+    "SLURM_STEP_TASKS_PER_NODE=1(x2)"
+)
+SHELL = (
+    "SLURM_JOB_ID=77 SLURM_PROCID=0 SLURM_STEP_NUM_TASKS=1 PMI_RANK=0 PMI_SIZE=1 PALS_RANKID=0 "
+    "PALS_APID=77.0"
+)
+OUTER_FLUX = (
+    "FLUX_TASK_RANK=1 FLUX_JOB_SIZE=2 FLUX_TASK_LOCAL_ID=0 FLUX_JOB_NNODES=2 PMI_RANK=1 PMI_SIZE=2"
+)
 
 STARTS = {
     "srun with Cray's plugin": (f"{STEP} {CRAY} PALS_APID=77.0", launcher.SRUN),
@@ -95,7 +132,10 @@ STARTS = {
     "MPICH's mpiexec in Flux": (f"{OUTER_FLUX} {HYDRA}", launcher.HYDRA),
     "MPICH's mpiexec in a shell's step": (f"{SHELL} {HYDRA}", launcher.HYDRA),
     "mpirun in Slurm on a Cray": (f"{SHELL} {DAEMONS} {OPEN_MPI}", launcher.OPEN_MPI),
-    "mpirun with daemons from PALS": (f"PALS_RANKID=1 PALS_LOCAL_SIZE=1 PBS_JOBID=9.pbs {OPEN_MPI}", launcher.OPEN_MPI),
+    "mpirun with daemons from PALS": (
+        f"PALS_RANKID=1 PALS_LOCAL_SIZE=1 PBS_JOBID=9.pbs {OPEN_MPI}",
+        launcher.OPEN_MPI,
+    ),
 }
 
 
@@ -107,13 +147,17 @@ def test_the_innermost_launcher_counts(start):
 
 @pytest.mark.parametrize("outer", ["", SHELL, f"{DAEMONS} PMI_RANK=1 PMI_SIZE=2"])
 def test_pals_without_pmi_gives_a_lower_bound_of_the_size(outer):
-    assert launch(variables(f"{outer} {AURORA}")) == Launch(launcher.PALS.name, 5, 6, 4, 1, knows_size=False)
+    assert launch(variables(f"{outer} {AURORA}")) == Launch(
+        launcher.PALS.name, 5, 6, 4, 1, knows_size=False
+    )
     first = launch(variables(f"{outer} {AURORA} PALS_RANKID=0 PALS_LOCAL_RANKID=0"))
     assert (first.size, first.knows_size) == (4, False)
 
 
 def test_a_batch_script_is_no_rank():
-    assert launch(variables("PBS_JOBID=9.pbs PBS_NODEFILE=/nodes FLUX_URI=local:///run SLURM_PROCID=0")) == Launch("", 0, 1, 1)
+    assert launch(
+        variables("PBS_JOBID=9.pbs PBS_NODEFILE=/nodes FLUX_URI=local:///run SLURM_PROCID=0")
+    ) == Launch("", 0, 1, 1)
 
 
 @pytest.fixture
@@ -121,7 +165,11 @@ def started(monkeypatch):
     """Give this process a launcher's variables and ancestors."""
 
     def start(text, ancestors=()):
-        for name in [name for name in os.environ if name.startswith(("PMI", "OMPI_COMM", "MPI_LOCAL", "SLURM_"))]:
+        for name in [
+            name
+            for name in os.environ
+            if name.startswith(("PMI", "OMPI_COMM", "MPI_LOCAL", "SLURM_"))
+        ]:
             monkeypatch.delenv(name)
         for name, value in variables(text).items():
             monkeypatch.setenv(name, value)

@@ -8,8 +8,10 @@ import pytest
 
 from hpcai.comm.launch import library_search
 
-NOTHING = "cannot load MPI library\n/venv/lib/libmpi.so: cannot open shared object file: No such file or directory\n" + (
-    "libmpi.so.12: cannot open shared object file: No such file or directory"
+NOTHING = (
+    "cannot load MPI library\n"
+    "/venv/lib/libmpi.so: cannot open shared object file: No such file or directory\n"
+    + ("libmpi.so.12: cannot open shared object file: No such file or directory")
 )
 
 
@@ -27,7 +29,9 @@ def test_no_library_is_installed():
 @pytest.mark.parametrize("name", library_search.MODULES)
 def test_a_site_has_modules(monkeypatch, name):
     monkeypatch.setenv(name, "/modules")
-    assert library_search.absent(NOTHING).startswith("no MPI library was found: `module load` your site's MPI first")
+    assert library_search.absent(NOTHING).startswith(
+        "no MPI library was found: `module load` your site's MPI first"
+    )
 
 
 def test_a_library_lacks_another():
@@ -46,10 +50,18 @@ def test_debians_mpich_is_linked_to(monkeypatch):
 
 @pytest.mark.skipif(not shutil.which("cc"), reason="there is no compiler")
 def test_a_library_is_found_where_programs_look(tmp_path):
-    subprocess.run(["cc", "-shared", "-o", tmp_path / "libmpich.so.12", "-x", "c", "/dev/null"], check=True)
-    program = "from hpcai.comm.launch import library_search; print(library_search.absent('nothing'))"
+    subprocess.run(
+        ["cc", "-shared", "-o", tmp_path / "libmpich.so.12", "-x", "c", "/dev/null"], check=True
+    )
+    program = (
+        "from hpcai.comm.launch import library_search; print(library_search.absent('nothing'))"
+    )
     done = subprocess.run(
-        [sys.executable, "-c", program], env={"LD_LIBRARY_PATH": str(tmp_path)}, capture_output=True, text=True, check=True
+        [sys.executable, "-c", program],
+        env={"LD_LIBRARY_PATH": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        check=True,
     )
     assert done.stdout.startswith(f"MPICH is here as {tmp_path}/libmpich.so.12, ")
     assert done.stdout.count("\n") == 1

@@ -1,4 +1,7 @@
-"""Starts that cannot work. PALS, Flux and Cray's MPI are stood in for by their documented variables and names."""
+"""Starts that cannot work.
+
+PALS, Flux and Cray's MPI are stood in for by their documented variables and names.
+"""
 
 import functools
 import subprocess
@@ -14,7 +17,10 @@ from hpcai.comm.transport.mpi import library
 from hpcai.errors import LaunchError
 from tests.command import environment, needs_mpirun, run
 
-CRAY = "MPI VERSION    : CRAY MPICH version 8.1.25.17 (ANL base 3.4a2)\nMPI BUILD INFO : Sun Feb 26 15:15 2023\n"
+CRAY = (
+    "MPI VERSION    : CRAY MPICH version 8.1.25.17 (ANL base 3.4a2)\n"
+    "MPI BUILD INFO : Sun Feb 26 15:15 2023\n"
+)
 
 
 @pytest.mark.parametrize(
@@ -30,7 +36,9 @@ CRAY = "MPI VERSION    : CRAY MPICH version 8.1.25.17 (ANL base 3.4a2)\nMPI BUIL
 )
 def test_the_message_says_what_to_type(monkeypatch, row, name, command):
     monkeypatch.setenv("CRAYPE_VERSION", "2.7.30")
-    message = mismatch.wrong_launcher(Launch(row.name, 0, 8, 4), name, "each process is rank 0 of 1")
+    message = mismatch.wrong_launcher(
+        Launch(row.name, 0, 8, 4), name, "each process is rank 0 of 1"
+    )
     assert f"Start with {command}," in message
     assert 'MPICC="cc -shared" pip install' in message
 
@@ -38,17 +46,30 @@ def test_the_message_says_what_to_type(monkeypatch, row, name, command):
 @pytest.mark.parametrize("per_node, speakers", [(4, [0]), (1, [1])])
 def test_one_process_of_pals_refuses_though_none_knows_the_size(per_node, speakers):
     def launched(rank):
-        numbers = {"PALS_RANKID": rank, "PALS_LOCAL_RANKID": rank % per_node, "PALS_LOCAL_SIZE": per_node}
+        numbers = {
+            "PALS_RANKID": rank,
+            "PALS_LOCAL_RANKID": rank % per_node,
+            "PALS_LOCAL_SIZE": per_node,
+        }
         return launcher.launch({name: str(number) for name, number in numbers.items()})
 
-    assert [rank for rank in range(8) if launched(rank).size > 1 and mismatch.speaks(launched(rank))] == speakers
+    assert [
+        rank for rank in range(8) if launched(rank).size > 1 and mismatch.speaks(launched(rank))
+    ] == speakers
 
 
 @pytest.mark.parametrize(
     "failing, everywhere, printing",
-    [(range(8), False, [0, 4]), (range(8), True, [0]), ([1, 2, 3], False, [1]), ([3, 4, 5], False, [3, 4])],
+    [
+        (range(8), False, [0, 4]),
+        (range(8), True, [0]),
+        ([1, 2, 3], False, [1]),
+        ([3, 4, 5], False, [3, 4]),
+    ],
 )
-def test_an_error_of_the_start_is_printed_by_rank_0_and_later_once_a_node(monkeypatch, tmp_path, failing, everywhere, printing):
+def test_an_error_of_the_start_is_printed_by_rank_0_and_later_once_a_node(
+    monkeypatch, tmp_path, failing, everywhere, printing
+):
     naps = {}
     printed = []
     for rank in failing:
@@ -72,7 +93,9 @@ def test_an_error_of_the_start_is_printed_by_rank_0_and_later_once_a_node(monkey
     ],
 )
 @pytest.mark.parametrize("amd, gtl", [(True, "hsa"), (False, "cuda")])
-def test_crays_mpi_without_its_gtl_is_refused_before_it_aborts(monkeypatch, tmp_path, version, support, mapped, starts, amd, gtl):
+def test_crays_mpi_without_its_gtl_is_refused_before_it_aborts(
+    monkeypatch, tmp_path, version, support, mapped, starts, amd, gtl
+):
     (tmp_path / "proc/self").mkdir(parents=True)
     (tmp_path / "proc/self/maps").write_text(f"7f00-7f10 r-xp 00000000 08:01 42      {mapped}\n")
     monkeypatch.setattr(host, "_ROOT", tmp_path)
@@ -91,15 +114,24 @@ def test_crays_mpi_without_its_gtl_is_refused_before_it_aborts(monkeypatch, tmp_
 
 
 def test_the_name_of_crays_mpi():
-    assert library._name(SimpleNamespace(Get_library_version=lambda: CRAY)) == "CRAY MPICH version 8.1.25.17 (ANL base 3.4a2)"
+    assert (
+        library._name(SimpleNamespace(Get_library_version=lambda: CRAY))
+        == "CRAY MPICH version 8.1.25.17 (ANL base 3.4a2)"
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "text, name",
     [
-        ("PALS_RANKID={0} PALS_LOCAL_RANKID={0} PALS_LOCAL_SIZE=2", "PALS's mpiexec started several processes"),
-        ("FLUX_TASK_RANK={0} FLUX_TASK_LOCAL_ID={0} FLUX_JOB_SIZE=2", "flux run started 2 processes"),
+        (
+            "PALS_RANKID={0} PALS_LOCAL_RANKID={0} PALS_LOCAL_SIZE=2",
+            "PALS's mpiexec started several processes",
+        ),
+        (
+            "FLUX_TASK_RANK={0} FLUX_TASK_LOCAL_ID={0} FLUX_JOB_SIZE=2",
+            "flux run started 2 processes",
+        ),
     ],
 )
 def test_processes_that_would_each_run_alone_end_with_one_line_in_all(text, name):
@@ -107,7 +139,11 @@ def test_processes_that_would_each_run_alone_end_with_one_line_in_all(text, name
     processes = []
     for rank in range(2):
         variables = environment(**dict(word.split("=") for word in text.format(rank).split()))
-        processes.append(subprocess.Popen(command, env=variables, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True))
+        processes.append(
+            subprocess.Popen(
+                command, env=variables, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+            )
+        )
     (line,) = "".join(process.communicate(timeout=150)[0] for process in processes).splitlines()
     assert line.startswith(f"LaunchError: {name}, but")
     assert [process.returncode for process in processes] == [1, 1]

@@ -13,8 +13,14 @@ from hpcai.errors import UsageError
     [
         ("-n 4 python train.py -n 8", [(4, "train")]),
         ("python train.py", [(0, "train")]),
-        ("--bind-to none -np 1 python3.11 -u a/learner.py : -np 10 ./solver -n 3", [(1, "learner"), (10, "solver")]),
-        ("-ppn 2 -n 2 -host a -env X 1 -env Y=2 ./a : --n 3 -x Z --oversubscribe /bin/sh b", [(2, "a"), (3, "sh")]),
+        (
+            "--bind-to none -np 1 python3.11 -u a/learner.py : -np 10 ./solver -n 3",
+            [(1, "learner"), (10, "solver")],
+        ),
+        (
+            "-ppn 2 -n 2 -host a -env X 1 -env Y=2 ./a : --n 3 -x Z --oversubscribe /bin/sh b",
+            [(2, "a"), (3, "sh")],
+        ),
         ("-n 1 python -c pass : ./solver", [(1, "python"), (0, "solver")]),
     ],
 )
@@ -23,7 +29,9 @@ def test_a_command_line_gives_sizes_and_names(line, expected):
 
 
 def test_a_file_of_programs_is_read_from_the_launchers_folder(tmp_path):
-    (tmp_path / "job").write_text("# the learner\n-n 2 python learner.py\n\n-n 6 ./solver  # : six\n")
+    (tmp_path / "job").write_text(
+        "# the learner\n-n 2 python learner.py\n\n-n 6 ./solver  # : six\n"
+    )
     assert programs.parse(["-configfile", "job"], tmp_path) == [(2, "learner"), (6, "solver")]
 
 
@@ -45,14 +53,17 @@ def test_sizes_count_only_if_they_add_up(monkeypatch, commands, variables, expec
 
 
 @pytest.mark.parametrize(
-    "text, words", [("1,3", "add up to the job's size, 5"), ("1;4", "such as 1,10"), ("0,5", "such as 1,10")]
+    "text, words",
+    [("1,3", "add up to the job's size, 5"), ("1;4", "such as 1,10"), ("0,5", "such as 1,10")],
 )
 def test_wrong_sizes_are_refused(text, words):
     with pytest.raises(UsageError, match=words):
         programs.launched(5, {"HPCAI_PROGRAM_SIZES": text})
 
 
-@pytest.mark.parametrize("arguments", [[], ["-configfile", "absent"]], ids=["the launcher", "its file"])
+@pytest.mark.parametrize(
+    "arguments", [[], ["-configfile", "absent"]], ids=["the launcher", "its file"]
+)
 def test_no_programs_are_known_if_the_launcher_or_its_file_is_gone(monkeypatch, arguments):
     beyond_pid_max = 2**22 + 1
     monkeypatch.setattr(programs.host, "ancestors", lambda pid: [beyond_pid_max])

@@ -1,4 +1,6 @@
-"""The relay between a rank and Slurm, run in this process; test_pmi.py starts it as a separate process."""
+"""The relay between a rank and Slurm, run in this process; test_pmi.py starts it as a separate
+process.
+"""
 
 import runpy
 import socket

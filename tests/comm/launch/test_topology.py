@@ -14,14 +14,24 @@ def describe(folder, files):
 
 @pytest.fixture
 def two_sockets(tmp_path, monkeypatch):
-    """16 cores with 2 threads each; 4 cores share a cache, 8 a NUMA node; a third NUMA node has only memory."""
-    files = {"node/node0/cpulist": "0-7,16-23", "node/node1/cpulist": "8-15,24-31", "node/node2/cpulist": ""}
+    """16 cores with 2 threads each; 4 cores share a cache, 8 a NUMA node; a third NUMA node has
+    only memory.
+    """
+    files = {
+        "node/node0/cpulist": "0-7,16-23",
+        "node/node1/cpulist": "8-15,24-31",
+        "node/node2/cpulist": "",
+    }
     for cpu in range(32):
         core = cpu % 16
         first = cpu % 16 // 4 * 4
         files |= {f"cpu/cpu{cpu}/cache/index{i}/level": level for i, level in enumerate((1, 3, 2))}
-        files |= {f"cpu/cpu{cpu}/cache/index{i}/shared_cpu_list": f"{core},{core + 16}" for i in (0, 2)}
-        files[f"cpu/cpu{cpu}/cache/index1/shared_cpu_list"] = f"{first}-{first + 3},{first + 16}-{first + 19}"
+        files |= {
+            f"cpu/cpu{cpu}/cache/index{i}/shared_cpu_list": f"{core},{core + 16}" for i in (0, 2)
+        }
+        files[f"cpu/cpu{cpu}/cache/index1/shared_cpu_list"] = (
+            f"{first}-{first + 3},{first + 16}-{first + 19}"
+        )
     describe(tmp_path, files)
     monkeypatch.setattr(topology, "_SYSTEM", tmp_path)
 
@@ -46,6 +56,11 @@ def test_the_fastest_link_is_no_bridge_and_no_port_that_is_down(tmp_path, monkey
     net = {"eth0/speed": 25000, "eth1/speed": -1, "br0/speed": 400000, "br0/bridge/id": 0}
     describe(tmp_path / "sys/class/net", net)
     assert host.fastest_link() == (25e9, "eth0")
-    ports = {"1/state": "4: ACTIVE", "1/rate": "100 Gb/sec (4X EDR)", "2/state": "1: DOWN", "2/rate": "200 Gb/sec (4X HDR)"}
+    ports = {
+        "1/state": "4: ACTIVE",
+        "1/rate": "100 Gb/sec (4X EDR)",
+        "2/state": "1: DOWN",
+        "2/rate": "200 Gb/sec (4X HDR)",
+    }
     describe(tmp_path / "sys/class/infiniband/mlx5_0/ports", ports)
     assert host.fastest_link() == (100e9, "mlx5_0")

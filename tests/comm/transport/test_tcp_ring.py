@@ -30,9 +30,12 @@ both_links = pytest.mark.parametrize("link", [LinkKind.CONNECTIONS, LinkKind.ZER
 
 @pytest.fixture(autouse=True)
 def unknown(monkeypatch):
-    """What one test finds out about the network does not hold for the next one, and what is only slow is there."""
+    """What one test finds out about the network does not hold for the next one, and what is only
+    slow is there.
+    """
     monkeypatch.setattr(tcp_ring, "reach", tcp_ring.Reach())
-    monkeypatch.setattr(tcp_ring, "HANDSHAKE_S", 60.0)  # on a busy machine neighbors may take their time
+    # on a busy machine neighbors may take their time
+    monkeypatch.setattr(tcp_ring, "HANDSHAKE_S", 60.0)
     monkeypatch.setattr(tcp_ring.interfaces, "OF_MESSAGES", ())
 
 
@@ -46,7 +49,10 @@ def tcp_pair():
 
 
 class Rank:
-    """A native executor without MPI, whose neighbors are the test. progress: stands for MPI's, and is called in waits."""
+    """A native executor without MPI, whose neighbors are the test.
+
+    progress: stands for MPI's, and is called in waits.
+    """
 
     def __init__(self):
         (own_right, self.right), (own_left, self.left) = tcp_pair(), tcp_pair()
@@ -66,7 +72,9 @@ class Rank:
         schedule = builder.finish(False)
         rows = np.array([native_executor._row(step) for step in schedule.steps], np.int64)
         code = FOLD_CODES[x.dtype]
-        self.executor.add(1, rows.tobytes(), b"", schedule.scratch_bytes, code, code, 0, False, int(link))
+        self.executor.add(
+            1, rows.tobytes(), b"", schedule.scratch_bytes, code, code, 0, False, int(link)
+        )
         return self.executor.run(1, native.address(x), x)
 
 
@@ -89,14 +97,25 @@ def test_bytes_may_be_cut_anywhere(rank):
     rank.progress = lambda: pieces and rank.left.sendall(pieces.pop(0))
     x = np.zeros(100, np.uint8)
     assert (
-        rank.run(x, LinkKind.CONNECTIONS, ("receive", 50, 100), ("receive", 0, 1), ("receive", 1, 50), ("send", 0, 100)) == DONE
+        rank.run(
+            x,
+            LinkKind.CONNECTIONS,
+            ("receive", 50, 100),
+            ("receive", 0, 1),
+            ("receive", 1, 50),
+            ("send", 0, 100),
+        )
+        == DONE
     )
     assert read(rank.right, 100) == x.tobytes() == raw[50:] + raw[:50]
 
 
 @both_links
 def test_a_receive_overwrites_bytes_only_after_they_were_sent(rank, link):
-    """Its bytes are there at once, and the right neighbor takes its time. Without a copy the connection refers to the array."""
+    """Its bytes are there at once, and the right neighbor takes its time.
+
+    Without a copy the connection refers to the array.
+    """
     x = np.random.default_rng(0).integers(1, 256, 1 << 20, np.uint8)
     sent = x.tobytes()
     got = bytearray()
@@ -173,7 +192,9 @@ def connected(hosts, program):
     layout = NodeLayout(hosts)
 
     def body(comm):
-        connections = tcp_ring.connect(comm.transport, Place(layout, comm.rank, layout.smallest).rail)
+        connections = tcp_ring.connect(
+            comm.transport, Place(layout, comm.rank, layout.smallest).rail
+        )
         try:
             return program(comm, connections)
         finally:
@@ -184,7 +205,12 @@ def connected(hosts, program):
 
 @pytest.mark.parametrize(
     ("hosts", "left"),
-    [("ab", [1, 0]), ("aabbcc", [4, 5, 0, 1, 2, 3]), ("ababa", [1, 0, 3, 2, None]), (range(32), [31, *range(31)])],
+    [
+        ("ab", [1, 0]),
+        ("aabbcc", [4, 5, 0, 1, 2, 3]),
+        ("ababa", [1, 0, 3, 2, None]),
+        (range(32), [31, *range(31)]),
+    ],
 )
 def test_each_rank_of_a_rail_is_connected_to_the_right_and_from_the_left(hosts, left):
     def program(comm, connections):
@@ -205,7 +231,9 @@ def fallen_back(comm, connections):
 def test_no_rank_has_connections_if_one_may_not_listen(monkeypatch):
     inner = keyed.listener
     listens = iter([True, False, True])
-    monkeypatch.setattr(keyed, "listener", lambda backlog: inner(backlog) if next(listens) else None)
+    monkeypatch.setattr(
+        keyed, "listener", lambda backlog: inner(backlog) if next(listens) else None
+    )
     connected("abc", fallen_back)
 
 
@@ -213,22 +241,39 @@ def test_an_interface_that_does_not_exist_is_named(monkeypatch, capfd):
     monkeypatch.setenv("HPCAI_INTERFACE", "nonsense0")
     monkeypatch.setattr(keyed, "listener", None)
     connected("abc", fallen_back)
-    assert capfd.readouterr().err.count(f"for $HPCAI_INTERFACE on every host, got none on {socket.gethostname()}") == 1
+    assert (
+        capfd.readouterr().err.count(
+            f"for $HPCAI_INTERFACE on every host, got none on {socket.gethostname()}"
+        )
+        == 1
+    )
 
 
 def test_only_allowed_addresses_are_offered_and_own_ones_are_not_dialed(monkeypatch):
     tried = []
     networks = threading.local()
-    monkeypatch.setattr(tcp_ring.interfaces, "allowed", lambda: {"ib0": "192.0.2.1", "docker0": "192.0.2.2"})
+    monkeypatch.setattr(
+        tcp_ring.interfaces, "allowed", lambda: {"ib0": "192.0.2.1", "docker0": "192.0.2.2"}
+    )
     monkeypatch.setattr(tcp_ring.host, "ipv4_addresses", lambda: ["192.0.2.2"])
-    monkeypatch.setattr(tcp_ring.host, "network_id", lambda: networks.__dict__.setdefault("id", os.urandom(8).hex()))
-    monkeypatch.setattr(tcp_ring, "_dial", lambda endpoints, *more: tried.extend(address for address, _ in endpoints))
+    monkeypatch.setattr(
+        tcp_ring.host, "network_id", lambda: networks.__dict__.setdefault("id", os.urandom(8).hex())
+    )
+    monkeypatch.setattr(
+        tcp_ring,
+        "_dial",
+        lambda endpoints, *more: tried.extend(address for address, _ in endpoints),
+    )
     connected("ab", fallen_back)
     assert tried == ["192.0.2.1"] * 2
 
 
 def test_a_failed_connect_is_not_tried_again(monkeypatch, capfd):
-    """A host that drops packets costs the time once, not for each communicator, and nobody waits to accept. One line says so."""
+    """A host that drops packets costs the time once, not for each communicator, and nobody waits to
+    accept.
+
+    One line says so.
+    """
     calls = []
 
     def dropped(*arguments, timeout):
@@ -250,10 +295,16 @@ def test_a_peer_without_the_key_is_rejected(side, monkeypatch):
     monkeypatch.setattr(tcp_ring, "HANDSHAKE_S", 0.3)
     if side == "caller":
         inner = tcp_ring._dial
-        monkeypatch.setattr(tcp_ring, "_dial", lambda endpoints, hello, opened: inner(endpoints, bytes(32), opened))
+        monkeypatch.setattr(
+            tcp_ring, "_dial", lambda endpoints, hello, opened: inner(endpoints, bytes(32), opened)
+        )
     else:
         inner = tcp_ring._accept
-        monkeypatch.setattr(tcp_ring, "_accept", lambda listener, key, hello, opened: inner(listener, bytes(32), hello, opened))
+        monkeypatch.setattr(
+            tcp_ring,
+            "_accept",
+            lambda listener, key, hello, opened: inner(listener, bytes(32), hello, opened),
+        )
     assert connected("ab", fallen_back)[0].closed
 
 
@@ -294,7 +345,9 @@ def test_unauthenticated_peers_do_not_disturb_the_handshake(monkeypatch):
                 assert stranger.recv(100) == b""
 
 
-@pytest.mark.parametrize(("variable", "value"), [("HPCAI_CONNECTIONS", "0"), ("OMPI_MCA_mpi_ft_enable", "1")])
+@pytest.mark.parametrize(
+    ("variable", "value"), [("HPCAI_CONNECTIONS", "0"), ("OMPI_MCA_mpi_ft_enable", "1")]
+)
 def test_no_connections_if_disabled_or_under_ulfm(variable, value, monkeypatch):
     monkeypatch.setenv(variable, value)
     assert not tcp_ring.may_connect()

@@ -14,45 +14,86 @@ STACK = [f"program.py:{line} busy" for line in (10, 20)]
 
 
 def doing(text="allreduce of float64[3] (call 2)", ranks="ranks 0, 1", waited_s=0.0, path=()):
-    return {"text": text, "place": "program.py:9 main", "path": list(path), "ranks": ranks, "waited_s": waited_s}
+    return {
+        "text": text,
+        "place": "program.py:9 main",
+        "path": list(path),
+        "ranks": ranks,
+        "waited_s": waited_s,
+    }
 
 
 def answered(*calls, stacks=(("MainThread", STACK),), count=0):
-    return RankAnswer({"calls": list(calls), "stacks": [list(stack) for stack in stacks], "made": count}, True, "", REMOTE)
+    return RankAnswer(
+        {"calls": list(calls), "stacks": [list(stack) for stack in stacks], "made": count},
+        True,
+        "",
+        REMOTE,
+    )
 
 
 @pytest.mark.parametrize(
     "answer, words",
     [
-        (RankAnswer(None, False, "T", REMOTE), "frozen: process 4711 on node7 is stopped (state T, as by SIGSTOP)"),
-        (RankAnswer(None, True, "t", REMOTE), "frozen: process 4711 on node7 is stopped (state t, as by SIGSTOP)"),
-        (RankAnswer(None, False, "T", SILENT), "frozen: process 4711 on node7 is stopped (state T, as by SIGSTOP)"),
+        (
+            RankAnswer(None, False, "T", REMOTE),
+            "frozen: process 4711 on node7 is stopped (state T, as by SIGSTOP)",
+        ),
+        (
+            RankAnswer(None, True, "t", REMOTE),
+            "frozen: process 4711 on node7 is stopped (state t, as by SIGSTOP)",
+        ),
+        (
+            RankAnswer(None, False, "T", SILENT),
+            "frozen: process 4711 on node7 is stopped (state T, as by SIGSTOP)",
+        ),
         (RankAnswer(None, False, "gone", REMOTE), "dead: process 4711 on node7 has ended"),
         (RankAnswer(None, True, "Z", SILENT), "dead: process 4711 on node7 has ended"),
         (RankAnswer(None, False, "X", REMOTE), "dead: process 4711 on node7 has ended"),
-        (RankAnswer(None, True, "D", REMOTE), "frozen in I/O: process 4711 on node7 waits for a device (state D)"),
-        (RankAnswer(None, False, "D", SILENT), "frozen in I/O: process 4711 on node7 waits for a device (state D)"),
+        (
+            RankAnswer(None, True, "D", REMOTE),
+            "frozen in I/O: process 4711 on node7 waits for a device (state D)",
+        ),
+        (
+            RankAnswer(None, False, "D", SILENT),
+            "frozen in I/O: process 4711 on node7 waits for a device (state D)",
+        ),
         (
             RankAnswer(None, False, "S", SILENT),
-            "silent: it could open no socket by which to answer; process 4711 on node7 is in state S",
+            "silent: it could open no socket by which to answer; process 4711 on node7 is in "
+            "state S",
         ),
         (RankAnswer(None, False, "", SILENT), "silent: it could open no socket by which to answer"),
         (
             RankAnswer(None, True, "R", REMOTE),
-            "silent: process 4711 on node7 lives (state R) but does not answer; native code may keep Python's lock",
+            "silent: process 4711 on node7 lives (state R) but does not answer; native code may "
+            "keep Python's lock",
         ),
         (
             RankAnswer(None, False, "S"),
-            "silent: its process lives (state S) but does not answer; native code may keep Python's lock",
+            "silent: its process lives (state S) but does not answer; native code may keep "
+            "Python's lock",
         ),
         (
             RankAnswer(None, True, "", REMOTE),
             "frozen or overloaded: node7 takes calls, but process 4711 on node7 does not answer",
         ),
-        (RankAnswer(None, True), "frozen or overloaded: its host takes calls, but its process does not answer"),
-        (RankAnswer(None, False, "", REMOTE), "dead or unreachable: no connection to process 4711 on node7"),
-        (RankAnswer(None, False, UNASKED, REMOTE), "not asked: the report ran out of time or descriptors"),
-        (RankAnswer(None, False, SILENT_HOST, SILENT), "silent: it could open no socket by which to answer"),
+        (
+            RankAnswer(None, True),
+            "frozen or overloaded: its host takes calls, but its process does not answer",
+        ),
+        (
+            RankAnswer(None, False, "", REMOTE),
+            "dead or unreachable: no connection to process 4711 on node7",
+        ),
+        (
+            RankAnswer(None, False, UNASKED, REMOTE),
+            "not asked: the report ran out of time or descriptors",
+        ),
+        (
+            RankAnswer(None, False, SILENT_HOST, SILENT),
+            "silent: it could open no socket by which to answer",
+        ),
         (RankAnswer(None), "dead or unreachable: no connection to its process"),
     ],
 )
@@ -75,7 +116,11 @@ def test_a_rank_that_gave_no_answer(answer, words):
             None,
         ),
         (
-            answered(doing(waited_s=1.0, ranks="ranks 4-6"), doing("barrier (call 9)", waited_s=3.0), stacks=()),
+            answered(
+                doing(waited_s=1.0, ranks="ranks 4-6"),
+                doing("barrier (call 9)", waited_s=3.0),
+                stacks=(),
+            ),
             "waiting 1.0 s in allreduce of float64[3] (call 2) of ranks 4-6 at program.py:9 main",
             None,
         ),
@@ -88,7 +133,9 @@ def test_a_rank_that_gave_no_answer(answer, words):
         (
             answered(stacks=[("MainThread", STACK), ("other", STACK[1:])]),
             "alive and at work (collectives called so far: 0)\n"
-            "  in MainThread: program.py:10 busy\n    called by program.py:20 busy\n  in other: program.py:20 busy",
+            "  in MainThread: program.py:10 busy\n"
+            "    called by program.py:20 busy\n"
+            "  in other: program.py:20 busy",
             "alive and at work at program.py:10 busy",
         ),
         (
@@ -141,18 +188,29 @@ def test_late_ranks_are_the_members_that_do_not_wait_in_this_communicator():
 
 def test_the_report_begins_with_the_likely_causes_and_ends_with_advice(monkeypatch):
     monkeypatch.setattr(findings.socket, "gethostname", lambda: "node7")
-    answers = {0: answered(doing(waited_s=1.0)), 1: answered(stacks=()), 2: RankAnswer(None), 3: answered(stacks=())}
+    answers = {
+        0: answered(doing(waited_s=1.0)),
+        1: answered(stacks=()),
+        2: RankAnswer(None),
+        3: answered(stacks=()),
+    }
     waiting = "waiting 1.0 s in allreduce of float64[3] (call 2) of ranks 0, 1 at program.py:9 main"
     work = "alive and at work (collectives called so far: 0)"
     dead = "dead or unreachable: no connection to its process"
-    advice = "if only slow, wait longer than 2.5 s: --stall-timeout of hpcai.train, or $HPCAI_TIMEOUT_S"
+    advice = (
+        "if only slow, wait longer than 2.5 s: --stall-timeout of hpcai.train, or $HPCAI_TIMEOUT_S"
+    )
     assert findings.report(answers, iter([1, 2, 3]), 2.5) == [
         f"rank 2: {dead}",
         f"ranks 1, 3: {work}",
         f"rank 0: {waiting}",
         f"ranks 1, 3 answered, so they are alive; {advice}",
     ]
-    assert findings.report(answers, [2], 2.5) == [f"rank 2: {dead}", f"ranks 1, 3: {work}", f"rank 0: {waiting}"]
+    assert findings.report(answers, [2], 2.5) == [
+        f"rank 2: {dead}",
+        f"ranks 1, 3: {work}",
+        f"rank 0: {waiting}",
+    ]
     assert findings.report(answers, [3], 2.5)[-1] == f"rank 3 answered, so it is alive; {advice}"
 
 

@@ -31,7 +31,10 @@ def test_one_frozen_host_of_8_is_named_and_no_other(prefix, tmp_path):  # noqa: 
     program.write_text(PROGRAM)
     size = HOSTS * PER_HOST
     with job(prefix, tmp_path, HOSTS, PER_HOST, program, tmp_path) as process:
-        wait_for(lambda: process.poll() is not None or len(list(tmp_path.glob("ready*"))) == size, limit=400)
+        wait_for(
+            lambda: process.poll() is not None or len(list(tmp_path.glob("ready*"))) == size,
+            limit=400,
+        )
         assert process.poll() is None, log.read_text()
         signal_all(f"{prefix}-host{FROZEN}", signal.SIGSTOP)
         (tmp_path / "go").touch()
@@ -44,7 +47,9 @@ def test_one_frozen_host_of_8_is_named_and_no_other(prefix, tmp_path):  # noqa: 
     headline, *lines = re.findall(r"^\[rank 0\] (.*)", text, re.MULTILINE)
     assert text.count("StallError") == 1, text
     assert headline.endswith(f"for {frozen}, which did not come, on host{FROZEN}"), text
-    assert lines[0].startswith(f"{frozen} on host{FROZEN}: frozen or overloaded: host{FROZEN} takes calls"), text
+    assert lines[0].startswith(
+        f"{frozen} on host{FROZEN}: frozen or overloaded: host{FROZEN} takes calls"
+    ), text
     assert all(": waiting" in line for line in lines[1:]), text
     assert f"ranks 0-{first - 1}, {last + 1}-{size - 1} on 7 hosts (host[0-4,6-7]): waiting" in text
     assert text.count("kept others waiting") <= 1, text

@@ -18,7 +18,9 @@ TRANSPORT = os.path.join(stacks.COMM, "transport", "mpi", "requests.py")
 
 
 def standing(*frames, **names):
-    """The innermost frame of a stack that is as said, from the outermost frame on: (file, name, self or None)."""
+    """The innermost frame of a stack that is as said, from the outermost frame on: (file, name,
+    self or None).
+    """
     names = dict(names)
     inner = "sys._getframe()"
     for i, (file, name, this) in reversed(list(enumerate(frames))):
@@ -59,20 +61,33 @@ def test_a_thread_in_no_call():
     assert stacks.current(standing(MAIN, (COMMUNICATOR, "allreduce", None)), []) is None
 
 
-@pytest.mark.parametrize("kind", ["allreduce", "barrier", "split", "split_by_node", "leave", "allgather_each"])
+@pytest.mark.parametrize(
+    "kind", ["allreduce", "barrier", "split", "split_by_node", "leave", "allgather_each"]
+)
 def test_a_collective_is_named_as_its_program_called_it(kind):
     outer = comm()
-    call = stacks.current(standing(MAIN, (COMMUNICATOR, kind, outer), (COMMUNICATOR, "_collective", outer)), [])
-    expected = "left (its program ended)" if kind == "leave" else f"{kind.removesuffix('_each')} (call 5)"
+    call = stacks.current(
+        standing(MAIN, (COMMUNICATOR, kind, outer), (COMMUNICATOR, "_collective", outer)), []
+    )
+    expected = (
+        "left (its program ended)" if kind == "leave" else f"{kind.removesuffix('_each')} (call 5)"
+    )
     assert call == stacks.ActiveCall(expected, WHERE, outer, outer.transport)
 
 
-@pytest.mark.parametrize("kind, more", [("allreduce", ", now among ranks 1, 2 of them"), ("split", ""), ("split_by_node", "")])
+@pytest.mark.parametrize(
+    "kind, more",
+    [("allreduce", ", now among ranks 1, 2 of them"), ("split", ""), ("split_by_node", "")],
+)
 def test_a_nested_collective_reports_the_inner_communicator(kind, more):
     outer = comm()
     inner = comm([1, 2])
     frame = standing(
-        MAIN, (COMMUNICATOR, kind, outer), (MPI, "anything", None), (COMMUNICATOR, "allgather", inner), (MPI, "agree", None)
+        MAIN,
+        (COMMUNICATOR, kind, outer),
+        (MPI, "anything", None),
+        (COMMUNICATOR, "allgather", inner),
+        (MPI, "agree", None),
     )
     call = stacks.current(frame, [])
     assert call == stacks.ActiveCall(f"{kind} (call 5){more}", WHERE, inner, inner.transport)
@@ -84,7 +99,10 @@ def test_a_collectives_arguments_are_read_from_its_frame():
     def allreduce(self, x, op="sum", root=0):
         seen.append(sys._getframe())
 
-    for x, text in ((np.zeros((2, 3), "f4"), "allreduce of float32[2, 3] op max root 1 (call 5)"), ([1.0], "op max root 1")):
+    for x, text in (
+        (np.zeros((2, 3), "f4"), "allreduce of float32[2, 3] op max root 1 (call 5)"),
+        ([1.0], "op max root 1"),
+    ):
         allreduce(comm(), x, "max", 1)
         assert text in stacks._describe_call(seen[-1], seen[-1].f_locals["self"])
 
@@ -100,21 +118,36 @@ def test_a_collectives_arguments_are_read_from_its_frame():
 def test_a_message_is_reported_with_its_peer_and_its_communicator(activity, key, text, peer):
     own_comm = comm([10, 11, 12])
     other = comm()
-    frame = standing(MAIN, (MESSAGE, "wait", "a message"), (TRANSPORT, "wait", request(own_comm.transport, activity, key)))
-    assert stacks.current(frame, [other, own_comm]) == stacks.ActiveCall(text, WHERE, own_comm, own_comm.transport, peer)
-    assert stacks.current(frame, [other]) == stacks.ActiveCall(text, WHERE, None, own_comm.transport, peer)
+    frame = standing(
+        MAIN,
+        (MESSAGE, "wait", "a message"),
+        (TRANSPORT, "wait", request(own_comm.transport, activity, key)),
+    )
+    assert stacks.current(frame, [other, own_comm]) == stacks.ActiveCall(
+        text, WHERE, own_comm, own_comm.transport, peer
+    )
+    assert stacks.current(frame, [other]) == stacks.ActiveCall(
+        text, WHERE, None, own_comm.transport, peer
+    )
 
 
 def test_polling_a_request_is_not_a_wait():
     own_comm = comm()
-    assert stacks.current(standing(MAIN, (TRANSPORT, "done", request(own_comm.transport))), [own_comm]) is None
+    assert (
+        stacks.current(standing(MAIN, (TRANSPORT, "done", request(own_comm.transport))), [own_comm])
+        is None
+    )
     assert stacks.current(standing(MAIN, (MPI, "wait", None)), [own_comm]) is None
 
 
 def test_a_wait_within_a_collective_is_the_collectives():
     outer = comm()
-    frame = standing(MAIN, (COMMUNICATOR, "allreduce", outer), (TRANSPORT, "wait", request(outer.transport)))
-    assert stacks.current(frame, [outer]) == stacks.ActiveCall("allreduce (call 5)", WHERE, outer, outer.transport)
+    frame = standing(
+        MAIN, (COMMUNICATOR, "allreduce", outer), (TRANSPORT, "wait", request(outer.transport))
+    )
+    assert stacks.current(frame, [outer]) == stacks.ActiveCall(
+        "allreduce (call 5)", WHERE, outer, outer.transport
+    )
 
 
 def test_a_call_outside_the_programs_innermost_frame_does_not_count():
@@ -157,9 +190,15 @@ def running(monkeypatch):
 
     def those(**frames):
         numbered = dict(enumerate(frames.items(), 1))
-        alive = [SimpleNamespace(ident=i, name=name.replace("_", " ")) for i, (name, _) in numbered.items() if name != "ended"]
+        alive = [
+            SimpleNamespace(ident=i, name=name.replace("_", " "))
+            for i, (name, _) in numbered.items()
+            if name != "ended"
+        ]
         monkeypatch.setattr(stacks.threading, "enumerate", lambda: alive)
-        monkeypatch.setattr(stacks.sys, "_current_frames", lambda: {i: frame for i, (_, frame) in numbered.items()})
+        monkeypatch.setattr(
+            stacks.sys, "_current_frames", lambda: {i: frame for i, (_, frame) in numbered.items()}
+        )
 
     monkeypatch.setattr(stacks, "timed_out", {})
     return those
@@ -169,11 +208,28 @@ def test_threads_in_collectives_come_first_then_the_main_one_and_the_watchs_own_
     own_comm = comm()
     waits = standing(MAIN, (COMMUNICATOR, "allreduce", own_comm))
     idle = standing(MAIN)
-    running(b=idle, MainThread=idle, hpcai_watch=idle, hpcai_ask_3=idle, hpcai_warn=idle, ended=idle, a=idle, z=waits, y=idle)
+    running(
+        b=idle,
+        MainThread=idle,
+        hpcai_watch=idle,
+        hpcai_ask_3=idle,
+        hpcai_warn=idle,
+        ended=idle,
+        a=idle,
+        z=waits,
+        y=idle,
+    )
     snapshot = stacks.snapshot([own_comm, comm()])
     assert [name for name, _ in snapshot["stacks"]] == ["z", "MainThread", "a", "a thread"]
     assert snapshot["stacks"][1][1][0] == WHERE
-    call = {"text": "allreduce (call 5)", "place": WHERE, "path": [1, 0], "ranks": "ranks 0-2", "waited_s": 0.0, "timeout_s": 7.0}
+    call = {
+        "text": "allreduce (call 5)",
+        "place": WHERE,
+        "path": [1, 0],
+        "ranks": "ranks 0-2",
+        "waited_s": 0.0,
+        "timeout_s": 7.0,
+    }
     assert snapshot["calls"] == [call]
     assert snapshot["made"] == 10
 
@@ -196,7 +252,9 @@ def test_the_duration_of_a_wait_is_reported(running):
 @pytest.mark.parametrize("ago_s, timed_out", [(0.0, True), (19.0, True), (21.0, False)])
 def test_a_timed_out_call_is_reported_for_some_seconds(running, monkeypatch, ago_s, timed_out):
     own_comm = comm()
-    stacks.record_timeout(stacks.ActiveCall("barrier (call 1)", WHERE, own_comm, own_comm.transport))
+    stacks.record_timeout(
+        stacks.ActiveCall("barrier (call 1)", WHERE, own_comm, own_comm.transport)
+    )
     ((since, snapshot),) = stacks.timed_out.values()
     assert list(stacks.timed_out) == [threading.get_ident()]
     assert 0 <= time.monotonic() - since < 60
@@ -206,12 +264,16 @@ def test_a_timed_out_call_is_reported_for_some_seconds(running, monkeypatch, ago
     for frame, expected in ((idle, []), (waits, ["allreduce (call 5)"])):
         running(MainThread=frame)
         calls = stacks.snapshot([])["calls"]
-        assert [entry["text"] for entry in calls] == (["barrier (call 1)"] if timed_out else expected)
+        assert [entry["text"] for entry in calls] == (
+            ["barrier (call 1)"] if timed_out else expected
+        )
         assert not timed_out or calls[0]["waited_s"] == 7.0
 
 
 @pytest.mark.parametrize("times_out", [True, False])
-def test_a_rank_between_the_end_of_its_wait_and_its_timeout_is_not_taken_for_late(times_out, monkeypatch):
+def test_a_rank_between_the_end_of_its_wait_and_its_timeout_is_not_taken_for_late(
+    times_out, monkeypatch
+):
     alone = threads.alone()
     entered = threading.Event()
     may_end = threading.Event()

@@ -1,4 +1,6 @@
-"""The report of a missing rank, with real processes: it distinguishes slow ranks, frozen ranks and ranks in another call."""
+"""The report of a missing rank, with real processes: it distinguishes slow ranks, frozen ranks and
+ranks in another call.
+"""
 
 import os
 import signal
@@ -18,7 +20,9 @@ from tests.command import needs_mpirun, start, wait_for
 
 pytestmark = needs_mpirun
 LIMIT_S = 150
-"""For a job that hangs: a rank that is late sleeps for longer, and jobs end within seconds where the machine is not busy."""
+"""For a job that hangs: a rank that is late sleeps for longer, and jobs end within seconds where
+the machine is not busy.
+"""
 
 PROGRAM = """
 import os, signal, sys, time
@@ -37,8 +41,18 @@ comm.allreduce(np.ones(100_000))
 ALIVE = ["alive and at work", "program.py:10 busy", "answered, so it is alive", "--stall-timeout"]
 CASES = {
     "asleep": ("if comm.rank == 1: busy()", "rank 1", ALIVE, ["frozen", "dead", "silent"]),
-    "asleep, the lowest": ("if comm.rank == 0: busy()", "rank 0", ALIVE, ["frozen", "dead", "silent"]),
-    "stopped": ("if comm.rank == 1: os.kill(os.getpid(), signal.SIGSTOP)", "rank 1", ["rank 1: frozen", "(state T"], ["alive"]),
+    "asleep, the lowest": (
+        "if comm.rank == 0: busy()",
+        "rank 0",
+        ALIVE,
+        ["frozen", "dead", "silent"],
+    ),
+    "stopped": (
+        "if comm.rank == 1: os.kill(os.getpid(), signal.SIGSTOP)",
+        "rank 1",
+        ["rank 1: frozen", "(state T"],
+        ["alive"],
+    ),
     "elsewhere": (
         "if comm.rank == 1: pair.allgather(np.ones(6))",
         "rank 1",
@@ -72,7 +86,12 @@ def ended(pid):
 def test_the_report_says_what_the_missing_ranks_do_and_the_job_ends(case, shared, tmp_path):
     action, late, words, others = CASES[case]
     (tmp_path / "program.py").write_text(PROGRAM.format(action=action))
-    process = start(4, program=(str(tmp_path / "program.py"), str(tmp_path / "pid")), HPCAI_TIMEOUT_S="3", HPCAI_NODE=shared)
+    process = start(
+        4,
+        program=(str(tmp_path / "program.py"), str(tmp_path / "pid")),
+        HPCAI_TIMEOUT_S="3",
+        HPCAI_NODE=shared,
+    )
     _, err = process.communicate(timeout=LIMIT_S)
     assert process.returncode != 0
     report = [line for line in err.splitlines() if "StallError" in line]
@@ -81,22 +100,36 @@ def test_the_report_says_what_the_missing_ranks_do_and_the_job_ends(case, shared
         case == "elsewhere" and f"for {late}, which" not in report[0]
     ):  # each waits for the other: on a busy machine the other may say so
         assert (
-            f"waited 3 s in allgather of float64[6] (call 1) at {tmp_path}/program.py:11 <module> for rank 0, which did"
-            in report[0]
+            f"waited 3 s in allgather of float64[6] (call 1) at {tmp_path}/program.py:11 <module> "
+            "for rank 0, which did" in report[0]
         )
-        words = ["ranks 2, 3: waiting", "in allreduce of float64[100000] op sum (call 3) of ranks 0-3 at"]
+        words = [
+            "ranks 2, 3: waiting",
+            "in allreduce of float64[100000] op sum (call 3) of ranks 0-3 at",
+        ]
     else:
-        assert f"waited 3 s in allreduce of float64[100000] op sum (call 3) at {tmp_path}/program.py:12 <module>" in report[0]
+        assert (
+            "waited 3 s in allreduce of float64[100000] op sum (call 3) at "
+            f"{tmp_path}/program.py:12 <module>" in report[0]
+        )
         assert f"for {late}, which did not come" in report[0], err
     for word in words:
         assert word in err, err
     for word in others:
         assert f": {word}" not in err, err
-    warnings = [line for line in err.splitlines() if line.startswith("hpcai: ") and "kept others waiting" in line]
-    assert len(warnings) <= (2 if case == "elsewhere" else 1), err  # there each of two waits for the other
+    warnings = [
+        line
+        for line in err.splitlines()
+        if line.startswith("hpcai: ") and "kept others waiting" in line
+    ]
+    # there each of two waits for the other
+    assert len(warnings) <= (2 if case == "elsewhere" else 1), err
     kept = f"{late} kept others waiting" in "".join(warnings)
-    if case != "in native code":  # who warns of it waits for an answer that never comes, and the job may end meanwhile
-        assert kept or (case == "elsewhere" and "rank 0 kept others waiting" in "".join(warnings)), err
+    if case != "in native code":
+        # who warns of it waits for an answer that never comes, and the job may end meanwhile
+        assert kept or (
+            case == "elsewhere" and "rank 0 kept others waiting" in "".join(warnings)
+        ), err
     ranks = [int(file.read_text()) for file in tmp_path.glob("pid*")]
     wait_for(lambda: all(map(ended, ranks)))
 
@@ -115,11 +148,14 @@ comm.allgather_object("value" * 100)
 @pytest.mark.parametrize("late", [0, 1])
 def test_a_rank_that_stops_within_an_exchange_of_objects_is_named(late, shared, tmp_path):
     (tmp_path / "program.py").write_text(LATE_IN_AN_EXCHANGE)
-    process = start(3, program=(str(tmp_path / "program.py"), str(late)), HPCAI_TIMEOUT_S="3", HPCAI_NODE=shared)
+    process = start(
+        3, program=(str(tmp_path / "program.py"), str(late)), HPCAI_TIMEOUT_S="3", HPCAI_NODE=shared
+    )
     _, err = process.communicate(timeout=LIMIT_S)
     assert process.returncode != 0
     assert (
-        f"waited 3 s in allgather_object (call 1) at {tmp_path}/program.py:7 <module> for rank {late}, which did not come" in err
+        f"waited 3 s in allgather_object (call 1) at {tmp_path}/program.py:7 <module> for rank "
+        f"{late}, which did not come" in err
     )
 
 
@@ -152,10 +188,18 @@ print("not struck")
 """
 STRIKES = {
     "killed": ("os.kill(os.getpid(), signal.SIGKILL)", [], ["StallError"]),
-    "raises": ("raise ValueError('struck')", ["[rank 1] ValueError: struck"], ["StallError", "RankFailed"]),
+    "raises": (
+        "raise ValueError('struck')",
+        ["[rank 1] ValueError: struck"],
+        ["StallError", "RankFailed"],
+    ),
     "frozen": (
         "os.kill(os.getpid(), signal.SIGSTOP)",
-        ["waited 3 s in allreduce of float64[1048576] op sum (call 2) at", "for rank 1, which did not come", "rank 1: frozen"],
+        [
+            "waited 3 s in allreduce of float64[1048576] op sum (call 2) at",
+            "for rank 1, which did not come",
+            "rank 1: frozen",
+        ],
         ["RankFailed"],
     ),
 }
@@ -163,11 +207,22 @@ STRIKES = {
 
 @pytest.mark.parametrize("ranks, agreeing", [(2, True), (2, False), (3, False)])
 @pytest.mark.parametrize("how", STRIKES)
-def test_a_rank_struck_during_a_long_transfer_ends_the_job_with_one_report(how, ranks, agreeing, tmp_path):
-    """With connections to its neighbors: in the midst of an array, or while ranks agree on the call."""
+def test_a_rank_struck_during_a_long_transfer_ends_the_job_with_one_report(
+    how, ranks, agreeing, tmp_path
+):
+    """With connections to its neighbors: in the midst of an array, or while ranks agree on the
+    call.
+    """
     strike, words, others = STRIKES[how]
-    (tmp_path / "program.py").write_text(TRANSFER.format(root=ROOT, strike=strike, agreeing=agreeing))
-    process = start(ranks, program=(str(tmp_path / "program.py"),), HPCAI_TIMEOUT_S="3", HPCAI_RANKS_PER_NODE="1")
+    (tmp_path / "program.py").write_text(
+        TRANSFER.format(root=ROOT, strike=strike, agreeing=agreeing)
+    )
+    process = start(
+        ranks,
+        program=(str(tmp_path / "program.py"),),
+        HPCAI_TIMEOUT_S="3",
+        HPCAI_RANKS_PER_NODE="1",
+    )
     out, err = process.communicate(timeout=LIMIT_S)
     assert process.returncode != 0
     assert "not struck" not in out
@@ -184,7 +239,10 @@ def test_a_neighbor_whose_connections_end_has_failed(tmp_path):
     out, err = process.communicate(timeout=LIMIT_S)
     assert process.returncode != 0
     assert "not struck" not in out
-    assert "RankFailed: another rank failed while rank 0 waited in allreduce, on a connection to a neighbor" in err, err
+    assert (
+        "RankFailed: another rank failed while rank 0 waited in allreduce, on a connection to a "
+        "neighbor" in err
+    ), err
 
 
 COMING = """
@@ -205,12 +263,16 @@ if comm.rank == 0:
 @pytest.mark.parametrize("shared", ["0", "1"])
 def test_a_rank_that_is_only_late_is_warned_of_once_and_waited_for(shared, tmp_path):
     (tmp_path / "program.py").write_text(COMING)
-    process = start(3, program=(str(tmp_path / "program.py"),), HPCAI_NODE=shared, HPCAI_TIMEOUT_S="4")
+    process = start(
+        3, program=(str(tmp_path / "program.py"),), HPCAI_NODE=shared, HPCAI_TIMEOUT_S="4"
+    )
     out, err = process.communicate(timeout=LIMIT_S)
     assert process.returncode == 0, err
     assert err.count("kept others waiting") == 1, err
     assert "program.py:7 <module>" in err
-    waited = {int(rank): float(seconds) for rank, seconds in (line.split() for line in out.splitlines())}
+    waited = {
+        int(rank): float(seconds) for rank, seconds in (line.split() for line in out.splitlines())
+    }
     assert waited[1] < 1
     assert all(4 < waited[rank] < 30 for rank in (0, 2))
 
@@ -233,7 +295,12 @@ if comm.rank == 0:  # launchers mix the lines of ranks
 def test_the_time_in_which_a_whole_job_is_suspended_is_no_waiting(shared, tmp_path):
     """As by `scontrol suspend` or Slurm's gang scheduling: it goes on as if nothing had been."""
     (tmp_path / "program.py").write_text(SUSPENDED)
-    process = start(3, program=(str(tmp_path / "program.py"), str(tmp_path)), HPCAI_NODE=shared, HPCAI_TIMEOUT_S="10")
+    process = start(
+        3,
+        program=(str(tmp_path / "program.py"), str(tmp_path)),
+        HPCAI_NODE=shared,
+        HPCAI_TIMEOUT_S="10",
+    )
     wait_for(lambda: sum(bool(file.read_text()) for file in tmp_path.glob("pid*")) == 3)
     time.sleep(1)  # in which ranks 0 and 2 come to wait
     ranks = [int(file.read_text()) for file in tmp_path.glob("pid*")]
@@ -266,7 +333,8 @@ def test_a_rank_that_does_not_come_to_the_start_ends_the_job(tmp_path):
     assert process.returncode != 0
     assert time.perf_counter() - begin >= deadlines.MIN_START_TIMEOUT_S
     assert (
-        f"[rank 0] StallError: MPI did not start on all 3 ranks within {deadlines.MIN_START_TIMEOUT_S:g} s" in err
+        "[rank 0] StallError: MPI did not start on all 3 ranks within "
+        f"{deadlines.MIN_START_TIMEOUT_S:g} s" in err
     )  # and rank 2 too, if that does not end it soon
 
 
@@ -281,7 +349,16 @@ def test_training_that_stalls_says_so_once_and_ends_within_its_limit(tmp_path):
         "    return inner(*arguments)\n"
         "step_functions.train_step = late\nsys.exit(__main__.main())\n"
     )
-    process = start(2, "--stall-timeout", "4", "--steps", "5", "--run-dir", tmp_path / "run", program=(str(program),))
+    process = start(
+        2,
+        "--stall-timeout",
+        "4",
+        "--steps",
+        "5",
+        "--run-dir",
+        tmp_path / "run",
+        program=(str(program),),
+    )
     _, err = process.communicate(timeout=LIMIT_S)
     assert process.returncode != 0
     assert err.count("StallError") == 1, err
@@ -292,17 +369,32 @@ def test_training_that_stalls_says_so_once_and_ends_within_its_limit(tmp_path):
 
 @pytest.mark.parametrize("state, waits", [("gone", 1), ("S", 0)])
 def test_a_rank_delays_its_report_if_a_lower_rank_has_ended(monkeypatch, state, waits):
-    """That rank may have reported the same stall a moment before, and the end of the job is on its way."""
+    """That rank may have reported the same stall a moment before, and the end of the job is on its
+    way.
+    """
     process = host.this_process(1)
-    answers = {0: RankAnswer(None, False, state, process), 1: RankAnswer({"calls": [], "stacks": [], "made": 0}, True)}
+    answers = {
+        0: RankAnswer(None, False, state, process),
+        1: RankAnswer({"calls": [], "stacks": [], "made": 0}, True),
+    }
     watched = SimpleNamespace(rank=1, size=2, family=(), job_ranks=(), layout=NodeLayout("aa"))
     watched.ask = watched.ask_twice = lambda _: answers
-    comm = SimpleNamespace(path=(), transport=SimpleNamespace(ranks=(0, 1), rank=1, timeout_s=3.0), missing=lambda: None)
+    comm = SimpleNamespace(
+        path=(),
+        transport=SimpleNamespace(ranks=(0, 1), rank=1, timeout_s=3.0),
+        missing=lambda: None,
+    )
     call = SimpleNamespace(comm=comm, peer=None, text="allreduce", location="program.py:1")
     slept = []
     monkeypatch.setattr(timeouts.watch, "watch", watched)
-    monkeypatch.setattr(timeouts, "stacks", SimpleNamespace(current=lambda *_: call, record_timeout=lambda *_, **__: None))
-    monkeypatch.setattr(timeouts, "time", SimpleNamespace(sleep=slept.append, monotonic=time.monotonic))
+    monkeypatch.setattr(
+        timeouts,
+        "stacks",
+        SimpleNamespace(current=lambda *_: call, record_timeout=lambda *_, **__: None),
+    )
+    monkeypatch.setattr(
+        timeouts, "time", SimpleNamespace(sleep=slept.append, monotonic=time.monotonic)
+    )
     assert "waited 3 s in allreduce at program.py:1 for ranks 0, 1, which did" in str(
         timeouts.stall_error(comm.transport, "", list)
     )
@@ -317,5 +409,7 @@ def test_elastic_ranks_fail_together_if_the_watchdog_cannot_start(monkeypatch, o
     revoked = []
     monkeypatch.setattr(timeouts.watch, "start", start)
     monkeypatch.setattr(timeouts.policy, "is_rank_failure", outlived)
-    timeouts.start_watchdog(SimpleNamespace(size=2, transport=SimpleNamespace(revoke=lambda: revoked.append(True))))
+    timeouts.start_watchdog(
+        SimpleNamespace(size=2, transport=SimpleNamespace(revoke=lambda: revoked.append(True)))
+    )
     assert bool(revoked) == outlived

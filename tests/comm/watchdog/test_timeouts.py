@@ -1,4 +1,6 @@
-"""The warning of a long wait and the report at its timeout, with a fake watchdog; test_stall.py uses real processes."""
+"""The warning of a long wait and the report at its timeout, with a fake watchdog; test_stall.py
+uses real processes.
+"""
 
 import socket
 import threading
@@ -37,25 +39,40 @@ def test_set_timeout_overrides_the_variable_which_overrides_five_minutes(monkeyp
 def member(rank, ranks=(0, 2, 4, 6), missing=None, waiting_since=0.0, calls=3, path=(1, 0)):
     """A communicator of which this is `rank`, of the world's."""
     transport = SimpleNamespace(ranks=list(ranks), rank=list(ranks).index(rank), timeout_s=8.0)
-    return SimpleNamespace(transport=transport, missing=lambda: missing, waiting_since=waiting_since, calls=calls, path=path)
+    return SimpleNamespace(
+        transport=transport,
+        missing=lambda: missing,
+        waiting_since=waiting_since,
+        calls=calls,
+        path=path,
+    )
 
 
 def waits(comm, waited_s=3.0, timeout_s=8.0):
     """The answer of a rank that waits in this communicator."""
-    call = {"text": "barrier (call 1)", "place": "p.py:1 main", "path": list(comm.path), "ranks": "ranks 0, 2"}
+    call = {
+        "text": "barrier (call 1)",
+        "place": "p.py:1 main",
+        "path": list(comm.path),
+        "ranks": "ranks 0, 2",
+    }
     call |= {"waited_s": waited_s, "timeout_s": timeout_s}
     return watch.RankAnswer({"calls": [call], "stacks": [], "made": 1}, True, "", PLACE)
 
 
 HOST = socket.gethostname()
 PLACE = SimpleNamespace(host=HOST, pid=77, port=5000)
-WORKS = watch.RankAnswer({"calls": [], "stacks": [["MainThread", ["p.py:9 busy"]]], "made": 1}, True, "", PLACE)
+WORKS = watch.RankAnswer(
+    {"calls": [], "stacks": [["MainThread", ["p.py:9 busy"]]], "made": 1}, True, "", PLACE
+)
 DEAD = watch.RankAnswer(None, False, "gone", PLACE)
 SILENT = watch.RankAnswer(None, False, "S", SimpleNamespace(host=HOST, pid=77, port=0))
 
 
 class Watched:
-    """A watch of 8 ranks of which those in `answers` say that, and the others that they wait in `comm`."""
+    """A watch of 8 ranks of which those in `answers` say that, and the others that they wait in
+    `comm`.
+    """
 
     def __init__(self, rank, comm, answers=()):
         self.rank = rank
@@ -82,7 +99,9 @@ def test_missing_ranks_are_named_by_their_world_ranks():
     assert timeouts._missing_in_memory(member(2)) is None
 
 
-@pytest.mark.parametrize("late, arrived", [([0, 2], False), ([0], True), ([6], True), (None, False)])
+@pytest.mark.parametrize(
+    "late, arrived", [([0, 2], False), ([0], True), ([6], True), (None, False)]
+)
 def test_shared_memory_may_show_that_a_lower_rank_waits(late, arrived):
     assert timeouts._lower_rank_arrived(SimpleNamespace(rank=4), member(4), late) is arrived
 
@@ -105,28 +124,42 @@ def test_the_lowest_rank_that_times_out_soon_leads(rank, answers, leads, queried
     assert watched.asked == queried
 
 
-@pytest.mark.parametrize("lower, naps, reports", [({}, timeouts.ELECTIONS, False), ({0: WORKS, 1: WORKS}, 1, True)])
-def test_in_a_large_job_a_rank_reports_only_if_no_lower_rank_does(at_limit, monkeypatch, lower, naps, reports):
+@pytest.mark.parametrize(
+    "lower, naps, reports", [({}, timeouts.ELECTIONS, False), ({0: WORKS, 1: WORKS}, 1, True)]
+)
+def test_in_a_large_job_a_rank_reports_only_if_no_lower_rank_does(
+    at_limit, monkeypatch, lower, naps, reports
+):
     monkeypatch.setattr(timeouts, "FEW_RANKS", 4)
     comm = member(2, missing=[2])
     watched = Watched(2, comm, lower)
     error, slept = at_limit(comm, watched)
     assert slept == [timeouts.PATIENCE_S] * naps
     assert (list(range(8)) in watched.asked) == reports
-    assert ("for rank 4, which did not come" if reports else "a lower rank has timed out too") in str(error)
+    assert (
+        "for rank 4, which did not come" if reports else "a lower rank has timed out too"
+    ) in str(error)
 
 
 def test_the_warning_names_a_silent_rank_for_which_the_late_ranks_wait(monkeypatch, capsys):
     comm = member(0, waiting_since=100.0)
-    text = warn(monkeypatch, capsys, comm, Watched(0, comm, {4: waits(member(4, path=(9,))), 5: DEAD}))
+    text = warn(
+        monkeypatch, capsys, comm, Watched(0, comm, {4: waits(member(4, path=(9,))), 5: DEAD})
+    )
     assert text.startswith("hpcai: rank 4 kept others waiting")
-    assert f"main. rank 5: dead: process 77 on {HOST} has ended; rank 4: waiting 3.0 s in barrier" in text
+    assert (
+        f"main. rank 5: dead: process 77 on {HOST} has ended; rank 4: waiting 3.0 s in barrier"
+        in text
+    )
 
 
 @pytest.mark.parametrize(
-    "timeout_s, limit_s, again_s", [(300.0, 30.0, 5.0), (3000.0, 30.0, 5.0), (100.0, 10.0, 2.5), (5.0, 1.0, 0.25)]
+    "timeout_s, limit_s, again_s",
+    [(300.0, 30.0, 5.0), (3000.0, 30.0, 5.0), (100.0, 10.0, 2.5), (5.0, 1.0, 0.25)],
 )
-def test_each_wait_warns_once_after_a_tenth_of_the_timeout(monkeypatch, timeout_s, limit_s, again_s):
+def test_each_wait_warns_once_after_a_tenth_of_the_timeout(
+    monkeypatch, timeout_s, limit_s, again_s
+):
     timeouts.set_timeout(timeout_s)
     clock = SimpleNamespace(s=1000.0)
     warned = []
@@ -190,7 +223,11 @@ def test_no_one_is_warned_of_a_wait_when_a_suspended_job_goes_on(monkeypatch):
 
 
 def warn(monkeypatch, capsys, comm, watched, in_call=True):
-    call = stacks.ActiveCall("barrier (call 1)", "p.py:1 main", comm, comm.transport) if in_call else None
+    call = (
+        stacks.ActiveCall("barrier (call 1)", "p.py:1 main", comm, comm.transport)
+        if in_call
+        else None
+    )
     monkeypatch.setattr(timeouts, "time", SimpleNamespace(monotonic=lambda: 112.3))
     warnings = timeouts._Warnings(watched)
     monkeypatch.setattr(warnings, "_call", lambda queried: {id(comm): call}[id(queried)])
@@ -212,18 +249,35 @@ def test_the_warning_says_who_keeps_whom_waiting(monkeypatch, capsys, outlived, 
     assert watched.asked == ([[4, 6]] if missing else [[0, 2, 4, 6]])
 
 
-@pytest.mark.parametrize("why", ["another leads", "they came", "the wait ended", "the call ended", "only those that cannot say"])
+@pytest.mark.parametrize(
+    "why",
+    [
+        "another leads",
+        "they came",
+        "the wait ended",
+        "the call ended",
+        "only those that cannot say",
+    ],
+)
 def test_no_warning_without_a_late_rank(monkeypatch, capsys, why):
     rank = 2 if why == "another leads" else 0
-    answers = {} if why == "they came" else {4: SILENT if why == "only those that cannot say" else WORKS}
+    answers = (
+        {} if why == "they came" else {4: SILENT if why == "only those that cannot say" else WORKS}
+    )
     comm = member(rank, waiting_since=0.0 if why == "the wait ended" else 100.0)
-    assert warn(monkeypatch, capsys, comm, Watched(rank, comm, answers), why != "the call ended") == ""
+    assert (
+        warn(monkeypatch, capsys, comm, Watched(rank, comm, answers), why != "the call ended") == ""
+    )
 
 
 def test_the_call_is_that_of_the_thread_that_waits_in_this_communicator(monkeypatch):
     comm = member(0)
     other = member(2)
-    calls = [None, stacks.ActiveCall("x", "", other, other.transport), stacks.ActiveCall("y", "", comm, comm.transport)]
+    calls = [
+        None,
+        stacks.ActiveCall("x", "", other, other.transport),
+        stacks.ActiveCall("y", "", comm, comm.transport),
+    ]
     monkeypatch.setattr(timeouts.sys, "_current_frames", lambda: dict(enumerate(range(3))))
     monkeypatch.setattr(timeouts.stacks, "current", lambda frame, family: calls[frame])
     assert timeouts._Warnings(None)._call(comm) is calls[2]
@@ -232,11 +286,17 @@ def test_the_call_is_that_of_the_thread_that_waits_in_this_communicator(monkeypa
 
 @pytest.fixture
 def at_limit(monkeypatch):
-    """An error at the limit of a wait, of this call, as the watch has it; and for how long it left the report to others."""
+    """An error at the limit of a wait, of this call, as the watch has it; and for how long it left
+    the report to others.
+    """
 
     def error(comm, watched, peer=None, missing=lambda: [1], in_call=True):
         naps = []
-        call = stacks.ActiveCall("barrier (call 1)", "p.py:1 main", comm, comm.transport, peer) if in_call else None
+        call = (
+            stacks.ActiveCall("barrier (call 1)", "p.py:1 main", comm, comm.transport, peer)
+            if in_call
+            else None
+        )
         monkeypatch.setattr(timeouts.watch, "watch", watched)
         monkeypatch.setattr(timeouts.stacks, "current", lambda frame, family: call)
         monkeypatch.setattr(timeouts, "time", SimpleNamespace(sleep=naps.append))
@@ -254,13 +314,18 @@ def at_limit(monkeypatch):
         (2, None, {4: WORKS}, "rank 4", [timeouts.PATIENCE_S]),
     ],
 )
-def test_at_the_timeout_the_lowest_waiting_rank_asks_first(at_limit, rank, missing, answers, late, naps):
+def test_at_the_timeout_the_lowest_waiting_rank_asks_first(
+    at_limit, rank, missing, answers, late, naps
+):
     comm = member(rank, missing=missing)
     watched = Watched(rank, comm, answers)
     error, slept = at_limit(comm, watched)
     lines = str(error).splitlines()
     assert type(error) is StallError
-    assert lines[0] == f"rank {rank} waited 8 s in barrier (call 1) at p.py:1 main for {late}, which did not come"
+    assert (
+        lines[0]
+        == f"rank {rank} waited 8 s in barrier (call 1) at p.py:1 main for {late}, which did not come"
+    )
     assert any("alive and at work (collectives called so far: 1)" in line for line in lines)
     assert "wait longer than 8 s" in lines[-1]
     assert watched.asked[-1] == list(range(8))
@@ -299,7 +364,9 @@ def test_without_a_watchdog_or_a_call_the_transport_names_the_missing_ranks(at_l
     assert naps == []
 
 
-def test_for_a_message_without_a_communicator_the_transport_names_the_missing_ranks(at_limit, monkeypatch):
+def test_for_a_message_without_a_communicator_the_transport_names_the_missing_ranks(
+    at_limit, monkeypatch
+):
     comm = member(2)
     at_limit(comm, Watched(2, comm))
     call = stacks.ActiveCall("a send", "p.py:1 main", None, comm.transport, 1)
@@ -308,8 +375,12 @@ def test_for_a_message_without_a_communicator_the_transport_names_the_missing_ra
     assert str(error) == "rank 2 waited 8 s in a send at p.py:1 main for rank 0, which did not come"
 
 
-@pytest.mark.parametrize("in_call, where", [(True, "barrier (call 1) at p.py:1 main"), (False, "a wait")])
-def test_an_elastic_timeout_kills_frozen_ranks_and_is_a_rank_failure(at_limit, monkeypatch, in_call, where):
+@pytest.mark.parametrize(
+    "in_call, where", [(True, "barrier (call 1) at p.py:1 main"), (False, "a wait")]
+)
+def test_an_elastic_timeout_kills_frozen_ranks_and_is_a_rank_failure(
+    at_limit, monkeypatch, in_call, where
+):
     ended = []
     monkeypatch.setattr(timeouts.watch, "kill_frozen", ended.append)
     timeouts.survive_timeouts()
@@ -341,5 +412,7 @@ def test_elastic_ranks_fail_together_if_the_watchdog_cannot_start(monkeypatch, o
     monkeypatch.setattr(timeouts.watch, "start", start)
     if outlived:
         timeouts.survive_timeouts()
-    timeouts.start_watchdog(SimpleNamespace(size=2, transport=SimpleNamespace(revoke=lambda: revoked.append(True))))
+    timeouts.start_watchdog(
+        SimpleNamespace(size=2, transport=SimpleNamespace(revoke=lambda: revoked.append(True)))
+    )
     assert bool(revoked) == outlived

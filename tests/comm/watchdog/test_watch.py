@@ -1,4 +1,6 @@
-"""Asking and answering, among ranks as threads of this process: each has a watch with a port of its own."""
+"""Asking and answering, among ranks as threads of this process: each has a watch with a port of its
+own.
+"""
 
 import errno
 import json
@@ -39,7 +41,9 @@ def watching(size, program):
 
 def called(watcher, key):
     """What a caller with this key is answered."""
-    with socket.create_connection(("127.0.0.1", watcher.listener.getsockname()[1]), timeout=5) as peer:
+    with socket.create_connection(
+        ("127.0.0.1", watcher.listener.getsockname()[1]), timeout=5
+    ) as peer:
         peer.settimeout(5)
         peer.sendall(keyed.digest(key, keyed.receive(peer, keyed.DIGEST_BYTES, 5)))
         return keyed.receive(peer, watch.ANSWER_BYTES, 5, whole=False)
@@ -60,7 +64,11 @@ def test_a_rank_tells_its_collectives_and_its_stack():
 
 def test_a_peer_without_the_key_gets_no_answer():
     def program(comm, watcher):
-        return called(watcher, watcher.key), called(watcher, bytes(32)), called(watcher, watcher.key)
+        return (
+            called(watcher, watcher.key),
+            called(watcher, bytes(32)),
+            called(watcher, watcher.key),
+        )
 
     right, wrong, again = watching(1, program)[0]
     assert json.loads(right)["rank"] == json.loads(again)["rank"] == 0
@@ -110,7 +118,9 @@ def test_a_rank_that_answers_too_late_is_asked_once_more(monkeypatch):
     ],
 )
 def test_only_ranks_that_may_still_answer_are_asked_again(changes, state, twice):
-    asking = SimpleNamespace(ask=lambda ranks, limit_s=0.0: questions.append(ranks) or dict.fromkeys(ranks, answer))
+    asking = SimpleNamespace(
+        ask=lambda ranks, limit_s=0.0: questions.append(ranks) or dict.fromkeys(ranks, answer)
+    )
     answer = watch.RankAnswer(None, False, state, host.this_process(1))._replace(**changes)
     questions = []
     assert watch.Watch.ask_twice(asking, [3]) == {3: answer}
@@ -140,12 +150,15 @@ def test_the_state_of_processes_of_this_host_is_known():
         child.kill()
     child.wait()
     assert host.process_state(place) == "gone"
-    assert host.process_state(place._replace(pid=os.getpid())) == "gone"  # another process by that number
+    # another process by that number
+    assert host.process_state(place._replace(pid=os.getpid())) == "gone"
     assert host.process_state(place._replace(boot="elsewhere")) == ""
 
 
 def test_only_processes_that_stay_stopped_are_killed(monkeypatch, capsys):
-    """One goes on between the two looks, as where a whole job was stopped; one of another machine cannot be known to be frozen."""
+    """One goes on between the two looks, as where a whole job was stopped; one of another machine
+    cannot be known to be frozen.
+    """
     children = [subprocess.Popen(["sleep", "1000"]) for _ in range(3)]
 
     def sleep(seconds):
@@ -154,7 +167,10 @@ def test_only_processes_that_stay_stopped_are_killed(monkeypatch, capsys):
             wait_for(lambda: host.process_state(places[0]) not in watch.STOPPED)
 
     try:
-        places = [host.this_process(1)._replace(pid=child.pid, started=host.started(child.pid)) for child in children]
+        places = [
+            host.this_process(1)._replace(pid=child.pid, started=host.started(child.pid))
+            for child in children
+        ]
         if not places[0].pids:
             pytest.skip("there is no /proc")
         places[2] = places[2]._replace(boot="elsewhere")
@@ -198,7 +214,10 @@ def test_kill_frozen_waits_for_the_killed_processes(monkeypatch, lasts_s, waited
 
 
 def test_a_process_that_was_stopped_with_the_whole_job_is_not_killed(monkeypatch):
-    """This process has seen another one stopped, and is stopped a moment later. It goes on before the other does."""
+    """This process has seen another one stopped, and is stopped a moment later.
+
+    It goes on before the other does.
+    """
     clock = SimpleNamespace(s=64.0, stopped_s=500.0)
     place = host.this_process(1)._replace(pid=4711)
 
@@ -220,7 +239,9 @@ def test_a_frozen_process_that_has_already_ended_is_no_error(monkeypatch):
 
     states = iter("TT")
     place = host.this_process(1)
-    monkeypatch.setattr(watch, "time", SimpleNamespace(monotonic=time.monotonic, sleep=lambda s: None))
+    monkeypatch.setattr(
+        watch, "time", SimpleNamespace(monotonic=time.monotonic, sleep=lambda s: None)
+    )
     monkeypatch.setattr(watch, "process_state", lambda place: next(states, "gone"))
     monkeypatch.setattr(watch, "watch", SimpleNamespace(processes={1: place}))
     monkeypatch.setattr(watch, "spare_processes", [])
@@ -281,7 +302,14 @@ def test_between_checks_the_watchdog_answers_and_survives_errors(serving):
     good = "good"
     bad = "bad"
     came = iter(
-        [(0.5, good), (0.25, OSError("no more descriptors")), (0.25, bad), (5.0, TimeoutError()), (2.0, good), (9.0, good)]
+        [
+            (0.5, good),
+            (0.25, OSError("no more descriptors")),
+            (0.25, bad),
+            (5.0, TimeoutError()),
+            (2.0, good),
+            (9.0, good),
+        ]
     )
 
     def answer(peer):
@@ -290,7 +318,9 @@ def test_between_checks_the_watchdog_answers_and_survives_errors(serving):
             raise ValueError("not a question")
 
     serving._answer = answer
-    serving.listener = SimpleNamespace(settimeout=serving.limits.append, accept=lambda: accept(*next(came)))
+    serving.listener = SimpleNamespace(
+        settimeout=serving.limits.append, accept=lambda: accept(*next(came))
+    )
     serving._serve()
     assert serving.answered == [good, bad, good]
     assert serving.limits == pytest.approx([2.0, 1.5, 1.15, 0.9, 2.0])
@@ -300,7 +330,10 @@ def test_between_checks_the_watchdog_answers_and_survives_errors(serving):
 
 @pytest.mark.parametrize("hosts", ["aaaaabbbbbccccc", "abcabcabcabcabc"])
 def test_other_nodes_are_asked_through_a_contact_that_answers(hosts):
-    """Of node b the first contact has gone, of node c all three. Its other ranks would answer, but their ports are unknown."""
+    """Of node b the first contact has gone, of node c all three.
+
+    Its other ranks would answer, but their ports are unknown.
+    """
     a, b, c = ([rank for rank, letter in enumerate(hosts) if letter == node] for node in "abc")
     gone = [b[0], c[0], c[2], c[4]]
 
@@ -333,10 +366,15 @@ def test_a_rank_for_which_no_time_is_left_is_not_taken_for_dead(monkeypatch):
 
 def test_a_rank_that_hangs_up_on_a_late_question_is_not_taken_for_dead(monkeypatch):
     def program(comm, watcher):
-        watcher.processes[1] = watcher.processes[1]._replace(pids="")  # as on another host, its state is unknown
+        # as on another host, its state is unknown
+        watcher.processes[1] = watcher.processes[1]._replace(pids="")
         return watcher.ask([1])[1] if comm.rank == 0 else None
 
-    monkeypatch.setattr(watch.Watch, "_answer_question", lambda watcher, peer: peer.sendall(bytes(keyed.DIGEST_BYTES)))
+    monkeypatch.setattr(
+        watch.Watch,
+        "_answer_question",
+        lambda watcher, peer: peer.sendall(bytes(keyed.DIGEST_BYTES)),
+    )
     answer = watching(2, program)[0]
     assert (answer.snapshot, answer.reached, findings.seems_ended(answer)) == (None, True, False)
 
@@ -394,7 +432,9 @@ threads.run(1, program)
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="there is no fork")
 def test_a_forked_child_has_no_watch_and_takes_none_away():
-    subprocess.run([sys.executable, "-W", "ignore", "-c", FORKING], check=True, env=environment(), timeout=60)
+    subprocess.run(
+        [sys.executable, "-W", "ignore", "-c", FORKING], check=True, env=environment(), timeout=60
+    )
 
 
 def test_a_closed_watch_leaves_no_thread():
@@ -410,6 +450,12 @@ def test_a_rank_in_a_collective_that_does_not_wait_is_said_to_be_in_it():
         "ranks": "ranks 0, 1",
         "waited_s": 0.0,
     }
-    snapshot = {"calls": [doing], "stacks": [["MainThread", ["hpcai/comm/communicator.py:287 _collective"]]], "made": 1}
+    snapshot = {
+        "calls": [doing],
+        "stacks": [["MainThread", ["hpcai/comm/communicator.py:287 _collective"]]],
+        "made": 1,
+    }
     groups = findings.grouped({1: watch.RankAnswer(snapshot, True)}, [1], short=True)
-    assert groups == [("alive, in allgather of float64[6] (call 1) of ranks 0, 1 at program.py:11 <module>", [1])]
+    assert groups == [
+        ("alive, in allgather of float64[6] (call 1) of ranks 0, 1 at program.py:11 <module>", [1])
+    ]

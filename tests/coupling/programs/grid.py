@@ -35,7 +35,11 @@ while command := solver.exchange(reward, status):
     if not reset and order[0] == LEAVE:
         break
     solver.comm.Barrier()
-    u = solver.seed + 10.0 * np.arange(first, last)[:, None] + np.arange(COLUMNS) if reset else u + f
+    u = (
+        solver.seed + 10.0 * np.arange(first, last)[:, None] + np.arange(COLUMNS)
+        if reset
+        else u + f
+    )
     solver.array("u", coupling.OBSERVATION, u, (ROWS, COLUMNS), (first, 0))
     if own == GIVE_NAN:
         u[-1, -1] = np.nan

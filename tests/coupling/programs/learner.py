@@ -1,4 +1,6 @@
-"""The learner's side of the tests: `learner.py SCENARIO "ARGUMENTS OF THE CHANNEL"`, against one of the grid solvers."""
+"""The learner's side of the tests: `learner.py SCENARIO "ARGUMENTS OF THE CHANNEL"`, against one of
+the grid solvers.
+"""
 
 import os
 import sys
@@ -29,7 +31,10 @@ def episode(channel, group, seed):
 
 
 def values(channel):
-    assert {name: (a.shape, a.dtype) for name, a in channel.observations.items()} == {"u": ((6, 4), "f8"), "counts": ((2,), "i8")}
+    assert {name: (a.shape, a.dtype) for name, a in channel.observations.items()} == {
+        "u": ((6, 4), "f8"),
+        "counts": ((2,), "i8"),
+    }
     for group in channel.groups:
         channel.reset(group, 100 * group)
     made = []
@@ -44,38 +49,62 @@ def values(channel):
         if step < 5:
             channel.send(group, actions())
     group = channel.groups[0]
-    ends = {TRUNCATE: (False, True, ""), TERMINATE: (True, False, ""), DIVERGE: (False, True, "reports that it has diverged")}
+    ends = {
+        TRUNCATE: (False, True, ""),
+        TERMINATE: (True, False, ""),
+        DIVERGE: (False, True, "reports that it has diverged"),
+    }
     for number, (order, (terminated, truncated, reason)) in enumerate(
         (ends | {GIVE_NAN: (False, True, "'u' has NaN")}).items(), 2
     ):
         episode(channel, group, 2**31 - order)
         channel.send(group, actions(order))
         report = channel.receive(group)
-        assert (report.terminated, report.truncated, bool(report.dropped)) == (terminated, truncated, bool(reason))
-        assert not reason or (reason in report.dropped and f"episode {number} of solver group {group} " in report.dropped)
+        assert (report.terminated, report.truncated, bool(report.dropped)) == (
+            terminated,
+            truncated,
+            bool(reason),
+        )
+        assert not reason or (
+            reason in report.dropped
+            and f"episode {number} of solver group {group} " in report.dropped
+        )
         with pytest.raises(UsageError, match="expected a reset"):
             channel.send(group, actions())
     episode(channel, group, 0)
     channel.send(group, actions(NAN_REWARD))
     assert "its reward is nan" in channel.receive(group).dropped
     channel.reset(group, 5)
-    assert channel.receive(group)[2:] == (0.0, False, False, "")  # the solver has sent that reward again
+    # the solver has sent that reward again
+    assert channel.receive(group)[2:] == (0.0, False, False, "")
     episode(channel, group, 0)
     for call, message in (
         (lambda: channel.receive(), "expected reset or send before receive"),
         (lambda: channel.reset(99), "expected a group of this rank"),
         (lambda: channel.reset(group, -1), "seed: expected an integer"),
         (lambda: channel.send(group, FORCE), "expected a dict with the actions"),
-        (lambda: channel.send(group, {"f": FORCE.T, "order": [0]}), r"expected the action 'f' of float32 \(6, 4\)"),
-        (lambda: channel.send(group, {"f": FORCE, "order": [0.5]}), "expected the action 'order' of int32"),
-        (lambda: [channel.send(group, actions()), channel.send(group, actions())], "expected a receive"),
+        (
+            lambda: channel.send(group, {"f": FORCE.T, "order": [0]}),
+            r"expected the action 'f' of float32 \(6, 4\)",
+        ),
+        (
+            lambda: channel.send(group, {"f": FORCE, "order": [0.5]}),
+            "expected the action 'order' of int32",
+        ),
+        (
+            lambda: [channel.send(group, actions()), channel.send(group, actions())],
+            "expected a receive",
+        ),
     ):
         with pytest.raises(UsageError, match=message):
             call()  # the last one leaves a step under way, for the end of the program
 
 
 def failures(channel, *orders):
-    """Make the first group fail in these ways. Its replacement and the other groups must give the right numbers."""
+    """Make the first group fail in these ways.
+
+    Its replacement and the other groups must give the right numbers.
+    """
     group, *others = channel.groups
     for seed, order in enumerate(orders):
         episode(channel, group, seed)
@@ -109,7 +138,9 @@ def gymnasium_interface(channel):
 
     from hpcai import rl
 
-    space = gymnasium.spaces.Dict(f=gymnasium.spaces.Box(-1, 1, (6, 4)), order=gymnasium.spaces.Discrete(1))
+    space = gymnasium.spaces.Dict(
+        f=gymnasium.spaces.Box(-1, 1, (6, 4)), order=gymnasium.spaces.Discrete(1)
+    )
     check_env(rl.SolverEnv(channel, action_space=space), skip_render_check=True)
     with pytest.raises(UsageError, match="expected an action_space for the action 'order'"):
         rl.SolverEnv(channel)
@@ -118,18 +149,25 @@ def gymnasium_interface(channel):
     envs = rl.Environments(channel, action_space=space)
     first, _ = envs.reset(seed=3)
     forces = np.stack([FORCE] * 2)
-    observations, _, _, truncated, infos = envs.step({"f": forces, "order": np.array([0, GIVE_NAN])})
+    observations, _, _, truncated, infos = envs.step(
+        {"f": forces, "order": np.array([0, GIVE_NAN])}
+    )
     assert observations in envs.observation_space
     assert np.array_equal(observations["u"][0], first["u"][0] + FORCE)
     assert truncated.tolist() == infos["_dropped"].tolist() == [False, True]
-    observations, rewards, _, truncated, infos = envs.step({"f": forces, "order": np.array([0, DIE])})  # the action is ignored
+    # the action is ignored
+    observations, rewards, _, truncated, infos = envs.step(
+        {"f": forces, "order": np.array([0, DIE])}
+    )
     assert observations["counts"][:, 0].tolist() == [2, 0]
     assert (rewards.tolist(), truncated.any(), infos) == ([1, 0], False, {})
     envs.close()
 
 
 def bounds(channel):
-    """An agent that is loaded for a solver without an action_space acts within the bounds of its training."""
+    """An agent that is loaded for a solver without an action_space acts within the bounds of its
+    training.
+    """
     from gymnasium.spaces import Box, Dict
 
     from hpcai import rl
@@ -139,12 +177,16 @@ def bounds(channel):
 
     observation = rl.SolverEnv(channel).reset(seed=0)[0]
     with tempfile.TemporaryDirectory() as run:
-        trained = rl.ppo(rl.Environments(channel, action_space=space(50)), 8, rollout=8, run_dir=run, quiet=True)
+        trained = rl.ppo(
+            rl.Environments(channel, action_space=space(50)), 8, rollout=8, run_dir=run, quiet=True
+        )
         for env in rl.SolverEnv(channel), rl.Environments(channel):
             force = rl.load(run, env).act(observation)["force"]
             np.testing.assert_allclose(force, trained.act(observation)["force"], rtol=1e-6)
             assert force.min() >= 20
-        with pytest.raises(CheckpointError, match=r"expected the checkpoint's actions\[force\] Box\(20.0, 50.0"):
+        with pytest.raises(
+            CheckpointError, match=r"expected the checkpoint's actions\[force\] Box\(20.0, 50.0"
+        ):
             rl.load(run, rl.SolverEnv(channel, action_space=space(40)))
 
 

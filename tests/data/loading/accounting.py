@@ -1,5 +1,7 @@
-"""The law that a removed, doubled, cut or rewritten file is noticed. Each check takes write(folder, ids), which writes three
-shards of different content and returns the path of the second.
+"""The law that a removed, doubled, cut or rewritten file is noticed.
+
+Each check takes write(folder, ids), which writes three shards of different content and returns the
+path of the second.
 """
 
 import os
@@ -27,7 +29,11 @@ def removed(write, folder, capsys, **options):
 def doubled(write, folder, capsys, **options):
     path = write(folder, IDS)
     (folder / "spare").mkdir()
-    copy = folder / "spare" / path.name if path.suffix == ".npy" else path.with_name(f"spare-{path.name}")
+    copy = (
+        folder / "spare" / path.name
+        if path.suffix == ".npy"
+        else path.with_name(f"spare-{path.name}")
+    )
     shutil.copy(path, copy)
     assert str(copy) in verified(folder, capsys, options)[1]
 
@@ -58,7 +64,9 @@ def only_touched_and_moved(write, folder, capsys, **options):
     before = files.alone(first, cache=False, **options)
     os.utime(path, (1, 1))
     list(before)
-    files.alone(shutil.copytree(first, folder / "second", copy_function=shutil.copy), **options).from_state(before.state())
+    files.alone(
+        shutil.copytree(first, folder / "second", copy_function=shutil.copy), **options
+    ).from_state(before.state())
 
 
 def require_no_resume(folder, before, options):
@@ -69,7 +77,9 @@ def require_no_resume(folder, before, options):
 
 
 def verified(folder, capsys, options):
-    code = files.command("verify", folder, *(f"--{name}={value}" for name, value in options.items()))
+    code = files.command(
+        "verify", folder, *(f"--{name}={value}" for name, value in options.items())
+    )
     return code, "".join(capsys.readouterr())
 
 

@@ -54,18 +54,30 @@ def tar(path, members, mode="w"):
 
 
 def mds(folder, encodings, shards, compression=None):
-    """shards: for each a list of samples, each a list of encoded cells. encodings: {column: (encoding, size or None)}."""
+    """shards: for each a list of samples, each a list of encoded cells.
+
+    encodings: {column: (encoding, size or None)}.
+    """
     entries = []
     for number, samples in enumerate(shards):
         sizes = [size for _, size in encodings.values()]
         rows = [
-            b"".join(struct.pack("<I", len(cell)) for cell, size in zip(cells, sizes, strict=True) if not size) + b"".join(cells)
+            b"".join(
+                struct.pack("<I", len(cell))
+                for cell, size in zip(cells, sizes, strict=True)
+                if not size
+            )
+            + b"".join(cells)
             for cells in samples
         ]
         offsets = 4 * (len(rows) + 2) + 2 + np.cumsum([0, *map(len, rows)])
-        raw = struct.pack("<I", len(rows)) + offsets.astype("<u4").tobytes() + b"{}" + b"".join(rows)
+        raw = (
+            struct.pack("<I", len(rows)) + offsets.astype("<u4").tobytes() + b"{}" + b"".join(rows)
+        )
         name = f"shard.{number:05d}.mds"
-        stored = (f"{name}.zstd", pa.compress(raw, "zstd", asbytes=True)) if compression else (name, raw)
+        stored = (
+            (f"{name}.zstd", pa.compress(raw, "zstd", asbytes=True)) if compression else (name, raw)
+        )
         (folder / stored[0]).write_bytes(stored[1])
         entries.append(
             {
@@ -114,7 +126,10 @@ def command(*words):
 
 
 def divide_finely(monkeypatch):
-    """Make each block a task. Else one rank reads all of a small data set, and no batch has samples of several."""
+    """Make each block a task.
+
+    Else one rank reads all of a small data set, and no batch has samples of several.
+    """
     monkeypatch.setattr(reading, "TASK_BLOCKS", 1)
 
 

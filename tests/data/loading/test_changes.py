@@ -26,17 +26,27 @@ WRITERS = {
     "jsonl": lambda path, ids: frame(ids).to_json(path, orient="records", lines=True),
     "jsonl.gz": lambda path, ids: frame(ids).to_json(path, orient="records", lines=True),
     "npy": np.save,
-    "bmp": lambda path, ids: pytest.importorskip("PIL.Image").fromarray(np.array([ids] * 9, np.uint8)).save(path),
-    "wav": lambda path, ids: pytest.importorskip("soundfile").write(path, np.array(ids * 99, np.int16), 8000),
+    "bmp": lambda path, ids: (
+        pytest.importorskip("PIL.Image").fromarray(np.array([ids] * 9, np.uint8)).save(path)
+    ),
+    "wav": lambda path, ids: pytest.importorskip("soundfile").write(
+        path, np.array(ids * 99, np.int16), 8000
+    ),
 }
 
 
 @pytest.mark.parametrize("check", accounting.CHECKS)
-@pytest.mark.parametrize("suffix, options", [*((suffix, {}) for suffix in WRITERS), ("npy", {"context": 2}), ("mds", {})])
+@pytest.mark.parametrize(
+    "suffix, options", [*((suffix, {}) for suffix in WRITERS), ("npy", {"context": 2}), ("mds", {})]
+)
 def test_a_changed_file_is_noticed(tmp_path, capsys, suffix, options, check):
     def write(folder, shards):
         if suffix == "mds":
-            files.mds(folder, {"id": ("int", 8)}, [[[struct.pack("<q", i)] for i in ids] for ids in shards])
+            files.mds(
+                folder,
+                {"id": ("int", 8)},
+                [[[struct.pack("<q", i)] for i in ids] for ids in shards],
+            )
             return folder / "shard.00001.mds"
         for number, ids in enumerate(shards):
             WRITERS[suffix](folder / f"x-{number}.{suffix}", ids)
@@ -60,7 +70,12 @@ def test_the_digest_is_fixed_on_any_ranks_and_reads_a_bounded_part(tmp_path, mon
     stored = "be235bb2d40b1a5b"  # states hold such digests
     assert files.alone(tmp_path, **options).feed.index.digest == stored
     assert sum(lengths) < 1.01 * changes.SOURCE_BYTES
-    assert threads.run(2, lambda comm: hpcai.data.loader(tmp_path, 4, comm, **options).feed.index.digest) == [stored] * 2
+    assert (
+        threads.run(
+            2, lambda comm: hpcai.data.loader(tmp_path, 4, comm, **options).feed.index.digest
+        )
+        == [stored] * 2
+    )
 
 
 def test_a_change_that_the_checksum_misses_is_named_while_streaming(tmp_path, monkeypatch):

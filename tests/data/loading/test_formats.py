@@ -47,15 +47,23 @@ def with_dictionary(table):
 
 WRITERS = {
     "a.parquet": lambda path, table: pq.write_table(table, path, row_group_size=9),
-    "dictionary.parquet": lambda path, table: pq.write_table(with_dictionary(table), path, row_group_size=9),
+    "dictionary.parquet": lambda path, table: pq.write_table(
+        with_dictionary(table), path, row_group_size=9
+    ),
     "a.feather": lambda path, table: write_ipc(path, with_dictionary(table), compression="zstd"),
     "file.arrow": write_ipc,
     "stream.arrow": lambda path, table: write_ipc(path, table, pa.ipc.new_stream),
-    "dictionary.arrow": lambda path, table: write_ipc(path, with_dictionary(table), pa.ipc.new_stream),
+    "dictionary.arrow": lambda path, table: write_ipc(
+        path, with_dictionary(table), pa.ipc.new_stream
+    ),
     "a.jsonl": lambda path, table: path.write_bytes(lines(table)),
-    "windows.jsonl": lambda path, table: path.write_bytes(b"\xef\xbb\xbf" + lines(table).replace(b"\n", b"\r\n\r\n").strip()),
+    "windows.jsonl": lambda path, table: path.write_bytes(
+        b"\xef\xbb\xbf" + lines(table).replace(b"\n", b"\r\n\r\n").strip()
+    ),
     "a.json.gz": lambda path, table: path.write_bytes(gzip.compress(lines(table))),
-    "a.jsonl.zst": lambda path, table: path.write_bytes(pa.compress(lines(table), "zstd", asbytes=True)),
+    "a.jsonl.zst": lambda path, table: path.write_bytes(
+        pa.compress(lines(table), "zstd", asbytes=True)
+    ),
 }
 
 
@@ -66,7 +74,9 @@ def test_tables(tmp_path, place, name):
     (tmp_path / "README.md").write_text("other files do not count")
     assert files.check(files.whole(place)) == [*range(41)]
     assert [*files.whole(place, columns=["list", "id"])] == ["list", "id"]
-    shuffled = [i for batch in files.alone(place, 6, shuffle=15, cache=False) for i in files.check(batch)]
+    shuffled = [
+        i for batch in files.alone(place, 6, shuffle=15, cache=False) for i in files.check(batch)
+    ]
     assert sorted(shuffled) == [*range(41)] != shuffled
 
 
@@ -108,11 +118,16 @@ def test_arrow_types(tmp_path):
 
 
 def test_shards_with_other_types_are_widened_or_refused(tmp_path):
-    pq.write_table(pa.table({"a": pa.array([1], pa.int8()), "b": [1], "c": [None], "d": [1]}), tmp_path / "0.parquet")
+    pq.write_table(
+        pa.table({"a": pa.array([1], pa.int8()), "b": [1], "c": [None], "d": [1]}),
+        tmp_path / "0.parquet",
+    )
     pq.write_table(pa.table({"a": [1000], "b": ["x"], "c": ["y"]}), tmp_path / "1.parquet")
     batch = files.whole(tmp_path, columns=["a", "c"])
     assert (batch["a"].tolist(), batch["c"].tolist()) == ([1, 1000], [None, "y"])
-    with pytest.raises(DataError, match=r"column 'b': expected int64, as in .*0.parquet, got text in .*1.parquet"):
+    with pytest.raises(
+        DataError, match=r"column 'b': expected int64, as in .*0.parquet, got text in .*1.parquet"
+    ):
         files.whole(tmp_path)
     with pytest.raises(DataError, match=r"1.parquet: expected a column 'd', as in .*0.parquet"):
         files.whole(tmp_path, columns=["d"])
@@ -120,7 +135,15 @@ def test_shards_with_other_types_are_widened_or_refused(tmp_path):
 
 def test_json_types_hold_for_all_lines(tmp_path):
     rows = [
-        {"n": i, "gap": 2**62 + i, "huge": 2**70 + i, "day": "2020-01-02", "any": i, "tags": [], "meta": {"day": "2020-01-02"}}
+        {
+            "n": i,
+            "gap": 2**62 + i,
+            "huge": 2**70 + i,
+            "day": "2020-01-02",
+            "any": i,
+            "tags": [],
+            "meta": {"day": "2020-01-02"},
+        }
         for i in range(30)
     ]
     rows.append({"n": 0.5, "day": "2020-01-03", "any": "x", "tags": ["a"], "late": True})
@@ -166,7 +189,10 @@ def test_webdataset(tmp_path, place, name, mode):
     assert batch["__key__"][3].endswith("long/3")
 
 
-@pytest.mark.parametrize("damage", [lambda raw: raw[:3072], lambda raw: raw[:3600], lambda raw: raw[:2048] + b"x" + raw[2049:]])
+@pytest.mark.parametrize(
+    "damage",
+    [lambda raw: raw[:3072], lambda raw: raw[:3600], lambda raw: raw[:2048] + b"x" + raw[2049:]],
+)
 def test_a_tar_that_is_cut_or_has_a_wrong_header_does_not_just_end(tmp_path, damage):
     files.tar(path := tmp_path / "a.tar", [(f"{i}.cls", b"1") for i in range(9)])
     path.write_bytes(damage(path.read_bytes()))
@@ -198,7 +224,10 @@ def test_mds(tmp_path, place, compression):
     assert batch["id"].tolist() == (-batch["x"][:, 1]).tolist() == [*range(40)]
     assert (batch["name"][39], batch["free"][5].tolist(), batch["p"][0]) == ("é39", [5, 5], b"raw")
     next(tmp_path.glob("shard.00001*")).unlink()
-    with pytest.raises(DataError, match=r"shard.00001.mds.* is broken: expected [\d,]+ bytes, as index.json says, got none"):
+    with pytest.raises(
+        DataError,
+        match=r"shard.00001.mds.* is broken: expected [\d,]+ bytes, as index.json says, got none",
+    ):
         files.whole(place)
 
 
@@ -219,10 +248,22 @@ def test_folders_of_images_have_the_same_classes_in_all_splits(tmp_path, place):
 def test_image_modes(tmp_path):
     pytest.importorskip("PIL")
     deep = np.full((4, 5), 60_000, np.uint16)
-    for name, pixels in {"0": files.picture(0, (4, 5)), "1": files.picture(1, (2, 2, 4)), "2": deep}.items():
+    for name, pixels in {
+        "0": files.picture(0, (4, 5)),
+        "1": files.picture(1, (2, 2, 4)),
+        "2": deep,
+    }.items():
         (tmp_path / f"{name}.png").write_bytes(files.png(pixels))
-    assert [image.shape for image in files.whole(tmp_path)["image"]] == [(4, 5, 3), (2, 2, 3), (4, 5)]
-    assert [image.shape for image in files.whole(tmp_path, image_mode=None)["image"]] == [(4, 5), (2, 2, 4), (4, 5)]
+    assert [image.shape for image in files.whole(tmp_path)["image"]] == [
+        (4, 5, 3),
+        (2, 2, 3),
+        (4, 5),
+    ]
+    assert [image.shape for image in files.whole(tmp_path, image_mode=None)["image"]] == [
+        (4, 5),
+        (2, 2, 4),
+        (4, 5),
+    ]
     assert np.array_equal(files.whole(tmp_path, image_mode="L")["image"][2], deep)
 
 
@@ -241,7 +282,9 @@ def test_broken_images_are_counted_over_all_ranks(tmp_path):
     files.photos(tmp_path)
     (tmp_path / "cat/002.png").write_bytes(b"<html>404</html>")
     (tmp_path / "dog/007.png").write_bytes(files.png(files.picture(7))[:60])
-    with pytest.raises(DataError, match="cat/002.png is broken: expected an image .* got 16 other bytes"):
+    with pytest.raises(
+        DataError, match="cat/002.png is broken: expected an image .* got 16 other bytes"
+    ):
         files.whole(tmp_path)
 
     def program(comm):
@@ -254,7 +297,12 @@ def test_broken_images_are_counted_over_all_ranks(tmp_path):
 
 
 def test_a_run_that_met_a_broken_block_resumes_with_skip_broken(tmp_path):
-    pq.write_table(pa.table({"id": np.arange(100)}), path := tmp_path / "a.parquet", 10, write_page_checksum=True)
+    pq.write_table(
+        pa.table({"id": np.arange(100)}),
+        path := tmp_path / "a.parquet",
+        10,
+        write_page_checksum=True,
+    )
     raw = bytearray(path.read_bytes())
     chunk = pq.read_metadata(path).row_group(7).column(0)
     raw[chunk.data_page_offset - 3] ^= 1
@@ -265,7 +313,11 @@ def test_a_run_that_met_a_broken_block_resumes_with_skip_broken(tmp_path):
         seen.extend(i for batch in loader for i in batch["id"])
     assert seen
     with pytest.warns(UserWarning, match="skipped 10 of 100 samples"):
-        seen.extend(i for batch in files.alone(tmp_path, 4, skip_broken=True).from_state(loader.state()) for i in batch["id"])
+        seen.extend(
+            i
+            for batch in files.alone(tmp_path, 4, skip_broken=True).from_state(loader.state())
+            for i in batch["id"]
+        )
     assert sorted(seen) == [*range(70), *range(80, 100)]
 
 
@@ -299,9 +351,16 @@ def test_arrays_that_are_no_samples_are_refused(tmp_path, arrays, message):
 def test_token_windows_predict_each_token_once(tmp_path, place, form):
     tokens = np.arange(1003, dtype=np.uint16)
     header = struct.pack("<3i", 20240520, 1, len(tokens)).ljust(1024, b"\0") * (form == "llm.c")
-    (tmp_path / ("a.npy" if form == "npy" else "a.bin")).write_bytes(npy(tokens) if form == "npy" else header + tokens.tobytes())
-    windows = files.whole(place, context=8, token_dtype="uint16" if form == "plain" else None)["tokens"]
-    assert (windows[:, :-1].ravel().tolist(), windows[:, 1:].ravel().tolist()) == ([*range(1000)], [*range(1, 1001)])
+    (tmp_path / ("a.npy" if form == "npy" else "a.bin")).write_bytes(
+        npy(tokens) if form == "npy" else header + tokens.tobytes()
+    )
+    windows = files.whole(place, context=8, token_dtype="uint16" if form == "plain" else None)[
+        "tokens"
+    ]
+    assert (windows[:, :-1].ravel().tolist(), windows[:, 1:].ravel().tolist()) == (
+        [*range(1000)],
+        [*range(1, 1001)],
+    )
     if form == "plain":
         with pytest.raises(UsageError, match="expected token_dtype"):
             files.whole(place, context=8)
@@ -313,7 +372,9 @@ def test_sources_without_one_format_are_refused(tmp_path):
     with pytest.raises(DataError, match="but there is none"):
         files.whole(tmp_path / "*.parquet")
     (tmp_path / "a.csv").write_text("a\n1\n")
-    with pytest.raises(DataError, match="expected Parquet, .* got a.csv; for CSV tables give --data csv:PATH"):
+    with pytest.raises(
+        DataError, match="expected Parquet, .* got a.csv; for CSV tables give --data csv:PATH"
+    ):
         files.whole(tmp_path)
     (tmp_path / "a.csv").unlink()
     files.parquet(tmp_path, [3])
@@ -322,7 +383,9 @@ def test_sources_without_one_format_are_refused(tmp_path):
         files.whole([tmp_path, tmp_path / "*.parquet"])
     assert files.check(files.whole(tmp_path)) == [0, 1, 2]
     np.save(tmp_path / "x", np.zeros(3))
-    with pytest.raises(DataError, match="expected files of one format, got 1 file of Parquet .* and 1 file of npy"):
+    with pytest.raises(
+        DataError, match="expected files of one format, got 1 file of Parquet .* and 1 file of npy"
+    ):
         files.whole(tmp_path)
 
 
@@ -341,7 +404,10 @@ def test_splits_are_told_apart(tmp_path, train, test):
     for name, first in ((train, 0), (test, 5)):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         pq.write_table(files.table([first]), tmp_path / f"{name}.parquet")
-    assert [files.check(files.whole(tmp_path, split=split)) for split in ("train", "test")] == [[0], [5]]
+    assert [files.check(files.whole(tmp_path, split=split)) for split in ("train", "test")] == [
+        [0],
+        [5],
+    ]
     assert sorted(files.check(files.whole(tmp_path, split="all"))) == [0, 5]
     with pytest.raises(DataError, match="has the splits train, test"):
         files.whole(tmp_path)
@@ -350,7 +416,9 @@ def test_splits_are_told_apart(tmp_path, train, test):
 def test_files_of_no_split_are_named_and_of_two_refused(tmp_path):
     for i, name in enumerate(("train", "test", "extra")):
         pq.write_table(files.table([i]), tmp_path / f"{name}.parquet")
-    with pytest.warns(UserWarning, match="skipped 1 file whose names mark no split, as .*extra.parquet"):
+    with pytest.warns(
+        UserWarning, match="skipped 1 file whose names mark no split, as .*extra.parquet"
+    ):
         files.whole(tmp_path, split="train")
     assert files.check(files.whole(tmp_path, split="other")) == [2]
     (tmp_path / "extra.parquet").rename(tmp_path / "train_test.parquet")
@@ -358,7 +426,9 @@ def test_files_of_no_split_are_named_and_of_two_refused(tmp_path):
         files.whole(tmp_path, split="train")
 
 
-@pytest.mark.parametrize("folders", [("pets/train", "pets/test"), ("seg_train", "seg_test"), ("train",)])
+@pytest.mark.parametrize(
+    "folders", [("pets/train", "pets/test"), ("seg_train", "seg_test"), ("train",)]
+)
 def test_classes_are_the_folders_below_the_split(tmp_path, folders):
     pytest.importorskip("PIL")
     for folder in folders:
@@ -403,7 +473,10 @@ def test_files_that_would_be_misread_are_refused(tmp_path):
     with pytest.raises(DataError, match="every second one is 0"):
         files.whole(tmp_path / "a.bin", context=8, token_dtype="uint16")
     notes = {"huggingface": json.dumps({"info": {"features": {"a": {"_type": "Image"}}}})}
-    cells = pa.array([{"bytes": None, "path": "a.png"}], pa.struct([("bytes", pa.binary()), ("path", pa.string())]))
+    cells = pa.array(
+        [{"bytes": None, "path": "a.png"}],
+        pa.struct([("bytes", pa.binary()), ("path", pa.string())]),
+    )
     pq.write_table(pa.table({"a": cells}, metadata=notes), tmp_path / "a.parquet")
     with pytest.raises(DataError, match="expected each image in the file, got only its path"):
         files.whole(tmp_path / "a.parquet")
@@ -420,7 +493,9 @@ def test_a_column_that_one_shard_lacks_is_missing_there_or_refused(tmp_path):
         files.whole(tmp_path / "*.tar")
 
 
-@pytest.mark.parametrize("length, words", [(0, "expected an image .* got 0 other bytes"), (60, ".*truncated")])
+@pytest.mark.parametrize(
+    "length, words", [(0, "expected an image .* got 0 other bytes"), (60, ".*truncated")]
+)
 def test_an_empty_image_and_one_with_cut_pixels_are_named(tmp_path, length, words):
     pytest.importorskip("PIL")
     files.photos(tmp_path, 2)
@@ -451,15 +526,24 @@ def test_a_sample_may_decode_to_the_most_values_and_no_more(tmp_path, monkeypatc
     monkeypatch.setattr(media, "MAX_VALUES", 60)
     assert files.whole(tmp_path)[kind].size == 60
     monkeypatch.setattr(media, "MAX_VALUES", 59)
-    with pytest.raises(DataError, match="is broken: expected at most 59 values in a sample, got 60"):
+    with pytest.raises(
+        DataError, match="is broken: expected at most 59 values in a sample, got 60"
+    ):
         files.whole(tmp_path)
 
 
-@pytest.mark.parametrize("name, kind, package", [("a.png", "image", "Pillow"), ("a.wav", "sound", "soundfile")])
-def test_a_missing_decoder_is_named_and_only_its_column_needs_it(tmp_path, monkeypatch, name, kind, package):
+@pytest.mark.parametrize(
+    "name, kind, package", [("a.png", "image", "Pillow"), ("a.wav", "sound", "soundfile")]
+)
+def test_a_missing_decoder_is_named_and_only_its_column_needs_it(
+    tmp_path, monkeypatch, name, kind, package
+):
     monkeypatch.setattr(media, "find_spec", lambda module: None)
     (tmp_path / name).write_bytes(b"never decoded")
-    with pytest.raises(UsageError, match=f"the {kind}s of column '{kind}' need the package {package}: pip install {package}"):
+    with pytest.raises(
+        UsageError,
+        match=f"the {kind}s of column '{kind}' need the package {package}: pip install {package}",
+    ):
         files.alone(tmp_path)
     assert files.whole(tmp_path, columns=["file"])["file"].tolist() == [name]
 
@@ -470,7 +554,9 @@ def test_an_image_beside_the_folders_of_classes_has_no_label(tmp_path):
     (tmp_path / "stray.png").write_bytes(files.png(files.picture(2)))
     with pytest.raises(DataError, match="stray.png: expected each file in the folder of its class"):
         files.whole(tmp_path)
-    assert np.array_equal(files.whole(tmp_path, ignore=["label"])["image"], [files.picture(i) for i in range(3)])
+    assert np.array_equal(
+        files.whole(tmp_path, ignore=["label"])["image"], [files.picture(i) for i in range(3)]
+    )
 
 
 def test_an_image_named_test_marks_no_split(tmp_path):
@@ -485,7 +571,9 @@ def test_an_image_named_test_marks_no_split(tmp_path):
 def test_an_absent_split_is_answered_with_the_present_ones(tmp_path):
     for name in ("train", "test"):
         pq.write_table(files.table([1]), tmp_path / f"{name}.parquet")
-    with pytest.raises(DataError, match="expected files or a folder named validation, got test, train"):
+    with pytest.raises(
+        DataError, match="expected files or a folder named validation, got test, train"
+    ):
         files.alone(tmp_path, split="validation")
 
 
@@ -515,7 +603,9 @@ def test_an_extension_type_gives_the_values_that_it_stores(tmp_path):
 
 
 def test_a_shard_without_any_value_in_a_column_gives_nan_and_nat(tmp_path):
-    pq.write_table(pa.table({"a": [1.5], "when": pa.array([7], pa.timestamp("ms"))}), tmp_path / "0.parquet")
+    pq.write_table(
+        pa.table({"a": [1.5], "when": pa.array([7], pa.timestamp("ms"))}), tmp_path / "0.parquet"
+    )
     pq.write_table(pa.table({"a": [None, None], "when": [None, None]}), tmp_path / "1.parquet")
     batch = files.whole(tmp_path)
     np.testing.assert_array_equal(batch["a"], [1.5, np.nan, np.nan])
@@ -533,7 +623,9 @@ def test_shards_may_hold_other_objects_in_one_column(tmp_path):
 def test_integers_are_not_merged_with_a_type_that_would_change_them(tmp_path, other):
     pq.write_table(pa.table({"a": [1]}), tmp_path / "0.parquet")
     pq.write_table(pa.table({"a": pa.array([1]).cast(other)}), tmp_path / "1.parquet")
-    with pytest.raises(DataError, match=r"column 'a': expected int64, as in .*0.parquet, got .* in .*1.parquet"):
+    with pytest.raises(
+        DataError, match=r"column 'a': expected int64, as in .*0.parquet, got .* in .*1.parquet"
+    ):
         files.whole(tmp_path)
 
 
@@ -559,9 +651,15 @@ def test_a_json_line_may_be_longer_than_a_block_but_not_than_half_of_the_memory(
 
 
 def test_json_values_that_arrow_would_change_stay_as_written(tmp_path):
-    columns = {"huge": [2**64 + 1, 1], "day": ["2020-01-02", "2020-01-03"], "days": [["2020-01-02"], ["2020-01-03"]]}
+    columns = {
+        "huge": [2**64 + 1, 1],
+        "day": ["2020-01-02", "2020-01-03"],
+        "days": [["2020-01-02"], ["2020-01-03"]],
+    }
     for name, values in columns.items():
-        (tmp_path / "a.jsonl").write_text("".join(json.dumps({name: value}) + "\n" for value in values))
+        (tmp_path / "a.jsonl").write_text(
+            "".join(json.dumps({name: value}) + "\n" for value in values)
+        )
         assert files.whole(tmp_path)[name].tolist() == values
 
 
@@ -573,7 +671,9 @@ def test_the_last_value_of_a_repeated_json_key_counts(tmp_path):
 def test_a_compressed_file_is_read_in_parts(tmp_path):
     texts = [f"{i:01000d}" for i in range(40)]
     (tmp_path / "a.jsonl.gz").write_bytes(gzip.compress(lines(pa.table({"txt": texts}))))
-    files.tar(tmp_path / "a.tgz", [(f"{i}.txt", text.encode()) for i, text in enumerate(texts)], "w:gz")
+    files.tar(
+        tmp_path / "a.tgz", [(f"{i}.txt", text.encode()) for i, text in enumerate(texts)], "w:gz"
+    )
     for name in ("a.jsonl.gz", "a.tgz"):
         assert files.whole(tmp_path / name, memory=1 << 16)["txt"].tolist() == texts
 
@@ -600,11 +700,15 @@ def test_mds_has_plain_pixels_and_arrays_of_a_stated_dtype(tmp_path):
     grey = files.picture(0, (2, 3))
     image = struct.pack("<3I", 3, 2, 1) + b"L" + grey.tobytes()
     matrix = bytes([2 << 2 | 1]) + struct.pack("<2H", 1, 2) + struct.pack("<2f", 0.5, -1)
-    files.mds(tmp_path, {"image": ("pil", None), "x": ("ndarray:float32", None)}, [[[image, matrix]]])
+    files.mds(
+        tmp_path, {"image": ("pil", None), "x": ("ndarray:float32", None)}, [[[image, matrix]]]
+    )
     batch = files.whole(tmp_path)
     np.testing.assert_array_equal(batch["image"][0], np.stack([grey] * 3, -1), strict=True)
     np.testing.assert_array_equal(batch["x"][0], np.array([[0.5, -1]], np.float32), strict=True)
-    np.testing.assert_array_equal(files.whole(tmp_path, image_mode=None)["image"][0], grey, strict=True)
+    np.testing.assert_array_equal(
+        files.whole(tmp_path, image_mode=None)["image"][0], grey, strict=True
+    )
 
 
 @pytest.mark.parametrize(
@@ -626,7 +730,9 @@ def test_an_mds_index_that_does_not_describe_its_shard_is_refused(tmp_path, chan
 
 def test_an_mds_shard_needs_its_index(tmp_path):
     files.mds(tmp_path, {"id": ("int", 8)}, [[[bytes(8)]]])
-    with pytest.raises(DataError, match="expected index.json beside the MDS shards; name the whole folder"):
+    with pytest.raises(
+        DataError, match="expected index.json beside the MDS shards; name the whole folder"
+    ):
         files.whole(tmp_path / "shard.00000.mds")
 
 
@@ -643,7 +749,11 @@ def test_an_npy_file_that_is_no_wanted_column_is_not_read(tmp_path):
 @pytest.mark.parametrize(
     "name, content, words",
     [
-        ("a.npy", npy(np.zeros(9)), r"expected one row of integers as tokens, got float64 of shape \(9,\)"),
+        (
+            "a.npy",
+            npy(np.zeros(9)),
+            r"expected one row of integers as tokens, got float64 of shape \(9,\)",
+        ),
         ("a.npy", npy(np.zeros((9, 2), np.uint8)), r"got uint8 of shape \(9, 2\)"),
         ("a.bin", bytes(19), "expected 20 bytes for 10 tokens of uint16, got 19"),
         (
@@ -669,7 +779,10 @@ def test_members_of_a_tar_that_are_no_samples_are_left_out(tmp_path):
 
 @pytest.mark.parametrize(
     "names, words",
-    [(("0.txt", "0.TXT"), "expected each file once, got 0.TXT twice"), (("0.cls", "0.txt", "1.txt"), "expected a file 1.cls")],
+    [
+        (("0.txt", "0.TXT"), "expected each file once, got 0.TXT twice"),
+        (("0.cls", "0.txt", "1.txt"), "expected a file 1.cls"),
+    ],
 )
 def test_a_sample_of_a_tar_has_each_file_once_and_its_class(tmp_path, names, words):
     files.tar(tmp_path / "a.tar", [(name, b"1") for name in names])
@@ -690,7 +803,10 @@ def test_a_link_in_a_tar_is_not_read_as_an_empty_file(tmp_path):
 
 def test_a_sample_of_a_tar_may_lack_its_image(tmp_path):
     pytest.importorskip("PIL")
-    files.tar(tmp_path / "a.tar", [("0.png", files.png(files.picture(0))), ("0.txt", b"a"), ("1.txt", b"b")])
+    files.tar(
+        tmp_path / "a.tar",
+        [("0.png", files.png(files.picture(0))), ("0.txt", b"a"), ("1.txt", b"b")],
+    )
     first, second = files.whole(tmp_path)["png"]
     assert np.array_equal(first, files.picture(0))
     assert second is None

@@ -7,7 +7,12 @@ from tests.data.loading import files
 
 
 def ids_of(index):
-    return [i for block in range(len(index.rows)) for part in index.read(block) for i in part["id"].tolist()]
+    return [
+        i
+        for block in range(len(index.rows))
+        for part in index.read(block)
+        for i in part["id"].tolist()
+    ]
 
 
 @pytest.mark.parametrize("seed", range(3))

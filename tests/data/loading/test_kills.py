@@ -35,8 +35,12 @@ if comm.rank == 0:
 def test_killed_ranks_lose_and_repeat_no_sample(tmp_path):
     source = files.parquet(tmp_path / "parts", [50, 0, 7, 44], 6)
     for ranks, dies_at in ((3, 5), (2, 4), (1, 0)):
-        code, out, err = run(ranks, str(tmp_path / "state.json"), str(source), str(dies_at), program=("-c", PROGRAM))
+        code, out, err = run(
+            ranks, str(tmp_path / "state.json"), str(source), str(dies_at), program=("-c", PROGRAM)
+        )
         assert bool(code) == bool(dies_at), err
         assert (tmp_path / "state.json").exists()
     undisturbed = files.alone(source, shuffle=40)
-    assert json.loads(out) == [i for _ in range(2) for batch in undisturbed for i in batch["id"].tolist()]
+    assert json.loads(out) == [
+        i for _ in range(2) for batch in undisturbed for i in batch["id"].tolist()
+    ]

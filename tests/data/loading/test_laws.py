@@ -1,4 +1,6 @@
-"""Laws over all formats, on sets of several files, blocks and batches that the formats' own libraries write and read."""
+"""Laws over all formats, on sets of several files, blocks and batches that the formats' own
+libraries write and read.
+"""
 
 import functools
 import io
@@ -43,7 +45,9 @@ def by_parquet(path, ids, **options):
 def by_arrow(path, ids, is_stream=False, compression=None):
     table = pa.Table.from_pylist(rows(ids))
     create = pa.ipc.new_stream if is_stream else pa.ipc.new_file
-    with create(path, table.schema, options=pa.ipc.IpcWriteOptions(compression=compression)) as writer:
+    with create(
+        path, table.schema, options=pa.ipc.IpcWriteOptions(compression=compression)
+    ) as writer:
         writer.write_table(table, 16)
     with (pa.ipc.open_stream if is_stream else pa.ipc.open_file)(path.read_bytes()) as reader:
         return reader.read_all().to_pylist()
@@ -71,11 +75,25 @@ def by_webdataset(path, ids):
     with library.TarWriter(str(path), mtime=0) as writer:
         for row in rows(ids):
             i = row["id"]
-            writer.write({"__key__": f"{i:03d}", "id": i, "txt": row["txt"], "json": row, "png": files.picture(i)})
+            writer.write(
+                {
+                    "__key__": f"{i:03d}",
+                    "id": i,
+                    "txt": row["txt"],
+                    "json": row,
+                    "png": files.picture(i),
+                }
+            )
     with path.open("rb") as stream:
         members = library.tariterators.tar_file_expander([{"url": path.name, "stream": stream}])
-        samples = map(library.Decoder([library.imagehandler("rgb8")]), library.tariterators.group_by_keys(members))
-        return [{key: sample[key] for key in ("__key__", "id", "txt", "json", "png")} for sample in samples]
+        samples = map(
+            library.Decoder([library.imagehandler("rgb8")]),
+            library.tariterators.group_by_keys(members),
+        )
+        return [
+            {key: sample[key] for key in ("__key__", "id", "txt", "json", "png")}
+            for sample in samples
+        ]
 
 
 def by_numpy(path, ids):
@@ -85,7 +103,9 @@ def by_numpy(path, ids):
 
 def by_pillow(path, ids):
     (i,) = ids
-    Image.fromarray(files.picture(i, (8 + i % 2, 8, 3))).convert("P" if path.suffix == ".gif" else "RGB").save(path)
+    Image.fromarray(files.picture(i, (8 + i % 2, 8, 3))).convert(
+        "P" if path.suffix == ".gif" else "RGB"
+    ).save(path)
     with Image.open(path) as image:
         return [{"image": np.array(image.convert("RGB"))}]
 
@@ -99,12 +119,21 @@ def by_soundfile(path, ids):
 
 TABLES = {
     "parquet": (".parquet", by_parquet),
-    "parquet with checksums": (".parquet", functools.partial(by_parquet, compression="zstd", write_page_checksum=True)),
+    "parquet with checksums": (
+        ".parquet",
+        functools.partial(by_parquet, compression="zstd", write_page_checksum=True),
+    ),
     "arrow file": (".arrow", by_arrow),
     "arrow file with lz4": (".feather", functools.partial(by_arrow, compression="lz4")),
     "arrow stream": (".arrow", functools.partial(by_arrow, is_stream=True)),
-    "arrow stream with zstd": (".arrow", functools.partial(by_arrow, is_stream=True, compression="zstd")),
-    **{f"jsonl{codec}": (f".jsonl{codec}", by_json) for codec in ("", ".gz", ".zst", ".bz2", ".lz4")},
+    "arrow stream with zstd": (
+        ".arrow",
+        functools.partial(by_arrow, is_stream=True, compression="zstd"),
+    ),
+    **{
+        f"jsonl{codec}": (f".jsonl{codec}", by_json)
+        for codec in ("", ".gz", ".zst", ".bz2", ".lz4")
+    },
     "parquet of datasets": (".parquet", by_datasets),
 }
 """The formats that hold `rows` exactly."""
@@ -126,13 +155,21 @@ def write(name, folder, shards=SHARDS):
     suffix, writer = (SHARDED | FOLDERS)[name]
     if name in FOLDERS:
         shards = [[i] for ids in shards for i in ids]
-    return [row for number, ids in enumerate(shards) for row in writer(folder / f"x-{number:03d}{suffix}", ids)]
+    return [
+        row
+        for number, ids in enumerate(shards)
+        for row in writer(folder / f"x-{number:03d}{suffix}", ids)
+    ]
 
 
 def epoch(source, batch, **options):
     """Return the samples of an epoch in their order, each as a dict of Python's values."""
     batches = files.alone(source, batch, **options)
-    return [laws.plain(dict(zip(batch, cells, strict=True))) for batch in batches for cells in zip(*batch.values(), strict=True)]
+    return [
+        laws.plain(dict(zip(batch, cells, strict=True)))
+        for batch in batches
+        for cells in zip(*batch.values(), strict=True)
+    ]
 
 
 def with_draw(sample, rng):
@@ -144,7 +181,10 @@ def with_draw(sample, rng):
 def test_samples_are_those_of_the_library_in_batches_of_1_and_64(tmp_path, name):
     expected = laws.plain(write(name, tmp_path))
     for batch in (1, 64):
-        assert epoch(tmp_path, batch, shuffle=False, ignore=["file"] if name in FOLDERS else []) == expected
+        assert (
+            epoch(tmp_path, batch, shuffle=False, ignore=["file"] if name in FOLDERS else [])
+            == expected
+        )
 
     for options in ({}, {"cache": False, "shuffle": 40}):
         shuffled = epoch(tmp_path, 1, transform=with_draw, **options)
@@ -164,11 +204,20 @@ def test_random_crops_of_images_of_several_sizes_do_not_depend_on_the_batch(tmp_
 def test_mds_and_tokens_do_not_depend_on_the_batch(tmp_path):
     for name in ("mds", "tokens"):
         (tmp_path / name).mkdir()
-    files.mds(tmp_path / "mds", {"id": ("int", 8)}, [[[struct.pack("<q", i)] for i in ids] for ids in SHARDS], "zstd")
+    files.mds(
+        tmp_path / "mds",
+        {"id": ("int", 8)},
+        [[[struct.pack("<q", i)] for i in ids] for ids in SHARDS],
+        "zstd",
+    )
     np.arange(281, dtype="<u2").tofile(tmp_path / "tokens/a.bin")
     for name, options, expected in (
         ("mds", {}, [{"id": i} for i in range(140)]),
-        ("tokens", {"context": 2, "token_dtype": "uint16"}, [{"tokens": [i, i + 1, i + 2]} for i in range(0, 280, 2)]),
+        (
+            "tokens",
+            {"context": 2, "token_dtype": "uint16"},
+            [{"tokens": [i, i + 1, i + 2]} for i in range(0, 280, 2)],
+        ),
     ):
         shuffled = epoch(tmp_path / name, 1, **options)
         assert epoch(tmp_path / name, 64, **options) == shuffled
@@ -176,7 +225,9 @@ def test_mds_and_tokens_do_not_depend_on_the_batch(tmp_path):
 
 
 @pytest.mark.parametrize("name", TABLES)
-def test_the_shuffle_of_cached_rows_does_not_depend_on_format_files_or_the_order_of_columns(tmp_path, name):
+def test_the_shuffle_of_cached_rows_does_not_depend_on_format_files_or_the_order_of_columns(
+    tmp_path, name
+):
     table = pa.Table.from_pylist(rows(range(140)))
     pq.write_table(table.select(table.column_names[::-1]), tmp_path / "one.parquet")
     (tmp_path / "set").mkdir()
@@ -185,7 +236,9 @@ def test_the_shuffle_of_cached_rows_does_not_depend_on_format_files_or_the_order
 
 
 @pytest.mark.parametrize("check", accounting.CHECKS)
-@pytest.mark.parametrize("name", [name for name in SHARDED if name not in ("parquet", "jsonl.gz", "tar", "npy")])
+@pytest.mark.parametrize(
+    "name", [name for name in SHARDED if name not in ("parquet", "jsonl.gz", "tar", "npy")]
+)
 def test_a_changed_shard_is_noticed(tmp_path, capsys, name, check):
     """test_changes.py and test_listing_libraries.py have the other formats."""
 
@@ -212,16 +265,24 @@ def test_sounds_in_tar_files_and_of_datasets_are_those_of_soundfile(tmp_path):
     library = pytest.importorskip("webdataset")
     contents = []
     for i in range(3):
-        soundfile.write(content := io.BytesIO(), np.linspace(-0.5, 0.5, 20 + i), 8000, format="FLAC")
+        soundfile.write(
+            content := io.BytesIO(), np.linspace(-0.5, 0.5, 20 + i), 8000, format="FLAC"
+        )
         contents.append(content.getvalue())
-    expected = {"flac": [soundfile.read(io.BytesIO(content), dtype="float32")[0] for content in contents]}
+    expected = {
+        "flac": [soundfile.read(io.BytesIO(content), dtype="float32")[0] for content in contents]
+    }
     expected["sample_rate"] = [8000] * 3
 
     with library.TarWriter(str(tmp_path / "a.tar")) as writer:
         for i, content in enumerate(contents):
             writer.write({"__key__": str(i), "flac": content})
-    dataset = datasets.Dataset.from_dict({"flac": [{"bytes": content, "path": None} for content in contents]})
-    dataset.cast_column("flac", datasets.Audio(decode=False)).to_parquet(str(tmp_path / "a.parquet"))
+    dataset = datasets.Dataset.from_dict(
+        {"flac": [{"bytes": content, "path": None} for content in contents]}
+    )
+    dataset.cast_column("flac", datasets.Audio(decode=False)).to_parquet(
+        str(tmp_path / "a.parquet")
+    )
     for suffix in ("tar", "parquet"):
         laws.check(tmp_path / f"a.{suffix}", expected, tmp_path / suffix)
 

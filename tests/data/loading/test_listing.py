@@ -48,7 +48,15 @@ def test_a_place_that_the_user_names_is_never_hidden(tmp_path, odd, end):
 
 
 @pytest.mark.parametrize(
-    "name", ["_backup/a.parquet", "_a.parquet", ".a.parquet", "_temporary/a.parquet", "a.parquet.bak", "b.csv"]
+    "name",
+    [
+        "_backup/a.parquet",
+        "_a.parquet",
+        ".a.parquet",
+        "_temporary/a.parquet",
+        "a.parquet.bak",
+        "b.csv",
+    ],
 )
 def test_other_files_that_may_have_samples_are_named(tmp_path, name):
     with pytest.warns(UserWarning, match=f"skipped 1 file .*{name}"):
@@ -56,7 +64,17 @@ def test_other_files_that_may_have_samples_are_named(tmp_path, name):
 
 
 def test_only_inspect_names_notes(tmp_path, capsys):
-    assert ids(write(tmp_path, "a.parquet", "README.md", "_SUCCESS", ".a.parquet.crc", "._a.parquet", ".git/a")) == [0]
+    assert ids(
+        write(
+            tmp_path,
+            "a.parquet",
+            "README.md",
+            "_SUCCESS",
+            ".a.parquet.crc",
+            "._a.parquet",
+            ".git/a",
+        )
+    ) == [0]
     assert files.command("inspect", tmp_path) == 0
     assert "skipped 5 files of notes" in capsys.readouterr().out
 
@@ -69,10 +87,19 @@ def test_parquet_with_other_endings_is_read(tmp_path):
 
 def test_lines_with_other_endings_are_read_once_or_named(tmp_path):
     first = b'{"id": 0}\n'
-    contents = {"a.jsonl": first, "a.jsonl.gz": gzip.compress(first), "b.json": b'{"id": 1}\n{"id": 2}\n'}
-    for name, content in (contents | {"c.jsonl.xz": lzma.compress(first), "dataset_info.json": b"{}"}).items():
+    contents = {
+        "a.jsonl": first,
+        "a.jsonl.gz": gzip.compress(first),
+        "b.json": b'{"id": 1}\n{"id": 2}\n',
+    }
+    for name, content in (
+        contents | {"c.jsonl.xz": lzma.compress(first), "dataset_info.json": b"{}"}
+    ).items():
         (tmp_path / name).write_bytes(content)
-    with pytest.warns(UserWarning, match="1 file .*c.jsonl.xz"), pytest.warns(UserWarning, match="copies .*a.jsonl.gz"):
+    with (
+        pytest.warns(UserWarning, match="1 file .*c.jsonl.xz"),
+        pytest.warns(UserWarning, match="copies .*a.jsonl.gz"),
+    ):
         assert ids(tmp_path) == [0, 1, 2]
 
 
@@ -95,7 +122,10 @@ def test_a_file_url_follows_links(tmp_path):
 def test_links_and_backups_are_no_classes(tmp_path):
     write(tmp_path, "v2/_silence_/0.png", "v2/cat/0.png", "v2/_backup/cat/0.png")
     (tmp_path / "latest").symlink_to("v2")
-    with pytest.warns(UserWarning, match="are links"), pytest.warns(UserWarning, match="begins with _"):
+    with (
+        pytest.warns(UserWarning, match="are links"),
+        pytest.warns(UserWarning, match="begins with _"),
+    ):
         loader = files.alone(tmp_path)
     assert (loader.samples, loader.classes) == (2, ["_silence_", "cat"])
 
@@ -104,9 +134,13 @@ def test_all_splits_come_from_one_listing(tmp_path, monkeypatch):
     (write(tmp_path, "test/a.parquet", "extra.parquet") / "val").symlink_to("test")
     calls = []
     find = Storage.find
-    monkeypatch.setattr(Storage, "find", lambda self, place: calls.append(place) or find(self, place))
+    monkeypatch.setattr(
+        Storage, "find", lambda self, place: calls.append(place) or find(self, place)
+    )
     arguments = [str(tmp_path)], format.ReadOptions(1 << 20), Storage()
-    for indexes in threads.run(3, lambda comm: index.build_splits(*arguments, CommunicatorRanks(comm))):
+    for indexes in threads.run(
+        3, lambda comm: index.build_splits(*arguments, CommunicatorRanks(comm))
+    ):
         assert [*indexes] == ["test", "validation"]
         unmarked, copies = indexes["test"].left_out
         assert "extra.parquet" in unmarked
@@ -117,33 +151,66 @@ def test_all_splits_come_from_one_listing(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     "layout",
     [
-        *("digits{Split}{0}.parquet", "{split}Rows{0}.parquet", "x{split}{0}.parquet", "use={split}/{0}.parquet"),
+        *(
+            "digits{Split}{0}.parquet",
+            "{split}Rows{0}.parquet",
+            "x{split}{0}.parquet",
+            "use={split}/{0}.parquet",
+        ),
         *("{split}/is_test={0}/a.parquet", "{split}/dataset=dev/{0}.parquet"),
-        *("{1}/{split}/0.png", "{1}/{split}_{0}.png", "pets{Split}/{1}/0.png", "{split}/images/{1}/0.png"),
-        *("{split}/{split}/{1}/0.png", "seg_{split}/seg_{split}/{1}/0.png", "{split}/{1}/images/0.png"),
+        *(
+            "{1}/{split}/0.png",
+            "{1}/{split}_{0}.png",
+            "pets{Split}/{1}/0.png",
+            "{split}/images/{1}/0.png",
+        ),
+        *(
+            "{split}/{split}/{1}/0.png",
+            "seg_{split}/seg_{split}/{1}/0.png",
+            "{split}/{1}/images/0.png",
+        ),
     ],
 )
 def test_splits_and_classes_are_found(tmp_path, layout):
     kinds = ["cat", "dog"]
     write(
-        tmp_path, *(layout.format(i, kinds[i], split=split, Split=split.title()) for split in ("train", "test") for i in (0, 1))
+        tmp_path,
+        *(
+            layout.format(i, kinds[i], split=split, Split=split.title())
+            for split in ("train", "test")
+            for i in (0, 1)
+        ),
     )
     with pytest.raises(DataError, match="has the splits train, test"):
         files.alone(tmp_path)
     if layout.endswith(".png"):
         assert files.alone(tmp_path, split="train").classes == kinds
-        assert np.array_equal(files.whole(tmp_path, split="test")["image"], [files.picture(2), files.picture(3)])
+        assert np.array_equal(
+            files.whole(tmp_path, split="test")["image"], [files.picture(2), files.picture(3)]
+        )
     else:
         assert [ids(tmp_path, split=split) for split in ("train", "test")] == [[0, 1], [2, 3]]
 
 
 def test_words_within_other_words_mark_no_split(tmp_path):
-    assert ids(write(tmp_path, "constraint.parquet", "latest.parquet", "values.parquet")) == [0, 1, 2]
+    assert ids(write(tmp_path, "constraint.parquet", "latest.parquet", "values.parquet")) == [
+        0,
+        1,
+        2,
+    ]
 
 
 def test_a_folder_of_unlabeled_images_is_no_class(tmp_path):
-    write(tmp_path, "train/cat/images/0.png", "train/owl/images/0.png", "val/images/0.png", "test/owl/images/0.png")
-    assert [files.alone(tmp_path, split=split).classes for split in ("train", "test", "val")] == [["cat", "owl"]] * 2 + [[]]
+    write(
+        tmp_path,
+        "train/cat/images/0.png",
+        "train/owl/images/0.png",
+        "val/images/0.png",
+        "test/owl/images/0.png",
+    )
+    assert [files.alone(tmp_path, split=split).classes for split in ("train", "test", "val")] == [
+        ["cat", "owl"]
+    ] * 2 + [[]]
 
 
 @pytest.mark.parametrize(
@@ -156,7 +223,9 @@ def test_a_folder_of_unlabeled_images_is_no_class(tmp_path):
 )
 def test_doubtful_classes_are_named(tmp_path, folders, split, words):
     with pytest.warns(UserWarning, match=words):
-        files.alone(write(tmp_path, *(f"{folder}/0.png" for folder in folders.split())), split=split)
+        files.alone(
+            write(tmp_path, *(f"{folder}/0.png" for folder in folders.split())), split=split
+        )
 
 
 @pytest.mark.parametrize("splits", [["test"], ["test", "validation"], ["other", "test"]])
@@ -170,24 +239,39 @@ def test_partitions_are_columns_as_in_pyarrow(tmp_path):
     dataset = pytest.importorskip("pyarrow.dataset")
     for first, split in ((0, "train"), (8, "test")):
         table = pa.table(
-            {"id": range(first, first + 8), "vehicle": ["a/b é", None, "car", "train"] * 2, "year": [7] * 5 + [-1] * 3}
+            {
+                "id": range(first, first + 8),
+                "vehicle": ["a/b é", None, "car", "train"] * 2,
+                "year": [7] * 5 + [-1] * 3,
+            }
         )
         pq.write_to_dataset(table, tmp_path / split, ["vehicle", "year"])
     expected = dataset.dataset(tmp_path / "train", partitioning="hive").to_table().to_pydict()
     for source in (tmp_path, tmp_path / "train"):
-        assert {name: cells.tolist() for name, cells in files.whole(source, split="train").items()} == expected
-    assert files.whole(tmp_path, split="train", columns=["year"])["year"].tolist() == expected["year"]
+        assert {
+            name: cells.tolist() for name, cells in files.whole(source, split="train").items()
+        } == expected
+    assert (
+        files.whole(tmp_path, split="train", columns=["year"])["year"].tolist() == expected["year"]
+    )
     assert sorted(ids(tmp_path, split="all", ignore=["year"])) == [*range(16)]
 
 
-@pytest.mark.parametrize("url", ["zip://*.parquet::file://{}", "zip://::{}", "zip::file://{}", "tar://::file://{}"])
+@pytest.mark.parametrize(
+    "url", ["zip://*.parquet::file://{}", "zip://::{}", "zip::file://{}", "tar://::file://{}"]
+)
 def test_files_in_archives(tmp_path, url):
     pytest.importorskip("fsspec")
     source = files.parquet(tmp_path / "data", [5, 30, 8], 4)
     files.tar(tmp_path / "a.tar", [(path.name, path.read_bytes()) for path in source.iterdir()])
     shutil.make_archive(tmp_path / "a", "zip", source)
     url = url.format(tmp_path / f"a.{url[:3]}")
-    shares = threads.run(2, lambda comm: [files.check(share) for share in hpcai.data.loader(url, 50, comm, shuffle=False)])
+    shares = threads.run(
+        2,
+        lambda comm: [
+            files.check(share) for share in hpcai.data.loader(url, 50, comm, shuffle=False)
+        ],
+    )
     assert files.merged(shares) == [[*range(43)]]
     assert files.alone(url).state() == files.alone(source).state()
 
@@ -209,14 +293,21 @@ def test_a_series_with_a_total_is_complete_and_of_one_run(tmp_path, first):
 
 def test_splits_may_divide_a_series(tmp_path):
     for end in ("", "-of-3"):
-        source = write(tmp_path / f"a{end}", f"train/0{end}.parquet", f"test/1{end}.parquet", f"train/2{end}.parquet")
+        source = write(
+            tmp_path / f"a{end}",
+            f"train/0{end}.parquet",
+            f"test/1{end}.parquet",
+            f"train/2{end}.parquet",
+        )
         assert ids(source, split="train") == [0, 2]
 
 
 def test_the_metadata_of_parquet_is_believed(tmp_path):
     table = pa.table({"id": [5, 6], "part": ["a", "b"]})
     footers = []
-    pq.write_to_dataset(table, tmp_path, ["part"], basename_template="{i}.parquet", metadata_collector=footers)
+    pq.write_to_dataset(
+        table, tmp_path, ["part"], basename_template="{i}.parquet", metadata_collector=footers
+    )
     pq.write_metadata(table.select(["id"]).schema, tmp_path / "_metadata", footers)
     with pytest.warns(UserWarning, match="_metadata does not list.*part=c"):
         assert ids(write(tmp_path, "part=c/0.parquet")) == [5, 6]
@@ -233,7 +324,9 @@ def hashed_mds(folder, numbers):
     folder.mkdir()
     files.mds(folder, {"id": ("int", 8)}, [[[struct.pack("<q", i)] for i in numbers]])
     (entry,) = json.loads((folder / "index.json").read_text())["shards"]
-    entry["raw_data"]["hashes"] = {"sha1": hashlib.sha1((folder / "shard.00000.mds").read_bytes()).hexdigest()}
+    entry["raw_data"]["hashes"] = {
+        "sha1": hashlib.sha1((folder / "shard.00000.mds").read_bytes()).hexdigest()
+    }
     (folder / "index.json").write_text(json.dumps({"shards": [entry]}))
     entry["raw_data"]["basename"] = f"{folder.name}/shard.00000.mds"
     return entry

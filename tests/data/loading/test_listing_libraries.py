@@ -17,7 +17,9 @@ def numbers(*bounds):
 
 
 def saved(folder, shards):
-    datasets.Dataset.from_dict({"id": [i for ids in shards for i in ids]}).save_to_disk(folder, num_shards=3)
+    datasets.Dataset.from_dict({"id": [i for ids in shards for i in ids]}).save_to_disk(
+        folder, num_shards=3
+    )
     return folder / "data-00001-of-00003.arrow"
 
 

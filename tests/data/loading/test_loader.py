@@ -28,7 +28,9 @@ def ids(loader):
 
 def test_a_cached_set_has_the_order_of_arrays_in_fit(source):
     loader = files.alone(source, 30, seed=5)
-    assert ids(loader) + ids(loader) == [sharding.global_batch(100, 30, 5, step).tolist() for step in range(8)]
+    assert ids(loader) + ids(loader) == [
+        sharding.global_batch(100, 30, 5, step).tolist() for step in range(8)
+    ]
     assert (len(loader), loader.last_batch, loader.epoch, loader.cached) == (4, 10, 2, True)
 
 
@@ -71,7 +73,11 @@ def test_the_ranks_together_read_each_block_once(tmp_path, monkeypatch, per_node
     read = SourceIndex.read
     blocks = []
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
-    monkeypatch.setattr(SourceIndex, "read", lambda index, block: blocks.append((id(index), block)) or read(index, block))
+    monkeypatch.setattr(
+        SourceIndex,
+        "read",
+        lambda index, block: blocks.append((id(index), block)) or read(index, block),
+    )
 
     def program(comm):
         loader = hpcai.data.loader(source, 64, comm, columns=["id"], cache=cache)
@@ -85,7 +91,9 @@ def test_the_ranks_together_read_each_block_once(tmp_path, monkeypatch, per_node
 def test_ranks_without_room_in_shared_memory_use_messages(source, monkeypatch):
     files.divide_finely(monkeypatch)
     monkeypatch.setattr(ranks, "_free_bytes", lambda handle: 0)
-    by_rank = threads.run(3, lambda comm: [files.check(share) for share in hpcai.data.loader(source, 16, comm)])
+    by_rank = threads.run(
+        3, lambda comm: [files.check(share) for share in hpcai.data.loader(source, 16, comm)]
+    )
     assert files.merged(by_rank) == ids(files.alone(source, 16))
 
 
@@ -105,7 +113,10 @@ def test_data_beyond_memory_streams(tmp_path):
     first = ids(small)
     assert len({i // 200 for i in first[0]}) == 16
     assert ids(files.alone(tmp_path).from_state(state)) == first  # a larger machine keeps the order
-    assert threads.run(8, lambda comm: hpcai.data.loader(tmp_path, 8, comm, memory=100_000).cached) == [True] * 8
+    assert (
+        threads.run(8, lambda comm: hpcai.data.loader(tmp_path, 8, comm, memory=100_000).cached)
+        == [True] * 8
+    )
 
 
 @pytest.mark.parametrize("n", [1, 2, 101, 10_000, 10_001])
@@ -120,14 +131,19 @@ def test_a_computed_permutation_has_each_sample_once(monkeypatch, n):
 
 
 def test_each_epoch_has_other_windows_and_another_order_within_them():
-    first, second = (order.windows(np.full(40, 10), np.full(40, 10), 1, epoch, 100, 1) for epoch in (0, 1))
+    first, second = (
+        order.windows(np.full(40, 10), np.full(40, 10), 1, epoch, 100, 1) for epoch in (0, 1)
+    )
     assert set(first[0].blocks) != set(second[0].blocks)
     assert len({window.stream for window in first + second}) == 8
 
 
 def test_the_orders_of_stored_states_stay_as_they_are():
     assert order.permutation(10**10, 1, 2)(np.arange(2)).tolist() == [5840863119, 7579002673]
-    assert [window.blocks.tolist() for window in order.windows(np.full(6, 10), np.full(6, 10), 1, 2, 25, 1)] == [
+    assert [
+        window.blocks.tolist()
+        for window in order.windows(np.full(6, 10), np.full(6, 10), 1, 2, 25, 1)
+    ] == [
         [5, 0],
         [4, 2],
         [3, 1],
@@ -154,7 +170,9 @@ def test_transforms_do_not_depend_on_ranks_workers_or_cache(tmp_path, size, work
     used.clear()
     for batch, shares in zip(expected, zip(*threads.run(size, program), strict=True), strict=True):
         for name in ("image", "noise", "file"):
-            assert np.array_equal(np.concatenate([share[name] for share in shares if len(share["file"])]), batch[name])
+            assert np.array_equal(
+                np.concatenate([share[name] for share in shares if len(share["file"])]), batch[name]
+            )
     assert len({value for batch in expected for value in batch["noise"]}) == 24
     assert all(name.startswith("hpcai-decode") for name in used) == bool(workers)
 
@@ -200,7 +218,10 @@ def test_wrong_arguments_are_refused(source, options, message):
 
 def test_arguments_and_states_that_differ_between_ranks_are_refused_on_all(source):
     def program(comm):
-        with pytest.raises(UsageError, match="seed: expected the same on all ranks, got 0 on rank 0 and 1 on rank 1"):
+        with pytest.raises(
+            UsageError,
+            match="seed: expected the same on all ranks, got 0 on rank 0 and 1 on rank 1",
+        ):
             hpcai.data.loader(source, 4, comm, comm.rank)
         loader = hpcai.data.loader(source, 4, comm)
         with pytest.raises(UsageError, match="state: expected the same on all ranks"):
@@ -221,7 +242,15 @@ def test_a_state_is_for_its_files_wherever_they_lie(source, tmp_path):
     state = files.alone(source).state()
     moved = source.rename(tmp_path / "moved")
     loader = files.alone(moved).from_state(state)
-    for wrong in (None, "{}", {}, state | {"format": 2}, state | {"position": 101}, state | {"epoch": -1}, state | {"seed": "a"}):
+    for wrong in (
+        None,
+        "{}",
+        {},
+        state | {"format": 2},
+        state | {"position": 101},
+        state | {"epoch": -1},
+        state | {"seed": "a"},
+    ):
         with pytest.raises(UsageError):
             loader.from_state(wrong)
     (moved / "part-000.parquet").rename(moved / "part-009.parquet")
@@ -234,7 +263,9 @@ def test_a_broadcast_array_exists_once_on_each_node(monkeypatch, per_node):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
     monkeypatch.setattr(ranks, "BROADCAST_BYTES", 100)
     x = np.arange(330.0).reshape(30, 11)
-    copies = threads.run(3, lambda comm: ranks.broadcast_to_nodes(comm, None if comm.rank else x, x.shape, x.dtype))
+    copies = threads.run(
+        3, lambda comm: ranks.broadcast_to_nodes(comm, None if comm.rank else x, x.shape, x.dtype)
+    )
     assert all(np.array_equal(copy, x) for copy in copies)
     copies[0][0, 0] = 7
     assert [copy[0, 0] == 7 for copy in copies] == [rank < per_node for rank in range(3)]
@@ -250,12 +281,19 @@ def test_loops_that_never_ask_beyond_the_last_batch_get_every_epoch(source):
         ]
         iterators.append(iter(kept))
         assert ids(next(iterators[-1]) for _ in range(2)) == expected
-        assert first.state() == second.state() == plain.state() == plain.state() | {"epoch": epoch + 1, "position": 0}
+        assert (
+            first.state()
+            == second.state()
+            == plain.state()
+            == plain.state() | {"epoch": epoch + 1, "position": 0}
+        )
 
 
 def test_an_empty_share_has_the_form_of_the_others(tmp_path):
     pq.write_table(pa.table({"pair": [[1, 2]] * 5}), tmp_path / "a.parquet")
-    shapes = threads.run(2, lambda comm: [share["pair"].shape for share in hpcai.data.loader(tmp_path, 4, comm)])
+    shapes = threads.run(
+        2, lambda comm: [share["pair"].shape for share in hpcai.data.loader(tmp_path, 4, comm)]
+    )
     assert shapes == [[(2, 2), (0, 2)], [(2, 2), (1, 2)]]
 
 
@@ -274,4 +312,6 @@ def test_set_epoch_within_a_loop_ends_it_and_skips_no_epoch(source):
     next(batches)
     loader.set_epoch(3)
     assert [*batches] == []
-    assert ids(loader) == [sharding.global_batch(100, 30, 5, step).tolist() for step in range(12, 16)]
+    assert ids(loader) == [
+        sharding.global_batch(100, 30, 5, step).tolist() for step in range(12, 16)
+    ]

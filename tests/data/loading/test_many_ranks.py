@@ -68,14 +68,22 @@ def test_a_shared_index_and_order_give_the_batches_of_one_rank(source, request, 
 
 
 @pytest.mark.slow
-def test_a_rank_gets_values_of_its_node_only_and_asks_one_rank_of_each_other_node(source, monkeypatch, shares_everything):
+def test_a_rank_gets_values_of_its_node_only_and_asks_one_rank_of_each_other_node(
+    source, monkeypatch, shares_everything
+):
     gathered = set()
     peers = collections.defaultdict(set)
     allgather = Communicator.allgather_object
     alltoall = ranks.CommunicatorRanks.alltoall
-    monkeypatch.setattr(Communicator, "allgather_object", lambda comm, value: gathered.add(comm.size) or allgather(comm, value))
     monkeypatch.setattr(
-        ranks.CommunicatorRanks, "alltoall", lambda self, parts: peers[self.rank].update(parts) or alltoall(self, parts)
+        Communicator,
+        "allgather_object",
+        lambda comm, value: gathered.add(comm.size) or allgather(comm, value),
+    )
+    monkeypatch.setattr(
+        ranks.CommunicatorRanks,
+        "alltoall",
+        lambda self, parts: peers[self.rank].update(parts) or alltoall(self, parts),
     )
 
     def program(comm):
@@ -89,7 +97,9 @@ def test_a_rank_gets_values_of_its_node_only_and_asks_one_rank_of_each_other_nod
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lacking", [{0}, {2, 5}, set(range(6))])
-def test_ranks_that_cannot_share_get_copies_and_one_warning(source, monkeypatch, capfd, shares_everything, lacking):
+def test_ranks_that_cannot_share_get_copies_and_one_warning(
+    source, monkeypatch, capfd, shares_everything, lacking
+):
     own = threading.local()
     monkeypatch.setattr(ranks, "_free_bytes", lambda handle: 0 if own.rank in lacking else 1 << 40)
 
@@ -103,14 +113,19 @@ def test_ranks_that_cannot_share_get_copies_and_one_warning(source, monkeypatch,
 
 
 @pytest.mark.parametrize("free, fits", [(2400, True), (2399, False)])
-def test_copies_that_do_not_fit_are_refused_on_all_ranks(monkeypatch, shares_everything, free, fits):
+def test_copies_that_do_not_fit_are_refused_on_all_ranks(
+    monkeypatch, shares_everything, free, fits
+):
     monkeypatch.setattr(ranks, "_free_bytes", lambda handle: 0)
     monkeypatch.setattr(ranks.memory, "available", lambda: free)
     x = np.arange(100.0)
 
     def program(comm):
         try:
-            return ranks.broadcast_to_nodes(comm, None if comm.rank else x, x.shape, x.dtype).tolist() == x.tolist()
+            return (
+                ranks.broadcast_to_nodes(comm, None if comm.rank else x, x.shape, x.dtype).tolist()
+                == x.tolist()
+            )
         except DataError as error:
             return str(error)
 
@@ -124,10 +139,17 @@ def test_each_file_is_listed_and_scanned_once(tmp_path, monkeypatch):
     calls = []
     find = Storage.find
     header = Npy.header
-    monkeypatch.setattr(Storage, "find", lambda self, place: calls.append(place) or find(self, place))
-    monkeypatch.setattr(Npy, "header", lambda self, file: calls.append(file.path) or header(self, file))
+    monkeypatch.setattr(
+        Storage, "find", lambda self, place: calls.append(place) or find(self, place)
+    )
+    monkeypatch.setattr(
+        Npy, "header", lambda self, file: calls.append(file.path) or header(self, file)
+    )
     shares = on_nodes(
-        "aaabbcc", lambda comm: [share["x"].tolist() for share in hpcai.data.loader(tmp_path, 60, comm, shuffle=False)]
+        "aaabbcc",
+        lambda comm: [
+            share["x"].tolist() for share in hpcai.data.loader(tmp_path, 60, comm, shuffle=False)
+        ],
     )
     assert files.merged(shares) == [list(range(60))]
     assert sorted(calls) == sorted(map(str, [tmp_path, *tmp_path.iterdir()]))
@@ -205,5 +227,7 @@ print(*sorted({"pyarrow", "pandas", "numba"} & set(sys.modules)), end="")
 @pytest.mark.slow
 def test_arrays_and_tokens_load_without_arrow_pandas_and_numba(tmp_path):
     command = [sys.executable, "-c", WITHOUT_LIBRARIES, str(tmp_path)]
-    done = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True, timeout=300)
+    done = subprocess.run(
+        command, cwd=Path(__file__).parents[3], capture_output=True, text=True, timeout=300
+    )
     assert (done.returncode, done.stdout) == (0, ""), done.stderr

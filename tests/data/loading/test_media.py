@@ -1,4 +1,6 @@
-"""Images and sounds are those that Pillow and soundfile read, and a cut file never passes for another sample."""
+"""Images and sounds are those that Pillow and soundfile read, and a cut file never passes for
+another sample.
+"""
 
 import io
 import struct
@@ -18,8 +20,14 @@ soundfile = pytest.importorskip("soundfile")
 
 IMAGES = ("jpeg", "png", "webp", "bmp", "gif", "tiff", "ppm")
 SOUNDS = [
-    *[("WAV", subtype, "FILE") for subtype in ("PCM_U8", "PCM_24", "FLOAT", "ULAW", "GSM610", "IMA_ADPCM", "G721_32")],
-    *[(form, None, "FILE") for form in ("WAVEX", "RF64", "W64", "NIST", "AIFF", "AU", "FLAC", "OGG", "MP3")],
+    *[
+        ("WAV", subtype, "FILE")
+        for subtype in ("PCM_U8", "PCM_24", "FLOAT", "ULAW", "GSM610", "IMA_ADPCM", "G721_32")
+    ],
+    *[
+        (form, None, "FILE")
+        for form in ("WAVEX", "RF64", "W64", "NIST", "AIFF", "AU", "FLAC", "OGG", "MP3")
+    ],
     ("WAV", None, "BIG"),
     ("AU", None, "LITTLE"),
     ("OGG", "OPUS", "FILE"),
@@ -32,7 +40,14 @@ def image_file(form, **options):
 
 
 def sound_file(form, subtype=None, endian=None, frames=20_001):
-    soundfile.write(content := io.BytesIO(), np.random.default_rng(0).uniform(-0.5, 0.5, frames), 8000, subtype, endian, form)
+    soundfile.write(
+        content := io.BytesIO(),
+        np.random.default_rng(0).uniform(-0.5, 0.5, frames),
+        8000,
+        subtype,
+        endian,
+        form,
+    )
     return content.getvalue()
 
 
@@ -40,7 +55,9 @@ def test_images_are_those_of_pillow(tmp_path):
     (tmp_path / "in").mkdir()
     for i, form in enumerate(IMAGES):
         (tmp_path / f"in/{i}.{form}").write_bytes(image_file(form))
-    expected = [np.array(Image.open(io.BytesIO(image_file(form))).convert("RGB")) for form in IMAGES]
+    expected = [
+        np.array(Image.open(io.BytesIO(image_file(form))).convert("RGB")) for form in IMAGES
+    ]
     laws.check(tmp_path / "in", {"image": expected}, tmp_path)
 
 
@@ -57,7 +74,13 @@ def test_sounds_are_those_of_soundfile(tmp_path):
 
 @pytest.mark.parametrize("batch", [1, 64])
 @pytest.mark.parametrize(
-    "steps", [[], [transforms.resize(4)], [transforms.resized_crop(4)], [lambda sample, rng: {"image": sample["image"][::2]}]]
+    "steps",
+    [
+        [],
+        [transforms.resize(4)],
+        [transforms.resized_crop(4)],
+        [lambda sample, rng: {"image": sample["image"][::2]}],
+    ],
 )
 def test_brightness_does_not_depend_on_the_bits_of_other_images(tmp_path, steps, batch):
     deep = np.full((8, 8), 128 * 257, np.uint16)
@@ -65,7 +88,9 @@ def test_brightness_does_not_depend_on_the_bits_of_other_images(tmp_path, steps,
     Image.fromarray(deep).save(tmp_path / "b.png")
     Image.frombytes("I;16B", (8, 8), deep.tobytes()).save(tmp_path / "c.tif")
     (tmp_path / "d.pgm").write_bytes(b"P5 8 8 65535\n" + deep.tobytes())
-    images = laws.samples(tmp_path, batch, image_mode="L", transform=[*steps, transforms.normalize()])["image"]
+    images = laws.samples(
+        tmp_path, batch, image_mode="L", transform=[*steps, transforms.normalize()]
+    )["image"]
     np.testing.assert_allclose(images, 128 / 255, rtol=1e-6)
 
 
@@ -75,7 +100,9 @@ def test_images_are_turned_as_pillow_turns_them(form):
         exif = Image.Exif()
         exif[274] = orientation
         content = image_file(form, exif=exif)
-        assert np.array_equal(media.image(content, "RGB"), ImageOps.exif_transpose(Image.open(io.BytesIO(content))))
+        assert np.array_equal(
+            media.image(content, "RGB"), ImageOps.exif_transpose(Image.open(io.BytesIO(content)))
+        )
 
 
 @pytest.mark.parametrize("form", ["jpeg", "png", "webp"])
@@ -91,14 +118,21 @@ def check_broken_or_unchanged(decode, content, variants):
     whole = decode(content)
     for variant in variants:
         result = decoded(decode, variant)
-        assert isinstance(result, BrokenCell) or np.array_equal(result, whole), (len(variant), len(content))
+        assert isinstance(result, BrokenCell) or np.array_equal(result, whole), (
+            len(variant),
+            len(content),
+        )
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.parametrize("form", IMAGES)
 def test_a_cut_image_is_broken(form):
     content = image_file(form)
-    check_broken_or_unchanged(lambda raw: media.image(raw, "RGB"), content, (content[:n] for n in range(0, len(content), 3)))
+    check_broken_or_unchanged(
+        lambda raw: media.image(raw, "RGB"),
+        content,
+        (content[:n] for n in range(0, len(content), 3)),
+    )
 
 
 def test_a_png_must_match_its_checksum():
@@ -112,13 +146,17 @@ def test_a_png_must_match_its_checksum():
 def test_a_cut_sound_is_broken(form):
     content = sound_file(*form)
     lengths = [*range(200, len(content), len(content) // 9), max(0, content.rfind(b"OggS")), -3]
-    check_broken_or_unchanged(lambda raw: media.sound(raw)[0], content, (content[:n] for n in lengths))
+    check_broken_or_unchanged(
+        lambda raw: media.sound(raw)[0], content, (content[:n] for n in lengths)
+    )
 
 
 def test_a_cut_wav_is_named_and_one_from_a_pipe_is_read(tmp_path):
     content = sound_file("WAV")
     (tmp_path / "a.wav").write_bytes(content[:8000])
-    with pytest.raises(DataError, match="a.wav is broken: expected at least 40,046 bytes.*got 8,000"):
+    with pytest.raises(
+        DataError, match="a.wav is broken: expected at least 40,046 bytes.*got 8,000"
+    ):
         files.whole(tmp_path)
     (tmp_path / "a.wav").write_bytes(content[:40] + b"\xff\xff\xff\xff" + content[44:])
     assert files.whole(tmp_path)["sound"].shape == (1, 20_001)
@@ -128,5 +166,8 @@ def test_a_share_of_only_broken_images_has_the_shape_of_images(tmp_path):
     (tmp_path / "a.png").write_bytes(b"x")
     (tmp_path / "b.png").write_bytes(image_file("png"))
     with pytest.warns(UserWarning, match="skipped 1 of 2"):
-        shapes = [batch["image"].shape for batch in files.alone(tmp_path, 1, shuffle=False, skip_broken=True)]
+        shapes = [
+            batch["image"].shape
+            for batch in files.alone(tmp_path, 1, shuffle=False, skip_broken=True)
+        ]
     assert shapes == [(0, 6, 8, 3), (1, 6, 8, 3)]

@@ -67,22 +67,35 @@ def write_groups(path, groups, **options):
 def test_between_inverts_a_permutation(monkeypatch, n, table_limit, stream):
     monkeypatch.setattr(order, "TABLE_LIMIT", table_limit)
     expected = order.permutation(n, 7, stream)(np.arange(n // 3, n - n // 2))
-    assert np.flatnonzero(order.between(n, 7, stream, n // 3, n - n // 2)(np.arange(n))).tolist() == sorted(expected)
+    assert np.flatnonzero(
+        order.between(n, 7, stream, n // 3, n - n // 2)(np.arange(n))
+    ).tolist() == sorted(expected)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "ranks, per_node, shuffle, group, taken",
-    [(1, 1, True, 300, 12), (1, 1, 3000, 300, 2), (2, 2, True, 300, 3), (3, 2, True, 6000, 1), (2, 1, False, 6000, 1)],
+    [
+        (1, 1, True, 300, 12),
+        (1, 1, 3000, 300, 2),
+        (2, 2, True, 300, 3),
+        (3, 2, True, 6000, 1),
+        (2, 1, False, 6000, 1),
+    ],
 )
-def test_a_resume_with_less_memory_keeps_the_order(tmp_path, monkeypatch, held, said, ranks, per_node, shuffle, group, taken):
+def test_a_resume_with_less_memory_keeps_the_order(
+    tmp_path, monkeypatch, held, said, ranks, per_node, shuffle, group, taken
+):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
     large = files.alone(files.parquet(tmp_path, [6000], group), 501, shuffle=shuffle)
     ids(itertools.islice(large, taken))
     state = large.state()
     expected = ids(large)
     held.clear()
-    by_rank = threads.run(ranks, lambda comm: ids(hpcai.data.loader(tmp_path, 501, comm, memory=LIMIT).from_state(state)))
+    by_rank = threads.run(
+        ranks,
+        lambda comm: ids(hpcai.data.loader(tmp_path, 501, comm, memory=LIMIT).from_state(state)),
+    )
     assert files.merged(by_rank) == expected
     assert max(held) <= LIMIT * per_node
     assert sum("in several passes" in line for line in said) == 1
@@ -103,7 +116,9 @@ def test_fewer_ranks_continue_the_order_of_a_cache(tmp_path):
 
 
 def test_sizes_do_not_depend_on_the_first_row_group(tmp_path):
-    write_groups(tmp_path / "texts.parquet", [["x" * 500] * 100, *[[f"{i:500}" for i in range(100)]] * 4])
+    write_groups(
+        tmp_path / "texts.parquet", [["x" * 500] * 100, *[[f"{i:500}" for i in range(100)]] * 4]
+    )
     assert 200_000 < files.alone(tmp_path / "texts.parquet").feed.index.size < 260_000
     write_groups(tmp_path / "lists.parquet", [[[2**60]], *[[[1] * 100] * 50] * 4])
     lists = files.alone(tmp_path / "lists.parquet", memory=LIMIT)
@@ -114,7 +129,10 @@ def test_sizes_do_not_depend_on_the_first_row_group(tmp_path):
 @pytest.mark.parametrize("options", [{}, {"cache": False}, {"shuffle": False}])
 @pytest.mark.parametrize("cell", [str, lambda text: [text]])
 def test_samples_that_are_larger_than_stated_stream(tmp_path, held, options, cell):
-    groups = [[cell(f"{i:500}") for i in range(3)], *([cell(letter * 500)] * 200 for letter in "abc")]
+    groups = [
+        [cell(f"{i:500}") for i in range(3)],
+        *([cell(letter * 500)] * 200 for letter in "abc"),
+    ]
     write_groups(tmp_path / "a.parquet", groups)
     state = files.alone(tmp_path, memory=LIMIT, **options).state()
     expected = [batch["c"].tolist() for batch in files.alone(tmp_path, 50).from_state(state)]
@@ -146,7 +164,9 @@ def test_a_large_row_group_is_surveyed_and_peeked_in_parts(tmp_path, monkeypatch
     assert max(survey.survey(small.index, small.ranks, size, max, 0)) < LIMIT / 2
     blocks = []
     read = SourceIndex.read
-    monkeypatch.setattr(SourceIndex, "read", lambda index, block: blocks.append(block) or read(index, block))
+    monkeypatch.setattr(
+        SourceIndex, "read", lambda index, block: blocks.append(block) or read(index, block)
+    )
     for wanted in (*np.split(np.arange(3000), 10), np.array([2000, 5, 5, 700]), np.arange(0)):
         assert small.peek(wanted)["id"].tolist() == wanted.tolist()
     assert blocks == [0, 0]
@@ -155,16 +175,28 @@ def test_a_large_row_group_is_surveyed_and_peeked_in_parts(tmp_path, monkeypatch
 def test_damage_costs_the_same_samples_with_any_memory(tmp_path):
     path = tmp_path / "a.parquet"
     groups = np.arange(20_000).reshape(2, -1)
-    write_groups(path, groups, write_page_checksum=True, data_page_size=1000, use_dictionary=False, compression="none")
+    write_groups(
+        path,
+        groups,
+        write_page_checksum=True,
+        data_page_size=1000,
+        use_dictionary=False,
+        compression="none",
+    )
     path.write_bytes(path.read_bytes().replace(np.arange(9000, 9002).tobytes(), bytes(16)))
     for memory in (LIMIT, "1GB"):
         with pytest.warns(UserWarning, match="skipped 10,000 of 20,000 samples"):
-            assert files.whole(tmp_path, memory=memory, skip_broken=True)["c"].tolist() == groups[1].tolist()
+            assert (
+                files.whole(tmp_path, memory=memory, skip_broken=True)["c"].tolist()
+                == groups[1].tolist()
+            )
 
 
 def test_footers_are_kept_by_their_size(tmp_path):
     for number in range(12):
-        pq.write_table(pa.table({f"c{i}": [number] * 10 for i in range(30)}), tmp_path / f"{number}.parquet", 1)
+        pq.write_table(
+            pa.table({f"c{i}": [number] * 10 for i in range(30)}), tmp_path / f"{number}.parquet", 1
+        )
 
     def footers():
         return sum(type(item) is pq.FileMetaData for item in gc.get_objects())
@@ -201,11 +233,23 @@ def test_a_training_run_resumes_with_less_memory(tmp_path, said):
     (tmp_path / "set").mkdir()
     for split, count in (("train", 1000), ("test", 50)):
         x = np.random.default_rng(count).normal(size=(count, 16))
-        table = pa.table({"x": pa.FixedShapeTensorArray.from_numpy_ndarray(x), "label": (x[:, 0] > 0).astype(int)})
+        table = pa.table(
+            {
+                "x": pa.FixedShapeTensorArray.from_numpy_ndarray(x),
+                "label": (x[:, 0] > 0).astype(int),
+            }
+        )
         pq.write_table(table, tmp_path / f"set/{split}.parquet", 100)
 
     def fit(run, **options):
-        return hpcai.fit("softmax", str(tmp_path / "set"), threads.alone(), batch=100, run_dir=str(tmp_path / run), **options)
+        return hpcai.fit(
+            "softmax",
+            str(tmp_path / "set"),
+            threads.alone(),
+            batch=100,
+            run_dir=str(tmp_path / run),
+            **options,
+        )
 
     expected = fit("whole", steps=14)
     fit("resumed", steps=3)
@@ -218,10 +262,15 @@ def test_a_training_run_resumes_with_less_memory(tmp_path, said):
 @pytest.mark.parametrize("kind", ["texts", "lists"])
 def test_a_file_streams_whose_first_row_group_packs_unlike_the_others(tmp_path, held, kind):
     if kind == "texts":
-        groups = [["x" * 100] * 100, *([f"{i:50}{group:50}" for i in range(100)] for group in range(9))]
+        groups = [
+            ["x" * 100] * 100,
+            *([f"{i:50}{group:50}" for i in range(100)] for group in range(9)),
+        ]
     else:
         groups = [[[2**60 + i] for i in range(10)], *[[[1] * 50] * 30] * 20]
     write_groups(tmp_path / "a.parquet", groups)
-    cells = [laws.plain(cell) for batch in files.alone(tmp_path, 50, memory=LIMIT) for cell in batch["c"]]
+    cells = [
+        laws.plain(cell) for batch in files.alone(tmp_path, 50, memory=LIMIT) for cell in batch["c"]
+    ]
     assert sorted(cells) == sorted(itertools.chain(*groups))
     assert max(held) <= LIMIT

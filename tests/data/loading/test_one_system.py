@@ -1,4 +1,6 @@
-"""Files of any size train and predict as data in memory do, whatever their format and however they are named."""
+"""Files of any size train and predict as data in memory do, whatever their format and however they
+are named.
+"""
 
 import json
 
@@ -26,17 +28,22 @@ WRITERS = {
     "csv": pyarrow.csv.write_csv,
     "parquet": lambda table, path: pq.write_table(table, path, row_group_size=25),
     "feather": pyarrow.feather.write_feather,
-    "jsonl": lambda table, path: path.write_text("".join(json.dumps(row) + "\n" for row in table.to_pylist())),
+    "jsonl": lambda table, path: path.write_text(
+        "".join(json.dumps(row) + "\n" for row in table.to_pylist())
+    ),
 }
 
 
 def table(rows, seed, task="classes", categories=False):
     rng = np.random.default_rng(seed)
     z = rng.normal(size=(rows, 2))
-    columns = {"time": 1.7e9 + 20 * z[:, 0], "mass": z[:, 1] / 1000}  # f32 would round the times to 128
+    # f32 would round the times to 128
+    columns = {"time": 1.7e9 + 20 * z[:, 0], "mass": z[:, 1] / 1000}
     if categories:
         columns["color"] = rng.choice(["red", "green", "blue"], rows)
-    columns["label"] = np.where(z[:, 0] > 0, "bee", "ant") if task == "classes" else 900 + 40 * z[:, 0]
+    columns["label"] = (
+        np.where(z[:, 0] > 0, "bee", "ant") if task == "classes" else 900 + 40 * z[:, 0]
+    )
     return pa.table(columns)
 
 
@@ -48,28 +55,45 @@ def write(folder, suffix="parquet", **tables):
 
 
 def predictions(trained, data, ranks=1, **options):
-    return threads.run(ranks, lambda comm: hpcai.predictions(trained.checkpoint, data, comm, **options))[-1]
+    return threads.run(
+        ranks, lambda comm: hpcai.predictions(trained.checkpoint, data, comm, **options)
+    )[-1]
 
 
 @pytest.mark.parametrize("task", ["classes", "number"])
 @pytest.mark.parametrize("categories", [False, True])
 @pytest.mark.parametrize("suffix", ["parquet", "feather", "jsonl"])
-def test_the_same_rows_in_any_format_give_the_same_model_and_predictions(tmp_path, suffix, categories, task):
+def test_the_same_rows_in_any_format_give_the_same_model_and_predictions(
+    tmp_path, suffix, categories, task
+):
     train = table(230, 0, task, categories)
     test = table(40, 1, task, categories)
     reversed_test = test.select(test.column_names[::-1])
     options = {"lr": 0.02, "weight_decay": 0.0}
-    expected = fit(1, write(tmp_path / "csv", "csv", train=train, test=test), tmp_path / "a", **options)
-    trained = fit(2, write(tmp_path / "files", suffix, train=train, test=reversed_test), tmp_path / "b", **options)
+    expected = fit(
+        1, write(tmp_path / "csv", "csv", train=train, test=test), tmp_path / "a", **options
+    )
+    trained = fit(
+        2,
+        write(tmp_path / "files", suffix, train=train, test=reversed_test),
+        tmp_path / "b",
+        **options,
+    )
     assert (expected.options.data[:4], trained.options.data[:11]) == ("csv:", "data-files:")
     assert_same(expected, trained)
     answers = expected.predict(test).tolist()
     for model in (expected, trained):
         assert model.predict(reversed_test).tolist() == pytest.approx(answers)
-        for data, rows in (("csv/test.csv", "all"), (f"files/test.{suffix}", "all"), ("files", "test")):
+        for data, rows in (
+            ("csv/test.csv", "all"),
+            (f"files/test.{suffix}", "all"),
+            ("files", "test"),
+        ):
             predicted = predictions(model, f"{tmp_path}/{data}", rows=rows)
             assert predicted.columns["prediction"].tolist() == pytest.approx(answers)
-            assert predicted.summary["test_loss"] == pytest.approx(expected.summary["test_loss"], rel=1e-5)
+            assert predicted.summary["test_loss"] == pytest.approx(
+                expected.summary["test_loss"], rel=1e-5
+            )
 
 
 def test_files_of_numbers_near_one_train_as_their_arrays_do(tmp_path):
@@ -78,14 +102,19 @@ def test_files_of_numbers_near_one_train_as_their_arrays_do(tmp_path):
     rows = pa.table({"a": x[:, 0], "b": x[:, 1], "label": y})
     folder = write(tmp_path / "files", train=rows[:100], test=rows[100:])
     trained = fit(2, folder, tmp_path / "a")
-    assert_same(fit(1, hpcai.data.from_arrays(x[:100], y[:100], x[100:], y[100:]), tmp_path / "b"), trained)
+    assert_same(
+        fit(1, hpcai.data.from_arrays(x[:100], y[:100], x[100:], y[100:]), tmp_path / "b"), trained
+    )
     assert trained.predict(rows.select(["b", "a"])).tolist() == trained.predict(x).tolist()
 
 
 def test_a_folder_of_csv_files_predicts_its_test_rows(tmp_path):
     folder = write(tmp_path / "csv", "csv", train=table(90, 0), test=table(20, 1))
     trained = fit(1, folder, tmp_path / "run")
-    assert predictions(trained, folder, rows="test").columns["prediction"].tolist() == trained.predict(table(20, 1)).tolist()
+    assert (
+        predictions(trained, folder, rows="test").columns["prediction"].tolist()
+        == trained.predict(table(20, 1)).tolist()
+    )
     assert predictions(trained, folder).rows == 110
 
 
@@ -108,7 +137,10 @@ def test_each_sample_is_in_one_split(tmp_path, monkeypatch, by_blocks):
     write(tmp_path / "set", rows=pa.table({"id": np.arange(1000)}))
     whole = files.alone(tmp_path / "set").feed
     splits = held_out.divide({"all": whole.index}, held_out.Validation(0.25, 3))
-    ids = [Feed(index, whole.ranks, 1 << 20, False).peek(np.arange(index.samples))["id"].tolist() for index in splits]
+    ids = [
+        Feed(index, whole.ranks, 1 << 20, False).peek(np.arange(index.samples))["id"].tolist()
+        for index in splits
+    ]
     assert [len(split) for split in ids] == [600, 200, 200]
     assert sorted(ids[0] + ids[1] + ids[2]) == [*range(1000)]
     monkeypatch.setattr(held_out, "MIN_BLOCKS", 41)
@@ -151,12 +183,18 @@ def test_all_splits_share_one_limit_on_memory(tmp_path, monkeypatch):
     assert [*cached.values()] == [480_000, 480_000]
 
 
-def test_scales_of_large_files_come_from_random_rows_and_silence_no_column(tmp_path, monkeypatch, capfd):
+def test_scales_of_large_files_come_from_random_rows_and_silence_no_column(
+    tmp_path, monkeypatch, capfd
+):
     monkeypatch.setattr(fitting, "MAX_FITTED_ROWS", 300)
     monkeypatch.setattr(fitting, "MAX_FITTED_BLOCKS", 40)
     rare = np.arange(4000) == 2222
     rows = pa.table(
-        {"sorted": np.arange(4000.0), "rare": rare * 1.0, "color": np.where(rare, "pink", np.resize(["red", "blue"], 4000))}
+        {
+            "sorted": np.arange(4000.0),
+            "rare": rare * 1.0,
+            "color": np.where(rare, "pink", np.resize(["red", "blue"], 4000)),
+        }
     )
     rows = rows.append_column("label", pa.array(np.arange(4000) % 2))
     folder = write(tmp_path / "set", train=rows, test=rows[:10])
@@ -167,8 +205,14 @@ def test_scales_of_large_files_come_from_random_rows_and_silence_no_column(tmp_p
     printed = capfd.readouterr().err
     assert "those of 300 random training rows" in printed
     assert "pink" in printed
-    assert fit(2, folder, tmp_path / "b", epochs=1, data_memory="70kB").data.encoding == trained.data.encoding
-    assert fit(1, folder, tmp_path / "a", epochs=2, resume="auto").data.encoding == trained.data.encoding
+    assert (
+        fit(2, folder, tmp_path / "b", epochs=1, data_memory="70kB").data.encoding
+        == trained.data.encoding
+    )
+    assert (
+        fit(1, folder, tmp_path / "a", epochs=2, resume="auto").data.encoding
+        == trained.data.encoding
+    )
 
 
 def test_missing_numbers_are_imputed_on_request(tmp_path):
@@ -207,8 +251,16 @@ NUMBERS = np.arange(40) % 2
 LABELS = {
     "column": (NUMBERS[:, None], (), [0, 1]),
     "names": (np.array(["cat", "dog"])[NUMBERS], (), ["cat", "dog"]),
-    "mapped": (10 + np.arange(40) % 4, lambda sample, rng: sample | {"y": int(sample["y"] > 11)}, [0, 1]),
-    "made": (NUMBERS, lambda sample, rng: {"x": sample["x"], "label": "odd" if sample["y"] else "even"}, ["even", "odd"]),
+    "mapped": (
+        10 + np.arange(40) % 4,
+        lambda sample, rng: sample | {"y": int(sample["y"] > 11)},
+        [0, 1],
+    ),
+    "made": (
+        NUMBERS,
+        lambda sample, rng: {"x": sample["x"], "label": "odd" if sample["y"] else "even"},
+        ["even", "odd"],
+    ),
 }
 
 
@@ -220,7 +272,10 @@ def test_ordinary_labels_are_classes(tmp_path, kind):
         np.save(tmp_path / f"y_{split}.npy", labels)
 
     def loaders(comm):  # the last batch leaves a rank without a sample
-        return [hpcai.data.loader(f"{tmp_path}/*.npy", 13, comm, split=split, transform=transform) for split in ("train", "test")]
+        return [
+            hpcai.data.loader(f"{tmp_path}/*.npy", 13, comm, split=split, transform=transform)
+            for split in ("train", "test")
+        ]
 
     trained = fit(2, loaders, tmp_path / "a", batch=13)
     assert trained.data.encoding["label"]["values"] == classes
@@ -236,13 +291,19 @@ def test_a_transform_may_cut_a_series_into_inputs_and_target(tmp_path):
         return [hpcai.data.loader(tmp_path / "series.npy", 10, comm, transform=cut)] * 2
 
     trained = fit(2, loaders, tmp_path / "a", batch=10)
-    assert trained.summary["test_rmse"] == pytest.approx(np.mean((trained.predict(series[:, :-1]) - series[:, -1]) ** 2) ** 0.5)
+    assert trained.summary["test_rmse"] == pytest.approx(
+        np.mean((trained.predict(series[:, :-1]) - series[:, -1]) ** 2) ** 0.5
+    )
 
 
 def test_weights_meet_the_stated_classes_of_files_by_name(tmp_path):
     def folder(name, classes):
         rows = table(200, 0)
-        notes = {"huggingface": json.dumps({"info": {"features": {"label": {"_type": "ClassLabel", "names": classes}}}})}
+        notes = {
+            "huggingface": json.dumps(
+                {"info": {"features": {"label": {"_type": "ClassLabel", "names": classes}}}}
+            )
+        }
         numbers = pa.array([classes.index(label) for label in rows["label"].to_pylist()])
         rows = rows.set_column(2, "label", numbers).replace_schema_metadata(notes)
         return write(tmp_path / name, train=rows, test=rows)
@@ -251,7 +312,12 @@ def test_weights_meet_the_stated_classes_of_files_by_name(tmp_path):
     other = folder("reversed", ["bee", "ant"])
     second = fit(1, other, tmp_path / "b", weights=first.checkpoint, lr=1e-12)
     predicted = predictions(first, other)
-    assert second.summary["test_accuracy"] == predicted.summary["test_accuracy"] == first.summary["test_accuracy"] > 0.9
+    assert (
+        second.summary["test_accuracy"]
+        == predicted.summary["test_accuracy"]
+        == first.summary["test_accuracy"]
+        > 0.9
+    )
 
 
 def test_a_file_that_is_rewritten_with_the_same_size_does_not_resume(tmp_path):
@@ -283,7 +349,10 @@ def test_predictions_of_images_keep_the_names_of_their_files_on_any_ranks(tmp_pa
     assert (tmp_path / "1.csv").read_bytes() == (tmp_path / "3.csv").read_bytes()
     written = pyarrow.csv.read_csv(tmp_path / "3.csv").to_pydict()
     samples = files.whole(photos)
-    assert written == {"file": samples["file"].tolist(), "prediction": trained.predict(samples["image"]).tolist()}
+    assert written == {
+        "file": samples["file"].tolist(),
+        "prediction": trained.predict(samples["image"]).tolist(),
+    }
     with pytest.raises(UsageError, match="expected numbers or texts, got image in 'image'"):
         predictions(trained, photos, keep_columns="*")
 
@@ -291,9 +360,13 @@ def test_predictions_of_images_keep_the_names_of_their_files_on_any_ranks(tmp_pa
 def test_predictions_name_an_unknown_label_and_unseen_categories(tmp_path):
     rows = table(60, 0, categories=True)
     trained = fit(1, write(tmp_path / "set", train=rows, test=rows), tmp_path / "run")
-    odd = pa.table({"time": [1.7e9] * 2, "mass": [0.0] * 2, "color": ["red", "pink"], "label": ["ant", "elk"]})
+    odd = pa.table(
+        {"time": [1.7e9] * 2, "mass": [0.0] * 2, "color": ["red", "pink"], "label": ["ant", "elk"]}
+    )
     new = write(tmp_path / "new", rows=odd)
-    with pytest.raises(DataError, match="rows.parquet, sample 1: column 'label': .* got 'elk'; .*--no-labels"):
+    with pytest.raises(
+        DataError, match="rows.parquet, sample 1: column 'label': .* got 'elk'; .*--no-labels"
+    ):
         predictions(trained, new)
     assert predictions(trained, new, labels=False).unseen == {"color": ["pink"]}
     with pytest.raises(DataError, match="no column 'mass'"):
@@ -307,9 +380,19 @@ def test_the_predict_command_reads_token_files(tmp_path):
     np.save(folder / "all", np.random.default_rng(0).integers(30, 90, size=900, dtype=np.uint16))
     shape = {"context": 8, "width": 8, "layers": 1, "heads": 1}
     trained = fit(1, str(folder), tmp_path / "run", None, hidden=None, epochs=1, **shape)
-    arguments = [trained.checkpoint, "--data", str(folder), "--rows", "test", "--summary", str(tmp_path / "summary.json")]
+    arguments = [
+        trained.checkpoint,
+        "--data",
+        str(folder),
+        "--rows",
+        "test",
+        "--summary",
+        str(tmp_path / "summary.json"),
+    ]
     assert predict_command(arguments, threads.alone()) == 0
-    assert json.loads((tmp_path / "summary.json").read_text())["test_loss"] == pytest.approx(trained.summary["test_loss"])
+    assert json.loads((tmp_path / "summary.json").read_text())["test_loss"] == pytest.approx(
+        trained.summary["test_loss"]
+    )
     content = json.loads((folder / "tokenizer.json").read_text())
     content["model"]["vocab"] |= {"!": 1, '"': 0}
     (folder / "tokenizer.json").write_text(json.dumps(content))
@@ -320,7 +403,11 @@ def test_the_predict_command_reads_token_files(tmp_path):
 def test_predictions_on_files_warn_of_the_transforms_of_training(tmp_path, capfd):
     folder = write(tmp_path / "set", rows=table(40, 0))
     doubled = [lambda sample, rng: sample | {"mass": 2 * sample["mass"]}]
-    trained = fit(1, lambda comm: [hpcai.data.loader(folder, 100, comm, transform=doubled)] * 2, tmp_path / "run")
+    trained = fit(
+        1,
+        lambda comm: [hpcai.data.loader(folder, 100, comm, transform=doubled)] * 2,
+        tmp_path / "run",
+    )
     predictions(trained, folder)
     assert "trained on samples after transforms" in capfd.readouterr().err
 
@@ -348,7 +435,8 @@ def test_a_folder_needs_no_prefix(tmp_path, monkeypatch, names, kind):
 @pytest.mark.parametrize("kind", ["zone", "time of day"])
 def test_times_mean_the_same_in_a_folder_and_in_its_file(tmp_path, kind):
     hours = np.arange(120) % 24
-    times = pa.array(1_704_096_000 + 3600 * hours, pa.timestamp("s", "-08:00"))  # from midnight there
+    # from midnight there
+    times = pa.array(1_704_096_000 + 3600 * hours, pa.timestamp("s", "-08:00"))
     if kind == "time of day":
         times = pa.array(3_600_000_000 * (hours // 6 * 6), pa.time64("us"))
     rows = pa.table({"when": times, "label": np.where(hours < 12, "am", "pm")})
@@ -367,7 +455,9 @@ def test_a_label_that_is_declared_missing_is_refused(tmp_path):
     folder = write(tmp_path / "marked", rows=marked)
     with pytest.raises(DataError, match="got -200.0, which --missing-values declares missing"):
         fit(1, folder, tmp_path / "a", missing_values="-200")
-    trained = fit(1, write(tmp_path / "complete", rows=complete), tmp_path / "b", missing_values="-200")
+    trained = fit(
+        1, write(tmp_path / "complete", rows=complete), tmp_path / "b", missing_values="-200"
+    )
     with pytest.raises(DataError, match="which --missing-values declares missing"):
         predictions(trained, folder)
 
@@ -385,7 +475,9 @@ def test_the_positions_of_class_folders_are_no_regression_target(tmp_path):
     for age in ("20", "40"):
         (tmp_path / "photos" / age).mkdir(parents=True)
         for number in range(5):
-            Image.new("RGB", (4, 4), (int(age), number, 0)).save(tmp_path / f"photos/{age}/{number}.png")
+            Image.new("RGB", (4, 4), (int(age), number, 0)).save(
+                tmp_path / f"photos/{age}/{number}.png"
+            )
     with pytest.raises(UsageError, match="expected numbers to predict, got the classes 20, 40"):
         fit(1, str(tmp_path / "photos"), tmp_path / "run", batch=4, task="regression")
 
@@ -422,7 +514,10 @@ def test_decimal_labels_are_numbers_to_predict(tmp_path):
         return rows.set_column(2, "label", pa.array(rows["label"].to_numpy().round()))
 
     splits = {"train": priced(230, 0), "test": priced(40, 1)}
-    decimals = {name: rows.set_column(2, "label", rows["label"].cast(pa.decimal128(9, 2))) for name, rows in splits.items()}
+    decimals = {
+        name: rows.set_column(2, "label", rows["label"].cast(pa.decimal128(9, 2)))
+        for name, rows in splits.items()
+    }
     trained = fit(2, write(tmp_path / "decimals", **decimals), tmp_path / "a")
     assert_same(fit(1, write(tmp_path / "floats", **splits), tmp_path / "b"), trained)
     predicted = predictions(trained, str(tmp_path / "decimals"), rows="test")
@@ -454,7 +549,11 @@ def test_kept_classes_have_their_names(tmp_path):
 @pytest.mark.parametrize("test_labels", [None, -1])
 def test_test_files_without_labels_are_refused_with_a_way_out(tmp_path, test_labels):
     train = pa.table({"x": np.linspace(-1, 1, 200), "label": np.arange(200) // 100})
-    test = train.select(["x"]) if test_labels is None else train.set_column(1, "label", pa.array([test_labels] * 200))
+    test = (
+        train.select(["x"])
+        if test_labels is None
+        else train.set_column(1, "label", pa.array([test_labels] * 200))
+    )
     folder = write(tmp_path / "set", train=train, test=test)
     with pytest.raises(DataError, match=r"--data 'FOLDER/train\*'"):
         fit(1, folder, tmp_path / "a")
@@ -464,11 +563,15 @@ def test_test_files_without_labels_are_refused_with_a_way_out(tmp_path, test_lab
 @pytest.mark.parametrize("step", [1, 50])
 def test_a_model_of_byte_columns_predicts_their_table(tmp_path, step):
     k = np.arange(300) % 4
-    rows = pa.table({"a": (step * k).astype("u1"), "c": k.astype("u1"), "label": np.where(k > 1, "high", "low")})
+    rows = pa.table(
+        {"a": (step * k).astype("u1"), "c": k.astype("u1"), "label": np.where(k > 1, "high", "low")}
+    )
     folder = write(tmp_path / "set", rows=rows)
     trained = fit(1, folder, tmp_path / "run", lr=0.05)
     expected = predictions(trained, folder)
-    predicted = predictions(trained, (rows.select(["c", "a"]).to_pandas(), rows["label"].to_pylist()))
+    predicted = predictions(
+        trained, (rows.select(["c", "a"]).to_pandas(), rows["label"].to_pylist())
+    )
     assert predicted.columns["prediction"].tolist() == expected.columns["prediction"].tolist()
     assert predicted.summary["test_loss"] == pytest.approx(expected.summary["test_loss"], rel=1e-5)
 

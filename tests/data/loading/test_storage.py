@@ -1,4 +1,6 @@
-"""Storage that fails: a local S3 server whose answers are 503s, cut or slow, and a mounted file system with passing errors."""
+"""Storage that fails: a local S3 server whose answers are 503s, cut or slow, and a mounted file
+system with passing errors.
+"""
 
 import errno
 import os
@@ -49,7 +51,9 @@ def server():
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
     process = subprocess.Popen([sys.executable, "-c", SERVER], text=True, **pipes)
     address = process.stdout.readline().strip()
-    assert address.startswith("http://127.0.0.1:"), "the server did not start, and without an address the client would ask Amazon"
+    assert address.startswith("http://127.0.0.1:"), (
+        "the server did not start, and without an address the client would ask Amazon"
+    )
     yield process, address
     process.communicate("\n", timeout=100)
 
@@ -63,7 +67,13 @@ def short_pauses(monkeypatch):
 def s3(server, monkeypatch):
     import s3fs
 
-    names = ("ENDPOINT_URL", "ACCESS_KEY_ID", "SECRET_ACCESS_KEY", "DEFAULT_REGION", "EC2_METADATA_DISABLED")
+    names = (
+        "ENDPOINT_URL",
+        "ACCESS_KEY_ID",
+        "SECRET_ACCESS_KEY",
+        "DEFAULT_REGION",
+        "EC2_METADATA_DISABLED",
+    )
     for name, value in zip(names, (server[1], "some", "thing", "us-east-1", "true"), strict=True):
         monkeypatch.setenv(f"AWS_{name}", value)
     s3fs.S3FileSystem.clear_instance_cache()
@@ -72,38 +82,52 @@ def s3(server, monkeypatch):
 
 
 @pytest.mark.slow
-def test_five_per_cent_each_of_503s_cut_bodies_and_slow_answers_change_no_sample(server, s3, tmp_path, monkeypatch):
+def test_five_per_cent_each_of_503s_cut_bodies_and_slow_answers_change_no_sample(
+    server, s3, tmp_path, monkeypatch
+):
     monkeypatch.setattr(storage, "ATTEMPTS", 20)  # a busy machine may miss the time limit too
     s3.mkdir("flaky")
     s3.put(f"{files.parquet(tmp_path, [200, 3, 150, 90], 4)}/", "flaky/data", recursive=True)
 
     def program(comm):
         return [
-            files.check(share) for share in hpcai.data.loader("s3://flaky/data", 16, comm, shuffle=100, cache=False, timeout=1)
+            files.check(share)
+            for share in hpcai.data.loader(
+                "s3://flaky/data", 16, comm, shuffle=100, cache=False, timeout=1
+            )
         ]
 
-    assert files.merged(threads.run(2, program)) == [batch["id"].tolist() for batch in files.alone(tmp_path, 16, shuffle=100)]
+    assert files.merged(threads.run(2, program)) == [
+        batch["id"].tolist() for batch in files.alone(tmp_path, 16, shuffle=100)
+    ]
     print("counts", file=server[0].stdin, flush=True)
     assert all(map(int, server[0].stdout.readline().split()))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["503", "cut", "slow"])
-def test_an_object_that_never_arrives_is_named_on_all_ranks_and_not_skipped(s3, tmp_path, monkeypatch, fault):
+def test_an_object_that_never_arrives_is_named_on_all_ranks_and_not_skipped(
+    s3, tmp_path, monkeypatch, fault
+):
     monkeypatch.setattr(storage, "ATTEMPTS", 2)
     monkeypatch.setattr(storage, "LISTING_TIMEOUTS", 100)
     s3.mkdirs("always", exist_ok=True)
     s3.put(f"{files.parquet(tmp_path, [5])}/", f"always/{fault}", recursive=True)
 
     def program(comm):
-        with pytest.raises(DataError, match=f"s3://always/{fault}/part-000.parquet could not be read in 2 attempts: ."):
+        with pytest.raises(
+            DataError,
+            match=f"s3://always/{fault}/part-000.parquet could not be read in 2 attempts: .",
+        ):
             hpcai.data.loader(f"s3://always/{fault}", 4, comm, skip_broken=True, timeout=0.5)
 
     threads.run(2, program)
 
 
 @pytest.mark.parametrize("code, attempts", [(errno.ESTALE, 6), (errno.EIO, 6), (errno.EACCES, 1)])
-def test_a_mounted_file_system_is_asked_again_if_its_error_may_pass(tmp_path, monkeypatch, code, attempts):
+def test_a_mounted_file_system_is_asked_again_if_its_error_may_pass(
+    tmp_path, monkeypatch, code, attempts
+):
     (tmp_path / "a.jsonl").write_text('{"a": 1}\n')
     calls = []
 
@@ -120,7 +144,9 @@ def test_a_mounted_file_system_is_asked_again_if_its_error_may_pass(tmp_path, mo
 def test_a_file_that_vanishes_after_the_listing_is_named(tmp_path):
     loader = files.alone(files.parquet(tmp_path, [5, 5]), skip_broken=True)
     (tmp_path / "part-001.parquet").unlink()
-    with pytest.raises(DataError, match="part-001.parquet could not be read: there is no such file"):
+    with pytest.raises(
+        DataError, match="part-001.parquet could not be read: there is no such file"
+    ):
         list(loader)
 
 
@@ -128,7 +154,9 @@ def test_a_file_that_vanishes_after_the_listing_is_named(tmp_path):
 @pytest.mark.parametrize("query", ["", "?signature=a/b"])
 def test_a_file_on_a_web_server(server, s3, tmp_path, query):
     s3.mkdirs("web", exist_ok=True)
-    s3.put(str(files.parquet(tmp_path, [50]) / "part-000.parquet"), "web/a.parquet", ACL="public-read")
+    s3.put(
+        str(files.parquet(tmp_path, [50]) / "part-000.parquet"), "web/a.parquet", ACL="public-read"
+    )
     assert files.check(files.whole(f"{server[1]}/web/a.parquet{query}")) == [*range(50)]
 
 
@@ -137,7 +165,12 @@ def test_an_object_that_is_written_again_is_noticed(s3):
     s3.mkdirs("again", exist_ok=True)
     s3.pipe("again/a.jsonl", b'{"a": 1}\n')
     loader = files.alone("s3://again", cache=False)
-    assert loader.feed.index.format.storage.if_modified(loader.feed.index.shards[0].files[0], surely=True) is None
+    assert (
+        loader.feed.index.format.storage.if_modified(
+            loader.feed.index.shards[0].files[0], surely=True
+        )
+        is None
+    )
     s3.pipe("again/a.jsonl", b'{"a": 2}\n')
     with pytest.raises(DataError, match="a.jsonl was written again"):
         list(loader)

@@ -26,7 +26,11 @@ def arrays(count, seed):
 
 
 def write(path, x, y):
-    pq.write_table(pa.table({"x": pa.FixedShapeTensorArray.from_numpy_ndarray(x), "label": y}), path, row_group_size=25)
+    pq.write_table(
+        pa.table({"x": pa.FixedShapeTensorArray.from_numpy_ndarray(x), "label": y}),
+        path,
+        row_group_size=25,
+    )
 
 
 @pytest.fixture
@@ -38,8 +42,17 @@ def folder(tmp_path):
 
 
 def fit(ranks, data, run, model="mlp", **options):
-    options = {"dtype": "f64", "hidden": (8,), "batch": 100, "epochs": 2, "run_dir": str(run)} | options
-    return threads.run(ranks, lambda comm: hpcai.fit(model, data(comm) if callable(data) else data, comm, **options))[-1]
+    options = {
+        "dtype": "f64",
+        "hidden": (8,),
+        "batch": 100,
+        "epochs": 2,
+        "run_dir": str(run),
+    } | options
+    return threads.run(
+        ranks,
+        lambda comm: hpcai.fit(model, data(comm) if callable(data) else data, comm, **options),
+    )[-1]
 
 
 def assert_same(first, second):
@@ -49,7 +62,14 @@ def assert_same(first, second):
 
 
 @pytest.mark.parametrize(
-    "options", [{}, {"micro_batches": 2}, {"augment": ("flip",)}, {"strategy": "local:2"}, {"class_weights": "balanced"}]
+    "options",
+    [
+        {},
+        {"micro_batches": 2},
+        {"augment": ("flip",)},
+        {"strategy": "local:2"},
+        {"class_weights": "balanced"},
+    ],
 )
 def test_files_train_as_their_arrays_do(folder, tmp_path, options):
     expected = fit(2, (*arrays(1003, 0), *arrays(60, 1)), tmp_path / "a", **options)
@@ -58,7 +78,9 @@ def test_files_train_as_their_arrays_do(folder, tmp_path, options):
     assert np.array_equal(trained.predict(arrays(60, 1)[0]), expected.predict(arrays(60, 1)[0]))
 
 
-def test_a_streamed_run_resumes_in_its_order_on_other_ranks_and_memory(folder, tmp_path, monkeypatch):
+def test_a_streamed_run_resumes_in_its_order_on_other_ranks_and_memory(
+    folder, tmp_path, monkeypatch
+):
     files.divide_finely(monkeypatch)
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
     expected = fit(1, str(folder), tmp_path / "a", data_memory="70kB", epochs=None, steps=25)
@@ -76,11 +98,15 @@ def test_loaders_with_transforms_train_alike_on_any_ranks_and_skip_broken_images
     files.photos(tmp_path / "test", 3, ("dog",))
     (tmp_path / "test/cat").mkdir()
     (tmp_path / "test/cat/0.png").write_bytes(files.png(files.picture(0)))
-    (tmp_path / "train/cat/004.png").write_bytes(files.png(files.picture(4))[:60])  # its header is intact
+    # its header is intact
+    (tmp_path / "train/cat/004.png").write_bytes(files.png(files.picture(4))[:60])
 
     def loaders(comm):
         steps = [transforms.center_crop(4), transforms.flip()]
-        return [hpcai.data.loader(tmp_path / side, 6, comm, 3, transform=steps, skip_broken=True) for side in ("train", "test")]
+        return [
+            hpcai.data.loader(tmp_path / side, 6, comm, 3, transform=steps, skip_broken=True)
+            for side in ("train", "test")
+        ]
 
     trained = fit(3, loaders, tmp_path / "b", batch=6)
     assert "skipped 1 of 21 samples" in capsys.readouterr().err
@@ -99,7 +125,8 @@ def test_columns_of_numbers_and_a_label_of_floats_are_regression(tmp_path):
     for side, seed in (("train", 0), ("val", 1)):
         a, b = np.random.default_rng(seed).normal(size=(2, 300))
         pq.write_table(
-            pa.table({"a": a, "b": b, "id": np.arange(300), "name": ["x"] * 300, "price": a - b}), tmp_path / f"{side}.parquet"
+            pa.table({"a": a, "b": b, "id": np.arange(300), "name": ["x"] * 300, "price": a - b}),
+            tmp_path / f"{side}.parquet",
         )
     options = {"label_column": "price", "ignore_columns": ("id",), "lr": 0.05, "epochs": 30}
     trained = fit(2, f"data-files:{tmp_path}/*.parquet", tmp_path / "run", **options)
@@ -124,7 +151,9 @@ def test_options_that_do_not_suit_files_are_refused(folder, tmp_path, options, m
 
 def test_a_folder_without_training_files_is_refused(folder, tmp_path):
     (folder / "train-0.parquet").rename(folder / "val-0.parquet")
-    with pytest.raises(DataError, match="expected files or a folder named train, got only test, validation"):
+    with pytest.raises(
+        DataError, match="expected files or a folder named train, got only test, validation"
+    ):
         fit(2, str(folder), tmp_path / "run")
 
 
@@ -137,7 +166,10 @@ def test_arrays_in_shared_memory_train_alike(tmp_path, monkeypatch):
 def test_own_functions_apply_to_test_samples_and_predictions_refuse_raw_bytes(folder, tmp_path):
     def loaders(comm):
         moved = [lambda sample, rng: sample | {"x": sample["x"] + 5}]
-        return [hpcai.data.loader(folder, 100, comm, split=split, transform=moved) for split in ("train", "test")]
+        return [
+            hpcai.data.loader(folder, 100, comm, split=split, transform=moved)
+            for split in ("train", "test")
+        ]
 
     (x, y), (x_test, y_test) = arrays(1003, 0), arrays(60, 1)
     trained = fit(2, loaders, tmp_path / "b")
@@ -153,7 +185,8 @@ def test_bytes_are_scaled_as_in_arrays_and_test_samples_are_not_augmented(tmp_pa
 
     def loaders(comm):
         return [
-            hpcai.data.loader(tmp_path / "a.parquet", 100, comm, transform=steps) for steps in ((), transforms.flip(column="x"))
+            hpcai.data.loader(tmp_path / "a.parquet", 100, comm, transform=steps)
+            for steps in ((), transforms.flip(column="x"))
         ]
 
     assert_same(fit(1, (x, y, x, y), tmp_path / "a"), fit(2, loaders, tmp_path / "b"))
@@ -172,7 +205,9 @@ def test_weights_find_their_columns_by_name_and_an_index_is_no_input(tmp_path):
     options = {"ignore_columns": ("note",), "epochs": 10, "lr": 0.05}
     first = fit(1, tables(tmp_path / "ab", {"a": a, "b": b} | rest), tmp_path / "first", **options)
     options |= {"epochs": 1, "lr": 1e-9, "weights": str(tmp_path / "first")}
-    second = fit(1, tables(tmp_path / "ba", {"b": b, "a": a} | rest), tmp_path / "second", **options)
+    second = fit(
+        1, tables(tmp_path / "ba", {"b": b, "a": a} | rest), tmp_path / "second", **options
+    )
     assert second.summary["test_accuracy"] == first.summary["test_accuracy"] > 0.9
     with pytest.raises(CheckpointError, match="the columns a, b, but this run has a, c, without b"):
         fit(1, tables(tmp_path / "ac", {"a": a, "c": b} | rest), tmp_path / "third", **options)
@@ -182,7 +217,10 @@ def test_weights_find_their_columns_by_name_and_an_index_is_no_input(tmp_path):
     "test, message",
     [
         ({"a": ["x", "y"]}, "test.parquet, sample 0: column 'a': expected numbers, got 'x'"),
-        ({"a": [0.5, np.nan]}, "test.parquet, sample 1: expected finite numbers in a, got NaN or infinity"),
+        (
+            {"a": [0.5, np.nan]},
+            "test.parquet, sample 1: expected finite numbers in a, got NaN or infinity",
+        ),
         ({"label": [-1, -1]}, "a split with none of them"),
     ],
 )
@@ -200,11 +238,18 @@ def command(ranks, *arguments):
 def test_shard_keeps_every_sample_and_writes_the_same_files_on_any_ranks(tmp_path, capsys):
     source = files.parquet(tmp_path / "parts", [300, 11, 200])
     for ranks in (1, 3):
-        assert command(ranks, "shard", source, tmp_path / str(ranks), "--test", 0.2, "--megabytes", 0.005) == 0
+        assert (
+            command(
+                ranks, "shard", source, tmp_path / str(ranks), "--test", 0.2, "--megabytes", 0.005
+            )
+            == 0
+        )
     assert {path.name: path.read_bytes() for path in (tmp_path / "1").iterdir()} == {
         path.name: path.read_bytes() for path in (tmp_path / "3").iterdir()
     }
-    train, test = (files.check(files.whole(tmp_path / "3", split=split)) for split in ("train", "test"))
+    train, test = (
+        files.check(files.whole(tmp_path / "3", split=split)) for split in ("train", "test")
+    )
     assert sorted(train + test) == [*range(511)]
     assert 70 < len(test) < 135
     assert train != sorted(train)
@@ -217,7 +262,10 @@ def test_inspect_verify_and_shard_a_folder_of_images(tmp_path, capsys):
     source = files.photos(tmp_path / "photos")
     assert (command(2, "inspect", source), command(2, "verify", source)) == (0, 0)
     printed = capsys.readouterr().out
-    assert all(part in printed for part in ("12 samples", "label: int64, 2 classes", "cat, dog", "12 samples, all intact"))
+    assert all(
+        part in printed
+        for part in ("12 samples", "label: int64, 2 classes", "cat, dog", "12 samples, all intact")
+    )
     (source / "dog/003.png").write_bytes(b"text")
     assert command(2, "verify", source) == 1
     printed = capsys.readouterr()
@@ -227,19 +275,24 @@ def test_inspect_verify_and_shard_a_folder_of_images(tmp_path, capsys):
     assert "skipped 1 of 12 samples" in capsys.readouterr().err
     assert files.alone(tmp_path / "shards").classes == ["cat", "dog"]
     assert np.array_equal(
-        files.whole(tmp_path / "shards")["image"], [files.picture(i) for i in (0, 2, 4, 6, 8, 10, 1, 5, 7, 9, 11)]
+        files.whole(tmp_path / "shards")["image"],
+        [files.picture(i) for i in (0, 2, 4, 6, 8, 10, 1, 5, 7, 9, 11)],
     )
 
 
 def test_shard_keeps_the_dtype_of_nested_lists(tmp_path):
-    pq.write_table(pa.table({"a": pa.array([[[1, 2]], [[3, 4]]], pa.list_(pa.list_(pa.uint8())))}), tmp_path / "a.parquet")
+    pq.write_table(
+        pa.table({"a": pa.array([[[1, 2]], [[3, 4]]], pa.list_(pa.list_(pa.uint8())))}),
+        tmp_path / "a.parquet",
+    )
     assert command(1, "shard", tmp_path / "a.parquet", tmp_path / "out", "--no-shuffle") == 0
     nested = files.whole(tmp_path / "out")["a"]
     assert (nested.dtype, nested.tolist()) == (np.uint8, [[[1, 2]], [[3, 4]]])
 
 
 def test_a_failed_shard_leaves_no_folder(tmp_path, capsys):
-    table = pa.table({"a": [{"empty": {}, "raw": b"x"}] * 2})  # Parquet holds no empty struct, and JSON no bytes
+    # Parquet holds no empty struct, and JSON no bytes
+    table = pa.table({"a": [{"empty": {}, "raw": b"x"}] * 2})
     with pa.ipc.new_file(tmp_path / "a.arrow", table.schema) as writer:
         writer.write_table(table)
     assert command(2, "shard", tmp_path / "a.arrow", tmp_path / "out") == 1
@@ -249,7 +302,9 @@ def test_a_failed_shard_leaves_no_folder(tmp_path, capsys):
 
 def test_a_shard_that_parquet_refuses_leaves_no_folder(tmp_path, capsys, monkeypatch):
     (tmp_path / "a.jsonl").write_text('{"a": 1}\n')
-    monkeypatch.setattr(pq, "write_table", mock.Mock(side_effect=pa.ArrowNotImplementedError("no such type")))
+    monkeypatch.setattr(
+        pq, "write_table", mock.Mock(side_effect=pa.ArrowNotImplementedError("no such type"))
+    )
     assert command(1, "shard", tmp_path / "a.jsonl", tmp_path / "out") == 1
     assert "expected columns that Parquet can hold: no such type" in capsys.readouterr().err
     assert [path.name for path in tmp_path.iterdir()] == ["a.jsonl"]
@@ -260,22 +315,55 @@ def test_texts_become_token_files_that_a_language_model_learns(tmp_path):
     tokenizers = pytest.importorskip("tokenizers")
     texts = [f"the number {i} is {'odd' if i % 2 else 'even'}" for i in range(400)]
     (tmp_path / "a.txt").write_text("\n".join(texts))
-    arguments = ("--vocab-size", 280, "--special-token", "<end>", "--output", tmp_path / "tokenizer.json")
+    arguments = (
+        "--vocab-size",
+        280,
+        "--special-token",
+        "<end>",
+        "--output",
+        tmp_path / "tokenizer.json",
+    )
     assert command(2, "tokenizer", tmp_path / "a.txt", *arguments) == 0
     trainer = tokenizers.Tokenizer.from_file(str(tmp_path / "tokenizer.json"))
     (tmp_path / "a.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
     assert (
-        command(2, "shard", tmp_path / "a.jsonl", tmp_path / "tokens", "--tokenizer", tmp_path / "tokenizer.json", "--test", 0.2)
+        command(
+            2,
+            "shard",
+            tmp_path / "a.jsonl",
+            tmp_path / "tokens",
+            "--tokenizer",
+            tmp_path / "tokenizer.json",
+            "--test",
+            0.2,
+        )
         == 0
     )
-    written = "".join(trainer.decode(np.load(path).tolist(), False) for path in (tmp_path / "tokens").glob("*.npy"))
+    written = "".join(
+        trainer.decode(np.load(path).tolist(), False)
+        for path in (tmp_path / "tokens").glob("*.npy")
+    )
     assert sorted(written.split("<end>")) == sorted(["", *texts])
-    options = {"context": 8, "width": 16, "layers": 1, "heads": 2, "batch": 32, "epochs": 3, "lr": 0.01, "sample_bytes": 5}
+    options = {
+        "context": 8,
+        "width": 16,
+        "layers": 1,
+        "heads": 2,
+        "batch": 32,
+        "epochs": 3,
+        "lr": 0.01,
+        "sample_bytes": 5,
+    }
     runs = [
         threads.run(
             ranks,
             lambda comm: hpcai.fit(
-                None, f"token-files:{tmp_path}/tokens", comm, dtype="f64", run_dir=str(tmp_path / str(comm.size)), **options
+                None,
+                f"token-files:{tmp_path}/tokens",
+                comm,
+                dtype="f64",
+                run_dir=str(tmp_path / str(comm.size)),
+                **options,
             ),
         )[0]
         for ranks in (1, 2)
@@ -283,9 +371,29 @@ def test_texts_become_token_files_that_a_language_model_learns(tmp_path):
     assert_same(*runs)
     assert runs[0].summary["test_loss"] < 3.5
     assert (tmp_path / "2/tokenizer.json").exists()
-    assert command(1, "tokenizer", tmp_path / "a.txt", "--vocab-size", 290, "--output", tmp_path / "other.json") == 0
-    with pytest.raises(UsageError, match="expected the vocabulary of .*tokens/tokenizer.json, got another"):
-        fit(1, f"token-files:{tmp_path}/tokens", tmp_path / "3", None, hidden=None, tokenizer=str(tmp_path / "other.json"))
+    assert (
+        command(
+            1,
+            "tokenizer",
+            tmp_path / "a.txt",
+            "--vocab-size",
+            290,
+            "--output",
+            tmp_path / "other.json",
+        )
+        == 0
+    )
+    with pytest.raises(
+        UsageError, match="expected the vocabulary of .*tokens/tokenizer.json, got another"
+    ):
+        fit(
+            1,
+            f"token-files:{tmp_path}/tokens",
+            tmp_path / "3",
+            None,
+            hidden=None,
+            tokenizer=str(tmp_path / "other.json"),
+        )
 
 
 def vectors(*rows, dtype=np.float32):
@@ -295,12 +403,36 @@ def vectors(*rows, dtype=np.float32):
 @pytest.mark.parametrize(
     "train, test, words",
     [
-        ({"a": vectors([1], [1, 2])}, {}, r"column 'a': expected samples of one shape, got \(1,\), \(2,\)"),
-        ({}, {"a": vectors([1], [2])}, r"test.parquet, sample 0: .*like the first, float32 of shape \(2,\), got .*\(1,\)"),
-        ({}, {"a": vectors([1, 2], [3, 4], dtype=np.uint8)}, r"like the first, float32 of shape \(2,\), got uint8"),
-        ({"label": [[0, 1], [1, 0]]}, {}, r"column 'label': expected one class for each sample, got int64 of shape \(2,\)"),
-        ({"label": ["x", None]}, {}, "expected a class for each sample in column 'label', got a missing one"),
-        ({}, {"label": ["x", "y"]}, "expected classes of one kind for training and testing, got names and numbers"),
+        (
+            {"a": vectors([1], [1, 2])},
+            {},
+            r"column 'a': expected samples of one shape, got \(1,\), \(2,\)",
+        ),
+        (
+            {},
+            {"a": vectors([1], [2])},
+            r"test.parquet, sample 0: .*like the first, float32 of shape \(2,\), got .*\(1,\)",
+        ),
+        (
+            {},
+            {"a": vectors([1, 2], [3, 4], dtype=np.uint8)},
+            r"like the first, float32 of shape \(2,\), got uint8",
+        ),
+        (
+            {"label": [[0, 1], [1, 0]]},
+            {},
+            r"column 'label': expected one class for each sample, got int64 of shape \(2,\)",
+        ),
+        (
+            {"label": ["x", None]},
+            {},
+            "expected a class for each sample in column 'label', got a missing one",
+        ),
+        (
+            {},
+            {"label": ["x", "y"]},
+            "expected classes of one kind for training and testing, got names and numbers",
+        ),
     ],
 )
 def test_samples_and_labels_of_another_form_are_refused(tmp_path, train, test, words):
@@ -320,9 +452,20 @@ def test_a_column_that_the_test_files_lack_is_named(tmp_path, absent):
 
 def test_texts_are_no_targets_of_regression_and_bytes_no_classes(tmp_path):
     with pytest.raises(DataError, match="column 'label': expected numbers to predict, got 'x'"):
-        fit(1, tables(tmp_path / "texts", {"a": [0.5, 1.0], "label": ["x", "y"]}), tmp_path / "run", task="regression")
-    with pytest.raises(UsageError, match="expected classes as numbers or texts in a column 'label'"):
-        fit(1, tables(tmp_path / "bytes", {"a": [0.5, 1.0], "label": [b"x", b"y"]}), tmp_path / "run")
+        fit(
+            1,
+            tables(tmp_path / "texts", {"a": [0.5, 1.0], "label": ["x", "y"]}),
+            tmp_path / "run",
+            task="regression",
+        )
+    with pytest.raises(
+        UsageError, match="expected classes as numbers or texts in a column 'label'"
+    ):
+        fit(
+            1,
+            tables(tmp_path / "bytes", {"a": [0.5, 1.0], "label": [b"x", b"y"]}),
+            tmp_path / "run",
+        )
 
 
 def test_complex_inputs_do_not_lose_their_imaginary_part(tmp_path):
@@ -334,10 +477,20 @@ def test_complex_inputs_do_not_lose_their_imaginary_part(tmp_path):
 
 
 def test_a_label_beyond_the_stated_classes_is_named(tmp_path):
-    notes = {"huggingface": json.dumps({"info": {"features": {"label": {"_type": "ClassLabel", "names": ["no", "yes"]}}}})}
+    notes = {
+        "huggingface": json.dumps(
+            {"info": {"features": {"label": {"_type": "ClassLabel", "names": ["no", "yes"]}}}}
+        )
+    }
     for side, labels in (("train", [0, 1]), ("test", [-1, 1])):
-        pq.write_table(pa.table({"a": [0.5, 1.0], "label": labels}, metadata=notes), tmp_path / f"{side}.parquet")
-    with pytest.raises(DataError, match="test.parquet, sample 0: column 'label': expected one of the classes no, yes, got -1"):
+        pq.write_table(
+            pa.table({"a": [0.5, 1.0], "label": labels}, metadata=notes),
+            tmp_path / f"{side}.parquet",
+        )
+    with pytest.raises(
+        DataError,
+        match="test.parquet, sample 0: column 'label': expected one of the classes no, yes, got -1",
+    ):
         fit(1, str(tmp_path), tmp_path / "run")
 
 
@@ -346,7 +499,9 @@ def test_classes_from_files_have_a_limit(tmp_path, monkeypatch):
     monkeypatch.setattr(fitting, "MAX_CLASSES", 3)
     assert fit(1, source, tmp_path / "run").data.classes == 3
     monkeypatch.setattr(fitting, "MAX_CLASSES", 2)
-    with pytest.raises(DataError, match="got more than 2 classes; for numbers give --task regression"):
+    with pytest.raises(
+        DataError, match="got more than 2 classes; for numbers give --task regression"
+    ):
         fit(1, source, tmp_path / "other")
 
 
@@ -354,7 +509,9 @@ def byte_tokenizer(folder):
     """Write a tokenizer.json of 256 tokens, none of them special, and return it."""
     tokenizers = pytest.importorskip("tokenizers")
     alphabet = sorted(tokenizers.pre_tokenizers.ByteLevel.alphabet())
-    tokenizer = tokenizers.Tokenizer(tokenizers.models.BPE({letter: i for i, letter in enumerate(alphabet)}, []))
+    tokenizer = tokenizers.Tokenizer(
+        tokenizers.models.BPE({letter: i for i, letter in enumerate(alphabet)}, [])
+    )
     tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokenizer.decoder = tokenizers.decoders.ByteLevel()
     tokenizer.save(str(folder / "tokenizer.json"))
@@ -366,14 +523,19 @@ def test_a_token_beyond_the_vocabulary_is_refused(tmp_path, wrong):
     byte_tokenizer(tmp_path)
     for side in ("train", "test"):
         np.save(tmp_path / side, np.array([0, 255, wrong, 1, 2]))
-    with pytest.raises(DataError, match=f"expected tokens from 0 to below the tokenizer's 256, got {wrong}"):
+    with pytest.raises(
+        DataError, match=f"expected tokens from 0 to below the tokenizer's 256, got {wrong}"
+    ):
         fit(1, f"token-files:{tmp_path}", tmp_path / "run", None, hidden=None, context=2)
 
 
 def test_inspect_tells_when_a_source_is_streamed(tmp_path, capsys):
     pq.write_table(pa.table({"a": np.arange(20_000)}), tmp_path / "a.parquet", row_group_size=500)
     assert command(1, "inspect", tmp_path, "--memory", "70kB") == 0
-    assert f"streamed; {files.alone(tmp_path, memory='70kB').window:,} samples of " in capsys.readouterr().out
+    assert (
+        f"streamed; {files.alone(tmp_path, memory='70kB').window:,} samples of "
+        in capsys.readouterr().out
+    )
 
 
 def test_verify_reads_the_files_of_no_split_and_names_those_of_no_format(tmp_path, capsys):
@@ -399,13 +561,27 @@ def test_shard_keeps_the_shape_and_the_order_of_arrays(tmp_path):
 @pytest.mark.parametrize(
     "options, code, words",
     [
-        ("--test 0.5", 2, "--test: expected a source without splits, got train, test; give --split train"),
-        ("--test 0.5 --split train", 1, "--test 0.5: expected samples for training and for testing, got only"),
+        (
+            "--test 0.5",
+            2,
+            "--test: expected a source without splits, got train, test; give --split train",
+        ),
+        (
+            "--test 0.5 --split train",
+            1,
+            "--test 0.5: expected samples for training and for testing, got only",
+        ),
         ("--end-token 1", 2, "--end-token is for --tokenizer"),
-        ("--tokenizer tokenizer.json", 2, "--tokenizer: expected one column of text, got a, text; name it with --columns"),
+        (
+            "--tokenizer tokenizer.json",
+            2,
+            "--tokenizer: expected one column of text, got a, text; name it with --columns",
+        ),
     ],
 )
-def test_options_of_shard_that_do_not_suit_the_source_leave_no_folder(tmp_path, capsys, options, code, words):
+def test_options_of_shard_that_do_not_suit_the_source_leave_no_folder(
+    tmp_path, capsys, options, code, words
+):
     row = {"a": 1, "text": "x"}
     for side in ("train", "test"):
         (tmp_path / f"{side}.jsonl").write_text(json.dumps(row))
@@ -417,7 +593,14 @@ def test_options_of_shard_that_do_not_suit_the_source_leave_no_folder(tmp_path, 
 def test_the_end_token_is_the_given_one_and_within_the_vocabulary(tmp_path, capsys):
     tokenizer = byte_tokenizer(tmp_path)
     (tmp_path / "a.jsonl").write_text('{"text": "ab"}\n{"text": "c"}\n')
-    shard = ("shard", tmp_path / "a.jsonl", tmp_path / "out", "--no-shuffle", "--tokenizer", tmp_path / "tokenizer.json")
+    shard = (
+        "shard",
+        tmp_path / "a.jsonl",
+        tmp_path / "out",
+        "--no-shuffle",
+        "--tokenizer",
+        tmp_path / "tokenizer.json",
+    )
     assert command(1, *shard) == 2
     assert "has 0; give a token's number with --end-token" in capsys.readouterr().err
     assert command(1, *shard, "--end-token", 256) == 2

@@ -1,4 +1,7 @@
-"""A sample has the value that its library reads, whatever its batch and the ranks. A broken sample costs one sample."""
+"""A sample has the value that its library reads, whatever its batch and the ranks.
+
+A broken sample costs one sample.
+"""
 
 import datetime
 import decimal
@@ -89,35 +92,56 @@ def saved(array):
 
 
 @pytest.mark.parametrize("rows", [1, 3])
-@pytest.mark.parametrize("suffix, options", [("parquet", {}), ("parquet", {"write_statistics": False}), ("arrow", {})])
+@pytest.mark.parametrize(
+    "suffix, options", [("parquet", {}), ("parquet", {"write_statistics": False}), ("arrow", {})]
+)
 def test_arrow_values(tmp_path, suffix, options, rows):
     table = pa.table(ARROW)
     for i in range(3 // rows):
         write_table(tmp_path / f"in/{i}.{suffix}", table.slice(i, rows), **options)
     laws.check(tmp_path / "in", table.to_pydict(), tmp_path)
-    assert all(batch["id"].dtype == batch["flag"].dtype == object for batch in files.alone(tmp_path / "in", 1))
+    assert all(
+        batch["id"].dtype == batch["flag"].dtype == object
+        for batch in files.alone(tmp_path / "in", 1)
+    )
 
 
 def test_permuted_and_missing_tensors(tmp_path):
     storage = pa.FixedSizeListArray.from_arrays(pa.array(range(48)), 24)
-    tensors = pa.ExtensionArray.from_storage(pa.fixed_shape_tensor(pa.int64(), (2, 3, 4), permutation=(0, 2, 1)), storage)
+    tensors = pa.ExtensionArray.from_storage(
+        pa.fixed_shape_tensor(pa.int64(), (2, 3, 4), permutation=(0, 2, 1)), storage
+    )
     columns = {
         "tensor": tensors,
         "floats": pa.array([None, [1, 2]], pa.list_(pa.float32(), 2)),
         "ids": pa.array([None, [ID, 2]], pa.list_(pa.int64(), 2)),
     }
     write_table(tmp_path / "a.arrow", pa.table(columns))
-    expected = {"tensor": tensors.to_numpy_ndarray(), "floats": [[np.nan] * 2, [1, 2]], "ids": [None, [ID, 2]]}
+    expected = {
+        "tensor": tensors.to_numpy_ndarray(),
+        "floats": [[np.nan] * 2, [1, 2]],
+        "ids": [None, [ID, 2]],
+    }
     laws.check(tmp_path / "a.arrow", expected, tmp_path)
 
 
 def test_parts_of_a_frame(tmp_path):
     pd = pytest.importorskip("pandas")
-    frame = pd.DataFrame({"n": pd.array([1, None, ID, 4], "Int64"), "tags": [[], [1], [2, 3], []], "flag": [None, *[True] * 3]})
+    frame = pd.DataFrame(
+        {
+            "n": pd.array([1, None, ID, 4], "Int64"),
+            "tags": [[], [1], [2, 3], []],
+            "flag": [None, *[True] * 3],
+        }
+    )
     (tmp_path / "in").mkdir()
     frame.iloc[:1].to_parquet(tmp_path / "in/0.parquet")
     frame.iloc[[1, 3, 2]].to_parquet(tmp_path / "in/1.parquet")
-    laws.check(tmp_path / "in", {"n": [1, None, 4, ID], "tags": [[], [1], [], [2, 3]], "flag": [*frame["flag"]]}, tmp_path)
+    laws.check(
+        tmp_path / "in",
+        {"n": [1, None, 4, ID], "tags": [[], [1], [], [2, 3]], "flag": [*frame["flag"]]},
+        tmp_path,
+    )
 
 
 def test_ids_are_not_rounded_to_the_floats_of_another_file(tmp_path):
@@ -136,7 +160,9 @@ def test_json_values(tmp_path, name, rows):
 
 
 def test_shards_have_arrow_types_where_these_are_exact(tmp_path):
-    rows = [{"meta": {"a": i}, "words": ["x"] * i, "year": i or None, "matrix": [[i]]} for i in range(3)]
+    rows = [
+        {"meta": {"a": i}, "words": ["x"] * i, "year": i or None, "matrix": [[i]]} for i in range(3)
+    ]
     write_lines(tmp_path / "a.jsonl", rows)
     laws.check(tmp_path / "a.jsonl", {}, tmp_path)
     assert pq.read_table(tmp_path / "1000000").to_pylist() == rows
@@ -155,7 +181,9 @@ def test_joined_json_files(tmp_path):
 def test_numpy_values(tmp_path):
     numbers = np.arange(6).reshape(3, 2)
     arrays = {"none": numbers[:, :0]}
-    for i, dtype in enumerate(("?", ">u2", "f2", "c8", "U3", "S3", "M8[h]", "M8[D]", "m8[s]", "i2,f4")):
+    for i, dtype in enumerate(
+        ("?", ">u2", "f2", "c8", "U3", "S3", "M8[h]", "M8[D]", "m8[s]", "i2,f4")
+    ):
         arrays |= {f"rows{i}": numbers.astype(dtype), f"single{i}": numbers[:, 0].astype(dtype)}
     (tmp_path / "in").mkdir()
     for name, array in arrays.items():
@@ -191,7 +219,11 @@ def test_tar_values(tmp_path, name, mode):
         "json": [1, [2], {"a": None}],
     }
     encoders = {"npy": saved, "json": lambda cell: json.dumps(cell).encode()}
-    members = [(f"{i}.{key}", encoders.get(key, str.encode)(cells[i])) for i in range(3) for key, cells in columns.items()]
+    members = [
+        (f"{i}.{key}", encoders.get(key, str.encode)(cells[i]))
+        for i in range(3)
+        for key, cells in columns.items()
+    ]
     files.tar(tmp_path / name, members, mode)
     laws.check(tmp_path / name, columns, tmp_path)
 
@@ -208,7 +240,9 @@ def check_only_sample_7_is_lost(source):
 
 
 def test_half_an_emoji_costs_one_sample_if_its_column_is_read(tmp_path):
-    write_lines(tmp_path / "a.jsonl", [{"id": i, "text": "\ud83d" if i == 7 else "x"} for i in range(20)])
+    write_lines(
+        tmp_path / "a.jsonl", [{"id": i, "text": "\ud83d" if i == 7 else "x"} for i in range(20)]
+    )
     check_only_sample_7_is_lost(tmp_path)
     assert len(files.whole(tmp_path, columns=["id"])["id"]) == 20
 
@@ -236,12 +270,17 @@ def test_a_broken_member_costs_one_sample(tmp_path, name, contents):
     intact = [saved(np.ones(2)) if name == "npy" else b"1"]
     members = []
     for i in range(20):
-        members += [(f"{i}.id", b"%d" % i), *((f"{i}.{name}", content) for content in (contents if i == 7 else intact))]
+        members += [
+            (f"{i}.id", b"%d" % i),
+            *((f"{i}.{name}", content) for content in (contents if i == 7 else intact)),
+        ]
     files.tar(tmp_path / "a.tar", members)
     check_only_sample_7_is_lost(tmp_path)
 
 
-@pytest.mark.parametrize("encoding, size", [("str", None), ("json", None), ("str_int", None), ("uint8", 1)])
+@pytest.mark.parametrize(
+    "encoding, size", [("str", None), ("json", None), ("str_int", None), ("uint8", 1)]
+)
 def test_a_broken_mds_cell_costs_one_sample(tmp_path, encoding, size):
     samples = [[struct.pack("<q", i), b"\xe9\xe9" if i == 7 else b"1"] for i in range(20)]
     files.mds(tmp_path, {"id": ("int", 8), "a": (encoding, size)}, [samples])
@@ -272,15 +311,26 @@ def cut(sample, rng):
 @pytest.mark.parametrize("transform", [(), cut])
 def test_an_empty_share_has_the_form_of_a_full_one(tmp_path, transform, batch, workers):
     write_lines(tmp_path / "a.jsonl", [{"series": [i, 2, 3]} for i in range(4)])
-    by_rank = threads.run(3, lambda comm: [*hpcai.data.loader(tmp_path, batch, comm, transform=transform, workers=workers)])
-    expected = {"x": (np.float32, (2,)), "y": (np.int64, ())} if transform else {"series": (np.int64, (3,))}
+    by_rank = threads.run(
+        3,
+        lambda comm: [
+            *hpcai.data.loader(tmp_path, batch, comm, transform=transform, workers=workers)
+        ],
+    )
+    expected = (
+        {"x": (np.float32, (2,)), "y": (np.int64, ())}
+        if transform
+        else {"series": (np.int64, (3,))}
+    )
     for share in (share for shares in by_rank for share in shares):
         assert {name: (cells.dtype, cells.shape[1:]) for name, cells in share.items()} == expected
 
 
 @pytest.mark.parametrize("name", [name for name in JSON if "flag" not in name])
 def test_a_new_column_has_the_values_that_the_function_returned(name):
-    batch = transforms.apply([lambda sample, rng: {"a": JSON[name][sample["i"]]}], {"i": np.arange(3)}, np.arange(3))
+    batch = transforms.apply(
+        [lambda sample, rng: {"a": JSON[name][sample["i"]]}], {"i": np.arange(3)}, np.arange(3)
+    )
     assert laws.plain(batch["a"]) == laws.plain(JSON[name])
 
 
@@ -300,14 +350,26 @@ def test_a_new_column_has_the_values_that_the_function_returned(name):
     ids=lambda step: step.name.partition("(")[0],
 )
 def test_a_transform_keeps_samples_of_other_dtypes_apart(step):
-    images = [files.picture(i, (4, 4)).astype(dtype) for i, dtype in enumerate(("u1", "u2", ">u2", "f4"))]
+    images = [
+        files.picture(i, (4, 4)).astype(dtype) for i, dtype in enumerate(("u1", "u2", ">u2", "f4"))
+    ]
     together = transforms.apply([step], {"image": transforms.stack(images)}, np.arange(4))["image"]
     for i, image in enumerate(images):
-        alone = transforms.apply([pickle.loads(pickle.dumps(step))], {"image": image[None].astype(image.dtype.type)}, [i])
+        alone = transforms.apply(
+            [pickle.loads(pickle.dumps(step))], {"image": image[None].astype(image.dtype.type)}, [i]
+        )
         np.testing.assert_array_equal(together[i], alone["image"][0], strict=True)
 
 
 def test_a_second_sound_is_resampled_from_its_own_rate():
-    batch = {"b": np.zeros((1, 100)), "sample_rate": np.array([4000]), "b_sample_rate": np.array([16000])}
+    batch = {
+        "b": np.zeros((1, 100)),
+        "sample_rate": np.array([4000]),
+        "b_sample_rate": np.array([16000]),
+    }
     result = transforms.apply([transforms.resample(8000, "b")], batch, [0])
-    assert (result["b"].shape, result["sample_rate"][0], result["b_sample_rate"][0]) == ((1, 50), 4000, 8000)
+    assert (result["b"].shape, result["sample_rate"][0], result["b_sample_rate"][0]) == (
+        (1, 50),
+        4000,
+        8000,
+    )

@@ -18,13 +18,24 @@ def test_datasets(tmp_path, form):
         "tokens": [[1, None], [], [2]],
         "answers": [{"text": ["a"] * i, "start": [i] * i} for i in range(3)],
     }
-    dataset = datasets.Dataset.from_dict(columns).cast_column("label", datasets.ClassLabel(names=["no", "yes"]))
+    dataset = datasets.Dataset.from_dict(columns).cast_column(
+        "label", datasets.ClassLabel(names=["no", "yes"])
+    )
     if form != "jsonl":
-        features = datasets.Features(image=datasets.Image(), matrix=datasets.Array2D((2, 2), "float32"))
-        arrays = {"image": [Image.fromarray(files.picture(i)) for i in range(3)], "matrix": [np.eye(2) * i for i in range(3)]}
-        dataset = datasets.concatenate_datasets([dataset, datasets.Dataset.from_dict(arrays, features)], axis=1)
+        features = datasets.Features(
+            image=datasets.Image(), matrix=datasets.Array2D((2, 2), "float32")
+        )
+        arrays = {
+            "image": [Image.fromarray(files.picture(i)) for i in range(3)],
+            "matrix": [np.eye(2) * i for i in range(3)],
+        }
+        dataset = datasets.concatenate_datasets(
+            [dataset, datasets.Dataset.from_dict(arrays, features)], axis=1
+        )
     path = tmp_path / ("saved" if form == "arrow" else f"a.{form}")
-    {"parquet": dataset.to_parquet, "arrow": dataset.save_to_disk, "jsonl": dataset.to_json}[form](str(path))
+    {"parquet": dataset.to_parquet, "arrow": dataset.save_to_disk, "jsonl": dataset.to_json}[form](
+        str(path)
+    )
     expected = dataset[:]
     if form != "jsonl":
         expected["image"] = [np.array(image) for image in expected["image"]]
@@ -50,4 +61,8 @@ def test_webdataset(tmp_path, name):
         members = webdataset.tariterators.tar_file_expander([{"url": name, "stream": stream}])
         decode = webdataset.Decoder([webdataset.imagehandler("rgb8")])
         samples = [decode(sample) for sample in webdataset.tariterators.group_by_keys(members)]
-    laws.check(tmp_path / name, {key: [sample[key] for sample in samples] for key in ("__key__", *cells)}, tmp_path)
+    laws.check(
+        tmp_path / name,
+        {key: [sample[key] for sample in samples] for key in ("__key__", *cells)},
+        tmp_path,
+    )

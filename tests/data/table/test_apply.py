@@ -22,11 +22,16 @@ ROWS = 700
 
 
 def written(seed, end="\n"):
-    """A table with line breaks in quotes and empty lines between rows, and the place of each row's category."""
+    """A table with line breaks in quotes and empty lines between rows, and the place of each row's
+    category.
+    """
     rng = random.Random(seed)
     kinds = [rng.randrange(3) for _ in range(ROWS)]
     names = [*WRITTEN.values()]
-    lines = [f"{i},{names[kind]},{2 * i + 1}{end * rng.choice([1, 1, 1, 2])}" for i, kind in enumerate(kinds)]
+    lines = [
+        f"{i},{names[kind]},{2 * i + 1}{end * rng.choice([1, 1, 1, 2])}"
+        for i, kind in enumerate(kinds)
+    ]
     return f"a,kind,b{end}" + "".join(lines).rstrip(end), kinds
 
 
@@ -40,7 +45,10 @@ def test_every_row_is_in_one_part(tmp_path, monkeypatch, form):
     table = Table(path, ENCODING)
     parts = [read() for read in table.parts()]
     assert len(parts) > 10
-    x, y = (np.concatenate(some) for some in zip(*(part.take(np.arange(part.rows)) for part in parts), strict=True))
+    x, y = (
+        np.concatenate(some)
+        for some in zip(*(part.take(np.arange(part.rows)) for part in parts), strict=True)
+    )
     assert x[:, 0].tolist() == [*range(ROWS)]
     assert (x[:, 1:] == np.eye(3)[kinds]).all()
     assert y[:, 0].tolist() == [*range(ROWS)]
@@ -53,7 +61,9 @@ def test_an_absent_or_skipped_label_is_none(tmp_path):
         (read,) = Table(tmp_path / name, ENCODING, labelled).parts()
         assert read().take(np.arange(1))[1] is None
     assert read().unseen == {"kind": ["w"]}
-    assert unseen_warnings(read().unseen) == ["column 'kind' has values that training did not see, which count as no category: w"]
+    assert unseen_warnings(read().unseen) == [
+        "column 'kind' has values that training did not see, which count as no category: w"
+    ]
 
 
 def test_a_class_beyond_f64_is_recognised_by_its_digits(tmp_path):
@@ -79,8 +89,15 @@ def test_an_empty_line_is_a_row_of_a_table_of_one_column(tmp_path, monkeypatch, 
         parts = [read() for read in table.parts()]
         assert [x for part in parts for x in part.take(np.arange(part.rows))[0][:, 0]] == expected
     (tmp_path / "one.csv").write_bytes(end.join(["a", "1", "", "", "3"]).encode())
-    with pytest.raises(DataError, match=r"line 3, column 'a': expected a number, got a missing value; fill it"):
-        [read() for read in Table(tmp_path / "one.csv", ENCODING | {"columns": ENCODING["columns"][:1]}).parts()]
+    with pytest.raises(
+        DataError, match=r"line 3, column 'a': expected a number, got a missing value; fill it"
+    ):
+        [
+            read()
+            for read in Table(
+                tmp_path / "one.csv", ENCODING | {"columns": ENCODING["columns"][:1]}
+            ).parts()
+        ]
     names = ENCODING | {"columns": ENCODING["columns"][1:], "impute": "mean"}
     (tmp_path / "one.csv").write_bytes(f'kind{end}"one\nline"{end}{end}x'.encode())
     assert sum(read().rows for read in Table(tmp_path / "one.csv", names).parts()) == 3
@@ -96,14 +113,20 @@ def test_an_empty_row_is_predicted_if_all_features_are_categories(tmp_path):
     kind = ENCODING["columns"][1] | {"values": ["", "x"]}
     encoding = ENCODING | {"columns": [kind, kind | {"name": "other"}]}
     (tmp_path / "t.csv").write_text("kind,other\nx,x\n,\nx,\n")
-    assert features_of(Table(tmp_path / "t.csv", encoding)) == [[0, 1, 0, 1], [1, 0, 1, 0], [0, 1, 1, 0]]
+    assert features_of(Table(tmp_path / "t.csv", encoding)) == [
+        [0, 1, 0, 1],
+        [1, 0, 1, 0],
+        [0, 1, 1, 0],
+    ]
 
 
 @pytest.mark.parametrize("header", ["", "column1,column2\n"])
 def test_a_table_that_training_read_without_a_header_may_have_gained_one(tmp_path, header):
     columns = [ENCODING["columns"][0] | {"name": name} for name in ("column1", "column2")]
     (tmp_path / "t.csv").write_text(f"{header}1,2\n3,4\n")
-    assert features_of(Table(tmp_path / "t.csv", ENCODING | {"columns": columns, "no_header": True})) == [[1, 2], [3, 4]]
+    assert features_of(
+        Table(tmp_path / "t.csv", ENCODING | {"columns": columns, "no_header": True})
+    ) == [[1, 2], [3, 4]]
 
 
 @pytest.mark.parametrize("written", ["cp1251", "utf-8", "utf-16"])

@@ -29,7 +29,9 @@ def test_batches_get_the_encoding_and_the_bits_of_a_table():
     table = pa.table(columns).flatten()
     y = np.arange(60) % 2
     whole = reader.read_frames("rows", (table, y, table, y), OPTIONS)
-    assert fitted.encoding | {key: whole.encoding[key] for key in ("label", "rows")} == whole.encoding
+    assert (
+        fitted.encoding | {key: whole.encoding[key] for key in ("label", "rows")} == whole.encoding
+    )
     assert (fitted.width,) == whole.shape
     encode = apply.feature_encoder(fitted.encoding)
     for rows in (slice(None), slice(1, 2), slice(2, 3), slice(0)):
@@ -43,7 +45,10 @@ def test_batches_get_the_encoding_and_the_bits_of_a_table():
 
 
 def test_unreadable_objects_are_named_and_left_out():
-    columns = {"raw": np.array([b"\xff", b"a"] * 30, object), "stray": np.array([*range(59), "x"], object)}
+    columns = {
+        "raw": np.array([b"\xff", b"a"] * 30, object),
+        "stray": np.array([*range(59), "x"], object),
+    }
     fitted = reader.fit_columns("rows", columns, DataOptions())
     assert fitted.width == 0
     assert [note.split()[0] for note in fitted.notes if "left out" in note] == ["raw", "stray"]

@@ -58,8 +58,14 @@ def saved(frame, path):
 def read(source, **options):
     options = DataOptions(**options)
     if isinstance(source, (pd.DataFrame, tuple)):
-        return reader.read_frames("frame", source if isinstance(source, tuple) else (source,), options)
-    return reader.read_tables("folder", source, options) if isinstance(source, dict) else reader.read_table(source, options)
+        return reader.read_frames(
+            "frame", source if isinstance(source, tuple) else (source,), options
+        )
+    return (
+        reader.read_tables("folder", source, options)
+        if isinstance(source, dict)
+        else reader.read_table(source, options)
+    )
 
 
 def side(dataset, name):
@@ -70,7 +76,12 @@ def side(dataset, name):
 
 
 def inputs(source, encoding, labelled=True, **options):
-    chunks = [read() for read in apply.Table(source, json.loads(json.dumps(encoding)), labelled, **options).parts()]
+    chunks = [
+        read()
+        for read in apply.Table(
+            source, json.loads(json.dumps(encoding)), labelled, **options
+        ).parts()
+    ]
     return np.concatenate([chunk.take(np.arange(chunk.rows))[0] for chunk in chunks])
 
 
@@ -81,7 +92,9 @@ def assert_same(actual, expected):
 
 
 def assert_finds(source, dataset, subset, labelled=True):
-    assert sorted(inputs(source, dataset.encoding, labelled, subset=subset).tolist()) == sorted(side(dataset, subset)[0].tolist())
+    assert sorted(inputs(source, dataset.encoding, labelled, subset=subset).tolist()) == sorted(
+        side(dataset, subset)[0].tolist()
+    )
 
 
 def disguised(frame):
@@ -102,14 +115,22 @@ def test_format_order_and_case_change_nothing(frame, tmp_path, suffix, hash_bits
 
 @pytest.mark.parametrize(
     "options",
-    [{"ignore": ["p"], "categorical": ["q"], "group": "site"}, {"columns": [("p", "ignore")], "time": "day", "weight": "q"}],
+    [
+        {"ignore": ["p"], "categorical": ["q"], "group": "site"},
+        {"columns": [("p", "ignore")], "time": "day", "weight": "q"},
+    ],
 )
 def test_options_find_a_header_in_capitals_below_a_title(frame, tmp_path, options):
     path = tmp_path / "t.csv"
-    path.write_text("Report,of,the,year,in,full\n" + frame.rename(columns=str.upper).to_csv(index=False))
+    path.write_text(
+        "Report,of,the,year,in,full\n" + frame.rename(columns=str.upper).to_csv(index=False)
+    )
     expected = read(frame, label="y", **options)
     np.testing.assert_equal(side(read(path, label="y", **options), "test"), side(expected, "test"))
-    assert [*next(apply.Table(path, expected.encoding, keep=["city", "s*"]).parts())().kept] == ["CITY", "SITE"]
+    assert [*next(apply.Table(path, expected.encoding, keep=["city", "s*"]).parts())().kept] == [
+        "CITY",
+        "SITE",
+    ]
 
 
 def test_an_ambiguous_name_is_refused(frame):
@@ -157,10 +178,18 @@ def test_predictions_and_resumed_runs_find_the_rows_of_training(frame, monkeypat
 @pytest.mark.parametrize("subset", ["train", "test"])
 def test_a_changed_table_has_no_rows_of_training(frame, subset, hash_bits):
     encoding = read(frame, hash_bits=hash_bits).encoding
-    for changed in (frame[1:], frame[::-1], pd.concat([frame, frame[:1]]), frame.assign(city="Graz")):
+    for changed in (
+        frame[1:],
+        frame[::-1],
+        pd.concat([frame, frame[:1]]),
+        frame.assign(city="Graz"),
+    ):
         with pytest.raises(DataError, match="as training read it"):
             inputs(changed, encoding, subset=subset)
-    assert len(inputs(frame.astype({"p": "f4"}).drop(columns="y"), encoding, subset=subset)) == encoding["rows"][subset][0]
+    assert (
+        len(inputs(frame.astype({"p": "f4"}).drop(columns="y"), encoding, subset=subset))
+        == encoding["rows"][subset][0]
+    )
 
 
 def test_a_checkpoint_without_a_record_finds_its_test_rows(frame):
@@ -171,8 +200,13 @@ def test_a_checkpoint_without_a_record_finds_its_test_rows(frame):
 
 def test_given_test_rows_are_the_test_rows(frame):
     x = frame.drop(columns="y")
-    dataset = read((x[:150], frame.y[:150], disguised(x[150:]), frame.y[150:]), validation=VALIDATION)
-    for subset, own, other in (("train", frame[:150], frame[150:]), ("test", frame[150:], frame[:150])):
+    dataset = read(
+        (x[:150], frame.y[:150], disguised(x[150:]), frame.y[150:]), validation=VALIDATION
+    )
+    for subset, own, other in (
+        ("train", frame[:150], frame[150:]),
+        ("test", frame[150:], frame[:150]),
+    ):
         assert_finds(frame, dataset, subset)
         assert_finds(own, dataset, subset)
         with pytest.raises(DataError, match="cannot find the rows"):
@@ -217,7 +251,10 @@ def test_absent_classes_keep_their_numbers(frame, label):
 def test_labels_meet_by_name_and_another_label_keeps_the_features(frame):
     first = read(frame, label="p,q")
     assert_same(read(frame, label="q,p", like=first.encoding), first)
-    assert read(disguised(frame[:99]), label="p", like=first.encoding).encoding["columns"] == first.encoding["columns"]
+    assert (
+        read(disguised(frame[:99]), label="p", like=first.encoding).encoding["columns"]
+        == first.encoding["columns"]
+    )
     swapped = formats.with_labels("x", frame, frame[["q", "p"]], ["p", "q"])
     assert swapped["p"].to_pylist() == frame.p.tolist()
 
@@ -237,7 +274,11 @@ def test_a_table_follows_a_model_of_named_numbers(frame, key, mean):
 def test_class_names_of_hugging_face_are_the_classes(frame, tmp_path):
     names = ["mid", "none yet", "low", "high"]
     numbered = frame.assign(y=frame.y.map(names.index))
-    notes = {"huggingface": json.dumps({"info": {"features": {"y": {"_type": "ClassLabel", "names": names}}}})}
+    notes = {
+        "huggingface": json.dumps(
+            {"info": {"features": {"y": {"_type": "ClassLabel", "names": names}}}}
+        )
+    }
     path = tmp_path / "t.parquet"
     pq.write_table(pa.table(numbered).replace_schema_metadata(notes), path)
     dataset = read(path, validation=VALIDATION)
@@ -268,6 +309,11 @@ def test_runs_from_weights_and_their_test_rows(frame, tmp_path):
     options = {"label_column": "y", "impute": "mean", "hidden": (8,), "steps": 5, "batch": 16}
     first = str(tmp_path / "first")
     hpcai.fit("mlp", plain, run_dir=first, **options)
-    runs = [hpcai.fit("mlp", data, weights=first, run_dir=tmp_path / data[-5], **options) for data in (plain, other)]
+    runs = [
+        hpcai.fit("mlp", data, weights=first, run_dir=tmp_path / data[-5], **options)
+        for data in (plain, other)
+    ]
     assert runs[0].summary["test_loss"] == runs[1].summary["test_loss"]
-    assert len(hpcai.predictions(first, other, rows="test", labels=False).columns["prediction"]) == 36
+    assert (
+        len(hpcai.predictions(first, other, rows="test", labels=False).columns["prediction"]) == 36
+    )

@@ -54,7 +54,9 @@ def cells_of(path, *names):
     """Return the cells of a small file by column."""
     table = formats.open_file(path, formats.TableReading(names))
     (block,) = table.blocks()
-    return {name: column.to_pylist() for name, column in zip(table.names, block().columns, strict=True)}
+    return {
+        name: column.to_pylist() for name, column in zip(table.names, block().columns, strict=True)
+    }
 
 
 DOCUMENTS = {
@@ -71,7 +73,9 @@ def test_each_form_of_json_is_the_table(read, expected, form):
 
 
 def test_nested_json_gives_dotted_columns_and_absent_keys_are_missing(tmp_path):
-    (tmp_path / "t.json").write_text('{"at": {"city": "Zug"}, "tags": [1], "any": 1} {"late": 2, "any": "x"} {"tags": []}')
+    (tmp_path / "t.json").write_text(
+        '{"at": {"city": "Zug"}, "tags": [1], "any": 1} {"late": 2, "any": "x"} {"tags": []}'
+    )
     assert cells_of(tmp_path / "t.json") == {
         "at.city": ["Zug", None, None],
         "tags": ["[1]", None, "[]"],
@@ -87,10 +91,16 @@ def test_a_single_json_object_is_one_row(tmp_path):
 
 @pytest.mark.parametrize(
     "content, words",
-    [('[{"y": 1}, 2]', "row 2 is int, not an object"), ('[{"y": 1}, {"y"', "Expecting"), ('{"a": [1], "y": [1, 2]}', "")],
+    [
+        ('[{"y": 1}, 2]', "row 2 is int, not an object"),
+        ('[{"y": 1}, {"y"', "Expecting"),
+        ('{"a": [1], "y": [1, 2]}', ""),
+    ],
 )
 def test_json_that_is_no_table_is_refused(read, content, words):
-    with pytest.raises(DataError, match=f"t.json: expected JSON with an object for each row; {words}"):
+    with pytest.raises(
+        DataError, match=f"t.json: expected JSON with an object for each row; {words}"
+    ):
         read("t.json", content)
 
 
@@ -112,7 +122,10 @@ def test_a_parquet_file_without_rows_or_without_its_end_is_refused(read):
 
 
 def test_declared_categories_of_numbers_stay_categories_and_lists_are_names(read):
-    more = {"zip": pa.array(["8001", "3000"] * (ROWS // 2)).dictionary_encode(), "tags": [[1], [1, 2]] * (ROWS // 2)}
+    more = {
+        "zip": pa.array(["8001", "3000"] * (ROWS // 2)).dictionary_encode(),
+        "tags": [[1], [1, 2]] * (ROWS // 2),
+    }
     columns = read("t.parquet", parquet(pa.table(COLUMNS | more))).encoding["columns"]
     values = {column["name"]: sorted(column.get("values", ())) for column in columns}
     assert (values["zip"], values["tags"]) == (["3000", "8001"], ["[1, 2]", "[1]"])
@@ -128,7 +141,9 @@ def test_a_time_with_a_zone_counts_in_its_local_hours(read):
 
 def workbook(path, **sheets):
     pytest.importorskip("python_calamine")
-    with pytest.importorskip("xlsxwriter").Workbook(path, {"default_date_format": "yyyy-mm-dd"}) as book:
+    with pytest.importorskip("xlsxwriter").Workbook(
+        path, {"default_date_format": "yyyy-mm-dd"}
+    ) as book:
         for name, rows in sheets.items():
             sheet = book.add_worksheet(name)
             for number, row in enumerate(rows):
@@ -138,7 +153,13 @@ def workbook(path, **sheets):
 
 def test_the_first_sheet_with_the_label_is_read(tmp_path, expected):
     about = [["name", "unit"], ["a", "m"]]
-    path = workbook(tmp_path / "t.xlsx", empty=[], about=about, data=[[*COLUMNS], *LISTS], copy=[[*COLUMNS], *LISTS[:9]])
+    path = workbook(
+        tmp_path / "t.xlsx",
+        empty=[],
+        about=about,
+        data=[[*COLUMNS], *LISTS],
+        copy=[[*COLUMNS], *LISTS[:9]],
+    )
     data = reader.read_table(path, OPTIONS)
     assert_same(data, expected)
     assert "its sheet 'data' is read, not empty, about, copy" in data.notes
@@ -146,7 +167,9 @@ def test_the_first_sheet_with_the_label_is_read(tmp_path, expected):
 
 def test_a_sheet_gives_integers_and_days_beside_times(tmp_path):
     noon = datetime.datetime(2020, 1, 2, 12)
-    path = workbook(tmp_path / "t.xlsx", data=[["n", "at"], [7, datetime.date(2020, 1, 1)], [8, noon]])
+    path = workbook(
+        tmp_path / "t.xlsx", data=[["n", "at"], [7, datetime.date(2020, 1, 1)], [8, noon]]
+    )
     cells = cells_of(path, "n")
     assert [*map(str, cells["n"])] == ["7", "8"]
     assert cells["at"] == [datetime.datetime(2020, 1, 1), noon]
@@ -155,7 +178,9 @@ def test_a_sheet_gives_integers_and_days_beside_times(tmp_path):
 def test_a_workbook_needs_its_package_and_memory(tmp_path, monkeypatch):
     path = workbook(tmp_path / "t.xlsx", data=[[*COLUMNS], *LISTS])
     monkeypatch.setattr(formats, "find_spec", lambda package: None)
-    with pytest.raises(DataError, match="t.xlsx needs the package python-calamine: pip install python-calamine"):
+    with pytest.raises(
+        DataError, match="t.xlsx needs the package python-calamine: pip install python-calamine"
+    ):
         reader.read_table(path, OPTIONS)
     monkeypatch.setattr(formats, "available", lambda: 1000)
     with pytest.raises(DataError, match="bytes, too many for a workbook"):
@@ -170,7 +195,10 @@ def test_an_arff_header_may_fill_several_blocks(read, expected, monkeypatch):
     assert_same(read("t.arff", f"{ARFF}@data\n{LINES}"), expected)
 
 
-@pytest.mark.parametrize("rest, words", [("", "none of its 4 lines is @data"), ("@data\n{0 1.5, 2 1}\n", "is sparse ARFF")])
+@pytest.mark.parametrize(
+    "rest, words",
+    [("", "none of its 4 lines is @data"), ("@data\n{0 1.5, 2 1}\n", "is sparse ARFF")],
+)
 def test_arff_without_dense_data_is_refused(read, rest, words):
     with pytest.raises(DataError, match=words):
         read("t.arff", ARFF + rest)
@@ -178,7 +206,9 @@ def test_arff_without_dense_data_is_refused(read, rest, words):
 
 def test_an_open_quote_does_not_make_the_rest_of_a_file_one_row(read, monkeypatch):
     monkeypatch.setattr("hpcai.data.table.csv_text.MAX_ROW_BYTES", 500)
-    with pytest.raises(DataError, match=r"has a row of more than 500 bytes after line \d+; is a quote missing"):
+    with pytest.raises(
+        DataError, match=r"has a row of more than 500 bytes after line \d+; is a quote missing"
+    ):
         read("t.csv", f'a,kind,y\n{LINES}1,"u,0\n{LINES * 20}')
 
 
@@ -186,22 +216,38 @@ FRAME = Frame(a=np.array(COLUMNS["a"]), kind=np.array(COLUMNS["kind"], object))
 TARGETS = np.stack([np.arange(ROWS) * 1.5, 1000.0 - np.arange(ROWS) ** 2], 1)
 
 
-@pytest.mark.parametrize("y, names", [(TARGETS, ["y1", "y2"]), (Frame(p=TARGETS[:, 0], q=TARGETS[:, 1]), ["p", "q"])])
+@pytest.mark.parametrize(
+    "y, names", [(TARGETS, ["y1", "y2"]), (Frame(p=TARGETS[:, 0], q=TARGETS[:, 1]), ["p", "q"])]
+)
 def test_each_column_of_y_beside_a_frame_is_a_target_in_its_own_unit(y, names):
     data = reader.read_frames("data", (FRAME, y), DataOptions())
     assert data.encoding["label"]["values"] == names
-    np.testing.assert_allclose(decoded(data.y_test, 0, data.encoding["label"]), TARGETS[hold_out(ROWS)[1]], atol=1e-3)
+    np.testing.assert_allclose(
+        decoded(data.y_test, 0, data.encoding["label"]), TARGETS[hold_out(ROWS)[1]], atol=1e-3
+    )
 
 
 @pytest.mark.parametrize(
     "parts, options, words",
     [
         ((FRAME, TARGETS[1:]), {}, r"one y for each row, got 20 rows and y of shape \(19, 2\)"),
-        ((FRAME, TARGETS, TARGETS, TARGETS), {}, "expected a DataFrame and one y for each row, got ndarray"),
-        ((FRAME, TARGETS, FRAME, TARGETS[:, 0]), {}, r"expected 2 labels for each row, got y of shape \(20,\)"),
+        (
+            (FRAME, TARGETS, TARGETS, TARGETS),
+            {},
+            "expected a DataFrame and one y for each row, got ndarray",
+        ),
+        (
+            (FRAME, TARGETS, FRAME, TARGETS[:, 0]),
+            {},
+            r"expected 2 labels for each row, got y of shape \(20,\)",
+        ),
         ((FRAME, TARGETS, FRAME[["a"]], TARGETS), {}, "x_test has no column 'kind'"),
         ((FRAME, TARGETS, FRAME, TARGETS), {"group": "kind"}, "x_test gives the test rows"),
-        ((FRAME, TARGETS), {"group": "kind", "time": "a"}, "each decide the test rows; give one of them"),
+        (
+            (FRAME, TARGETS),
+            {"group": "kind", "time": "a"},
+            "each decide the test rows; give one of them",
+        ),
     ],
 )
 def test_frames_and_labels_that_do_not_fit_together_are_refused(parts, options, words):
@@ -211,4 +257,6 @@ def test_frames_and_labels_that_do_not_fit_together_are_refused(parts, options, 
 
 def test_a_feature_of_an_earlier_model_cannot_become_the_groups(tmp_path, expected):
     with pytest.raises(DataError, match="column 'kind' is a feature of the checkpoint's model"):
-        reader.read_table(tmp_path / "t.csv", OPTIONS._replace(like=expected.encoding, group="kind"))
+        reader.read_table(
+            tmp_path / "t.csv", OPTIONS._replace(like=expected.encoding, group="kind")
+        )

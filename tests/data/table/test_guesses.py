@@ -1,4 +1,6 @@
-"""Tables as people have them: each kind of column is read with its right values, or refused once with options that work."""
+"""Tables as people have them: each kind of column is read with its right values, or refused once
+with options that work.
+"""
 
 import datetime
 import shlex
@@ -25,15 +27,29 @@ AMOUNTS[:2] = 7.5, 88_782
 
 @pytest.fixture(params=["whole", "in blocks"])
 def load(request, tmp_path, monkeypatch):
-    """Load a text with options as on the command line, and an ordinary way or with kinds guessed from its first rows."""
+    """Load a text with options as on the command line, and an ordinary way or with kinds guessed
+    from its first rows.
+    """
     if request.param == "in blocks":
         monkeypatch.setattr(csv_text, "BLOCK_BYTES", 300)
         monkeypatch.setattr(columns, "HEAD_ROWS", 10)
 
     def loaded(content, options=""):
-        (tmp_path / "t.csv").write_bytes(content if isinstance(content, bytes) else content.encode())
+        (tmp_path / "t.csv").write_bytes(
+            content if isinstance(content, bytes) else content.encode()
+        )
         return load_local(
-            parser.parse(["--data", str(tmp_path / "t.csv"), "--label-column", "y", "--epochs", "1", *shlex.split(options)])
+            parser.parse(
+                [
+                    "--data",
+                    str(tmp_path / "t.csv"),
+                    "--label-column",
+                    "y",
+                    "--epochs",
+                    "1",
+                    *shlex.split(options),
+                ]
+            )
         )
 
     return loaded
@@ -41,9 +57,15 @@ def load(request, tmp_path, monkeypatch):
 
 def table(delimiter=",", **cells):
     """A table of these columns, beside a feature x and a label y unless it has its own."""
-    cells = {"x": [i * i % 17 for i in range(ROWS)], "y": [["no", "yes"][i % 2] for i in range(ROWS)]} | cells
+    cells = {
+        "x": [i * i % 17 for i in range(ROWS)],
+        "y": [["no", "yes"][i % 2] for i in range(ROWS)],
+    } | cells
     rows = [[*cells], *zip(*cells.values(), strict=True)]
-    return "".join(delimiter.join(f'"{cell}"' if delimiter in str(cell) else str(cell) for cell in row) + "\n" for row in rows)
+    return "".join(
+        delimiter.join(f'"{cell}"' if delimiter in str(cell) else str(cell) for cell in row) + "\n"
+        for row in rows
+    )
 
 
 def names(data):
@@ -55,7 +77,10 @@ def feature(data, name):
     position = names(data).index(name)
     column = data.encoding["columns"][position]
     values = np.empty(ROWS)
-    values[ORDER] = np.concatenate([data.x_train, data.x_test])[:, position].astype(float) * column["deviation"] + column["mean"]
+    values[ORDER] = (
+        np.concatenate([data.x_train, data.x_test])[:, position].astype(float) * column["deviation"]
+        + column["mean"]
+    )
     return values
 
 
@@ -64,7 +89,9 @@ def refusal(load, content, options=""):
     with pytest.raises(DataError) as caught:
         load(content, options)
     message = str(caught.value)
-    return message, load(content, f"{options} {message.partition(ADVICE)[2]}") if ADVICE in message else None
+    return message, load(
+        content, f"{options} {message.partition(ADVICE)[2]}"
+    ) if ADVICE in message else None
 
 
 def german(text):
@@ -162,13 +189,27 @@ def test_a_column_that_names_the_rows_is_left_out_and_listed(load, name):
 
 
 def test_years_and_an_index_that_the_user_wants_are_numbers(load):
-    data = load(table(year=range(1950, 1950 + ROWS), t=range(ROWS), paid=range(0, 2 * ROWS, 2)), "--columns t=number")
+    data = load(
+        table(year=range(1950, 1950 + ROWS), t=range(ROWS), paid=range(0, 2 * ROWS, 2)),
+        "--columns t=number",
+    )
     assert names(data) == ["x", "year", "t", "paid"]
 
 
 def test_texts_with_few_values_are_categories_and_truth_values_are_numbers(load):
-    data = load(table(doors=["2", "3", "5more"] * 20, city=["Zu\u0308rich", "Zürich", "NA", ""] * 15, new=["TRUE", "false"] * 30))
-    assert [column.get("values") for column in data.encoding["columns"]] == [None, None, ["2", "3", "5more"], ["", "Zürich"]]
+    data = load(
+        table(
+            doors=["2", "3", "5more"] * 20,
+            city=["Zu\u0308rich", "Zürich", "NA", ""] * 15,
+            new=["TRUE", "false"] * 30,
+        )
+    )
+    assert [column.get("values") for column in data.encoding["columns"]] == [
+        None,
+        None,
+        ["2", "3", "5more"],
+        ["", "Zürich"],
+    ]
     np.testing.assert_allclose(feature(data, "new"), [1, 0] * 30, atol=1e-6)
 
 
@@ -177,10 +218,15 @@ def test_many_columns_of_texts_keep_their_most_frequent_values(load, monkeypatch
     texts = {f"c{n}": ["usual" if i % 2 else f"v{i % 20}" for i in range(ROWS)] for n in range(10)}
     data = load(table(few=["a", "b"] * 30, **texts))
     assert data.shape == (1 + 2 + 10 * 3,)
-    assert all("usual" in column["values"] and column["rare"] for column in data.encoding["columns"][2:])
+    assert all(
+        "usual" in column["values"] and column["rare"] for column in data.encoding["columns"][2:]
+    )
 
 
-MOMENTS = [datetime.datetime(1999, 12, 20) + datetime.timedelta(days=5 * i, hours=i % 24) for i in range(ROWS)]
+MOMENTS = [
+    datetime.datetime(1999, 12, 20) + datetime.timedelta(days=5 * i, hours=i % 24)
+    for i in range(ROWS)
+]
 DATES = [
     "%Y-%m-%d", "%Y/%m/%d", "%d.%m.%Y", "%d/%m/%Y", "%m/%d/%Y", "%m/%d/%y", "%d-%b-%y", "%B %d, %Y", "%d %b %Y",
     "%Y-%m-%d %H:%M:%S", "%Y-%m-%dT%H:%M:%S.%f+02:00", "%m/%d/%Y %I:%M %p",
@@ -205,17 +251,26 @@ def test_dates_become_numbers(load, form):
 def test_the_order_of_day_and_month_is_never_guessed(load):
     content = table(when=[f"{1 + i % 12:02}/{1 + i // 12:02}/2024" for i in range(ROWS)])
     message, advised = refusal(load, content)
-    assert "line 3, column 'when': the date '02/01/2024' may begin with the day or the month" in message
+    assert (
+        "line 3, column 'when': the date '02/01/2024' may begin with the day or the month"
+        in message
+    )
     np.testing.assert_allclose(feature(advised, "when:month")[:13], [1] * 12 + [2], atol=1e-3)
-    np.testing.assert_allclose(feature(load(content, "--columns when=date:mdy"), "when:month")[:3], [1, 2, 3], atol=1e-3)
-    message, _ = refusal(load, table(when=[f"2024-02-{1 + i % 28}" for i in range(ROWS - 1)] + ["2024-02-30"]))
+    np.testing.assert_allclose(
+        feature(load(content, "--columns when=date:mdy"), "when:month")[:3], [1, 2, 3], atol=1e-3
+    )
+    message, _ = refusal(
+        load, table(when=[f"2024-02-{1 + i % 28}" for i in range(ROWS - 1)] + ["2024-02-30"])
+    )
     assert "line 61, column 'when': expected a date, got '2024-02-30'" in message
 
 
 @pytest.mark.parametrize("mark", ["", "NA", "..", ".", "\\N", "#N/A", "None", "?", "-", "unknown"])
 @pytest.mark.parametrize("row", [0, 41])
 def test_a_missing_number_is_answered_with_imputation(load, mark, row):
-    message, advised = refusal(load, table(a=[mark if i == row else AMOUNTS[i] for i in range(ROWS)]))
+    message, advised = refusal(
+        load, table(a=[mark if i == row else AMOUNTS[i] for i in range(ROWS)])
+    )
     assert f"line {row + 2}, column 'a'" in message
     assert "--impute mean" in message
     assert "categor" not in message
@@ -223,16 +278,23 @@ def test_a_missing_number_is_answered_with_imputation(load, mark, row):
 
 
 def test_a_number_may_be_declared_missing_and_an_undeclared_one_gives_a_warning(load):
-    content = table(";", a=[["-200", "-200,0"][i % 2] if i % 7 == 0 else f"{i},5" for i in range(ROWS)])
+    content = table(
+        ";", a=[["-200", "-200,0"][i % 2] if i % 7 == 0 else f"{i},5" for i in range(ROWS)]
+    )
     assert "give --missing-values=-200 --impute mean" in load(content).warnings[0]
     data = load(content, "--missing-values=-200 --impute mean")
-    assert data.encoding["columns"][1]["mean"] == pytest.approx(np.mean([i + 0.5 for i in ORDER[:48] if i % 7]))
+    assert data.encoding["columns"][1]["mean"] == pytest.approx(
+        np.mean([i + 0.5 for i in ORDER[:48] if i % 7])
+    )
 
 
 def test_a_missing_label_is_no_class_unless_the_user_says_so(load):
     content = table(y=["NA", "Europe", "Asia"] * 20)
     message, advised = refusal(load, content)
-    assert (advised.class_names, len(advised.x_train) + len(advised.x_test)) == (["Asia", "Europe"], 40)
+    assert (advised.class_names, len(advised.x_train) + len(advised.x_test)) == (
+        ["Asia", "Europe"],
+        40,
+    )
     assert "give --missing-values ''" in message
     assert load(content, "--missing-values ''").class_names == ["Asia", "Europe", "NA"]
     assert load(table(y=["NA", "EU", "AS"] * 20)).class_names == ["AS", "EU", "NA"]
@@ -250,7 +312,9 @@ def test_all_problems_come_at_once_with_options_that_work(load):
     message, advised = refusal(load, table(**cells), "--columns zip=category")
     assert "has 5 problems" in message
     assert names(advised) == ["x", "gaps", "marks", "when:weekday", "when:days", "zip"]
-    message, advised = refusal(load, table(gaps=cells["gaps"][::-1]).partition("\n")[2], "--label-column column2")
+    message, advised = refusal(
+        load, table(gaps=cells["gaps"][::-1]).partition("\n")[2], "--label-column column2"
+    )
     assert "has 2 problems" in message
     assert names(advised) == ["column1", "column3"]
 
@@ -273,13 +337,26 @@ AROUND = {
     "notes below": BODY + "\nSource: the office\nAll rights reserved\n",
     "a total and a note": BODY + f"{SUMS}\n,,\nSource: the office,,\n",
     "files that were joined": BODY.replace("\n4,", "\nx,y,a\n4,", 1),
-    "R's write.table": "".join(f"{f'{chr(34)}{i}{chr(34)},' * bool(i)}{line}\n" for i, line in enumerate(BODY.splitlines())),
-    "R's write.table with spaces": "".join(
-        f"{f'r{i} ' * bool(i)}{line.replace(',', ' ')}\n" for i, line in enumerate(BODY.splitlines())
+    "R's write.table": "".join(
+        f"{f'{chr(34)}{i}{chr(34)},' * bool(i)}{line}\n" for i, line in enumerate(BODY.splitlines())
     ),
-    "aligned columns": "".join("".join(f"{cell:>12}" for cell in line.split(",")) + "\n" for line in BODY.splitlines()),
+    "R's write.table with spaces": "".join(
+        f"{f'r{i} ' * bool(i)}{line.replace(',', ' ')}\n"
+        for i, line in enumerate(BODY.splitlines())
+    ),
+    "aligned columns": "".join(
+        "".join(f"{cell:>12}" for cell in line.split(",")) + "\n" for line in BODY.splitlines()
+    ),
     "Windows-1252": ("Zürich €\n" + BODY).encode("cp1252"),
-    "ARFF": "% remark\n@RELATION r\n@attribute x real\n@attribute 'y' {no,yes}\n@attribute a numeric\n@data\n% first\n"
+    "ARFF": (
+        "% remark\n"
+        "@RELATION r\n"
+        "@attribute x real\n"
+        "@attribute 'y' {no,yes}\n"
+        "@attribute a numeric\n"
+        "@data\n"
+        "% first\n"
+    )
     + BODY.partition("\n")[2].replace("yes", "'yes'"),
 }
 
@@ -287,7 +364,8 @@ AROUND = {
 @pytest.mark.parametrize("name", AROUND)
 def test_what_stands_around_a_table_changes_nothing(load, monkeypatch, name):
     if "total" in name:
-        monkeypatch.setattr(csv_text, "BLOCK_BYTES", 1 << 20)  # sums are only compared in a table of one block
+        # sums are only compared in a table of one block
+        monkeypatch.setattr(csv_text, "BLOCK_BYTES", 1 << 20)
     plain = load(BODY)
     data = load(AROUND[name])
     assert data.encoding == plain.encoding
@@ -297,11 +375,16 @@ def test_what_stands_around_a_table_changes_nothing(load, monkeypatch, name):
 
 def test_a_last_row_of_data_is_no_total(load):
     for last in ("Total Recall", "Summer", "Mean Girls", "Average"):
-        data = load("title,x,y\n" + "".join(f"{last if i == 59 else 'ab'[i % 2]},{i % 7},{i % 3}\n" for i in range(ROWS)))
+        data = load(
+            "title,x,y\n"
+            + "".join(f"{last if i == 59 else 'ab'[i % 2]},{i % 7},{i % 3}\n" for i in range(ROWS))
+        )
         assert len(data.x_train) + len(data.x_test) == ROWS
 
 
-@pytest.mark.parametrize("name", ["Depth [m]", "City, state", "a=b", "[mg/l]", "two\nlines", "it's"])
+@pytest.mark.parametrize(
+    "name", ["Depth [m]", "City, state", "a=b", "[mg/l]", "two\nlines", "it's"]
+)
 def test_options_can_name_any_column(load, name):
     content = table(**{name: [1, 2, 4] * 20}).replace("two\nlines", '"two\nlines"')
     word = name.replace("\n", " ")
@@ -326,14 +409,20 @@ def test_a_mark_in_most_cells_is_no_category_and_a_dash_in_accounts_is_0(load):
     message, advised = refusal(load, table(a=mostly, y=mostly))
     assert message.endswith("--missing-values unknown --impute mean")
     assert (advised.classes, advised.shape) == (0, (2,))
-    np.testing.assert_allclose(feature(load(table(a=["$ -", "$5"] * 30)), "a"), [0, 5] * 30, atol=1e-6)
+    np.testing.assert_allclose(
+        feature(load(table(a=["$ -", "$5"] * 30)), "a"), [0, 5] * 30, atol=1e-6
+    )
 
 
 def test_dates_as_numbers_and_texts_that_are_no_dates(load):
     days = np.array([(moment - datetime.datetime(1970, 1, 1)).days for moment in MOMENTS])
     cells = {"date": [f"{moment:%Y%m%d}" for moment in MOMENTS], "sold": days * 86_400_000}
     data = load(
-        table(**cells, long=[f"{moment:%A, %B %d, %Y %H:%M} CET" for moment in MOMENTS], season=["2004-05", "2005-06"] * 30)
+        table(
+            **cells,
+            long=[f"{moment:%A, %B %d, %Y %H:%M} CET" for moment in MOMENTS],
+            season=["2004-05", "2005-06"] * 30,
+        )
     )
     for name in ("date", "sold", "long"):
         np.testing.assert_allclose(feature(data, f"{name}:days"), days, atol=1e-3)
@@ -341,7 +430,9 @@ def test_dates_as_numbers_and_texts_that_are_no_dates(load):
 
 
 def test_a_header_may_have_falling_years_but_no_second_order(load):
-    assert names(load(table(**{"2021": AMOUNTS, "2020": AMOUNTS[::-1]}).replace("x,", "2022,", 1))) == ["2022", "2021", "2020"]
+    assert names(
+        load(table(**{"2021": AMOUNTS, "2020": AMOUNTS[::-1]}).replace("x,", "2022,", 1))
+    ) == ["2022", "2021", "2020"]
     message, advised = refusal(load, BODY.replace("\n4,", "\na,y,x\n4,", 1))
     assert "a row names the columns in another order" in message
     assert advised is None
@@ -360,27 +451,40 @@ def test_a_damaged_number_among_few_rows_makes_no_categories(load):
 
 def test_an_encoding_can_be_given(load):
     content = table(city=["東京", "大阪"] * 30)
-    assert load(content.encode("shift_jis"), "--encoding shift_jis").encoding["columns"][1]["values"] == ["大阪", "東京"]
+    assert load(content.encode("shift_jis"), "--encoding shift_jis").encoding["columns"][1][
+        "values"
+    ] == ["大阪", "東京"]
     assert "expected an encoding such as" in refusal(load, content, "--encoding rot13")[0]
 
 
 def test_groups_and_later_times_stay_out_of_the_training_rows(load):
     people = [i * 7 % 15 for i in range(ROWS)]
-    data = load(table(x=people, person=[f"p{n}" for n in people]), "--group-column person --validation 0.25")
+    data = load(
+        table(x=people, person=[f"p{n}" for n in people]), "--group-column person --validation 0.25"
+    )
     sides = [set(x[:, 0].tolist()) for x in (data.x_train, data.x_validation, data.x_test)]
     assert names(data) == ["x"]
     assert [len(side) for side in sides] == [9, 3, 3]
     assert len(set.union(*sides)) == 15
     days = [f"2024-03-{1 + n:02}" for n in people]
-    data = load(table(x=people, day=days), "--time-column day --ignore-columns day --validation 0.25")
-    assert data.x_train.max() < data.x_validation.min() <= data.x_validation.max() < data.x_test.min()
+    data = load(
+        table(x=people, day=days), "--time-column day --ignore-columns day --validation 0.25"
+    )
+    assert (
+        data.x_train.max() < data.x_validation.min() <= data.x_validation.max() < data.x_test.min()
+    )
     assert (names(data), len(data.x_test)) == (["x"], 12)
-    assert "expected a date or a number in every row" in refusal(load, table(day=["a", "b"] * 30), "--time-column day")[0]
+    assert (
+        "expected a date or a number in every row"
+        in refusal(load, table(day=["a", "b"] * 30), "--time-column day")[0]
+    )
 
 
 def test_the_function_of_the_first_release_takes_the_new_options(tmp_path):
     (tmp_path / "t.csv").write_text(table(";", a=["1.500"] * 30 + ["2"] * 30))
-    assert feature(sources.load("csv:t.csv", tmp_path, "y", decimal=","), "a")[0] == pytest.approx(1500)
+    assert feature(sources.load("csv:t.csv", tmp_path, "y", decimal=","), "a")[0] == pytest.approx(
+        1500
+    )
 
 
 def notes_of(data, name):
@@ -411,14 +515,18 @@ def test_a_column_of_more_texts_than_the_limit_is_left_out(load, monkeypatch, di
 
 
 def test_a_table_whose_columns_are_all_left_out_gives_the_reasons(load):
-    with pytest.raises(DataError, match=r"all columns are left out: x \(the same text in every row\); --columns"):
+    with pytest.raises(
+        DataError, match=r"all columns are left out: x \(the same text in every row\); --columns"
+    ):
         load(table(x=["same"] * ROWS))
 
 
 def test_years_of_two_digits_that_land_far_in_the_future_give_a_warning(load):
     data = load(table(born=[f"25/03/{50 + i % 10}" for i in range(ROWS)]))
     assert feature(data, "born:year") == pytest.approx([2050 + i % 10 for i in range(ROWS)])
-    assert any("years of two digits below 69 are read as 20xx" in warning for warning in data.warnings)
+    assert any(
+        "years of two digits below 69 are read as 20xx" in warning for warning in data.warnings
+    )
 
 
 def test_numbers_of_eight_digits_that_are_no_days_stay_numbers(load):
@@ -430,7 +538,11 @@ def test_numbers_of_eight_digits_that_are_no_days_stay_numbers(load):
     "name, values, advice",
     [
         ("X", [3 * i + i % 2 for i in range(ROWS)], "if it is an index, give --columns X=ignore"),
-        ("user_id", [i * 7 % 40 * 3 for i in range(ROWS)], "if they name the rows, give --ignore-columns user_id"),
+        (
+            "user_id",
+            [i * 7 % 40 * 3 for i in range(ROWS)],
+            "if they name the rows, give --ignore-columns user_id",
+        ),
     ],
 )
 def test_numbers_that_may_name_the_rows_are_kept_with_a_warning(load, name, values, advice):
@@ -453,10 +565,14 @@ def test_the_weights_of_the_training_rows_have_the_mean_1_and_are_no_feature(loa
 
 
 def test_a_column_of_times_may_order_the_rows_without_being_a_feature(load):
-    data = load(table(t=[i * 7 % ROWS * 1.5 for i in range(ROWS)]), "--time-column t --ignore-columns t")
+    data = load(
+        table(t=[i * 7 % ROWS * 1.5 for i in range(ROWS)]), "--time-column t --ignore-columns t"
+    )
     (column,) = data.encoding["columns"]
     latest = [i for i in range(ROWS) if i * 7 % ROWS >= 0.8 * ROWS]
-    assert data.x_test[:, 0] * column["deviation"] + column["mean"] == pytest.approx([i * i % 17 for i in latest], abs=1e-4)
+    assert data.x_test[:, 0] * column["deviation"] + column["mean"] == pytest.approx(
+        [i * i % 17 for i in latest], abs=1e-4
+    )
 
 
 @pytest.mark.parametrize(
@@ -468,7 +584,11 @@ def test_a_column_of_times_may_order_the_rows_without_being_a_feature(load):
         (["a"], "--group-column z", "column 'z' has too few different values to hold some out"),
         ([1, 2], "--group-column y", "column 'y' is the label, and cannot also give groups"),
         ([1, 2], "--columns y=date", "a label cannot be a date"),
-        ([1, 2], "--label-column x,z --task classification", r"several labels \(x, z\) must be regression targets"),
+        (
+            [1, 2],
+            "--label-column x,z --task classification",
+            r"several labels \(x, z\) must be regression targets",
+        ),
     ],
 )
 def test_columns_that_cannot_have_their_role_are_refused(load, cells, options, words):
@@ -480,17 +600,24 @@ def test_names_in_single_quotes_lose_them(load):
     assert names(load(table().replace("x,y", "'x','y'", 1))) == ["x"]
 
 
-@pytest.mark.parametrize("last, is_total", [("Total,5,no", False), ("Total,,no", True), ("Total,480,no", True)])
+@pytest.mark.parametrize(
+    "last, is_total", [("Total,5,no", False), ("Total,,no", True), ("Total,480,no", True)]
+)
 def test_a_last_row_named_total_goes_only_if_it_differs_from_the_data(load, last, is_total):
     rows = "".join(f"{'abc'[i % 3]},{i * i % 17},{['no', 'yes'][i % 2]}\n" for i in range(ROWS))
     data = load(f"shop,x,y\n{rows}{last}\n")
     assert len(data.x_train) + len(data.x_test) == ROWS + (not is_total)
-    assert any("does not sum up the rows above, and is kept" in note for note in data.notes) != is_total
+    assert (
+        any("does not sum up the rows above, and is kept" in note for note in data.notes)
+        != is_total
+    )
 
 
 def test_a_long_list_of_columns_ends_with_a_count_and_the_label(load, monkeypatch):
     monkeypatch.setattr("hpcai.data.table.reader._LISTED_COLUMNS", 2)
-    rows = "".join(",".join("ab"[i // (n + 2) % 2] for n in range(5)) + f",{i % 2}\n" for i in range(ROWS))
+    rows = "".join(
+        ",".join("ab"[i // (n + 2) % 2] for n in range(5)) + f",{i % 2}\n" for i in range(ROWS)
+    )
     data = load(f"p,q,r,s,t,y\n{rows}")
     assert data.notes[-2].split() == ["3", "more", "columns", "3", "category"]
     assert data.notes[-1].split()[:2] == ["y", "label"]
@@ -523,16 +650,30 @@ def test_a_long_column_has_dates_whether_the_day_or_the_month_comes_first(load, 
     for form in ("%d/%m/%Y", "%m/%d/%Y"):
         data = load(table(when=[date.strftime(form) for date in dates]))
         assert "when:month" in names(data), form
-        np.testing.assert_allclose(feature(data, "when:month"), [date.month for date in dates], atol=1e-3)
+        np.testing.assert_allclose(
+            feature(data, "when:month"), [date.month for date in dates], atol=1e-3
+        )
 
 
 def test_an_unnamed_last_row_is_a_total_if_two_and_half_of_its_numbers_are_sums(tmp_path):
     numbers = np.random.default_rng(0).integers(1, 9, (ROWS, 6))
-    for sums, width, is_total in [(1, 2, False), (2, 2, True), (2, 4, True), (2, 5, False), (3, 5, True), (3, 6, True)]:
+    for sums, width, is_total in [
+        (1, 2, False),
+        (2, 2, True),
+        (2, 4, True),
+        (2, 5, False),
+        (3, 5, True),
+        (3, 6, True),
+    ]:
         last = [*numbers.sum(0)[:sums], *[4] * (width - sums)]
         cells = {f"c{i}": [*numbers[:, i], last[i]] for i in range(width - 1)}
-        content = table(x=["ab"[i % 2] for i in range(ROWS + 1)], y=[*numbers[:, width - 1], last[-1]], **cells)
+        content = table(
+            x=["ab"[i % 2] for i in range(ROWS + 1)], y=[*numbers[:, width - 1], last[-1]], **cells
+        )
         (tmp_path / "t.csv").write_text(content)
         flags = ["--label-column", "y", "--task", "regression", "--epochs", "1"]
         data = load_local(parser.parse(["--data", str(tmp_path / "t.csv"), *flags]))
-        assert len(data.x_train) + len(data.x_test) == (ROWS if is_total else ROWS + 1), (sums, width)
+        assert len(data.x_train) + len(data.x_test) == (ROWS if is_total else ROWS + 1), (
+            sums,
+            width,
+        )

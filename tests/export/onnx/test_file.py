@@ -1,4 +1,6 @@
-"""Files of ONNX give the answers of hpcai, in onnxruntime and in ONNX's own evaluator, for any number of rows."""
+"""Files of ONNX give the answers of hpcai, in onnxruntime and in ONNX's own evaluator, for any
+number of rows.
+"""
 
 import json
 
@@ -34,18 +36,24 @@ def exported(path, folder, form="onnx"):
 def runners(content):
     """What computes the file: ONNX's evaluator, and onnxruntime where it is installed."""
     evaluator = graph.reference(content)
-    yield lambda feeds: dict(zip(evaluator.output_names, evaluator.run(None, dict(feeds)), strict=True))
+    yield lambda feeds: dict(
+        zip(evaluator.output_names, evaluator.run(None, dict(feeds)), strict=True)
+    )
     if parity.find_spec("onnxruntime"):
         yield parity.runner(content)
 
 
 def close(actual, expected):
-    return actual.shape == expected.shape and np.abs(actual - expected).max(initial=0) <= 1e-5 * np.abs(expected).max(initial=1)
+    return actual.shape == expected.shape and np.abs(actual - expected).max(
+        initial=0
+    ) <= 1e-5 * np.abs(expected).max(initial=1)
 
 
 def colours(folder, shape):
     rng = np.random.default_rng(2)
-    np.savez(folder / "images.npz", x=rng.integers(0, 256, (40, *shape), np.uint8), y=np.arange(40) % 3)
+    np.savez(
+        folder / "images.npz", x=rng.integers(0, 256, (40, *shape), np.uint8), y=np.arange(40) % 3
+    )
     return f"npz:{folder / 'images.npz'}"
 
 
@@ -85,7 +93,9 @@ def test_a_gpt_answers_as_here_for_any_length(tmp_path, more):
     expected = scores(restored, tokens).reshape(3, GPT["context"], 256)
     for run in runners(exported(path, tmp_path)):
         for rows, length in ((3, 8), (1, 8), (2, 1), (3, 5)):
-            assert close(run({"input_ids": tokens[:rows, :length]})["logits"], expected[:rows, :length])
+            assert close(
+                run({"input_ids": tokens[:rows, :length]})["logits"], expected[:rows, :length]
+            )
 
 
 def test_a_gpt_goes_on_token_by_token_from_keys_and_values(tmp_path):
@@ -99,7 +109,10 @@ def test_a_gpt_goes_on_token_by_token_from_keys_and_values(tmp_path):
         for length in (4, 1, 1, 2):
             actual = run({"input_ids": tokens[:, at : at + length], **past})
             assert close(actual["logits"], expected[:, at : at + length])
-            assert [*actual] == ["logits", *(name.replace("past_key_values", "present") for name in past)]
+            assert [*actual] == [
+                "logits",
+                *(name.replace("past_key_values", "present") for name in past),
+            ]
             past = {name: actual[name.replace("past_key_values", "present")] for name in past}
             at += length
             assert all(array.shape == (3, 4, at, 4) for array in past.values())
@@ -118,10 +131,16 @@ def test_a_table_is_scaled_and_encoded_in_the_graph(tmp_path, label, impute):
     ]
     (tmp_path / "table.csv").write_text(TABLE.format(label) + "\n".join(lines) + "\n")
     table_options = {"label_column": label, "categorical_columns": ("kind",), "impute": impute}
-    path, _ = trained(tmp_path, "mlp", f"csv:{tmp_path / 'table.csv'}", hidden=(6,), **table_options)
+    path, _ = trained(
+        tmp_path, "mlp", f"csv:{tmp_path / 'table.csv'}", hidden=(6,), **table_options
+    )
     restored = restore(path)
     content = exported(path, tmp_path)
-    labels = json.loads({entry.key: entry.value for entry in onnx.load_from_string(content).metadata_props}["labels"])
+    labels = json.loads(
+        {entry.key: entry.value for entry in onnx.load_from_string(content).metadata_props}[
+            "labels"
+        ]
+    )
     for run in runners(content):
         for rows in (1, 5):
             feeds = parity.example(restored.encoding, rows, rng)
@@ -133,7 +152,9 @@ def test_a_table_is_scaled_and_encoded_in_the_graph(tmp_path, label, impute):
                 assert np.abs(off).max() < 1e-4  # of a deviation of 10
             else:
                 assert close(actual["logits"], y)
-                assert [labels[i] for i in actual["logits"].argmax(1)] == [*predictions(restored, y)]
+                assert [labels[i] for i in actual["logits"].argmax(1)] == [
+                    *predictions(restored, y)
+                ]
 
 
 @pytest.mark.parametrize("classes", [False, True])
@@ -151,9 +172,14 @@ def test_columns_may_have_the_names_of_other_tensors(tmp_path, classes):
         "y",
     ]
     rng = np.random.default_rng(0)
-    lines = [",".join([*map(str, row), str(i % 2 if classes else row.sum())]) for i, row in enumerate(rng.normal(size=(40, 9)))]
+    lines = [
+        ",".join([*map(str, row), str(i % 2 if classes else row.sum())])
+        for i, row in enumerate(rng.normal(size=(40, 9)))
+    ]
     (tmp_path / "table.csv").write_text("\n".join([",".join(names), *lines]))
-    path, _ = trained(tmp_path, "mlp", f"csv:{tmp_path / 'table.csv'}", hidden=(6,), label_column="y")
+    path, _ = trained(
+        tmp_path, "mlp", f"csv:{tmp_path / 'table.csv'}", hidden=(6,), label_column="y"
+    )
     restored = restore(path)
     feeds = parity.example(restored.encoding, 3, rng)
     expected = scores(restored, input_reader(restored.encoding)[0](feeds))
@@ -166,14 +192,19 @@ def test_columns_may_have_the_names_of_other_tensors(tmp_path, classes):
 @pytest.mark.parametrize("model", ["logistic", "fm"])
 def test_sparse_samples_are_features_and_their_values(tmp_path, model):
     rng = np.random.default_rng(0)
-    lines = [f"{i % 2} " + " ".join(f"{j}:{rng.normal():.3f}" for j in sorted(rng.choice(30, 3, False))) for i in range(40)]
+    lines = [
+        f"{i % 2} " + " ".join(f"{j}:{rng.normal():.3f}" for j in sorted(rng.choice(30, 3, False)))
+        for i in range(40)
+    ]
     (tmp_path / "data.svm").write_text("\n".join(lines) + "\n")
     path, _ = trained(tmp_path, model, f"svmlight:{tmp_path / 'data.svm'}", steps=20)
     restored = restore(path)
     for run in runners(exported(path, tmp_path)):
         for rows in (1, 5):
             feeds = parity.example(restored.encoding, rows, rng)
-            assert close(run(feeds)["logits"], scores(restored, packed(feeds["features"], feeds["values"])))
+            assert close(
+                run(feeds)["logits"], scores(restored, packed(feeds["features"], feeds["values"]))
+            )
 
 
 def test_samples_of_numbers_and_names_of_classes(tmp_path):
@@ -183,14 +214,20 @@ def test_samples_of_numbers_and_names_of_classes(tmp_path):
     metadata = {entry.key: entry.value for entry in onnx.load_from_string(content).metadata_props}
     assert json.loads(metadata["labels"]) == ["ash", "elm", "oak"]
     assert metadata["digest"] == restore(path).digest
-    assert all(close(run({"input": x})["logits"], scores(restore(path), x)) for run in runners(content))
+    assert all(
+        close(run({"input": x})["logits"], scores(restore(path), x)) for run in runners(content)
+    )
 
 
 def test_nothing_is_written_that_answers_otherwise(tmp_path, monkeypatch, capsys):
     path, _ = trained(tmp_path, "mlp", "digits", hidden=(8,))
     before = sorted(tmp_path.iterdir())
     write = samples.write
-    monkeypatch.setattr(samples, "write", lambda builder, encoding, y: write(builder, encoding, builder.add("Neg", y)))
+    monkeypatch.setattr(
+        samples,
+        "write",
+        lambda builder, encoding, y: write(builder, encoding, builder.add("Neg", y)),
+    )
     assert main([path, "--to", "onnx", "--output", str(tmp_path / "o")]) == 1
     assert "answers in ONNX differ from hpcai's" in capsys.readouterr().err
     assert sorted(tmp_path.iterdir()) == before
@@ -208,7 +245,13 @@ def test_models_without_such_a_form_are_refused_by_name(tmp_path, capsys):
 
 @pytest.mark.parametrize("form", ["int8", "int4"])
 @pytest.mark.parametrize(
-    "model, more", [("softmax", {}), ("mlp", {"hidden": (40, 33)}), ("cnn", {"channels": (4, 6)}), ("gpt", GPT | {"tied": True})]
+    "model, more",
+    [
+        ("softmax", {}),
+        ("mlp", {"hidden": (40, 33)}),
+        ("cnn", {"channels": (4, 6)}),
+        ("gpt", GPT | {"tied": True}),
+    ],
 )
 def test_levels_stay_levels_and_answer_as_here(tmp_path, form, model, more):
     data = text(tmp_path) if model == "gpt" else "digits"
@@ -223,11 +266,18 @@ def test_levels_stay_levels_and_answer_as_here(tmp_path, form, model, more):
     kinds = {entry.data_type for entry in onnx.load_from_string(content).graph.initializer}
     assert (onnx.TensorProto.INT8 if form == "int8" else onnx.TensorProto.INT4) in kinds
     assert len(content) < len(whole)
-    x = rng.integers(0, 256, (50, GPT["context"])) if model == "gpt" else rng.integers(0, 17, (500, 8, 8), np.uint8)
+    x = (
+        rng.integers(0, 256, (50, GPT["context"]))
+        if model == "gpt"
+        else rng.integers(0, 17, (500, 8, 8), np.uint8)
+    )
     expected = scores(restored, x)
     step = np.ptp(expected) / 255
     for run in runners(content):
-        actual = run({"input_ids" if model == "gpt" else "input": x})["logits"].reshape(expected.shape)
+        actual = run({"input_ids" if model == "gpt" else "input": x})["logits"].reshape(
+            expected.shape
+        )
         off = np.abs(actual - expected).max(1)
-        assert (off > 1e-2 * step).mean() <= (0.2 if form == "int8" else 0)  # inputs between two levels may become either
+        # inputs between two levels may become either
+        assert (off > 1e-2 * step).mean() <= (0.2 if form == "int8" else 0)
         assert off.max() <= 2 * step

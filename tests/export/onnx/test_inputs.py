@@ -16,11 +16,15 @@ from tests.export.onnx.test_file import close, exported, parity, runners
 
 def of_table(folder, text, **options):
     (folder / "t.csv").write_text(text)
-    return trained(folder, "mlp", f"csv:{folder / 't.csv'}", label_column="y", hidden=(8,), **options)[0]
+    return trained(
+        folder, "mlp", f"csv:{folder / 't.csv'}", label_column="y", hidden=(8,), **options
+    )[0]
 
 
 def test_features_that_training_standardized_are_standardized_in_the_file(tmp_path, monkeypatch):
-    x = (np.random.default_rng(0).standard_normal((60, 3)) * [300, 1, 0] + [5000, 0, 7]).astype(np.float32)
+    x = (np.random.default_rng(0).standard_normal((60, 3)) * [300, 1, 0] + [5000, 0, 7]).astype(
+        np.float32
+    )
     np.savez(tmp_path / "far.npz", x=x, y=np.arange(60) % 3)
     path, run = trained(tmp_path, "mlp", f"npz:{tmp_path / 'far.npz'}", hidden=(8,))
     assert "scales" in restore(path).encoding
@@ -37,7 +41,9 @@ def test_a_number_that_marks_a_missing_value_counts_as_missing(tmp_path):
     path = of_table(tmp_path, f"a,y\n{rows}", impute="mean", missing_values=("-200",))
     mean = restore(path).encoding["columns"][0]["mean"]
     for compute in runners(exported(path, tmp_path)):
-        marked, missing, average, other = compute({"a": np.array([-200, np.nan, mean, -199])})["logits"]
+        marked, missing, average, other = compute({"a": np.array([-200, np.nan, mean, -199])})[
+            "logits"
+        ]
         assert close(marked, average)
         assert close(missing, average)
         assert not close(other, average)
@@ -48,7 +54,9 @@ def test_a_table_of_categories_alone_answers_as_here(tmp_path):
     path = of_table(tmp_path, f"color,y\n{rows}", categorical_columns=("color",))
     expected = predictions(path, f"csv:{tmp_path / 't.csv'}", top=1).columns["probability_1"][:3]
     for compute in runners(exported(path, tmp_path)):
-        assert close(compute({"color": np.array([*"rgb"], object)})["probabilities"].max(1), expected)
+        assert close(
+            compute({"color": np.array([*"rgb"], object)})["probabilities"].max(1), expected
+        )
 
 
 def test_a_bias_that_is_too_large_for_int32_stays_a_float(tmp_path):
@@ -56,7 +64,9 @@ def test_a_bias_that_is_too_large_for_int32_stays_a_float(tmp_path):
     model = weights.read(path)
     arrays = {name: x + 1e6 if name.endswith(".bias") else x for name, x in model.arrays.items()}
     weights.write(model._replace(arrays=arrays), tmp_path / "biased")
-    small = smaller(str(tmp_path / "biased"), tmp_path / "small", {"quantize": "int8"}, data="digits").path
+    small = smaller(
+        str(tmp_path / "biased"), tmp_path / "small", {"quantize": "int8"}, data="digits"
+    ).path
     x = np.random.default_rng(0).integers(0, 17, (4, 8, 8), np.uint8)
     for compute in runners(exported(small, tmp_path)):
         assert close(compute({"input": x})["logits"], scores(restore(small), x))

@@ -1,4 +1,6 @@
-"""A GPU call like an accepted one skips the full check, and is still refused for what differs from it."""
+"""A GPU call like an accepted one skips the full check, and is still refused for what differs from
+it.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,15 @@ def xp():
 
 @pytest.fixture
 def operation():
-    @takes(out="T n", x="T n", other="T n", writes="out", same="out x", strided="other", where={"n % parts == 0": "whole parts"})
+    @takes(
+        out="T n",
+        x="T n",
+        other="T n",
+        writes="out",
+        same="out x",
+        strided="other",
+        where={"n % parts == 0": "whole parts"},
+    )
     def combine_into(out, x, other, parts: int, key: U32):
         return "ran"
 
@@ -28,7 +38,9 @@ def operation():
 def test_equal_shapes_are_checked_once(xp, operation, monkeypatch):
     checked = []
     check_array = signature._check_array
-    monkeypatch.setattr(signature, "_check_array", lambda *args: checked.append(args) or check_array(*args))
+    monkeypatch.setattr(
+        signature, "_check_array", lambda *args: checked.append(args) or check_array(*args)
+    )
     for key in range(5):
         assert operation(*(xp.empty(4, np.float32) for _ in range(3)), 2, key) == "ran"
     assert len(checked) == 3
@@ -56,14 +68,30 @@ WRONG = {
     "shape": (lambda xp, m: (m[:4], m[4:7], m[8:12], 2, 0), ValueError, "x"),
     "strides": (lambda xp, m: (m[:4], m[12:20:2], m[8:12], 2, 0), ValueError, "contiguous"),
     "alignment": (lambda xp, m: (m[:4], misaligned(xp), m[8:12], 2, 0), ValueError, "not aligned"),
-    "host array": (lambda xp, m: (m[:4], np.empty(4, np.float32), m[8:12], 2, 0), TypeError, "one device"),
+    "host array": (
+        lambda xp, m: (m[:4], np.empty(4, np.float32), m[8:12], 2, 0),
+        TypeError,
+        "one device",
+    ),
     "no array": (lambda xp, m: (m[:4], None, m[8:12], 2, 0), TypeError, "x"),
     "overlap with the end": (lambda xp, m: (m[:4], m[3:7], m[8:12], 2, 0), ValueError, "overlap"),
     "overlap with the start": (lambda xp, m: (m[3:7], m[:4], m[8:12], 2, 0), ValueError, "overlap"),
     "the same array": (lambda xp, m: (m[:4], m[4:8], m[:4], 2, 0), ValueError, "overlap"),
-    "overlap of a strided array": (lambda xp, m: (m[14:18], m[4:8], m[8:16:2], 2, 0), ValueError, "overlap"),
-    "overlap of a reversed array": (lambda xp, m: (m[5:9], m[:4], m[11:7:-1], 2, 0), ValueError, "overlap"),
-    "a scalar that shapes depend on": (lambda xp, m: (m[:4], m[4:8], m[8:12], 3, 0), ValueError, "whole parts"),
+    "overlap of a strided array": (
+        lambda xp, m: (m[14:18], m[4:8], m[8:16:2], 2, 0),
+        ValueError,
+        "overlap",
+    ),
+    "overlap of a reversed array": (
+        lambda xp, m: (m[5:9], m[:4], m[11:7:-1], 2, 0),
+        ValueError,
+        "overlap",
+    ),
+    "a scalar that shapes depend on": (
+        lambda xp, m: (m[:4], m[4:8], m[8:12], 3, 0),
+        ValueError,
+        "whole parts",
+    ),
     "a scalar's type": (lambda xp, m: (m[:4], m[4:8], m[8:12], 2.0, 0), ValueError, "parts"),
     "a list as a scalar": (lambda xp, m: (m[:4], m[4:8], m[8:12], [2], 0), TypeError, "parts"),
     "a scalar's range": (lambda xp, m: (m[:4], m[4:8], m[8:12], 2, 2**32), ValueError, "key"),

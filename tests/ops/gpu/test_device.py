@@ -1,4 +1,6 @@
-"""Every operation gives on device arrays what it gives on numpy's, waits for nothing, and refuses the same calls."""
+"""Every operation gives on device arrays what it gives on numpy's, waits for nothing, and refuses
+the same calls.
+"""
 
 import inspect
 
@@ -33,18 +35,28 @@ LOOSE = {
     "cross",
     "matmul",
 }
-"""Words of operations whose sums or functions may be rounded in another way; all others have the same bits."""
+"""Words of operations whose sums or functions may be rounded in another way; all others have the
+same bits.
+"""
 
 COPIES = {"select_above", "orthonormalise_into"}
-"""An operation whose results have a length that depends on values, and one that copies the lengths of matrices once."""
+"""An operation whose results have a length that depends on values, and one that copies the lengths
+of matrices once.
+"""
 
 HOST_MODULES = {"sparse", "packed", "generation"}
-HOST = {name for name in CASES if operation(name.split()[0]).__module__.split(".")[-1] in HOST_MODULES}
-"""Operations whose many small steps, one after the other, are no work for a GPU, and those of the engine, which runs on CPUs."""
+HOST = {
+    name for name in CASES if operation(name.split()[0]).__module__.split(".")[-1] in HOST_MODULES
+}
+"""Operations whose many small steps, one after the other, are no work for a GPU, and those of the
+engine, which runs on CPUs.
+"""
 
 
 def called(name, xp):
-    """The arrays after the call, and what it gave, in the host's memory; and the copies that it made."""
+    """The arrays after the call, and what it gave, in the host's memory; and the copies that it
+    made.
+    """
     arrays, scalars, _ = CASES[name]
     call = operation(name.split()[0])
     passed = devices.on(xp, {key: x.copy() for key, x in arrays.items()})
@@ -62,7 +74,12 @@ def assert_equal(actual, expected, exact):
     if exact:
         np.testing.assert_array_equal(actual, expected)
     else:
-        np.testing.assert_allclose(actual, expected, rtol=1e-5, atol=2e-6 * max(1.0, np.nanmax(np.abs(expected), initial=0)))
+        np.testing.assert_allclose(
+            actual,
+            expected,
+            rtol=1e-5,
+            atol=2e-6 * max(1.0, np.nanmax(np.abs(expected), initial=0)),
+        )
 
 
 @pytest.mark.parametrize("name", sorted(HOST))
@@ -73,12 +90,16 @@ def test_a_host_operation_refuses_device_arrays(name):
 
 @pytest.mark.parametrize("name", [name for name in CASES if name not in HOST])
 def test_device_and_host_give_the_same_result(name):
-    (on_gpu, result, copies_made), (on_cpu, expected, _) = (called(name, devices.library(each)) for each in ("cupy", "numpy"))
+    (on_gpu, result, copies_made), (on_cpu, expected, _) = (
+        called(name, devices.library(each)) for each in ("cupy", "numpy")
+    )
     exact = not any(word in name for word in LOOSE)
     for key in on_cpu:
         assert on_gpu[key].dtype == on_cpu[key].dtype
         assert_equal(on_gpu[key].astype(np.float64), on_cpu[key].astype(np.float64), exact)
-    for a, b in zip(*(each if isinstance(each, tuple) else (each,) for each in (result, expected)), strict=True):
+    for a, b in zip(
+        *(each if isinstance(each, tuple) else (each,) for each in (result, expected)), strict=True
+    ):
         if b is not None:
             assert_equal(a, b, exact)
     assert copies_made == [] or name in COPIES
@@ -133,7 +154,9 @@ def test_casts_on_a_device_know_bf16():
     xp = devices.library("cupy")
     x = np.random.default_rng(0).normal(size=100).astype(np.float32)
     actual = native.cast_into(xp.empty(100, bfloat16), xp.asarray(x))
-    np.testing.assert_array_equal(devices.to_host(actual).view(np.uint16), x.astype(bfloat16).view(np.uint16))
+    np.testing.assert_array_equal(
+        devices.to_host(actual).view(np.uint16), x.astype(bfloat16).view(np.uint16)
+    )
 
 
 @devices.only_standin

@@ -1,4 +1,6 @@
-"""The judge is the package `model-signing`, by those who wrote the standard, and the standard's own vectors."""
+"""The judge is the package `model-signing`, by those who wrote the standard, and the standard's own
+vectors.
+"""
 
 import base64
 import hashlib
@@ -20,12 +22,22 @@ def pair(folder, curve="SECP256R1", name="key"):
     from cryptography.hazmat.primitives import serialization
     from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 
-    private_key = ed25519.Ed25519PrivateKey.generate() if curve == "ed25519" else ec.generate_private_key(getattr(ec, curve)())
+    private_key = (
+        ed25519.Ed25519PrivateKey.generate()
+        if curve == "ed25519"
+        else ec.generate_private_key(getattr(ec, curve)())
+    )
     pem = serialization.Encoding.PEM
     private = folder / f"{name}.pem"
     public = folder / f"{name}.pub"
-    private.write_bytes(private_key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()))
-    public.write_bytes(private_key.public_key().public_bytes(pem, serialization.PublicFormat.SubjectPublicKeyInfo))
+    private.write_bytes(
+        private_key.private_bytes(
+            pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+        )
+    )
+    public.write_bytes(
+        private_key.public_key().public_bytes(pem, serialization.PublicFormat.SubjectPublicKeyInfo)
+    )
     return str(private), str(public)
 
 
@@ -36,7 +48,9 @@ def model(folder):
     files = {"b.bin": b"weights" * 1000, "a.json": b"{}", "B.txt": b""}
     for name, content in files.items():
         (model_folder / name).write_bytes(content)
-    return model_folder, {name: hashlib.sha256(content).hexdigest() for name, content in files.items()}
+    return model_folder, {
+        name: hashlib.sha256(content).hexdigest() for name, content in files.items()
+    }
 
 
 @pytest.mark.parametrize("curve", CURVES)
@@ -47,10 +61,16 @@ def test_hpcai_and_model_signing_verify_each_others_signatures(tmp_path, curve):
     (tmp_path / "ours.sig").write_bytes(raw)
     judge = signing.verifying.Config().use_elliptic_key_verifier(public_key=public)
     judge.verify(folder, tmp_path / "ours.sig")
-    signing.signing.Config().use_elliptic_key_signer(private_key=private).sign(folder, tmp_path / "theirs.sig")
+    signing.signing.Config().use_elliptic_key_signer(private_key=private).sign(
+        folder, tmp_path / "theirs.sig"
+    )
     theirs = (tmp_path / "theirs.sig").read_bytes()
     assert bundle.verify(theirs, public).files == bundle.verify(raw, public).files == files
-    assert fingerprint == keys.fingerprint(public) == json.loads(theirs)["verificationMaterial"]["publicKey"]["hint"]
+    assert (
+        fingerprint
+        == keys.fingerprint(public)
+        == json.loads(theirs)["verificationMaterial"]["publicKey"]["hint"]
+    )
     (folder / "a.json").write_text("[]")
     with pytest.raises(ValueError, match="mismatch"):
         judge.verify(folder, tmp_path / "ours.sig")
@@ -76,13 +96,19 @@ def test_the_vectors_of_the_standard():
 def test_bundles_fit_the_schemas_of_the_standard(tmp_path):
     jsonschema = pytest.importorskip("jsonschema")
     referencing = pytest.importorskip("referencing")
-    schemas = {path.name.partition(".")[0]: json.loads(path.read_text()) for path in VECTORS.glob("*.schema.json")}
+    schemas = {
+        path.name.partition(".")[0]: json.loads(path.read_text())
+        for path in VECTORS.glob("*.schema.json")
+    }
     known = referencing.Registry().with_resources(
         (schema["$id"], referencing.Resource.from_contents(schema)) for schema in schemas.values()
     )
     raw, _ = bundle.sign(model(tmp_path)[1], "model", pair(tmp_path)[0])
     fields = json.loads(raw)
-    for name, value in (("bundle", fields), ("statement", json.loads(base64.b64decode(fields["dsseEnvelope"]["payload"])))):
+    for name, value in (
+        ("bundle", fields),
+        ("statement", json.loads(base64.b64decode(fields["dsseEnvelope"]["payload"]))),
+    ):
         jsonschema.Draft202012Validator(schemas[name], registry=known).validate(value)
 
 

@@ -18,7 +18,10 @@ def opened(folder, comm, **settings):
 
 
 def train(folder, ranks, make, step, total, **settings):
-    """Return each rank's state after `total` steps. make(comm): the state by name; step(state, number, comm): new values."""
+    """Return each rank's state after `total` steps.
+
+    make(comm): the state by name; step(state, number, comm): new values.
+    """
 
     def program(comm):
         state = make(comm)
@@ -67,7 +70,9 @@ def tracking(folder, make, total=1):
 
 
 def after_failure(ranks, lost, make, attempt, then):
-    """Return then(values, comm) of the survivors, which return to the state that they had before attempt(values, comm)."""
+    """Return then(values, comm) of the survivors, which return to the state that they had before
+    attempt(values, comm).
+    """
 
     def program(comm):
         state = TrackedState(comm, lambda read: None)
@@ -92,7 +97,11 @@ def assert_same(got, expected):
     """Assert equal types, orders and bits."""
     assert type(got) is type(expected)
     if isinstance(expected, (np.ndarray, np.generic)):
-        assert (got.dtype, got.shape, got.tobytes()) == (expected.dtype, expected.shape, expected.tobytes())
+        assert (got.dtype, got.shape, got.tobytes()) == (
+            expected.dtype,
+            expected.shape,
+            expected.tobytes(),
+        )
     elif isinstance(expected, dict):
         assert_same(list(got.items()), list(expected.items()))
     elif isinstance(expected, (list, tuple, collections.deque)):

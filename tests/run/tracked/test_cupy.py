@@ -11,7 +11,10 @@ pytestmark = pytest.mark.slow
 
 def make(comm):
     cupy = library("cupy")
-    return {"x": [cupy.zeros(3), cupy.zeros((2, 4), "f4")[:, ::2]], "part": hpcai.sharded(cupy.zeros(2 // comm.size))}
+    return {
+        "x": [cupy.zeros(3), cupy.zeros((2, 4), "f4")[:, ::2]],
+        "part": hpcai.sharded(cupy.zeros(2 // comm.size)),
+    }
 
 
 def step(state, number, comm):
@@ -31,11 +34,18 @@ def test_arrays_are_restored_in_place(tmp_path):
         return state
 
     (state,) = train(tmp_path, 1, noting, no_step, 1)
-    assert [x.get().tolist() for x in (*given, state["x"][2], state["part"])] == [[7] * 3, [[7, 7]] * 2, [7] * 3, [1, 2]]
+    assert [x.get().tolist() for x in (*given, state["x"][2], state["part"])] == [
+        [7] * 3,
+        [[7, 7]] * 2,
+        [7] * 3,
+        [1, 2],
+    ]
     assert isinstance(state["x"][2], cupy.ndarray)
 
 
 def test_arrays_return_to_the_start_of_the_step():
     library("cupy")
-    (values,) = after_failure(2, [], make, lambda values, comm: step(values, 0, comm), lambda values, comm: values)[:1]
+    (values,) = after_failure(
+        2, [], make, lambda values, comm: step(values, 0, comm), lambda values, comm: values
+    )[:1]
     assert [x.get().sum() for x in (*values["x"], values["part"])] == [0, 0, 0]

@@ -26,7 +26,9 @@ class EmptyState(typing.NamedTuple):
     pass
 
 
-@functools.partial(jax.tree_util.register_dataclass, data_fields=["params", "optimizer"], meta_fields=["apply"])
+@functools.partial(
+    jax.tree_util.register_dataclass, data_fields=["params", "optimizer"], meta_fields=["apply"]
+)
 @dataclasses.dataclass(frozen=True)
 class TrainState:
     params: typing.Any
@@ -37,7 +39,11 @@ class TrainState:
 def make(comm):
     params = {"w": jnp.ones((2, 3)), "half": jnp.ones(2, jnp.bfloat16)}
     optimizer = (AdamState(0, jax.tree.map(jnp.zeros_like, params)), EmptyState(), None)
-    return {"state": TrainState(params, optimizer, jnp.tanh), "key": jax.random.key(0), "scale": jnp.full(2, 0.5)}
+    return {
+        "state": TrainState(params, optimizer, jnp.tanh),
+        "key": jax.random.key(0),
+        "scale": jnp.full(2, 0.5),
+    }
 
 
 @functools.partial(jax.jit, donate_argnums=0)
@@ -45,10 +51,18 @@ def update(values):
     state = values["state"]
     key, noise = jax.random.split(values["key"])
     adam, *others = state.optimizer
-    mean = jax.tree.map(lambda m, x: m + state.apply(x) * jax.random.normal(noise, x.shape, x.dtype), adam.mean, state.params)
+    mean = jax.tree.map(
+        lambda m, x: m + state.apply(x) * jax.random.normal(noise, x.shape, x.dtype),
+        adam.mean,
+        state.params,
+    )
     params = jax.tree.map(lambda x, m: x - values["scale"][0] * m, state.params, mean)
     optimizer = (AdamState(adam.count + 1, mean), *others)
-    return {"state": TrainState(params, optimizer, state.apply), "key": key, "scale": values["scale"] * 0.9}
+    return {
+        "state": TrainState(params, optimizer, state.apply),
+        "key": key,
+        "scale": values["scale"] * 0.9,
+    }
 
 
 def learn(values, number, comm):
@@ -57,7 +71,9 @@ def learn(values, number, comm):
 
 def bits(values):
     leaves, definition = jax.tree.flatten(values | {"key": jax.random.key_data(values["key"])})
-    return definition, [(jax.typeof(x), isinstance(x, jax.Array), np.asarray(x).tobytes()) for x in leaves]
+    return definition, [
+        (jax.typeof(x), isinstance(x, jax.Array), np.asarray(x).tobytes()) for x in leaves
+    ]
 
 
 def plain_loop(steps):
@@ -79,7 +95,9 @@ def test_a_step_that_has_donated_its_arrays_is_made_again():
     def then(values, comm):
         return bits(update(dict(values)))
 
-    assert after_failure(2, [0], make, lambda values, comm: learn(values, 0, comm), then) == [plain_loop(1)]
+    assert after_failure(2, [0], make, lambda values, comm: learn(values, 0, comm), then) == [
+        plain_loop(1)
+    ]
 
 
 def test_a_donated_array_that_was_not_replaced_is_refused(tmp_path):
@@ -98,7 +116,10 @@ def test_one_pytree_under_two_names_comes_back_as_two(tmp_path):
         return {"params": params, "average": params}
 
     def step(values, number, comm):
-        return {"params": jax.tree.map(lambda x: x + 2, values["params"]), "average": {"layers": [jnp.ones(2)]}}
+        return {
+            "params": jax.tree.map(lambda x: x + 2, values["params"]),
+            "average": {"layers": [jnp.ones(2)]},
+        }
 
     train(tmp_path, 1, aliased, step, 1)
     (values,) = train(tmp_path, 1, aliased, step, 1)
@@ -118,13 +139,20 @@ def test_a_pytree_is_changed_only_if_the_program_changes_it(tmp_path):
 
     for total in (1, 2, 3):
         (values,) = train(tmp_path, 1, pytrees, step, total)
-        assert (values["new"]["w"][0], first[-1]["new"]["w"][0], first[-1]["changed"]["w"][0]) == (1, 0, total)
+        assert (values["new"]["w"][0], first[-1]["new"]["w"][0], first[-1]["changed"]["w"][0]) == (
+            1,
+            0,
+            total,
+        )
 
 
 def test_keys_and_parts_go_to_other_ranks(tmp_path):
     def spread(comm):
         key = jax.random.key(comm.rank, impl="rbg")
-        return {"key": hpcai.per_rank(key), "part": hpcai.sharded(jnp.arange(6 // comm.size) + 10 * comm.rank)}
+        return {
+            "key": hpcai.per_rank(key),
+            "part": hpcai.sharded(jnp.arange(6 // comm.size) + 10 * comm.rank),
+        }
 
     saved = train(tmp_path, 2, spread, no_step, 1)
     resumed = train(tmp_path, 3, spread, no_step, 1)

@@ -76,23 +76,38 @@ def test_an_iterator_goes_on_among_the_survivors(source, settings, done, iterato
     def then(values, comm):
         return [global_batch(held[values["data"]["train"]], comm) for _ in range(5)]
 
-    assert after_failure(3, [0], make, attempt, then) == [undisturbed(source, done + 5, **settings)[done:]] * 2
+    assert (
+        after_failure(3, [0], make, attempt, then)
+        == [undisturbed(source, done + 5, **settings)[done:]] * 2
+    )
 
 
 def test_a_loader_of_some_ranks_does_not_survive(source):
     with pytest.raises(RanksLost, match="loader cannot go on with other ranks"):
-        after_failure(4, [3], lambda comm: {"loader": loader_of(source, comm.split(comm.rank // 2))}, lambda *_: None, None)
+        after_failure(
+            4,
+            [3],
+            lambda comm: {"loader": loader_of(source, comm.split(comm.rank // 2))},
+            lambda *_: None,
+            None,
+        )
 
 
 def gradient(number, rank):
     rng = np.random.default_rng([number, rank])
-    return {"w": rng.normal(size=(40, 30)).astype(np.float32), "b": rng.normal(size=7).astype(np.float32)}
+    return {
+        "w": rng.normal(size=(40, 30)).astype(np.float32),
+        "b": rng.normal(size=7).astype(np.float32),
+    }
 
 
 def reducing(compress):
     def make(comm):
         zeros = {"w": np.zeros((40, 30)), "b": np.zeros(7)}
-        return {"reducer": hpcai.GradientReducer(comm, compress=compress, min_elements=0), "lag": zeros}
+        return {
+            "reducer": hpcai.GradientReducer(comm, compress=compress, min_elements=0),
+            "lag": zeros,
+        }
 
     return make
 
@@ -101,7 +116,9 @@ def reduce_step(state, number, comm):
     """Add to `lag` what the reducer has not delivered of the true mean."""
     mean = state["reducer"].mean(gradient(number, comm.rank))
     for key, lag in state["lag"].items():
-        lag += np.mean([gradient(number, rank)[key] for rank in range(comm.size)], axis=0) - mean[key]
+        lag += (
+            np.mean([gradient(number, rank)[key] for rank in range(comm.size)], axis=0) - mean[key]
+        )
 
 
 @pytest.mark.parametrize(("before", "after"), PAIRS)
@@ -112,7 +129,10 @@ def test_a_reducer_still_owes_what_it_has_not_delivered(tmp_path, before, after)
         for key, lag in state["lag"].items():
             np.testing.assert_allclose(owed[key], lag, atol=1e-5)
 
-    assert np.abs(train(tmp_path, before, reducing("int8"), step, 2)[0]["lag"]["w"]).max() > 1e-3 or before == 1
+    assert (
+        np.abs(train(tmp_path, before, reducing("int8"), step, 2)[0]["lag"]["w"]).max() > 1e-3
+        or before == 1
+    )
     train(tmp_path, after, reducing("int8"), step, 4)
 
 
@@ -120,22 +140,34 @@ def test_a_reducer_still_owes_what_it_has_not_delivered(tmp_path, before, after)
 def test_a_reducer_on_the_same_ranks_continues_bit_for_bit(tmp_path, compress):
     expected = train(None, 2, reducing(compress), reduce_step, 4)[0]["lag"]
     train(tmp_path, 2, reducing(compress), reduce_step, 2)
-    assert np.array_equal(train(tmp_path, 2, reducing(compress), reduce_step, 4)[0]["lag"]["w"], expected["w"])
+    assert np.array_equal(
+        train(tmp_path, 2, reducing(compress), reduce_step, 4)[0]["lag"]["w"], expected["w"]
+    )
 
 
 def test_a_reducer_goes_on_among_the_survivors():
     def then(values, comm):
-        return values["reducer"].mean({"w": np.full((40, 30), comm.rank, np.float32), "b": np.zeros(7, np.float32)})["w"]
+        return values["reducer"].mean(
+            {"w": np.full((40, 30), comm.rank, np.float32), "b": np.zeros(7, np.float32)}
+        )["w"]
 
-    for mean in after_failure(3, [1], reducing("int8"), lambda values, comm: reduce_step(values, 0, comm), then):
+    for mean in after_failure(
+        3, [1], reducing("int8"), lambda values, comm: reduce_step(values, 0, comm), then
+    ):
         np.testing.assert_allclose(mean, 0.5, atol=1e-6)
 
 
 @pytest.mark.parametrize(
     ("make", "words"),
     [
-        (lambda comm: [hpcai.GradientReducer(comm)], "x[0]: expected state that can be saved, got a GradientReducer inside"),
-        (lambda comm: hpcai.GradientReducer(threads.alone()), "x: expected a reducer of the run's 2 ranks"),
+        (
+            lambda comm: [hpcai.GradientReducer(comm)],
+            "x[0]: expected state that can be saved, got a GradientReducer inside",
+        ),
+        (
+            lambda comm: hpcai.GradientReducer(threads.alone()),
+            "x: expected a reducer of the run's 2 ranks",
+        ),
     ],
 )
 def test_a_reducer_that_cannot_be_tracked_is_refused(make, words):

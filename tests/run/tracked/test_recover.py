@@ -21,7 +21,9 @@ def test_all_kinds_return_to_the_start_of_the_step():
         return state | step_replicated(state, 0, comm)
 
     expected = comparable(make(None))
-    for values in after_failure(3, [1], make, lambda values, comm: step_replicated(values, 1, comm), values_of):
+    for values in after_failure(
+        3, [1], make, lambda values, comm: step_replicated(values, 1, comm), values_of
+    ):
         assert_same(comparable({name: values[name] for name in expected}), expected)
 
 
@@ -30,14 +32,19 @@ def test_arrays_that_a_step_has_swapped_return_to_their_places():
         values["x"]["a"] += 5
         values["x"]["b"] = values["x"]["a"]
 
-    (values,) = after_failure(2, [0], lambda comm: {"x": {"a": np.zeros(1), "b": np.ones(1)}}, attempt, values_of)
+    (values,) = after_failure(
+        2, [0], lambda comm: {"x": {"a": np.zeros(1), "b": np.ones(1)}}, attempt, values_of
+    )
     assert_same(values["x"], {"a": np.zeros(1), "b": np.ones(1)})
 
 
 def test_per_rank_state_is_merged_from_the_survivors(capsys):
     def make(comm):
         def own(merge):
-            return hpcai.per_rank([np.full(2, comm.rank + 0.0), np.full(1, 0.1), np.random.default_rng(comm.rank)], merge)
+            return hpcai.per_rank(
+                [np.full(2, comm.rank + 0.0), np.full(1, 0.1), np.random.default_rng(comm.rank)],
+                merge,
+            )
 
         rules = {merge: own(merge) for merge in ("sum", "mean", "max", "min", "first", "reset")}
         return rules | {"rng": hpcai.per_rank(np.random.default_rng(comm.rank))}
@@ -46,7 +53,9 @@ def test_per_rank_state_is_merged_from_the_survivors(capsys):
         values["mean"][0] += 100
         values["rng"].random()
 
-    for rank, values in zip([1, 2, 3], after_failure(4, [0], make, attempt, values_of), strict=True):
+    for rank, values in zip(
+        [1, 2, 3], after_failure(4, [0], make, attempt, values_of), strict=True
+    ):
         draw = np.random.default_rng(rank).random()
         assert values.pop("rng").random() == draw
         expected = {"sum": rank, "mean": 2, "max": 3, "min": 1, "first": 1, "reset": rank}
@@ -65,7 +74,11 @@ def test_state_that_only_failed_ranks_had_is_lost_but_not_after_a_stall(declare)
 
     with pytest.raises(RanksLost, match=r"the ranks that failed had .* x\b"):
         after_failure(3, [2], make, attempt, values_of)
-    assert [values["x"][0] for values in after_failure(3, [], make, attempt, values_of)] == [0, 1, 2]
+    assert [values["x"][0] for values in after_failure(3, [], make, attempt, values_of)] == [
+        0,
+        1,
+        2,
+    ]
 
 
 def test_a_copy_takes_the_memory_of_the_one_before():

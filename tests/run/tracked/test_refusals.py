@@ -27,7 +27,11 @@ def cyclic():
 @pytest.mark.parametrize(
     ("value", "words"),
     [
-        ({"f": [print]}, "x['f'][0]: expected state that can be saved, got a value of type builtin_function_or_method"),
+        (
+            {"f": [print]},
+            "x['f'][0]: expected state that can be saved, got a value of type "
+            "builtin_function_or_method",
+        ),
         (pathlib.Path(), "got a value of type PosixPath"),
         (np.array([None]), "got an array of dtype object"),
         (np.zeros(1, "i4,f4"), "an array for each field"),
@@ -35,7 +39,10 @@ def cyclic():
         ({frozenset(): 1}, "got a key of type frozenset"),
         (random.SystemRandom(), "x: expected state that can be saved"),
         (cyclic(), "does it contain itself?"),
-        ([hpcai.per_rank(1)], "x[0]: expected state that can be saved, got hpcai.sharded or hpcai.per_rank inside"),
+        (
+            [hpcai.per_rank(1)],
+            "x[0]: expected state that can be saved, got hpcai.sharded or hpcai.per_rank inside",
+        ),
     ],
 )
 def test_state_that_one_rank_cannot_save_is_refused_by_its_path(tmp_path, value, words):
@@ -49,13 +56,25 @@ def test_state_that_one_rank_cannot_save_is_refused_by_its_path(tmp_path, value,
             lambda comm: {"w": [np.zeros(2), np.full(2, comm.rank // 2)]},
             "x['w'][1]: expected the same on all ranks, got another value on rank 2",
         ),
-        (lambda comm: {"n": comm.rank}, "x['n']: expected the same on all ranks, got another value on rank 1"),
+        (
+            lambda comm: {"n": comm.rank},
+            "x['n']: expected the same on all ranks, got another value on rank 1",
+        ),
         (lambda comm: {comm.rank: 1}, "x[0]: expected the same"),
         (lambda comm: hpcai.sharded(np.zeros((2, comm.rank))), "may differ only in their values"),
-        (lambda comm: hpcai.sharded(np.zeros(2), axis=1), "x: sharded expected an array with an axis 1, got float64 (2)"),
+        (
+            lambda comm: hpcai.sharded(np.zeros(2), axis=1),
+            "x: sharded expected an array with an axis 1, got float64 (2)",
+        ),
         (lambda comm: hpcai.sharded(3), "got a single value"),
-        (lambda comm: hpcai.sharded([random.Random(0)]), "x[0]: sharded expected arrays or nests of them, got Random"),
-        (lambda comm: hpcai.per_rank(1) if comm.rank else 1, "all ranks must declare state in the same way"),
+        (
+            lambda comm: hpcai.sharded([random.Random(0)]),
+            "x[0]: sharded expected arrays or nests of them, got Random",
+        ),
+        (
+            lambda comm: hpcai.per_rank(1) if comm.rank else 1,
+            "all ranks must declare state in the same way",
+        ),
     ],
 )
 def test_state_that_contradicts_its_declaration_is_refused(tmp_path, make, words):
@@ -79,7 +98,10 @@ class Record:
     [
         (lambda comm: np.full(1, comm.rank), "hpcai.per_rank(x, merge='mean')"),
         (lambda comm: print, "x[1]: expected state that can be saved"),
-        (lambda comm: Record(1.0), "x[1]: expected only arrays, plain values and nests of them to be added"),
+        (
+            lambda comm: Record(1.0),
+            "x[1]: expected only arrays, plain values and nests of them to be added",
+        ),
     ],
 )
 def test_state_that_goes_wrong_in_a_step_is_not_committed(tmp_path, new, words):
@@ -105,20 +127,40 @@ def saved(comm):
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        (lambda s: s["params"].update(w=np.zeros((3, 2), np.float32)), "params['w']: expected an array of float32 (2, 3), as in"),
-        (lambda s: s["params"].update(w=np.zeros((2, 3))), "got an array of float64 (2, 3); track what"),
+        (
+            lambda s: s["params"].update(w=np.zeros((3, 2), np.float32)),
+            "params['w']: expected an array of float32 (2, 3), as in",
+        ),
+        (
+            lambda s: s["params"].update(w=np.zeros((2, 3))),
+            "got an array of float64 (2, 3); track what",
+        ),
         (lambda s: s["params"].update(v=1), "params['v']: expected nothing"),
         (lambda s: s["params"].pop("b"), "params['b']: expected an array of float64 (3)"),
         (lambda s: s["params"].update(counts=[0] * 3), "params['counts']: expected 2 plain values"),
         (lambda s: s.update(z=1), "z: expected one of the saved names (a, own, params, part)"),
-        (lambda s: s.update(part=hpcai.sharded(np.zeros((3, 2)))), "part: expected a length of 4 along axis 0"),
-        (lambda s: s.update(part=hpcai.sharded(np.zeros((1, 3)))), "part: expected an array of float64 (*, 2)"),
-        (lambda s: s.update(part=np.zeros((4, 2))), "part: expected state that is sharded along axis 0"),
+        (
+            lambda s: s.update(part=hpcai.sharded(np.zeros((3, 2)))),
+            "part: expected a length of 4 along axis 0",
+        ),
+        (
+            lambda s: s.update(part=hpcai.sharded(np.zeros((1, 3)))),
+            "part: expected an array of float64 (*, 2)",
+        ),
+        (
+            lambda s: s.update(part=np.zeros((4, 2))),
+            "part: expected state that is sharded along axis 0",
+        ),
         (lambda s: s.update(own=hpcai.per_rank([np.zeros(1)])), "own: expected 2 ranks"),
-        (lambda s: s.update(own=hpcai.per_rank([np.zeros(2)], "max")), "own[0]: expected an array of float64 (1)"),
+        (
+            lambda s: s.update(own=hpcai.per_rank([np.zeros(2)], "max")),
+            "own[0]: expected an array of float64 (1)",
+        ),
     ],
 )
-def test_other_state_than_the_checkpoints_is_refused_before_anything_is_restored(tmp_path, change, words):
+def test_other_state_than_the_checkpoints_is_refused_before_anything_is_restored(
+    tmp_path, change, words
+):
     train(tmp_path, 2, saved, lambda state, number, comm: state["a"].fill(1), 1)
     files = files_of(tmp_path)
     given = []
@@ -155,14 +197,22 @@ def test_one_array_under_two_names_cannot_take_two_values(tmp_path):
         return {"best": x, "params": x}
 
     train(tmp_path, 1, make, lambda state, number, comm: {"params": state["params"] + 1}, 1)
-    assert "params: expected an array of its own, since it differs from best" in refusal(1, tracking(tmp_path, make))
+    assert "params: expected an array of its own, since it differs from best" in refusal(
+        1, tracking(tmp_path, make)
+    )
 
 
 def test_values_that_a_rule_cannot_merge_are_refused(tmp_path):
     def make(comm):
         return {"x": hpcai.per_rank({"hosts": []}, "mean")}
 
-    train(tmp_path, 3, make, lambda state, number, comm: state["x"]["hosts"].append(f"h{comm.rank}"), 1)
+    train(
+        tmp_path,
+        3,
+        make,
+        lambda state, number, comm: state["x"]["hosts"].append(f"h{comm.rank}"),
+        1,
+    )
     assert "x['hosts'][0]: merge='mean' expected numbers" in refusal(2, tracking(tmp_path, make))
 
 
@@ -174,8 +224,12 @@ def test_readers_of_models_refuse_tracked_state_by_name(tmp_path):
         lambda: hpcai.load(tmp_path / "run"),
         lambda: format.read(format.all_in(tmp_path / "run/checkpoints")[0]),
         lambda: hpcai.predictions(tmp_path / "run", x),
-        lambda: hpcai.fit("mlp", (x, y), comm=threads.alone(), epochs=1, weights=str(tmp_path / "run")),
-        lambda: hpcai.fit("mlp", (x, y), comm=threads.alone(), epochs=1, run_dir=tmp_path / "run", resume="auto"),
+        lambda: hpcai.fit(
+            "mlp", (x, y), comm=threads.alone(), epochs=1, weights=str(tmp_path / "run")
+        ),
+        lambda: hpcai.fit(
+            "mlp", (x, y), comm=threads.alone(), epochs=1, run_dir=tmp_path / "run", resume="auto"
+        ),
     ]
     for read in readers:
         with pytest.raises(CheckpointError, match=r"got the state that an hpcai\.Run tracks"):
@@ -185,7 +239,9 @@ def test_readers_of_models_refuse_tracked_state_by_name(tmp_path):
 def test_state_that_never_changes_gets_one_warning(tmp_path, capsys):
     def program(comm):
         with opened(tmp_path, comm, checkpoint_steps=2) as run:
-            params, count, live, _, _ = run.track(params=[np.zeros(2)], count=0, live=np.zeros(2), same=1, rng=random.Random(0))
+            params, count, live, _, _ = run.track(
+                params=[np.zeros(2)], count=0, live=np.zeros(2), same=1, rng=random.Random(0)
+            )
             own, part = run.track(own=hpcai.per_rank(np.zeros(1)), part=hpcai.sharded(np.zeros(1)))
             for _ in run.steps(6):
                 params = [params[0] + 1]
@@ -205,6 +261,9 @@ def test_a_replaced_value_keeps_its_declaration(tmp_path):
         return {"x": hpcai.per_rank(comm.rank) if number else 7}
 
     train(tmp_path, 2, lambda comm: {"x": hpcai.per_rank(0)}, step, 2)
-    assert train(tmp_path, 2, lambda comm: {"x": hpcai.per_rank(0)}, step, 2) == [{"x": 0}, {"x": 1}]
+    assert train(tmp_path, 2, lambda comm: {"x": hpcai.per_rank(0)}, step, 2) == [
+        {"x": 0},
+        {"x": 1},
+    ]
     with pytest.raises(UsageError, match="x: expected the declaration that track got first"):
         train(None, 1, lambda comm: {"x": 0}, step, 2)

@@ -51,8 +51,16 @@ class ReplayBuffer:
 def replicated(comm):
     return {
         "arrays": [np.ones((2, 3), dtype) for dtype in DTYPES],
-        "odd": {"0-d": np.zeros(()), "empty": np.zeros((0, 3)), "strided": np.zeros((4, 6)).T[::2, ::-1]},
-        "others": {"flags": np.zeros(3, bool), "names": np.array(["a", "bcd"]), "days": np.zeros(2, "M8[D]")},
+        "odd": {
+            "0-d": np.zeros(()),
+            "empty": np.zeros((0, 3)),
+            "strided": np.zeros((4, 6)).T[::2, ::-1],
+        },
+        "others": {
+            "flags": np.zeros(3, bool),
+            "names": np.array(["a", "bcd"]),
+            "days": np.zeros(2, "M8[D]"),
+        },
         "losses": [],
         "snapshots": [np.zeros(2)],
         "counters": collections.Counter(),
@@ -63,7 +71,12 @@ def replicated(comm):
         "pending": {0: "a", 1: "b", (2, "x"): b"\xff", None: 1j, 2.5: float("nan")},
         "best": Best(float("inf")),
         "buffer": ReplayBuffer(),
-        "rngs": [np.random.default_rng(1), np.random.Generator(np.random.Philox(2)), np.random.RandomState(3), random.Random(4)],
+        "rngs": [
+            np.random.default_rng(1),
+            np.random.Generator(np.random.Philox(2)),
+            np.random.RandomState(3),
+            random.Random(4),
+        ],
         "count": 2**70,
         "moments": Moments(0, np.zeros(2)),
         "frozen": Frozen(1.0),
@@ -92,11 +105,19 @@ def step_replicated(state, number, comm):
     state["buffer"].items["rows"] = np.vstack([state["buffer"].items["rows"], draws[:2]])
     moments = Moments(state["moments"].count + 1, state["moments"].mean + draws[3])
     pair = (state["pair"][0] / 3, state["pair"][1])
-    return {"count": state["count"] + 1, "moments": moments, "frozen": Frozen(state["frozen"].scale / 3), "pair": pair}
+    return {
+        "count": state["count"] + 1,
+        "moments": moments,
+        "frozen": Frozen(state["frozen"].scale / 3),
+        "pair": pair,
+    }
 
 
 def comparable(state):
-    return state | {"buffer": state["buffer"].items, "rngs": [rng.random() for rng in state["rngs"]]}
+    return state | {
+        "buffer": state["buffer"].items,
+        "rngs": [rng.random() for rng in state["rngs"]],
+    }
 
 
 @pytest.fixture(params=["one node", "nodes"])
@@ -118,9 +139,16 @@ WHOLE = np.arange(42.0).reshape(2, 7, 3)
 
 def spread(comm):
     def own(merge):
-        return hpcai.per_rank({"x": np.zeros(3, np.float32), "n": 0, "same": np.full(2, 0.1), "label": "a"}, merge)
+        return hpcai.per_rank(
+            {"x": np.zeros(3, np.float32), "n": 0, "same": np.full(2, 0.1), "label": "a"}, merge
+        )
 
-    parts = {"a": cut(0 * WHOLE, 1, comm), "b": [cut(np.zeros((1, 7), np.int8), 1, comm)], "step": np.zeros(()), "lr": 0.5}
+    parts = {
+        "a": cut(0 * WHOLE, 1, comm),
+        "b": [cut(np.zeros((1, 7), np.int8), 1, comm)],
+        "step": np.zeros(()),
+        "lr": 0.5,
+    }
     return {
         "parts": hpcai.sharded(parts, axis=1),
         "last": hpcai.sharded(cut(np.zeros((2, 7)), -1, comm), axis=-1),
@@ -155,7 +183,9 @@ def test_sharded_and_per_rank_state_follow_their_declarations(tmp_path, nodes, b
     resumed = train(tmp_path, after, spread, no_step, 2)
 
     assert_same(np.concatenate([state["parts"]["a"] for state in resumed], 1), 2 * WHOLE)
-    assert np.concatenate([state["parts"]["b"][0] for state in resumed], 1).tolist() == [list(range(0, 14, 2))]
+    assert np.concatenate([state["parts"]["b"][0] for state in resumed], 1).tolist() == [
+        list(range(0, 14, 2))
+    ]
     assert_same(np.concatenate([state["last"] for state in resumed], 1), 2 * WHOLE[..., 0])
     assert all(state["parts"]["step"] == 2 for state in resumed)
 
@@ -168,7 +198,9 @@ def test_sharded_and_per_rank_state_follow_their_declarations(tmp_path, nodes, b
     first_draws = [np.random.default_rng(rank).random() for rank in range(4)]
     assert len({*draws, *former_draws, *first_draws}) == after + before + 4
     for key in ("x", "n", "same"):
-        assert np.allclose(sum(state["sum"][key] for state in resumed), sum(state["sum"][key] for state in saved))
+        assert np.allclose(
+            sum(state["sum"][key] for state in resumed), sum(state["sum"][key] for state in saved)
+        )
     for state in resumed:
         for merge, oracle in {"mean": np.mean, "max": np.max, "min": np.min}.items():
             x, n = (oracle([former[merge][key] for former in saved], axis=0) for key in ("x", "n"))
@@ -183,8 +215,15 @@ def test_what_can_change_is_restored_in_place(tmp_path):
     inner = [state["odd"]["strided"], state["snapshots"][0], state["moments"].mean]
     with opened(tmp_path, threads.alone()) as run:
         restored = dict(zip(state, run.track(**state), strict=True))
-    assert [name for name in state if restored[name] is not state[name]] == ["count", "moments", "frozen", "pair"]
-    assert list(map(id, inner)) == list(map(id, [state["odd"]["strided"], state["snapshots"][0], restored["moments"].mean]))
+    assert [name for name in state if restored[name] is not state[name]] == [
+        "count",
+        "moments",
+        "frozen",
+        "pair",
+    ]
+    assert list(map(id, inner)) == list(
+        map(id, [state["odd"]["strided"], state["snapshots"][0], restored["moments"].mean])
+    )
 
 
 def test_members_meet_by_name_in_whatever_order_a_rank_has_them(tmp_path):
@@ -196,7 +235,9 @@ def test_members_meet_by_name_in_whatever_order_a_rank_has_them(tmp_path):
 
     train(tmp_path, 2, make, step, 1)
     for rank, state in enumerate(train(tmp_path, 3, make, step, 2)):
-        assert [(key, x[0]) for key, x in state["params"].items()] == [("b", 0), ("a", 2)][:: -1 if rank % 2 else 1]
+        assert [(key, x[0]) for key, x in state["params"].items()] == [("b", 0), ("a", 2)][
+            :: -1 if rank % 2 else 1
+        ]
 
 
 def test_a_process_may_resume_with_its_trained_state_and_a_new_one_after_it(tmp_path):
@@ -221,14 +262,23 @@ def test_one_list_under_two_keys_comes_back_as_two(tmp_path):
 def test_a_run_without_state_resumes_its_step(tmp_path):
     numbers = []
     for total in (2, 3):
-        train(tmp_path, 2, lambda comm: {}, lambda state, number, comm: numbers.append(number), total)
+        train(
+            tmp_path, 2, lambda comm: {}, lambda state, number, comm: numbers.append(number), total
+        )
     assert sorted(numbers) == [0, 0, 1, 1, 2, 2]
 
 
 def test_state_that_was_replicated_may_become_per_rank(tmp_path):
     train(tmp_path, 1, lambda comm: {"x": np.ones(2), "total": np.ones(2)}, no_step, 1)
     states = train(
-        tmp_path, 2, lambda comm: {"x": hpcai.per_rank(np.zeros(2)), "total": hpcai.per_rank(np.zeros(2), "sum")}, no_step, 1
+        tmp_path,
+        2,
+        lambda comm: {
+            "x": hpcai.per_rank(np.zeros(2)),
+            "total": hpcai.per_rank(np.zeros(2), "sum"),
+        },
+        no_step,
+        1,
     )
     assert [(state["x"][0], state["total"][0]) for state in states] == [(1, 1), (1, 0)]
 
@@ -244,7 +294,9 @@ def test_counters_of_different_keys_are_summed(tmp_path):
     assert train(tmp_path, 1, make, step, 1) == [{"counts": {"all": 3, 0: 1, 1: 1, 2: 1}}]
 
 
-def test_a_damaged_checkpoint_is_skipped_as_a_whole_although_its_first_name_is_intact(tmp_path, capsys):
+def test_a_damaged_checkpoint_is_skipped_as_a_whole_although_its_first_name_is_intact(
+    tmp_path, capsys
+):
     def make(comm):
         return {"a": np.zeros(4), "b": hpcai.sharded(np.zeros(4 // comm.size))}
 
@@ -289,11 +341,17 @@ def test_each_byte_is_stored_once_and_read_about_once(tmp_path, monkeypatch):
 def test_the_manifest_grows_neither_with_the_ranks_nor_with_the_leaves(tmp_path):
     def values(ranks, leaves):
         def make(comm):
-            return {"params": {f"layer{i}": np.full(2, i) for i in range(leaves)}, "own": hpcai.per_rank([0.5] * leaves)}
+            return {
+                "params": {f"layer{i}": np.full(2, i) for i in range(leaves)},
+                "own": hpcai.per_rank([0.5] * leaves),
+            }
 
         folder = tmp_path / f"{ranks}-{leaves}"
         train(folder, ranks, make, no_step, 1)
-        assert train(folder, ranks, make, no_step, 1)[0]["params"][f"layer{leaves - 1}"][0] == leaves - 1
+        assert (
+            train(folder, ranks, make, no_step, 1)[0]["params"][f"layer{leaves - 1}"][0]
+            == leaves - 1
+        )
         (manifest,) = folder.glob("checkpoints/*/manifest.json")
         return json.dumps(json.loads(manifest.read_text())).count(",")
 

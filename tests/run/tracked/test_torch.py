@@ -17,7 +17,9 @@ DTYPES = ["bfloat16", "float16", "float64", "float8_e4m3fn", "bool", "complex64"
 
 @pytest.fixture(autouse=True)
 def one_thread():
-    """BatchNorm's rounding depends on the number of threads, which an earlier test may have set for the main thread alone."""
+    """BatchNorm's rounding depends on the number of threads, which an earlier test may have set for
+    the main thread alone.
+    """
     torch.set_num_threads(1)
 
 
@@ -26,9 +28,17 @@ def assert_equal(got, expected):
 
 
 def tensors(comm):
-    odd = [torch.zeros(()), torch.zeros(0, 2), torch.zeros(4, 6).T[::2], torch.zeros(3, 2, dtype=torch.bfloat16).T]
+    odd = [
+        torch.zeros(()),
+        torch.zeros(0, 2),
+        torch.zeros(4, 6).T[::2],
+        torch.zeros(3, 2, dtype=torch.bfloat16).T,
+    ]
     odd += [torch.nn.Parameter(torch.zeros(2)), torch.zeros(2, dtype=torch.complex64).conj()]
-    return {"tensors": [torch.zeros(2, 3, dtype=getattr(torch, dtype)) for dtype in DTYPES] + odd, "new": []}
+    return {
+        "tensors": [torch.zeros(2, 3, dtype=getattr(torch, dtype)) for dtype in DTYPES] + odd,
+        "new": [],
+    }
 
 
 def fill(state, number, comm):
@@ -49,16 +59,26 @@ def test_tensors_are_restored_in_place(tmp_path):
 
 
 def trainer(optimizer="AdamW", width=4):
-    template = torch.nn.Sequential(torch.nn.Linear(3, width), torch.nn.BatchNorm1d(width), torch.nn.Linear(width, 1))
+    template = torch.nn.Sequential(
+        torch.nn.Linear(3, width), torch.nn.BatchNorm1d(width), torch.nn.Linear(width, 1)
+    )
 
     def make(comm):
         model = copy.deepcopy(template)
         settings = {"momentum": 0.9} if optimizer == "SGD" else {}
         stepper = getattr(torch.optim, optimizer)(model.parameters(), lr=0.01, **settings)
         schedulers = torch.optim.lr_scheduler
-        phases = [schedulers.LambdaLR(stepper, lambda step: 0.5), schedulers.MultiStepLR(stepper, [2, 3])]
+        phases = [
+            schedulers.LambdaLR(stepper, lambda step: 0.5),
+            schedulers.MultiStepLR(stepper, [2, 3]),
+        ]
         scheduler = schedulers.SequentialLR(stepper, phases, [1])
-        return {"model": model, "optimizer": stepper, "scheduler": scheduler, "rng": torch.Generator().manual_seed(1)}
+        return {
+            "model": model,
+            "optimizer": stepper,
+            "scheduler": scheduler,
+            "rng": torch.Generator().manual_seed(1),
+        }
 
     return make
 
@@ -71,7 +91,11 @@ def learn(state, number, comm):
 
 
 def learned(state):
-    return state["model"].state_dict(), state["optimizer"].state_dict()["state"], state["scheduler"].get_last_lr()
+    return (
+        state["model"].state_dict(),
+        state["optimizer"].state_dict()["state"],
+        state["scheduler"].get_last_lr(),
+    )
 
 
 def plain_loop(make, steps):
@@ -81,7 +105,9 @@ def plain_loop(make, steps):
     return learned(state)
 
 
-@pytest.mark.parametrize(("optimizer", "before", "after"), [("AdamW", 2, 3), ("SGD", 4, 1), ("Adafactor", 1, 2)])
+@pytest.mark.parametrize(
+    ("optimizer", "before", "after"), [("AdamW", 2, 3), ("SGD", 4, 1), ("Adafactor", 1, 2)]
+)
 def test_a_training_resumes_bit_for_bit(tmp_path, optimizer, before, after):
     make = trainer(optimizer)
     train(tmp_path, before, make, learn, 2)
@@ -154,7 +180,9 @@ def test_generators_of_ranks_get_streams_of_their_own_on_other_ranks(tmp_path):
 
 def test_tensors_without_dense_values_are_refused():
     for x in (torch.eye(2).to_sparse(), torch.zeros(1, device="meta"), torch.nn.LazyLinear(2)):
-        assert "expected state that can be saved" in refusal(1, tracking(None, lambda comm, x=x: {"x": x}))
+        assert "expected state that can be saved" in refusal(
+            1, tracking(None, lambda comm, x=x: {"x": x})
+        )
 
 
 def test_a_data_set_around_a_loader_goes_on_among_the_survivors(tmp_path):
@@ -163,13 +191,20 @@ def test_a_data_set_around_a_loader_goes_on_among_the_survivors(tmp_path):
     np.save(tmp_path / "x.npy", np.arange(12))
 
     def make(comm):
-        loaders = [hpcai.data.loader(tmp_path / "x.npy", 6, comm, shuffle=False, workers=0) for _ in range(2)]
+        loaders = [
+            hpcai.data.loader(tmp_path / "x.npy", 6, comm, shuffle=False, workers=0)
+            for _ in range(2)
+        ]
         return {"data": [LoaderDataset(loaders[0]), StatefulDataLoader(loaders[1])]}
 
     def first_batches(values, comm):
         return [x.flatten().tolist() for data in values["data"] for x in next(iter(data)).values()]
 
-    batches = after_failure(3, [1], make, lambda *arguments: first_batches(*arguments) and None, first_batches)
+    batches = after_failure(
+        3, [1], make, lambda *arguments: first_batches(*arguments) and None, first_batches
+    )
     assert batches == [[[0, 1, 2]] * 2, [[3, 4, 5]] * 2]
     with pytest.raises(hpcai.errors.RanksLost, match="data cannot go on with other ranks"):
-        after_failure(2, [1], lambda comm: {"data": StatefulDataLoader(range(4))}, lambda *_: None, None)
+        after_failure(
+            2, [1], lambda comm: {"data": StatefulDataLoader(range(4))}, lambda *_: None, None
+        )

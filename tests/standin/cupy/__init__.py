@@ -1,4 +1,6 @@
-"""With this folder's parent on the path, `import cupy` gives the real cupy on a simulated GPU; see ../README.md."""
+"""With this folder's parent on the path, `import cupy` gives the real cupy on a simulated GPU; see
+../README.md.
+"""
 
 
 def _become_cupy() -> None:

@@ -1,5 +1,7 @@
-"""Checks the arguments of a RawModule's kernels against their parameters. The driver gets only bytes, and a GPU reads whatever
-lies there: a Python float given for a `float` is a silent error.
+"""Checks the arguments of a RawModule's kernels against their parameters.
+
+The driver gets only bytes, and a GPU reads whatever lies there: a Python float given for a `float`
+is a silent error.
 """
 
 from __future__ import annotations
@@ -54,4 +56,8 @@ def check(name: str, parameters: Sequence[tuple[str, int]]) -> None:
     if _launch.arguments is not None:
         from cupy import ndarray
 
-        emulator.packed(name, parameters, [x.data.ptr if isinstance(x, ndarray) else x for x in _launch.arguments])
+        emulator.packed(
+            name,
+            parameters,
+            [x.data.ptr if isinstance(x, ndarray) else x for x in _launch.arguments],
+        )

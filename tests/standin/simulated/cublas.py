@@ -1,6 +1,8 @@
-"""cuBLAS's general products, by numpy: this module takes the place of cupy_backends.cuda.libs.cublas.
+"""cuBLAS's general products, by numpy: this module takes the place of
+cupy_backends.cuda.libs.cublas.
 
-Matrices are in column-major order. As in cupy's wrapper, each call runs on cupy's current stream, whatever `setStream` was given.
+Matrices are in column-major order. As in cupy's wrapper, each call runs on cupy's current stream,
+whatever `setStream` was given.
 """
 
 from __future__ import annotations
@@ -17,7 +19,9 @@ from . import calls, machine, memory
 CUBLAS_OP_N, CUBLAS_OP_T, CUBLAS_OP_C = range(3)
 CUBLAS_FILL_MODE_LOWER, CUBLAS_FILL_MODE_UPPER = range(2)
 CUBLAS_POINTER_MODE_HOST, CUBLAS_POINTER_MODE_DEVICE = range(2)
-CUBLAS_DEFAULT_MATH, CUBLAS_TENSOR_OP_MATH, CUBLAS_PEDANTIC_MATH, CUBLAS_TF32_TENSOR_OP_MATH = range(4)
+CUBLAS_DEFAULT_MATH, CUBLAS_TENSOR_OP_MATH, CUBLAS_PEDANTIC_MATH, CUBLAS_TF32_TENSOR_OP_MATH = (
+    range(4)
+)
 CUBLAS_MATH_DISALLOW_REDUCED_PRECISION_REDUCTION = 16
 CUBLAS_GEMM_DEFAULT = -1
 CUBLAS_GEMM_DEFAULT_TENSOR_OP = 99
@@ -37,7 +41,14 @@ F16 = 2
 C64 = 4
 C128 = 5
 BF16 = 14
-DTYPES = {F32: np.float32, F64: np.float64, F16: np.float16, C64: np.complex64, C128: np.complex128, BF16: ml_dtypes.bfloat16}
+DTYPES = {
+    F32: np.float32,
+    F64: np.float64,
+    F16: np.float16,
+    C64: np.complex64,
+    C128: np.complex128,
+    BF16: ml_dtypes.bfloat16,
+}
 """By their numbers in cudaDataType."""
 
 _IN_F32 = {(F16, F16), (BF16, BF16), (F16, F32), (BF16, F32), (F32, F32), (C64, C64)}
@@ -63,7 +74,12 @@ _math_modes: dict[int, int] = {}
 class CUBLASError(RuntimeError):
     def __init__(self, status: int):
         self.status = status
-        super().__init__({INVALID_VALUE: "CUBLAS_STATUS_INVALID_VALUE", NOT_SUPPORTED: "CUBLAS_STATUS_NOT_SUPPORTED"}[status])
+        super().__init__(
+            {
+                INVALID_VALUE: "CUBLAS_STATUS_INVALID_VALUE",
+                NOT_SUPPORTED: "CUBLAS_STATUS_NOT_SUPPORTED",
+            }[status]
+        )
 
 
 def create() -> int:
@@ -119,18 +135,45 @@ class _Matrices(NamedTuple):
             raise CUBLASError(INVALID_VALUE)
 
     def view(self, count: int) -> np.ndarray:
-        steps = (self.stride, 1, self.lead) if self.operation == CUBLAS_OP_N else (self.stride, self.lead, 1)
-        return memory.array_at(self.address, DTYPES[self.type], (count, self.rows, self.columns), steps)
+        steps = (
+            (self.stride, 1, self.lead)
+            if self.operation == CUBLAS_OP_N
+            else (self.stride, self.lead, 1)
+        )
+        return memory.array_at(
+            self.address, DTYPES[self.type], (count, self.rows, self.columns), steps
+        )
 
     def values(self, count: int, dtype: type, compute: int) -> np.ndarray:
         values = self.view(count).astype(dtype)
         if compute == CUBLAS_COMPUTE_32F_FAST_TF32 and dtype is np.float32:
-            rounded = ((values.view(np.uint32) + 0x1000) & 0xFFFFE000).view(np.float32)  # to 10 bits of mantissa
+            # to 10 bits of mantissa
+            rounded = ((values.view(np.uint32) + 0x1000) & 0xFFFFE000).view(np.float32)
             values = np.where(np.isfinite(values), rounded, values)
         return values.conj() if self.operation == CUBLAS_OP_C else values
 
 
-def gemmEx(handle, transa, transb, m, n, k, alpha, A, Atype, lda, B, Btype, ldb, beta, C, Ctype, ldc, computeType, algo):
+def gemmEx(
+    handle,
+    transa,
+    transb,
+    m,
+    n,
+    k,
+    alpha,
+    A,
+    Atype,
+    lda,
+    B,
+    Btype,
+    ldb,
+    beta,
+    C,
+    Ctype,
+    ldc,
+    computeType,
+    algo,
+):
     a = _Matrices(A, Atype, m, k, lda, 0, transa)
     b = _Matrices(B, Btype, k, n, ldb, 0, transb)
     _multiply(handle, alpha, a, b, beta, _Matrices(C, Ctype, m, n, ldc, 0), 1, computeType)
@@ -142,14 +185,24 @@ def gemmStridedBatchedEx(
 ):  # fmt: skip
     a = _Matrices(A, Atype, m, k, lda, strideA, transa)
     b = _Matrices(B, Btype, k, n, ldb, strideB, transb)
-    _multiply(handle, alpha, a, b, beta, _Matrices(C, Ctype, m, n, ldc, strideC), batchCount, computeType)
+    _multiply(
+        handle, alpha, a, b, beta, _Matrices(C, Ctype, m, n, ldc, strideC), batchCount, computeType
+    )
 
 
 def _multiply(
-    handle: int, alpha_at: int, a: _Matrices, b: _Matrices, beta_at: int, c: _Matrices, count: int, compute: int
+    handle: int,
+    alpha_at: int,
+    a: _Matrices,
+    b: _Matrices,
+    beta_at: int,
+    c: _Matrices,
+    count: int,
+    compute: int,
 ) -> None:
     """Queue c = alpha a b + beta c. alpha and beta are read now, and c is not read if beta is 0."""
-    if compute in (F32, F64, C64, C128):  # cuBLAS still takes a data type in the place of a compute type
+    if compute in (F32, F64, C64, C128):
+        # cuBLAS still takes a data type in the place of a compute type
         compute = CUBLAS_COMPUTE_32F if compute in (F32, C64) else CUBLAS_COMPUTE_64F
     calls.note("gemm", f"a={a.type} b={b.type} c={c.type} compute={compute}")
     if machine.DRY:
@@ -164,9 +217,14 @@ def _multiply(
         raise CUBLASError(NOT_SUPPORTED)
     if any(matrices.address % np.dtype(DTYPES[matrices.type]).itemsize for matrices in (a, b, c)):
         raise CUBLASError(INVALID_VALUE)
-    rounds_parts = c.type in (F16, BF16) and not getMathMode(handle) & CUBLAS_MATH_DISALLOW_REDUCED_PRECISION_REDUCTION
+    rounds_parts = (
+        c.type in (F16, BF16)
+        and not getMathMode(handle) & CUBLAS_MATH_DISALLOW_REDUCED_PRECISION_REDUCTION
+    )
     dtype = np.float32 if c.type in (F16, BF16) else DTYPES[c.type]
-    alpha, beta = (memory.host_bytes(at, np.dtype(dtype).itemsize).view(dtype)[0] for at in (alpha_at, beta_at))
+    alpha, beta = (
+        memory.host_bytes(at, np.dtype(dtype).itemsize).view(dtype)[0] for at in (alpha_at, beta_at)
+    )
 
     def work() -> None:
         with np.errstate(all="ignore"):
@@ -174,7 +232,10 @@ def _multiply(
             right = b.values(count, dtype, compute)
             if rounds_parts:  # cuBLAS may split a sum, and keep its parts in the result's type
                 halves = slice(a.columns // 2), slice(a.columns // 2, None)
-                result = alpha * sum((left[..., k] @ right[:, k]).astype(DTYPES[c.type]).astype(dtype) for k in halves)
+                result = alpha * sum(
+                    (left[..., k] @ right[:, k]).astype(DTYPES[c.type]).astype(dtype)
+                    for k in halves
+                )
             else:
                 result = alpha * (left @ right)
             if beta != 0:

@@ -1,4 +1,7 @@
-"""The routines of cuSOLVER behind cupy's `cholesky` and `solve` of one matrix of float64, by numpy. Matrices are column-major."""
+"""The routines of cuSOLVER behind cupy's `cholesky` and `solve` of one matrix of float64, by numpy.
+
+Matrices are column-major.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +29,13 @@ def dgetrf_bufferSize(handle: int, m: int, n: int, A: int, lda: int) -> int:
     return 1
 
 
-def dpotrf(handle: int, uplo: int, n: int, A: int, lda: int, work: int, lwork: int, devInfo: int) -> None:
-    """Overwrite one triangle with its Cholesky factor. A matrix that is not positive definite gives NaN."""
+def dpotrf(
+    handle: int, uplo: int, n: int, A: int, lda: int, work: int, lwork: int, devInfo: int
+) -> None:
+    """Overwrite one triangle with its Cholesky factor.
+
+    A matrix that is not positive definite gives NaN.
+    """
 
     def factor() -> int:
         a = _matrix(A, n, n, lda)
@@ -40,7 +48,9 @@ def dpotrf(handle: int, uplo: int, n: int, A: int, lda: int, work: int, lwork: i
     _launch("potrf", factor, devInfo)
 
 
-def dgetrf(handle: int, m: int, n: int, A: int, lda: int, work: int, devIpiv: int, devInfo: int) -> None:
+def dgetrf(
+    handle: int, m: int, n: int, A: int, lda: int, work: int, devIpiv: int, devInfo: int
+) -> None:
     """Overwrite a square matrix with its LU factors, with partial pivoting. Pivots count from 1."""
 
     def factor() -> int:
@@ -57,10 +67,23 @@ def dgetrf(handle: int, m: int, n: int, A: int, lda: int, work: int, devIpiv: in
     _launch("getrf", factor, devInfo)
 
 
-def dgetrs(handle: int, trans: int, n: int, nrhs: int, A: int, lda: int, devIpiv: int, B: int, ldb: int, devInfo: int) -> None:
+def dgetrs(
+    handle: int,
+    trans: int,
+    n: int,
+    nrhs: int,
+    A: int,
+    lda: int,
+    devIpiv: int,
+    B: int,
+    ldb: int,
+    devInfo: int,
+) -> None:
     """Overwrite B with the solution, from the factors of `dgetrf`."""
     if trans != cublas.CUBLAS_OP_N:
-        raise NotImplementedError("the simulated cuSOLVER solves only with a matrix that is not transposed")
+        raise NotImplementedError(
+            "the simulated cuSOLVER solves only with a matrix that is not transposed"
+        )
 
     def solve() -> int:
         a = _matrix(A, n, n, lda)

@@ -75,11 +75,17 @@ def launchKernel(
         return
     module = kernels.compiled(binary)
     if name not in module.kernels:
-        raise RuntimeError(f"CUDA_ERROR_NOT_FOUND: expected one of the kernels {sorted(module.kernels)}, got {name}")
+        raise RuntimeError(
+            f"CUDA_ERROR_NOT_FOUND: expected one of the kernels {sorted(module.kernels)}, got "
+            f"{name}"
+        )
     parameters = module.kernels[name].parameters
     arguments.check(name, parameters)
     addresses = (ctypes.c_void_p * len(parameters)).from_address(addresses_of_arguments)
-    values = [ctypes.string_at(address, size) for address, (_, size) in zip(addresses, parameters, strict=True)]
+    values = [
+        ctypes.string_at(address, size)
+        for address, (_, size) in zip(addresses, parameters, strict=True)
+    ]
     seed = next(_seeds)
     memory.follow_awareness()
     queue.give(lambda: module.run(name, grid, block, values, seed, memory.spans(queue.device)))
@@ -88,4 +94,6 @@ def launchKernel(
 def _check_shape(name: str, grid: tuple[int, int, int], block: tuple[int, int, int]) -> None:
     fits_grid = all(1 <= blocks <= limit for blocks, limit in zip(grid, MAX_GRID, strict=True))
     if not fits_grid or not 1 <= block[0] * block[1] * block[2] <= MAX_THREADS:
-        raise RuntimeError(f"CUDA_ERROR_INVALID_VALUE: {name} is launched with grid {grid} and block {block}")
+        raise RuntimeError(
+            f"CUDA_ERROR_INVALID_VALUE: {name} is launched with grid {grid} and block {block}"
+        )

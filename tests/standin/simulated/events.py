@@ -14,11 +14,16 @@ from .faults import Status, error
 from .machine import Goal, Position, Queue
 
 HANDLE = struct.Struct("<qqq40x")
-"""What the handle of an event holds: process, file descriptor, and the file's number, since descriptors are reused."""
+"""What the handle of an event holds: process, file descriptor, and the file's number, since
+descriptors are reused.
+"""
 
 
 class Event:
-    """An event of one process. latest: the goal of its latest record, which a wait takes at the time of its call."""
+    """An event of one process.
+
+    latest: the goal of its latest record, which a wait takes at the time of its call.
+    """
 
     def __init__(self, is_timed: bool):
         self.device = machine.device()
@@ -40,7 +45,9 @@ class Event:
 
 
 RECORDED, DONE, WANTED = range(3)
-"""The counts that processes share: the latest record, the latest that is done, and one for which somebody waits."""
+"""The counts that processes share: the latest record, the latest that is done, and one for which
+somebody waits.
+"""
 
 
 class SharedEvent(Event):

@@ -1,4 +1,5 @@
-"""What the simulated GPU does wrong on request: $STANDIN_FAULTS has names of faults, with commas between them.
+"""What the simulated GPU does wrong on request: $STANDIN_FAULTS has names of faults, with commas
+between them.
 
 aware           the host can read device addresses, as where an MPI library knows CUDA; else reading one is a crash
 ipc_open        another process's memory cannot be opened

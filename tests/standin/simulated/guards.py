@@ -1,4 +1,7 @@
-"""An allocator for cupy that puts each array at a guard page. cupy's pool rounds and packs arrays, which hides reads beside them."""
+"""An allocator for cupy that puts each array at a guard page.
+
+cupy's pool rounds and packs arrays, which hides reads beside them.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,8 @@ def allocator(side: str, alignment: int) -> Callable[[int], Any]:
     """Return an allocator for `cupy.cuda.using_allocator`.
 
     side: whether arrays "begin" behind a guard page or "end" before one.
-    alignment: of the arrays' first bytes; up to alignment - 1 bytes lie between an array's end and the guard page.
+    alignment: of the arrays' first bytes; up to alignment - 1 bytes lie between an array's end and
+    the guard page.
     """
     from cupy import cuda
 
@@ -32,6 +36,8 @@ def allocator(side: str, alignment: int) -> Callable[[int], Any]:
         start = {"begin": 0, "end": region.size - pages.rounded_up(nbytes, alignment)}[side]
         owner = _Owner()
         weakref.finalize(owner, memory.retire, region.unmap).atexit = False
-        return cuda.MemoryPointer(cuda.UnownedMemory(region.address + start, nbytes, owner, region.device), 0)
+        return cuda.MemoryPointer(
+            cuda.UnownedMemory(region.address + start, nbytes, owner, region.device), 0
+        )
 
     return allocate

@@ -16,7 +16,8 @@ MAX_ADDED_DEVICES = 8
 
 
 def load_cupy_into(cupy: ModuleType) -> None:
-    """Run the real cupy's code in the module that is being imported, for which other threads may already wait.
+    """Run the real cupy's code in the module that is being imported, for which other threads may
+    already wait.
 
     Raises: ImportError without the wheel or a compiler.
     """
@@ -39,7 +40,10 @@ def load_cupy_into(cupy: ModuleType) -> None:
 
 
 def _replace_cuda() -> None:
-    """Replace runtime, driver and libraries. cupy's compiled modules read the tables of functions when they are imported."""
+    """Replace runtime, driver and libraries.
+
+    cupy's compiled modules read the tables of functions when they are imported.
+    """
     from . import tables
 
     for name, package in (("runtime", "api"), ("driver", "api"), ("nvrtc", "libs")):
@@ -69,7 +73,10 @@ def _complete(cupy: ModuleType) -> None:
 
 
 def _show_headers(cupy: ModuleType) -> None:
-    """Answer cupy's one search for CUDA's headers. Other libraries in this process, such as numba-cuda, find the real ones."""
+    """Answer cupy's one search for CUDA's headers.
+
+    Other libraries in this process, such as numba-cuda, find the real ones.
+    """
     from cuda import pathfinder
 
     from . import kernels
@@ -83,7 +90,9 @@ def _show_headers(cupy: ModuleType) -> None:
 
 
 def _make_room_for_devices(cupy: ModuleType) -> None:
-    """cupy's pool, and each thread's table of streams, count the devices at their first use; but tests add devices later."""
+    """cupy's pool, and each thread's table of streams, count the devices at their first use; but
+    tests add devices later.
+    """
     from . import machine
 
     devices = machine.devices

@@ -1,7 +1,8 @@
 """Compiles CUDA source for the emulator of tests/cuda, with the host's compiler.
 
-hpcai's kernels are compiled as in their own tests. What cupy compiles, its own kernels and its users', needs cupy's headers, which
-are precompiled. Libraries are kept under a hash of their content, so checkouts can share build/emulated.
+hpcai's kernels are compiled as in their own tests. What cupy compiles, its own kernels and its
+users', needs cupy's headers, which are precompiled. Libraries are kept under a hash of their
+content, so checkouts can share build/emulated.
 """
 
 from __future__ import annotations
@@ -20,8 +21,23 @@ from . import wheel
 INCLUDE = Path(__file__).with_name("include")
 
 FLAGS = (
-    *("-std=c++17", "-O0", "-pipe", "-w", "-fPIC", "-fpermissive", "-fno-strict-aliasing", "-ffp-contract=off"),
-    *("-fno-gnu-unique", "-fvisibility=hidden", "-fno-exceptions", "-fno-rtti", "-ftoplevel-reorder"),
+    *(
+        "-std=c++17",
+        "-O0",
+        "-pipe",
+        "-w",
+        "-fPIC",
+        "-fpermissive",
+        "-fno-strict-aliasing",
+        "-ffp-contract=off",
+    ),
+    *(
+        "-fno-gnu-unique",
+        "-fvisibility=hidden",
+        "-fno-exceptions",
+        "-fno-rtti",
+        "-ftoplevel-reorder",
+    ),
 )
 """For the time of compiling: tests run each of cupy's kernels on few elements."""
 
@@ -60,14 +76,21 @@ def compiled(binary: bytes) -> emulator.Module:
 
 
 def _library_of_own(program: Program) -> Path:
-    """The emulator finds its library by the preprocessed text. A link under the hash of all headers saves the preprocessor."""
+    """The emulator finds its library by the preprocessed text.
+
+    A link under the hash of all headers saves the preprocessor.
+    """
     folders = tuple(map(Path, program.values_of("-I")))
     macros = tuple(definition.partition("=")[::2] for definition in program.values_of("-D"))
 
     def link(path: Path) -> None:
-        path.symlink_to(emulator.compiled_text.__wrapped__(program.source, macros, folders).path.name)
+        path.symlink_to(
+            emulator.compiled_text.__wrapped__(program.source, macros, folders).path.name
+        )
 
-    return emulator.kept((program.source, macros, _contents(*folders), _contents_of_emulator()), ".so", link)
+    return emulator.kept(
+        (program.source, macros, _contents(*folders), _contents_of_emulator()), ".so", link
+    )
 
 
 def _library_with_cupy(program: Program) -> Path:
@@ -79,7 +102,9 @@ def _library_with_cupy(program: Program) -> Path:
     macros = [f"-D{definition}" for definition in program.values_of("-D")]
 
     def build(path: Path) -> None:
-        emulator.compile_into(path, text, (*_flags(), *macros, "-include", str(_prelude()), "-shared", "-xc++"))
+        emulator.compile_into(
+            path, text, (*_flags(), *macros, "-include", str(_prelude()), "-shared", "-xc++")
+        )
 
     return emulator.kept((text, macros, _key_of_prelude()), ".so", build)
 
@@ -93,7 +118,14 @@ def _prelude() -> Path:
     """Return the name under which the compiler finds the precompiled header."""
 
     def build(path: Path) -> None:
-        command = [str(emulator.COMPILER), *_flags(), "-xc++-header", str(INCLUDE / "prelude.hpp"), "-o", str(path)]
+        command = [
+            str(emulator.COMPILER),
+            *_flags(),
+            "-xc++-header",
+            str(INCLUDE / "prelude.hpp"),
+            "-o",
+            str(path),
+        ]
         subprocess.run(command, check=True)
 
     return emulator.kept(_key_of_prelude(), ".gch", build).with_suffix("")
@@ -109,4 +141,9 @@ def _contents_of_emulator() -> tuple[bytes, bytes]:
 
 
 def _contents(*folders: Path) -> list[bytes]:
-    return [path.read_bytes() for folder in folders for path in sorted(folder.rglob("*.*")) if path.is_file()]
+    return [
+        path.read_bytes()
+        for folder in folders
+        for path in sorted(folder.rglob("*.*"))
+        if path.is_file()
+    ]

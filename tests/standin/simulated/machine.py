@@ -1,8 +1,9 @@
 """Devices and their streams, whose work is done late, so that a missing wait shows as wrong data.
 
-A stream does its work in order. Different streams, and host and device, are ordered by events and synchronization alone. A thread
-that waits does the work itself, and only what it waits for, so correct programs are not slowed. Other work begins LATE_S after it
-was given. After `shuffle(seed)` each stream is by turns early, late or very late.
+A stream does its work in order. Different streams, and host and device, are ordered by events and
+synchronization alone. A thread that waits does the work itself, and only what it waits for, so
+correct programs are not slowed. Other work begins LATE_S after it was given. After `shuffle(seed)`
+each stream is by turns early, late or very late.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ from typing import Any, NamedTuple, Protocol
 from .faults import Status, error
 
 DRY = os.environ.get("STANDIN_DRY") == "1"
-"""Whether the process only measures its host: no kernel runs, and all other work is done at once."""
+"""Whether the process only measures its host: no kernel runs, and all other work is done at once.
+"""
 
 LATE_S = float(os.environ.get("STANDIN_LATE_S", "0.02"))
 """Seconds before work begins for which nobody waits."""
@@ -31,10 +33,15 @@ REDRAW_CHANCE = 0.03
 """The chance that a shuffled stream draws anew when it is given work."""
 
 TICK_S = 0.001
-"""Seconds between two looks at the streams. It is not a part of LATE_S, which a test may raise for a while."""
+"""Seconds between two looks at the streams.
+
+It is not a part of LATE_S, which a test may raise for a while.
+"""
 
 DEFAULT_STREAMS = (0, 1, 2)
-"""The handles of the null, the legacy and the per-thread stream, which are all the legacy stream here."""
+"""The handles of the null, the legacy and the per-thread stream, which are all the legacy stream
+here.
+"""
 
 turn = threading.RLock()
 """Held while work is given or done."""
@@ -82,7 +89,10 @@ class Goal(Protocol):
     def is_reached(self) -> bool: ...
 
     def hurry(self) -> bool:
-        """Do the work that leads to it, as far as possible now, and return whether it is reached. Call it with `turn`."""
+        """Do the work that leads to it, as far as possible now, and return whether it is reached.
+
+        Call it with `turn`.
+        """
 
 
 class Position(NamedTuple):
@@ -108,7 +118,10 @@ class _Piece(NamedTuple):
 
 
 class Queue:
-    """The work of one stream. blocking: whether the default stream waits for it, and it for the default stream."""
+    """The work of one stream.
+
+    blocking: whether the default stream waits for it, and it for the default stream.
+    """
 
     def __init__(self, device: int, blocking: bool = True, priority: int = 0):
         self.device = device
@@ -124,7 +137,10 @@ class Queue:
         return Position(self, self.given)
 
     def give(self, work: Callable[[], Any] | None, after: Sequence[Goal] = ()) -> Position:
-        """Queue a function, which is called again while it returns False. after: what it waits for besides earlier work."""
+        """Queue a function, which is called again while it returns False.
+
+        after: what it waits for besides earlier work.
+        """
         if DRY:
             if work is not None:
                 work()
@@ -170,7 +186,11 @@ class Queue:
     def _ordered_with(self) -> list[Queue]:
         default = default_of(self.device)
         if self is default:
-            return [other for other in list(_busy) if other.blocking and other.device == self.device and other is not self]
+            return [
+                other
+                for other in list(_busy)
+                if other.blocking and other.device == self.device and other is not self
+            ]
         return [default] if self.blocking else []
 
 
@@ -178,13 +198,17 @@ queues: dict[int, Queue] = {}
 """The streams that programs have made, by their handles."""
 
 _defaults: dict[int, Queue] = {}
-_busy: dict[Queue, None] = {}  # the queues that have work, destroyed ones too, in a repeatable order
+# the queues that have work, destroyed ones too, in a repeatable order
+_busy: dict[Queue, None] = {}
 _random = random.Random(0)
 _shuffled = False
 
 
 def shuffle(seed: int) -> None:
-    """Draw the lateness and the order of streams from this seed from now on. With seed 0 all streams are LATE_S late."""
+    """Draw the lateness and the order of streams from this seed from now on.
+
+    With seed 0 all streams are LATE_S late.
+    """
     global _shuffled
     with turn:
         _random.seed(seed)
@@ -207,7 +231,10 @@ def queue_of(stream: int) -> Queue:
 
 
 def launch_queue(stream: int | None = None) -> Queue:
-    """Return the queue for a kernel, which must be of the current device. stream: by default cupy's current stream."""
+    """Return the queue for a kernel, which must be of the current device.
+
+    stream: by default cupy's current stream.
+    """
     if stream is None:
         from cupy.cuda import get_current_stream
 
@@ -235,7 +262,10 @@ def ends() -> list[Position]:
 
 
 def is_working() -> bool:
-    """Return whether this thread is within the simulation. The garbage collector may call CUDA from there, and must not wait."""
+    """Return whether this thread is within the simulation.
+
+    The garbage collector may call CUDA from there, and must not wait.
+    """
     return turn._is_owned()
 
 

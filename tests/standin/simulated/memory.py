@@ -1,7 +1,8 @@
 """Device memory: files without names that processes can share, each mapped twice.
 
-The host cannot read the addresses that programs get. One that does, like an MPI library that knows nothing of CUDA, ends by
-SIGSEGV, as on a real machine. The emulator opens them for the time of a kernel; copies and libraries use the other mapping.
+The host cannot read the addresses that programs get. One that does, like an MPI library that knows
+nothing of CUDA, ends by SIGSEGV, as on a real machine. The emulator opens them for the time of a
+kernel; copies and libraries use the other mapping.
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ HANDLE = struct.Struct("<qqqq32x")
 
 
 class Region:
-    """One mapping of device memory between two guard pages. A page behind its file lists the processes that have it open."""
+    """One mapping of device memory between two guard pages.
+
+    A page behind its file lists the processes that have it open.
+    """
 
     def __init__(self, size: int, device: int, borrowed_file: int | None = None):
         self.size = pages.rounded_up(size, mmap.PAGESIZE)
@@ -55,7 +59,9 @@ class Region:
         self.used_bytes = 0
         self.allocations: set[int] = set()
         with machine.turn:
-            self.address = pages.map_guarded(self.size, pages.OPEN if _host_may_read else pages.CLOSED, self.file)
+            self.address = pages.map_guarded(
+                self.size, pages.OPEN if _host_may_read else pages.CLOSED, self.file
+            )
             _set_regions([*_table[1], self])
 
     def close_file(self) -> None:
@@ -71,7 +77,8 @@ class Region:
             self.close_file()
 
 
-_table: tuple[list[int], list[Region]] = [], []  # sorted, and replaced as a whole, so that readers need no lock
+# sorted, and replaced as a whole, so that readers need no lock
+_table: tuple[list[int], list[Region]] = [], []
 _spans: dict[tuple[int, frozenset[tuple[int, int]]], ctypes.Array[Span]] = {}
 _granules: dict[int, Region] = {}  # of each device the one that small allocations come from
 _retired: list[tuple[list[machine.Position], Callable[[], None]]] = []
@@ -107,13 +114,21 @@ def bytes_at(address: int, nbytes: int) -> np.ndarray:
     return owner.bytes[start : start + nbytes]
 
 
-def array_at(address: int, dtype: np.dtype, shape: tuple[int, ...], steps: tuple[int, ...] | None = None) -> np.ndarray:
+def array_at(
+    address: int, dtype: np.dtype, shape: tuple[int, ...], steps: tuple[int, ...] | None = None
+) -> np.ndarray:
     """Return a view of device memory. steps: the strides in elements, by default those of C order."""
     itemsize = np.dtype(dtype).itemsize
     if steps is None or 0 in shape:
         return bytes_at(address, int(np.prod(shape)) * itemsize).view(dtype).reshape(shape)
     last = sum((length - 1) * step for length, step in zip(shape, steps, strict=True))
-    return np.ndarray(shape, dtype, bytes_at(address, (last + 1) * itemsize), 0, [step * itemsize for step in steps])
+    return np.ndarray(
+        shape,
+        dtype,
+        bytes_at(address, (last + 1) * itemsize),
+        0,
+        [step * itemsize for step in steps],
+    )
 
 
 def spans(device: int) -> ctypes.Array[Span]:
@@ -123,14 +138,18 @@ def spans(device: int) -> ctypes.Array[Span]:
         reachable = [
             Span(one.address, one.size)
             for one in _table[1]
-            if one.device == device or one.is_borrowed or (device, one.device) in machine.peer_access
+            if one.device == device
+            or one.is_borrowed
+            or (device, one.device) in machine.peer_access
         ]
         _spans[key] = (Span * len(reachable))(*reachable)
     return _spans[key]
 
 
 def follow_awareness() -> None:
-    """Open or close all memory for the host if the fault `aware` has changed, which a test may do while cupy's pool lives on."""
+    """Open or close all memory for the host if the fault `aware` has changed, which a test may do
+    while cupy's pool lives on.
+    """
     global _host_may_read
     if _host_may_read != (faults.asked("aware") is not None):
         with machine.turn:
@@ -183,7 +202,11 @@ def _release(owner: Region, address: int) -> None:
         owner.allocations.remove(address)
         if owner.allocations:
             return
-        if open_in := [int(process) for process in owner.openers if process and os.path.exists(f"/proc/{process}")]:
+        if open_in := [
+            int(process)
+            for process in owner.openers
+            if process and os.path.exists(f"/proc/{process}")
+        ]:
             raise RuntimeError(f"simulated GPU: memory is freed that processes {open_in} have open")
         if _granules.get(owner.device) is owner:
             del _granules[owner.device]
@@ -199,7 +222,9 @@ def _when_idle(release: Callable[[], None]) -> None:
 
 
 def retire(release: Callable[[], None]) -> None:
-    """Have `release` called some time after the work that has been given so far, without waiting for it."""
+    """Have `release` called some time after the work that has been given so far, without waiting
+    for it.
+    """
     _retired.append((machine.ends(), release))
 
 

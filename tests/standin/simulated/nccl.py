@@ -49,9 +49,13 @@ class NcclCommunicator:
         self._meeting.devices[rank] = machine.device()
         self._meeting.all_here.wait()
         if len(set(self._meeting.devices.values())) < ndev:
-            raise NcclError("NCCL_ERROR_INVALID_USAGE: invalid usage (run with NCCL_DEBUG=WARN for details)")
+            raise NcclError(
+                "NCCL_ERROR_INVALID_USAGE: invalid usage (run with NCCL_DEBUG=WARN for details)"
+            )
 
-    def allReduce(self, sendbuf: int, recvbuf: int, count: int, datatype: int, op: int, stream: int) -> None:
+    def allReduce(
+        self, sendbuf: int, recvbuf: int, count: int, datatype: int, op: int, stream: int
+    ) -> None:
         """Queue the reduction on a stream, which then waits for the other ranks' streams."""
         self._calls += 1
         contributions = self._meeting.contributions[self._calls]

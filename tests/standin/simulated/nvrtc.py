@@ -1,4 +1,7 @@
-"""NVRTC: each public function takes the place of cupy's. A binary holds only the source, which is compiled at its first launch."""
+"""NVRTC: each public function takes the place of cupy's.
+
+A binary holds only the source, which is compiled at its first launch.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,9 @@ _handles = itertools.count(1)
 
 
 def getVersion() -> tuple[int, int]:
-    """Return a version that NVIDIA has not made, so that no cache takes these binaries for real ones."""
+    """Return a version that NVIDIA has not made, so that no cache takes these binaries for real
+    ones.
+    """
     return 13, 99
 
 

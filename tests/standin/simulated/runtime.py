@@ -19,7 +19,9 @@ from .transfers import Rows
 PRIVATE = "_ensure_context", "_deviceEnsurePeerAccess"
 
 MULTIPROCESSORS = 132 if machine.DRY else 1
-"""Few, so that the threads of kernels loop and launches are cheap to emulate; those of an H100 in a dry process."""
+"""Few, so that the threads of kernels loop and launches are cheap to emulate; those of an H100 in a
+dry process.
+"""
 
 ATTRIBUTES = {
     real.cudaDevAttrMaxThreadsPerBlock: 1024,
@@ -196,14 +198,24 @@ def memcpyPeer(dst: int, dstDevice: int, src: int, srcDevice: int, size: int) ->
     memcpy(dst, src, size, transfers.DEVICE_TO_DEVICE)
 
 
-def memcpyPeerAsync(dst: int, dstDevice: int, src: int, srcDevice: int, size: int, stream: int) -> None:
+def memcpyPeerAsync(
+    dst: int, dstDevice: int, src: int, srcDevice: int, size: int, stream: int
+) -> None:
     memcpyAsync(dst, src, size, transfers.DEVICE_TO_DEVICE, stream)
 
 
-def memcpy2DAsync(dst: int, dpitch: int, src: int, spitch: int, width: int, height: int, kind: int, stream: int) -> None:
+def memcpy2DAsync(
+    dst: int, dpitch: int, src: int, spitch: int, width: int, height: int, kind: int, stream: int
+) -> None:
     if width > min(dpitch, spitch):
         raise error(Status.INVALID_VALUE)
-    transfers.copy(Rows(dst, width, height, dpitch), Rows(src, width, height, spitch), kind, stream, is_async=True)
+    transfers.copy(
+        Rows(dst, width, height, dpitch),
+        Rows(src, width, height, spitch),
+        kind,
+        stream,
+        is_async=True,
+    )
 
 
 def memset(ptr: int, value: int, size: int) -> None:
@@ -274,13 +286,17 @@ def launchHostFunc(stream: int, callback: Callable[[Any], Any], arg: int) -> Non
 
 
 def _status(find_goal: Callable[[], Goal | None]) -> int:
-    """Return the status of a query. Queries return CUDA's errors, also those of earlier kernels, and do not raise them."""
+    """Return the status of a query.
+
+    Queries return CUDA's errors, also those of earlier kernels, and do not raise them.
+    """
     memory.follow_awareness()
     try:
         goal = find_goal()
         is_reached = goal is None or _poll(goal)
         if machine.errors:
-            raise machine.errors[0]  # what the emulator found is no CUDA error, and gets through with its message
+            # what the emulator found is no CUDA error, and gets through with its message
+            raise machine.errors[0]
     except real.CUDARuntimeError as failure:
         return failure.status
     return int(Status.SUCCESS if is_reached else Status.NOT_READY)
@@ -291,7 +307,9 @@ def _poll(goal: Goal) -> bool:
         return True
     polls = _thread.polls
     if goal not in polls:
-        polls = _thread.polls = {other: count for other, count in polls.items() if not other.is_reached()}
+        polls = _thread.polls = {
+            other: count for other, count in polls.items() if not other.is_reached()
+        }
     polls[goal] = polls.get(goal, 0) + 1
     if polls[goal] < POLLS_OF_A_WAIT:
         return False

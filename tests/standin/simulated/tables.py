@@ -1,8 +1,9 @@
 """Replaces functions of cupy's Cython modules, for callers in Python and in Cython.
 
-The wheel links CUDA's runtime statically, so no library can take its place. But cupy reaches CUDA only through a few modules, and
-Cython modules call each other through tables of C functions, `__pyx_capi__`. Each entry is a capsule whose name is the function's
-signature. From that a C function is generated that calls the module's Python attribute of the same name.
+The wheel links CUDA's runtime statically, so no library can take its place. But cupy reaches CUDA
+only through a few modules, and Cython modules call each other through tables of C functions,
+`__pyx_capi__`. Each entry is a capsule whose name is the function's signature. From that a C
+function is generated that calls the module's Python attribute of the same name.
 """
 
 from __future__ import annotations
@@ -15,8 +16,12 @@ from typing import Any
 
 from tests.cuda import emulator
 
-_capsule_name = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object)(("PyCapsule_GetName", ctypes.pythonapi))
-_new_capsule = ctypes.PYFUNCTYPE(ctypes.py_object, *[ctypes.c_void_p] * 3)(("PyCapsule_New", ctypes.pythonapi))
+_capsule_name = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object)(
+    ("PyCapsule_GetName", ctypes.pythonapi)
+)
+_new_capsule = ctypes.PYFUNCTYPE(ctypes.py_object, *[ctypes.c_void_p] * 3)(
+    ("PyCapsule_New", ctypes.pythonapi)
+)
 
 COMMON = """
 #include <Python.h>
@@ -64,11 +69,15 @@ extern "C" {result} forward_{name}({parameters}) {{
 
 
 def replace(module: Any, simulation: ModuleType) -> None:
-    """Put the public functions of `simulation`, and those that it lists in PRIVATE, in the place of the module's."""
+    """Put the public functions of `simulation`, and those that it lists in PRIVATE, in the place of
+    the module's.
+    """
     names = [
         name
         for name, value in vars(simulation).items()
-        if inspect.isfunction(value) and value.__module__ == simulation.__name__ and not name.startswith("_")
+        if inspect.isfunction(value)
+        and value.__module__ == simulation.__name__
+        and not name.startswith("_")
     ]
     names += getattr(simulation, "PRIVATE", ())
     for name in names:
@@ -76,8 +85,17 @@ def replace(module: Any, simulation: ModuleType) -> None:
 
     table = module.__pyx_capi__
     signatures = {name: _capsule_name(table[name]) for name in names if name in table}
-    source = COMMON + "".join(_forwarder(name, ctypes.string_at(text).decode()) for name, text in signatures.items())
-    flags = ("-std=c++17", "-O1", "-fPIC", "-shared", f"-I{sysconfig.get_paths()['include']}", "-xc++")
+    source = COMMON + "".join(
+        _forwarder(name, ctypes.string_at(text).decode()) for name, text in signatures.items()
+    )
+    flags = (
+        "-std=c++17",
+        "-O1",
+        "-fPIC",
+        "-shared",
+        f"-I{sysconfig.get_paths()['include']}",
+        "-xc++",
+    )
     library = ctypes.PyDLL(str(emulator.built(source, flags)))
     library.set_module(ctypes.py_object(module))
     for name, signature in signatures.items():
@@ -86,9 +104,14 @@ def replace(module: Any, simulation: ModuleType) -> None:
 
 
 def _forwarder(name: str, signature: str) -> str:
-    """Return the C++ text of one function. Cython's own last parameters, such as that of optional arguments, are left out."""
+    """Return the C++ text of one function.
+
+    Cython's own last parameters, such as that of optional arguments, are left out.
+    """
     result, _, parameters = signature.removesuffix(")").partition("(")
-    types = [kind.strip() for kind in parameters.split(",") if "__pyx" not in kind and kind != "void"]
+    types = [
+        kind.strip() for kind in parameters.split(",") if "__pyx" not in kind and kind != "void"
+    ]
     return FUNCTION.format(
         name=name,
         result="PyObject*" if "*" in result else result.strip(),

@@ -19,7 +19,9 @@ def sort(dtype: np.dtype, data: int, keys: int, shape: Sequence[int]) -> None:
 
 def argsort(dtype: np.dtype, indices: int, data: int, keys: int, shape: Sequence[int]) -> None:
     def work() -> None:
-        array_at(indices, np.int64, shape)[...] = array_at(data, dtype, shape).argsort(kind="stable")
+        array_at(indices, np.int64, shape)[...] = array_at(data, dtype, shape).argsort(
+            kind="stable"
+        )
 
     calls.note("kernel", "thrust_argsort")
     if not calls.dry:

@@ -37,7 +37,10 @@ def allocate_pinned(size: int) -> int:
 
 def register(address: int, size: int) -> None:
     faults.refuse("host_register", Status.NOT_SUPPORTED)
-    if any(start < address + size and address < start + other.size for start, other in _pinned.copy().items()):
+    if any(
+        start < address + size and address < start + other.size
+        for start, other in _pinned.copy().items()
+    ):
         raise error(Status.ALREADY_REGISTERED)
     _pinned[address] = _Pinned(size, None)
 
@@ -79,14 +82,17 @@ class Rows(NamedTuple):
 
     def view(self) -> np.ndarray:
         find = memory.bytes_at if self.is_on_device() else memory.host_bytes
-        return np.ndarray((self.height, self.width), np.uint8, find(self.address, self.extent), 0, (self.pitch, 1))
+        return np.ndarray(
+            (self.height, self.width), np.uint8, find(self.address, self.extent), 0, (self.pitch, 1)
+        )
 
 
 def copy(to: Rows, source: Rows, kind: int, stream: int, is_async: bool) -> None:
     """Queue a copy.
 
-    Device memory and pinned memory are read and written late. Pageable memory is read before this returns, or written by then.
-    A synchronous copy waits for the stream, except between devices; but from pageable memory its bytes still arrive late.
+    Device memory and pinned memory are read and written late. Pageable memory is read before this
+    returns, or written by then. A synchronous copy waits for the stream, except between devices;
+    but from pageable memory its bytes still arrive late.
     """
     nbytes = to.width * to.height
     if nbytes == 0:

@@ -19,7 +19,9 @@ VERSION = "14.2"
 def folder() -> Path | None:
     """Return the folder that holds the packages of a wheel for this Python, or None."""
     for entry in (emulator.ROOT / "build/cupy", *map(Path, sys.path)):
-        is_for_this_python = PathFinder.find_spec("runtime", [str(entry / "cupy_backends/cuda/api")]) is not None
+        is_for_this_python = (
+            PathFinder.find_spec("runtime", [str(entry / "cupy_backends/cuda/api")]) is not None
+        )
         if is_for_this_python and any(entry.glob(f"cupy_cuda13x-{VERSION}.*.dist-info")):
             return entry
     return None

@@ -1,4 +1,6 @@
-"""Local SGD and DiLoCo against their laws: what equals synchronous training does so, and streaming is ten lines of numpy."""
+"""Local SGD and DiLoCo against their laws: what equals synchronous training does so, and streaming
+is ten lines of numpy.
+"""
 
 import numpy as np
 import pytest
@@ -22,7 +24,9 @@ EXACT = ["--dtype", "f64", "--hidden", "16", "--steps", "50", "--batch", "37"]
 
 
 def assert_alike(tmp_path, run, other):
-    np.testing.assert_allclose(final(tmp_path, run)["params"], final(tmp_path, other)["params"], rtol=1e-12, atol=1e-12)
+    np.testing.assert_allclose(
+        final(tmp_path, run)["params"], final(tmp_path, other)["params"], rtol=1e-12, atol=1e-12
+    )
 
 
 @pytest.mark.parametrize(
@@ -44,7 +48,13 @@ def test_agreeing_after_each_step_equals_synchronous_training(tmp_path, ranks, s
 
 
 @pytest.mark.parametrize(
-    "strategy", ["local:8", "diloco:7 --outer-lr 1 --outer-momentum 0 --fragments 3", "gossip:ring", "gossip:async"]
+    "strategy",
+    [
+        "local:8",
+        "diloco:7 --outer-lr 1 --outer-momentum 0 --fragments 3",
+        "gossip:ring",
+        "gossip:async",
+    ],
 )
 @pytest.mark.parametrize("optimizer", ["adamw", "momentum"])
 def test_a_single_replica_is_its_inner_optimizer(tmp_path, strategy, optimizer):
@@ -57,12 +67,20 @@ def test_a_single_replica_is_its_inner_optimizer(tmp_path, strategy, optimizer):
 def test_replicas_split_by_tensor_and_pipeline_agree_too(tmp_path):
     text = tmp_path / "text.txt"
     text.write_bytes(b"abcd efgh\n" * 300)
-    tiny = "--layers 1 --width 16 --heads 2 --context 8 --batch 12 --steps 6 --dtype f64 --optimizer sgd --lr 0.1 --tied"
+    tiny = (
+        "--layers 1 --width 16 --heads 2 --context 8 --batch 12 --steps 6 --dtype f64 --optimizer "
+        "sgd --lr 0.1 --tied"
+    )
     flags = ["--data", f"text:{text}", *tiny.split()]
     train(1, options(tmp_path, *flags, run="sync"))
     for mesh in ("dp=2,tp=2", "dp=2,pp=2"):
         train(4, options(tmp_path, *flags, "--strategy", "local:1", "--mesh", mesh, run=mesh))
-        np.testing.assert_allclose(final(tmp_path, mesh)["params"], final(tmp_path, "sync")["params"], rtol=1e-9, atol=1e-11)
+        np.testing.assert_allclose(
+            final(tmp_path, mesh)["params"],
+            final(tmp_path, "sync")["params"],
+            rtol=1e-9,
+            atol=1e-11,
+        )
 
 
 def reference(start, gradient, ranks, steps, lr, every, cuts, delay, alpha, outer_lr, mu):
@@ -94,8 +112,13 @@ def of_softmax(dataset, where, params, step, rank, ranks):
     scores = np.exp(x @ (weight if shape[0] == x.shape[1] else weight.T) + bias)
     error = scores / scores.sum(1, keepdims=True) - np.eye(10)[dataset.y_train[index]]
     flat = np.zeros_like(params)
-    for slot, values in zip(where.slots, (x.T @ error if shape[0] == x.shape[1] else error.T @ x, error.sum(0)), strict=True):
-        flat[slot.start : slot.stop] = values.reshape(-1) * ranks / 30  # a replica's gradient stands for all
+    for slot, values in zip(
+        where.slots,
+        (x.T @ error if shape[0] == x.shape[1] else error.T @ x, error.sum(0)),
+        strict=True,
+    ):
+        # a replica's gradient stands for all
+        flat[slot.start : slot.stop] = values.reshape(-1) * ranks / 30
     return flat
 
 
@@ -105,7 +128,16 @@ def of_softmax(dataset, where, params, step, rank, ranks):
 )
 def test_streaming_matches_a_single_process_reference(tmp_path, every, count, delay, alpha):
     flags = ["--model", "softmax", "--dtype", "f64", "--optimizer", "sgd", "--batch", "30"]
-    flags += ["--strategy", f"diloco:{every}", "--fragments", str(count), "--delay", str(delay), "--alpha", str(alpha)]
+    flags += [
+        "--strategy",
+        f"diloco:{every}",
+        "--fragments",
+        str(count),
+        "--delay",
+        str(delay),
+        "--alpha",
+        str(alpha),
+    ]
     chosen = options(tmp_path, *flags)
     steps = 40
     lr = 0.3
@@ -118,7 +150,11 @@ def test_streaming_matches_a_single_process_reference(tmp_path, every, count, de
         start = replica.params.copy()
         for step in range(steps):
             x, target, batch = batch_of(
-                dataset, from_options.batching(chosen), replica, step, np.empty((30, dataset.x_train.shape[-1]))
+                dataset,
+                from_options.batching(chosen),
+                replica,
+                step,
+                np.empty((30, dataset.x_train.shape[-1])),
             )
             train_step(replica, x, target, batch, step, lr)
         get_state(replica.state, DivergedReplicas).carrier.wait()
@@ -139,12 +175,25 @@ def test_streaming_matches_a_single_process_reference(tmp_path, every, count, de
 def test_fragments_cover_the_arrays_once_and_are_nearly_equal(count):
     where = layout({"weight": (784, 64), "bias": (64,), "scores": (64, 10), "last": (10,)})
     cut, fragments = fragment_layout(where, count)
-    assert [0, *(fragment.stop for fragment in fragments)] == [*(fragment.start for fragment in fragments), where.size]
+    assert [0, *(fragment.stop for fragment in fragments)] == [
+        *(fragment.start for fragment in fragments),
+        where.size,
+    ]
     assert max(fragment.stop - fragment.start for fragment in fragments) <= 1.1 * where.size / count
-    assert sum(slot.stop - slot.start for slot in cut.slots) == sum(slot.stop - slot.start for slot in where.slots)
-    assert all(any(fragment.start <= slot.start and slot.stop <= fragment.stop for fragment in fragments) for slot in cut.slots)
+    assert sum(slot.stop - slot.start for slot in cut.slots) == sum(
+        slot.stop - slot.start for slot in where.slots
+    )
+    assert all(
+        any(fragment.start <= slot.start and slot.stop <= fragment.stop for fragment in fragments)
+        for slot in cut.slots
+    )
 
 
 def test_fragments_are_whole_rows_so_that_there_are_no_more_than_rows():
     where = layout({"weight": (3, 64), "scalar": ()})
-    assert fragment_layout(where, 900)[1] == [slice(0, 64), slice(64, 128), slice(128, 192), slice(192, where.size)]
+    assert fragment_layout(where, 900)[1] == [
+        slice(0, 64),
+        slice(64, 128),
+        slice(128, 192),
+        slice(192, where.size),
+    ]

@@ -1,4 +1,6 @@
-"""Push-sum: the weighted sum of replicas is conserved, each part of a batch counts once, and a slow rank computes fewer parts."""
+"""Push-sum: the weighted sum of replicas is conserved, each part of a batch counts once, and a slow
+rank computes fewer parts.
+"""
 
 import threading
 import time
@@ -56,7 +58,10 @@ def test_the_weighted_sum_is_conserved_however_often_each_rank_sends(ranks):
 
 
 def slow_rank_0(monkeypatch, factor, parts):
-    """Give each rank a made-up clock, on which a part takes 1 s, and on rank 0 `factor` s. parts: gets (rank, step, part) of each."""
+    """Give each rank a made-up clock, on which a part takes 1 s, and on rank 0 `factor` s.
+
+    parts: gets (rank, step, part) of each.
+    """
     inner = training.batch_of
     clocks = Counter()
 
@@ -72,21 +77,32 @@ def slow_rank_0(monkeypatch, factor, parts):
 
 
 def test_each_part_is_made_once_and_counts_alike_and_a_slow_rank_makes_fewer(tmp_path, monkeypatch):
-    """The optimizer adds the learning rate, so that parameters say how much all parts have changed them."""
+    """The optimizer adds the learning rate, so that parameters say how much all parts have changed
+    them.
+    """
 
     def count(params, grads, state, step, lr, scale):
         params += lr
 
-    monkeypatch.setattr(build, "build_optimizer", lambda *arguments: Optimizer("sgd", lambda params: {}, count))
+    monkeypatch.setattr(
+        build, "build_optimizer", lambda *arguments: Optimizer("sgd", lambda params: {}, count)
+    )
     computed = []
     steps = 50
     ranks = 4
     slow_rank_0(monkeypatch, 4, computed)
     flags = f"--model softmax --dtype f64 --steps {steps} --lr 0.5 --strategy gossip:async".split()
-    initial = threads.run(1, lambda comm: new_replica(options(tmp_path, *flags), load(options(tmp_path), comm), comm).params)[0]
+    initial = threads.run(
+        1,
+        lambda comm: (
+            new_replica(options(tmp_path, *flags), load(options(tmp_path), comm), comm).params
+        ),
+    )[0]
     train(ranks, options(tmp_path, *flags))
     np.testing.assert_allclose(final(tmp_path)["params"] - initial, 0.5 * steps)
-    assert sorted(entry[1:] for entry in computed) == [(step, part) for step in range(steps) for part in range(ranks)]
+    assert sorted(entry[1:] for entry in computed) == [
+        (step, part) for step in range(steps) for part in range(ranks)
+    ]
     parts = Counter(rank for rank, *_ in computed)
     assert 2 * parts[0] < min(parts[rank] for rank in range(1, ranks))
 
@@ -103,22 +119,44 @@ def test_parts_are_assigned_so_that_replicas_finish_together():
 
 
 def test_gossip_works_without_a_background_thread(tmp_path, monkeypatch):
-    """As with an MPI that does not support threads; also after a warm-up, and with 16-bit parameters."""
+    """As with an MPI that does not support threads; also after a warm-up, and with 16-bit
+    parameters.
+    """
     monkeypatch.setattr(ThreadTransport, "serves_threads", lambda transport: False)
-    flags = "--hidden 16 --optimizer adam --lr 0.01 --dtype bf16 --epochs 4 --strategy gossip:async --strategy-warmup-steps 10"
+    flags = (
+        "--hidden 16 --optimizer adam --lr 0.01 --dtype bf16 --epochs 4 --strategy gossip:async "
+        "--strategy-warmup-steps 10"
+    )
     assert train(3, options(tmp_path, *flags.split()))["test_accuracy"] > 0.85
 
 
 @pytest.mark.slow
 def test_push_sum_learns_the_digits_as_well_as_sync(tmp_path):
-    flags = ["--hidden", "32", "--optimizer", "momentum", "--lr", "0.1", "--lr-schedule", "cosine", "--epochs", "12"]
-    sync, gossip = (train(4, options(tmp_path, *flags, "--strategy", name, run=name)) for name in ("sync", "gossip:async"))
-    assert gossip["test_accuracy"] > sync["test_accuracy"] - 0.02  # which varies by 0.005 with who meets whom
+    flags = [
+        "--hidden",
+        "32",
+        "--optimizer",
+        "momentum",
+        "--lr",
+        "0.1",
+        "--lr-schedule",
+        "cosine",
+        "--epochs",
+        "12",
+    ]
+    sync, gossip = (
+        train(4, options(tmp_path, *flags, "--strategy", name, run=name))
+        for name in ("sync", "gossip:async")
+    )
+    # which varies by 0.005 with who meets whom
+    assert gossip["test_accuracy"] > sync["test_accuracy"] - 0.02
 
 
 def test_a_run_resumes_on_any_ranks_with_each_replicas_own_moments(tmp_path):
     flags = ["--hidden", "16", "--optimizer", "momentum", "--lr", "0.1", "--resume", "auto"]
-    for i, (ranks, name) in enumerate([(4, "gossip:async"), (3, "gossip:async"), (2, "sync"), (2, "gossip:async")], start=1):
+    for i, (ranks, name) in enumerate(
+        [(4, "gossip:async"), (3, "gossip:async"), (2, "sync"), (2, "gossip:async")], start=1
+    ):
         chosen = options(tmp_path, *flags, "--strategy", name, "--epochs", str(3 * i))
         assert train(ranks, chosen)["test_accuracy"] > 0.85
         moments = own(tmp_path / "run", "optimizer.momentum")
@@ -128,8 +166,22 @@ def test_a_run_resumes_on_any_ranks_with_each_replicas_own_moments(tmp_path):
 
 
 def test_losses_of_all_steps_are_those_of_the_global_batch(tmp_path):
-    flags = ["--model", "softmax", "--steps", "30", "--dtype", "f64", "--optimizer", "sgd", "--lr", "1e-12"]
-    sync, gossip = (train(3, options(tmp_path, *flags, "--strategy", name, run=name)) for name in ("sync", "gossip:async"))
+    flags = [
+        "--model",
+        "softmax",
+        "--steps",
+        "30",
+        "--dtype",
+        "f64",
+        "--optimizer",
+        "sgd",
+        "--lr",
+        "1e-12",
+    ]
+    sync, gossip = (
+        train(3, options(tmp_path, *flags, "--strategy", name, run=name))
+        for name in ("sync", "gossip:async")
+    )
     np.testing.assert_allclose(sync["epoch_losses"], gossip["epoch_losses"], rtol=1e-9)
 
 
@@ -150,11 +202,20 @@ def test_all_ranks_raise_one_replicas_error_and_can_start_again(tmp_path, monkey
             if comm.rank == 0:
                 faulty.setattr(WholeGradients, "filled", filled)
             comm.barrier()
-            with pytest.raises(NonFiniteError, match="the gradient of linear1.weight became nan in step"):
-                fit(options(tmp_path, "--hidden", "16", "--steps", "60", "--strategy", "gossip:async"), comm)
+            with pytest.raises(
+                NonFiniteError, match="the gradient of linear1.weight became nan in step"
+            ):
+                fit(
+                    options(
+                        tmp_path, "--hidden", "16", "--steps", "60", "--strategy", "gossip:async"
+                    ),
+                    comm,
+                )
             comm.barrier()
         comm.barrier()
-        return fit(options(tmp_path, "--strategy", "gossip:async", "--steps", "20", run="again"), comm)["steps"]
+        return fit(
+            options(tmp_path, "--strategy", "gossip:async", "--steps", "20", run="again"), comm
+        )["steps"]
 
     assert threads.run(4, program) == [20] * 4
 

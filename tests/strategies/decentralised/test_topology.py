@@ -28,7 +28,10 @@ def test_senders_and_receivers_match(name):
         for rank, own_peers in enumerate(all_peers):
             assert all(peer.source != rank and peer.to != rank for peer in own_peers)
             assert sorted(peer.to for peer in own_peers) == sorted(
-                other for other, theirs in enumerate(all_peers) for peer in theirs if peer.source == rank
+                other
+                for other, theirs in enumerate(all_peers)
+                for peer in theirs
+                if peer.source == rank
             )
 
 
@@ -52,13 +55,18 @@ def test_one_peer_exponential_gives_the_exact_mean_after_log2_rounds():
 def test_the_gap_of_a_ring_is_that_of_theory_and_every_topology_has_one():
     for ranks in range(3, 65):
         second = (1 + 2 * np.cos(2 * np.pi / ranks)) / 3
-        assert spectral_gap(TOPOLOGIES["ring"], ranks) == pytest.approx(1 - abs(second) if ranks > 3 else 1.0)
+        assert spectral_gap(TOPOLOGIES["ring"], ranks) == pytest.approx(
+            1 - abs(second) if ranks > 3 else 1.0
+        )
     for name, topology in TOPOLOGIES.items():
         assert all(0 < spectral_gap(topology, ranks) <= 1 for ranks in (2, 3, 6, 16, 33)), name
 
 
 def test_random_pairs_differ_by_round_and_seed_and_are_pairs():
-    rounds = [TOPOLOGIES["matching"].round(9, number, seed)[1].sources for number, seed in ((0, 0), (1, 0), (0, 1), (0, 0))]
+    rounds = [
+        TOPOLOGIES["matching"].round(9, number, seed)[1].sources
+        for number, seed in ((0, 0), (1, 0), (0, 1), (0, 0))
+    ]
     assert rounds[0].tolist() == rounds[3].tolist()
     assert len({tuple(sources.tolist()) for sources in rounds}) == 3
     for sources in rounds:

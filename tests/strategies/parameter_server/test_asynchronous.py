@@ -1,6 +1,8 @@
-"""Asynchronous parameter servers: every part of a batch counts once, and parameters lack no more than the bound allows.
+"""Asynchronous parameter servers: every part of a batch counts once, and parameters lack no more
+than the bound allows.
 
-Servers log their actions during training, and `checked` verifies the log afterwards, without the servers' code.
+Servers log their actions during training, and `checked` verifies the log afterwards, without the
+servers' code.
 """
 
 import time
@@ -26,12 +28,27 @@ pytestmark = pytest.mark.usefixtures("clean_environment")
 __all__ = ["way"]  # a fixture
 
 
-@pytest.mark.parametrize("ranks, servers, mode", [(2, 1, "async"), (3, 2, "ssp:1 --overlap always")])
-@pytest.mark.parametrize("more", ["--optimizer sgd --clip-norm 0.5", "--optimizer adamw --class-weights balanced"])
+@pytest.mark.parametrize(
+    "ranks, servers, mode", [(2, 1, "async"), (3, 2, "ssp:1 --overlap always")]
+)
+@pytest.mark.parametrize(
+    "more", ["--optimizer sgd --clip-norm 0.5", "--optimizer adamw --class-weights balanced"]
+)
 def test_a_single_worker_is_training_on_one_rank(tmp_path, way, ranks, servers, mode, more):
     flags = [*EXACT, *more.split()]
     train(1, options(tmp_path, *flags, run="one"))
-    train(ranks, options(tmp_path, *flags, "--servers", str(servers), "--strategy", *f"ps:{mode}".split(), run="ps"))
+    train(
+        ranks,
+        options(
+            tmp_path,
+            *flags,
+            "--servers",
+            str(servers),
+            "--strategy",
+            *f"ps:{mode}".split(),
+            run="ps",
+        ),
+    )
     assert_alike(tmp_path, "ps", "one")
 
 
@@ -62,8 +79,10 @@ def logs(monkeypatch):
 
 
 def checked(log, workers, steps, lr):
-    """Assert that one server took each part once, and at the right rate. Return for how many steps it was ahead at most: the
-    parameters that it gave for a step t lacked gradients of step t - that number.
+    """Assert that one server took each part once, and at the right rate.
+
+    Return for how many steps it was ahead at most: the parameters that it gave for a step t lacked
+    gradients of step t - that number.
     """
     taken = Counter()
     since = {}
@@ -72,7 +91,9 @@ def checked(log, workers, steps, lr):
     for action, worker, value in log:
         if action == "answered" and value >= 0:
             since[worker] = 0
-            ahead = max(ahead, value - next(step for step in range(steps + 1) if taken[step] < workers))
+            ahead = max(
+                ahead, value - next(step for step in range(steps + 1) if taken[step] < workers)
+            )
         elif action == "took":
             taken[value] += 1
             expected_rate = lr / max(workers, 1 + since.pop(worker))
@@ -84,7 +105,10 @@ def checked(log, workers, steps, lr):
 
 
 def slowed(monkeypatch, seconds, seen=None):
-    """Rank 0 takes so much longer for each part. seen: gets (step, parameters) of each part as it begins."""
+    """Rank 0 takes so much longer for each part.
+
+    seen: gets (step, parameters) of each part as it begins.
+    """
     inner = training.batch_of
 
     def batch_of(dataset, chosen, replica, at, rows):
@@ -98,20 +122,29 @@ def slowed(monkeypatch, seconds, seen=None):
 
 
 @pytest.mark.parametrize("mode, bound", [("ssp:2", 2), ("async", None)])
-def test_each_part_counts_once_and_the_bound_is_reached_but_never_exceeded(tmp_path, way, monkeypatch, logs, mode, bound):
+def test_each_part_counts_once_and_the_bound_is_reached_but_never_exceeded(
+    tmp_path, way, monkeypatch, logs, mode, bound
+):
     """The optimizer counts, so that parameters say themselves how many gradients they have."""
 
     def count(params, grads, state, step, lr, scale):
         params += 1
 
-    monkeypatch.setattr(build, "build_optimizer", lambda *arguments: Optimizer("sgd", lambda params: {}, count))
+    monkeypatch.setattr(
+        build, "build_optimizer", lambda *arguments: Optimizer("sgd", lambda params: {}, count)
+    )
     seen = []
     steps = 30
     workers = 3
     slowed(monkeypatch, 0.03, seen)
     flags = f"--model softmax --dtype f64 --steps {steps} --lr 0.5 --strategy ps:{mode} --servers 2".split()
     chosen = options(tmp_path, *flags)
-    initial = threads.run(1, lambda comm: new_replica(options(tmp_path, *flags[:4]), load(chosen, comm), comm).params.copy())[0]
+    initial = threads.run(
+        1,
+        lambda comm: new_replica(
+            options(tmp_path, *flags[:4]), load(chosen, comm), comm
+        ).params.copy(),
+    )[0]
     train(workers + 2, chosen)
     np.testing.assert_allclose(final(tmp_path)["params"] - initial, workers * steps)
     ahead = [checked(log, workers, steps, 0.5) for log in logs.values()]
@@ -120,18 +153,27 @@ def test_each_part_counts_once_and_the_bound_is_reached_but_never_exceeded(tmp_p
         assert max(ahead) > 2
     else:
         assert max(ahead) == bound
-        assert all((params - initial).round().min() >= workers * (step - bound) for step, params in seen)
+        assert all(
+            (params - initial).round().min() >= workers * (step - bound) for step, params in seen
+        )
     parts = Counter(worker for action, worker, _ in logs[workers] if action == "took")
     assert parts[0] < min(parts[1], parts[2])
 
 
-@pytest.mark.parametrize("more", ["ps:async", "ps:ssp:2 --servers 2", "ps:async --compress int8 --compress-smallest 100"])
+@pytest.mark.parametrize(
+    "more", ["ps:async", "ps:ssp:2 --servers 2", "ps:async --compress int8 --compress-smallest 100"]
+)
 def test_asynchronous_servers_learn_and_resume(tmp_path, more):
     flags = f"--hidden 16 --lr 0.01 --strategy {more} --resume auto".split()
     for steps in (40, 75):
         summary = train(4, options(tmp_path, *flags, "--steps", str(steps)))
     assert summary["test_accuracy"] > 0.85
-    assert train(2, options(tmp_path, *flags[:4], "--resume", "auto", "--steps", "90"))["test_accuracy"] > 0.85
+    assert (
+        train(2, options(tmp_path, *flags[:4], "--resume", "auto", "--steps", "90"))[
+            "test_accuracy"
+        ]
+        > 0.85
+    )
 
 
 @pytest.mark.parametrize("more", ["--hidden 16", "--model softmax --servers 2"])
@@ -147,8 +189,22 @@ def test_workers_may_have_rounded_parameters_but_servers_keep_all_bits(tmp_path,
 
 
 def test_losses_of_all_steps_are_those_of_the_global_batch(tmp_path):
-    flags = ["--model", "softmax", "--steps", "30", "--dtype", "f64", "--optimizer", "sgd", "--lr", "1e-12"]
-    sync, served = (train(4, options(tmp_path, *flags, "--strategy", name, run=name)) for name in ("sync", "ps:async"))
+    flags = [
+        "--model",
+        "softmax",
+        "--steps",
+        "30",
+        "--dtype",
+        "f64",
+        "--optimizer",
+        "sgd",
+        "--lr",
+        "1e-12",
+    ]
+    sync, served = (
+        train(4, options(tmp_path, *flags, "--strategy", name, run=name))
+        for name in ("sync", "ps:async")
+    )
     np.testing.assert_allclose(sync["epoch_losses"], served["epoch_losses"], rtol=1e-9)
 
 
@@ -183,7 +239,9 @@ def unreadable(monkeypatch):
         (unreadable, OSError, "the disk is gone"),
     ],
 )
-def test_all_ranks_raise_one_workers_error_and_can_start_again(tmp_path, way, fault, kind, words, monkeypatch):
+def test_all_ranks_raise_one_workers_error_and_can_start_again(
+    tmp_path, way, fault, kind, words, monkeypatch
+):
     """No message of the first run may be left for the second."""
     flags = ["--hidden", "16", "--strategy", "ps:ssp:1", "--servers", "2"]
 
@@ -197,7 +255,9 @@ def test_all_ranks_raise_one_workers_error_and_can_start_again(tmp_path, way, fa
                 fit(options(tmp_path, *flags, "--steps", "60"), comm)
             comm.barrier()
         comm.barrier()
-        return str(raised.value), fit(options(tmp_path, *flags, "--steps", "20", run="again"), comm)["steps"]
+        return str(raised.value), fit(
+            options(tmp_path, *flags, "--steps", "20", run="again"), comm
+        )["steps"]
 
     for message, steps in threads.run(5, program):
         assert words in message
@@ -208,4 +268,9 @@ def test_a_rank_that_fails_otherwise_releases_the_others(tmp_path, way, monkeypa
     for where, name in ((training, "batch_of"), (Server, "_update")):
         with monkeypatch.context() as faulty, pytest.raises(ZeroDivisionError):
             faulty.setattr(where, name, lambda *arguments: 1 / 0)
-            train(4, options(tmp_path, "--hidden", "16", "--steps", "20", "--strategy", "ps:async", run=name))
+            train(
+                4,
+                options(
+                    tmp_path, "--hidden", "16", "--steps", "20", "--strategy", "ps:async", run=name
+                ),
+            )

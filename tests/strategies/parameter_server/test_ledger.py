@@ -19,7 +19,10 @@ def cut(rng, servers):
     ends = sorted(rng.choices(range(SIZE + 1), k=2 * servers - 1))
     runs = [slice(*ends) for ends in zip([0, *ends], [*ends, SIZE], strict=True)]
     rng.shuffle(runs)
-    return {10 + i: [Piece(run, slice(7, 7 + run.stop - run.start)) for run in runs[2 * i : 2 * i + 2]] for i in range(servers)}
+    return {
+        10 + i: [Piece(run, slice(7, 7 + run.stop - run.start)) for run in runs[2 * i : 2 * i + 2]]
+        for i in range(servers)
+    }
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -36,7 +39,10 @@ def test_failures_neither_lose_nor_repeat_a_gradient(seed):
             for server, own in pieces.items():
                 if last or rng.random() < 0.6:
                     for piece in ledger.missing(task, own):
-                        assert piece.shard.stop - piece.shard.start == piece.flat.stop - piece.flat.start
+                        assert (
+                            piece.shard.stop - piece.shard.start
+                            == piece.flat.stop - piece.flat.start
+                        )
                         counts[task.step - 5, task.part, piece.flat] += 1
                     applied[server][task] = figures[task]
         fresh = Ledger()
@@ -44,4 +50,8 @@ def test_failures_neither_lose_nor_repeat_a_gradient(seed):
         ledger = fresh
     assert (counts == 1).all()
     assert not list(ledger.remaining())
-    assert ledger.done == {BatchPart(5 + i, part): figures[BatchPart(5 + i, part)] for i in range(STEPS) for part in range(PARTS)}
+    assert ledger.done == {
+        BatchPart(5 + i, part): figures[BatchPart(5 + i, part)]
+        for i in range(STEPS)
+        for part in range(PARTS)
+    }

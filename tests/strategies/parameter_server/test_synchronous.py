@@ -1,4 +1,6 @@
-"""A parameter server in which workers wait for each other: it is synchronous training, on any number of servers."""
+"""A parameter server in which workers wait for each other: it is synchronous training, on any
+number of servers.
+"""
 
 from collections import Counter
 
@@ -64,7 +66,10 @@ def test_buckets_are_divided_without_gap_or_overlap(servers):
     by_server = divide_buckets(buckets, servers)
     for i, bucket in enumerate(buckets):
         pieces = [pieces[i] for pieces in by_server]
-        assert [bucket.start, *(piece.stop for piece in pieces)] == [*(piece.start for piece in pieces), bucket.stop]
+        assert [bucket.start, *(piece.stop for piece in pieces)] == [
+            *(piece.start for piece in pieces),
+            bucket.stop,
+        ]
         assert all(piece.start % 16 == 0 or piece.start == piece.stop for piece in pieces)
 
 
@@ -87,13 +92,36 @@ def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, compress):
 
 def test_a_run_resumes_with_other_servers_or_without(tmp_path):
     """Each run continues the one before, and all do what one rank does."""
-    flags = ["--dtype", "f64", "--hidden", "16", "--optimizer", "adamw", "--batch", "37", "--resume", "auto"]
-    chain = [(4, "ps --servers 2"), (4, "ps --servers 3"), (2, "sync"), (2, "ps"), (3, "sync --zero 1"), (5, "ps --servers 2")]
+    flags = [
+        "--dtype",
+        "f64",
+        "--hidden",
+        "16",
+        "--optimizer",
+        "adamw",
+        "--batch",
+        "37",
+        "--resume",
+        "auto",
+    ]
+    chain = [
+        (4, "ps --servers 2"),
+        (4, "ps --servers 3"),
+        (2, "sync"),
+        (2, "ps"),
+        (3, "sync --zero 1"),
+        (5, "ps --servers 2"),
+    ]
     for i, (ranks, strategy) in enumerate(chain, start=1):
-        train(ranks, options(tmp_path, *flags, "--steps", str(10 * i), "--strategy", *strategy.split()))
+        train(
+            ranks,
+            options(tmp_path, *flags, "--steps", str(10 * i), "--strategy", *strategy.split()),
+        )
     train(1, options(tmp_path, *flags, "--steps", str(10 * len(chain)), run="one"))
     for name, array in final(tmp_path).items():
-        np.testing.assert_allclose(array, final(tmp_path, "one")[name], rtol=1e-11, atol=1e-12, err_msg=name)
+        np.testing.assert_allclose(
+            array, final(tmp_path, "one")[name], rtol=1e-11, atol=1e-12, err_msg=name
+        )
 
 
 def test_residuals_outlive_a_change_of_servers(tmp_path):
@@ -101,7 +129,9 @@ def test_residuals_outlive_a_change_of_servers(tmp_path):
     coded = "--compress topk:0.1 --compress-smallest 1"
     flags = f"--hidden 16 {coded} --optimizer sgd --lr 1e-9 --strategy ps".split()
     train(4, options(tmp_path, *flags, "--steps", "5"))
-    before = np.mean([opened(tmp_path / "run").whole(f"memory.{rank}", 0) for rank in range(3)], axis=0)
+    before = np.mean(
+        [opened(tmp_path / "run").whole(f"memory.{rank}", 0) for rank in range(3)], axis=0
+    )
     assert before.any()
     chosen = options(tmp_path, *flags, "--servers", "2", "--steps", "5", "--resume", "auto")
     seen = []
@@ -149,8 +179,14 @@ REFUSED = [
     ("ps --compress int8 --compress-layers a=none", "does not work with --compress-layers a=none"),
     ("ps --compress int8 --compress-warmup-steps 3", "needs --compress-warmup-steps 0"),
     ("ps:async --find-lr", "does not work with --find-lr"),
-    ("ps --elastic shrink --compress int8", "with --elastic shrink needs --compress none, got --compress int8"),
-    ("ps:ssp:4 --elastic shrink --compress int8", "with --elastic shrink needs --compress none, got --compress int8"),
+    (
+        "ps --elastic shrink --compress int8",
+        "with --elastic shrink needs --compress none, got --compress int8",
+    ),
+    (
+        "ps:ssp:4 --elastic shrink --compress int8",
+        "with --elastic shrink needs --compress none, got --compress int8",
+    ),
 ]
 
 
@@ -169,7 +205,9 @@ def test_incompatible_options_are_refused_in_one_line(flags, words):
         (5, "--servers 2 --batch 2", "--batch 2 is smaller than the number of ranks, 3"),
     ],
 )
-def test_ranks_that_do_not_suffice_are_refused_before_any_file_is_written(tmp_path, ranks, flags, words):
+def test_ranks_that_do_not_suffice_are_refused_before_any_file_is_written(
+    tmp_path, ranks, flags, words
+):
     with pytest.raises(UsageError) as refused:
         checks.require_mesh(options(tmp_path, "--strategy", "ps", *flags.split()), ranks)
     assert words in str(refused.value)
@@ -177,4 +215,19 @@ def test_ranks_that_do_not_suffice_are_refused_before_any_file_is_written(tmp_pa
 
 
 def test_a_batch_of_one_sample_a_worker_is_enough(tmp_path):
-    train(5, options(tmp_path, "--batch", "2", "--steps", "3", "--model", "softmax", "--strategy", "ps", "--servers", "3"))
+    train(
+        5,
+        options(
+            tmp_path,
+            "--batch",
+            "2",
+            "--steps",
+            "3",
+            "--model",
+            "softmax",
+            "--strategy",
+            "ps",
+            "--servers",
+            "3",
+        ),
+    )

@@ -1,4 +1,6 @@
-"""Ranges found in training are the same bits on all ranks, whatever their number, and after a resume."""
+"""Ranges found in training are the same bits on all ranks, whatever their number, and after a
+resume.
+"""
 
 import numpy as np
 import pytest
@@ -40,11 +42,18 @@ def steps(chosen, batches):
     return program
 
 
-@pytest.mark.parametrize("flags", [[], ["--compress", "reproducible"], ["--batch", "48", "--micro-batches", "2", "--zero", "2"]])
+@pytest.mark.parametrize(
+    "flags",
+    [[], ["--compress", "reproducible"], ["--batch", "48", "--micro-batches", "2", "--zero", "2"]],
+)
 def test_ranges_are_the_same_bits_on_all_ranks(tmp_path, flags):
-    """The range of the data is exact on any number of ranks, and with --compress reproducible those of other layers are too."""
+    """The range of the data is exact on any number of ranks, and with --compress reproducible those
+    of other layers are too.
+    """
     batches = np.random.default_rng(0).normal(size=(5, 48, 64)).astype(np.float32)
-    every = [threads.run(ranks, steps(options(tmp_path, *MLP, *flags), batches)) for ranks in (1, 2, 3)]
+    every = [
+        threads.run(ranks, steps(options(tmp_path, *MLP, *flags), batches)) for ranks in (1, 2, 3)
+    ]
     for by_rank in every:
         assert all(ranges == by_rank[0] for ranges in by_rank)
         assert by_rank[0]["linear1.weight"] == every[0][0]["linear1.weight"]
@@ -52,13 +61,18 @@ def test_ranges_are_the_same_bits_on_all_ranks(tmp_path, flags):
     below = -batches[0].min()
     above = batches[0].max()
     for x in batches[1:]:
-        below, above = (old + np.float32(0.1) * (new - old) for old, new in ((below, -x.min()), (above, x.max())))
+        below, above = (
+            old + np.float32(0.1) * (new - old)
+            for old, new in ((below, -x.min()), (above, x.max()))
+        )
     assert every[0][0]["linear1.weight"] == [below, above]
 
 
 def state(folder):
     checkpoint = format.read(resume.newest(folder))[1]
-    return {name: x.tobytes() for name, x in checkpoint.arrays.items()}, checkpoint.meta["strategy"].get("ranges")
+    return {name: x.tobytes() for name, x in checkpoint.arrays.items()}, checkpoint.meta[
+        "strategy"
+    ].get("ranges")
 
 
 @pytest.mark.parametrize(
@@ -101,9 +115,21 @@ def test_any_mesh_trains_the_same_model(tmp_path, text, form, ranks, mesh):  # n
     "flags, error, words",
     [
         (["--quantize", "int4:50"], UsageError, "one of int8, int4, int4:32, int4:128"),
-        (["--quantize", "int8", "--dtype", "bf16"], UsageError, "needs --dtype f32 or f64, got --dtype bf16"),
-        (["--quantize", "int8", "--strategy", "local:4"], UsageError, "needs --strategy sync.*int4 needs none"),
-        (["--quantize", "int8", "--model", "tests.train.mine:model"], UsageError, "only built-in models"),
+        (
+            ["--quantize", "int8", "--dtype", "bf16"],
+            UsageError,
+            "needs --dtype f32 or f64, got --dtype bf16",
+        ),
+        (
+            ["--quantize", "int8", "--strategy", "local:4"],
+            UsageError,
+            "needs --strategy sync.*int4 needs none",
+        ),
+        (
+            ["--quantize", "int8", "--model", "tests.train.mine:model"],
+            UsageError,
+            "only built-in models",
+        ),
         (["--quantize", "int8", "--lr", "1e38", "--optimizer", "sgd"], NonFiniteError, "infin|nan"),
     ],
 )
@@ -114,5 +140,7 @@ def test_invalid_options_are_refused(tmp_path, flags, error, words):
 
 def test_a_run_resumes_only_with_the_same_rounding(tmp_path):
     train(1, options(tmp_path, *MLP, "--steps", "2"))
-    with pytest.raises(CheckpointError, match="was made with --quantize int8, but this run has no --quantize"):
+    with pytest.raises(
+        CheckpointError, match="was made with --quantize int8, but this run has no --quantize"
+    ):
         train(1, options(tmp_path, "--hidden", "16", "--steps", "4", "--resume", "auto"))

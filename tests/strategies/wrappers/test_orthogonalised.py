@@ -1,4 +1,6 @@
-"""Muon on ranks: each hidden matrix is worked on once in the job, and all have the parameters of one process."""
+"""Muon on ranks: each hidden matrix is worked on once in the job, and all have the parameters of
+one process.
+"""
 
 import numpy as np
 import pytest
@@ -15,7 +17,10 @@ from tests.train.test_loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
-TINY = "--layers 1 --width 16 --heads 2 --context 8 --batch 12 --steps 6 --dtype f64 --optimizer muon --lr 0.01 --clip-norm 0.5"
+TINY = (
+    "--layers 1 --width 16 --heads 2 --context 8 --batch 12 --steps 6 --dtype f64 --optimizer muon "
+    "--lr 0.01 --clip-norm 0.5"
+)
 
 
 @pytest.fixture
@@ -30,11 +35,19 @@ def assert_alike(tmp_path, run, other="one"):
     assert actual.keys() == expected.keys() or "local" in run
     for name, array in expected.items():
         if name in actual:
-            np.testing.assert_allclose(actual[name], array, rtol=0, atol=1e-10 * np.abs(array).max(), err_msg=f"{run}: {name}")
+            np.testing.assert_allclose(
+                actual[name],
+                array,
+                rtol=0,
+                atol=1e-10 * np.abs(array).max(),
+                err_msg=f"{run}: {name}",
+            )
 
 
 @pytest.mark.slow
-def test_any_mesh_gives_the_parameters_of_one_process_and_works_on_each_matrix_once(tmp_path, text, monkeypatch):
+def test_any_mesh_gives_the_parameters_of_one_process_and_works_on_each_matrix_once(
+    tmp_path, text, monkeypatch
+):
     calls = []
     plain = orthogonal.orthogonalised
     monkeypatch.setattr(orthogonal, "orthogonalised", lambda x: calls.append(x.shape) or plain(x))
@@ -58,7 +71,11 @@ def test_any_mesh_gives_the_parameters_of_one_process_and_works_on_each_matrix_o
 
 def test_muon_resumes_on_another_mesh(tmp_path, text):
     train(1, options(tmp_path, *text, run="one"))
-    for steps, ranks, more in (("2", 3, "--zero 2"), ("4", 2, "--mesh tp=2"), ("6", 4, "--mesh dp=2,pp=2 --zero 1")):
+    for steps, ranks, more in (
+        ("2", 3, "--zero 2"),
+        ("4", 2, "--mesh tp=2"),
+        ("6", 4, "--mesh dp=2,pp=2 --zero 1"),
+    ):
         train(ranks, options(tmp_path, *text, "--steps", steps, "--resume", "auto", *more.split()))
     assert_alike(tmp_path, "run")
 
@@ -85,13 +102,20 @@ def test_the_strategy_equals_the_public_optimizer(tmp_path):
     for run, more in (("named", "--zero 1"), ("summed", "--compress reproducible --dtype f32")):
         train(2, options(tmp_path, *flags, "--optimizer", "muon", *more.split(), run=run))
     assert_alike(tmp_path, "named")
-    np.testing.assert_allclose(final(tmp_path, "summed")["params"], final(tmp_path, "one")["params"], atol=1e-4)
+    np.testing.assert_allclose(
+        final(tmp_path, "summed")["params"], final(tmp_path, "one")["params"], atol=1e-4
+    )
 
 
-@pytest.mark.parametrize("more", ["--compress reproducible", "--dtype bf16", "--dtype f16 --zero 2", "--compress int8 --zero 1"])
+@pytest.mark.parametrize(
+    "more",
+    ["--compress reproducible", "--dtype bf16", "--dtype f16 --zero 2", "--compress int8 --zero 1"],
+)
 def test_copies_stay_alike_with_other_strategies(tmp_path, more):
     """Replicas are compared at each epoch's end."""
-    flags = f"--hidden 32,32 --epochs 2 --optimizer muon --lr 0.03 --compress-smallest 1 {more}".split()
+    flags = (
+        f"--hidden 32,32 --epochs 2 --optimizer muon --lr 0.03 --compress-smallest 1 {more}".split()
+    )
     assert train(3, options(tmp_path, *flags))["test_accuracy"] > 0.85
 
 
@@ -105,12 +129,18 @@ def test_hidden_matrices_are_those_between_the_first_and_the_last_layer(text):
         ("block1/hidden/up.weight", (64, 16)),
         ("block1/hidden/down.weight", (64, 16)),
     ]
-    assert all(matrix.where.stop - matrix.where.start == np.prod(matrix.shape) and matrix.first == 0 for matrix in hidden)
+    assert all(
+        matrix.where.stop - matrix.where.start == np.prod(matrix.shape) and matrix.first == 0
+        for matrix in hidden
+    )
 
 
 def test_segments_are_split_between_matrices_and_the_rest():
     """A shard of two runs; the second matrix is the rear half of one that two ranks split."""
-    hidden = [HiddenMatrix("a", (2, 4), slice(16, 24)), HiddenMatrix("b", (4, 4), slice(32, 40), first=8)]
+    hidden = [
+        HiddenMatrix("a", (2, 4), slice(16, 24)),
+        HiddenMatrix("b", (4, 4), slice(32, 40), first=8),
+    ]
     places = [
         UpdateSlices(*[slice(0, 20)] * 3, slice(0, 20)),
         UpdateSlices(slice(100, 120), slice(20, 40), slice(20, 40), slice(20, 40)),
@@ -123,7 +153,10 @@ def test_segments_are_split_between_matrices_and_the_rest():
         },
         {Elements(1, 8, 16): UpdateSlices(slice(112, 120), *[slice(32, 40)] * 3)},
     ]
-    assert rest == [UpdateSlices(*[slice(0, 16)] * 4), UpdateSlices(slice(104, 112), *[slice(24, 32)] * 3)]
+    assert rest == [
+        UpdateSlices(*[slice(0, 16)] * 4),
+        UpdateSlices(slice(104, 112), *[slice(24, 32)] * 3),
+    ]
 
 
 def test_a_model_without_hidden_matrices_is_refused_before_anything_is_written(tmp_path):
@@ -134,7 +167,10 @@ def test_a_model_without_hidden_matrices_is_refused_before_anything_is_written(t
 
 @pytest.mark.parametrize(
     "flags, words",
-    [("--zero 1 --redundancy 1", "muon does not work with --redundancy 1"), ("--elastic shrink", "muon needs --elastic never")],
+    [
+        ("--zero 1 --redundancy 1", "muon does not work with --redundancy 1"),
+        ("--elastic shrink", "muon needs --elastic never"),
+    ],
 )
 def test_options_incompatible_with_muon_are_refused(flags, words):
     with pytest.raises(UsageError, match=words):

@@ -14,13 +14,28 @@ from tests.train.test_loop import options, train
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
 LEG = 250 if os.environ.get("HPCAI_ALL") else 6
-GPT = ["--model", "gpt", "--layers", "2", "--width", "16", "--heads", "2", "--context", "8", "--batch", "8"]
+GPT = [
+    "--model",
+    "gpt",
+    "--layers",
+    "2",
+    "--width",
+    "16",
+    "--heads",
+    "2",
+    "--context",
+    "8",
+    "--batch",
+    "8",
+]
 
 
 @pytest.fixture(scope="module")
 def text(tmp_path_factory):
     path = tmp_path_factory.mktemp("text") / "text.txt"
-    path.write_bytes(np.random.default_rng(0).choice(np.frombuffer(b"abcd efgh\n", np.uint8), 3000).tobytes())
+    path.write_bytes(
+        np.random.default_rng(0).choice(np.frombuffer(b"abcd efgh\n", np.uint8), 3000).tobytes()
+    )
     return ["--data", f"text:{path}", *GPT]
 
 
@@ -31,7 +46,11 @@ def final(folder, run="run"):
 
 def matrices(arrays):
     """The arrays that are pruned."""
-    return {name: array for name, array in arrays.items() if name.endswith(".weight") and "norm" not in name}
+    return {
+        name: array
+        for name, array in arrays.items()
+        if name.endswith(".weight") and "norm" not in name
+    }
 
 
 def zeros(arrays):
@@ -80,19 +99,33 @@ def test_any_mesh_prunes_the_same_weights(tmp_path, text, alone, ranking, ranks,
         for name, array in expected[ranking].items():
             np.testing.assert_allclose(actual[name], array, rtol=0, atol=1e-9, err_msg=name)
     sizes = [array.size for array in matrices(actual).values()]
-    assert zeros(actual).sum() == (round(0.7 * sum(sizes)) if ranking == "global" else sum(round(0.7 * size) for size in sizes))
+    assert zeros(actual).sum() == (
+        round(0.7 * sum(sizes)) if ranking == "global" else sum(round(0.7 * size) for size in sizes)
+    )
 
 
 def test_arrays_that_several_ranks_have_count_once(tmp_path, text):
     """Tied embeddings are on two stages, norms and positions on all tensor-parallel ranks."""
-    flags = ["--steps", "6", "--dtype", "f64", "--tied", "--prune", "0.4", "--prune-arrays", "*.weight,embedding.*"]
+    flags = [
+        "--steps",
+        "6",
+        "--dtype",
+        "f64",
+        "--tied",
+        "--prune",
+        "0.4",
+        "--prune-arrays",
+        "*.weight,embedding.*",
+    ]
     train(1, options(tmp_path, *text, *flags, run="alone"))
     expected = final(tmp_path, "alone")
     assert (expected["embedding.token"] == 0).any()
     for mesh in ("pp=2", "tp=2", "dp=2,tp=2"):
         train(4 if "dp" in mesh else 2, options(tmp_path, *text, *flags, "--mesh", mesh, run=mesh))
         for name, array in final(tmp_path, mesh).items():
-            np.testing.assert_allclose(array, expected[name], rtol=0, atol=1e-9, err_msg=f"{mesh} {name}")
+            np.testing.assert_allclose(
+                array, expected[name], rtol=0, atol=1e-9, err_msg=f"{mesh} {name}"
+            )
 
 
 @pytest.mark.parametrize(
@@ -102,13 +135,32 @@ def test_arrays_that_several_ranks_have_count_once(tmp_path, text):
 )
 def test_pruned_weights_stay_0_over_resumes_and_other_meshes(tmp_path, text, optimizer):
     """A fraction of 0.6 is reached in the first leg; then nothing may revive."""
-    flags = [*text, "--optimizer", *optimizer, "--prune", "0.6", "--prune-end", str(LEG // 2), "--prune-every", "1"]
-    legs = [(1, []), (2, ["--zero", "1"]), (2, ["--mesh", "tp=2"]), (3, ["--zero", "3"]), (2, ["--mesh", "pp=2"])]
+    flags = [
+        *text,
+        "--optimizer",
+        *optimizer,
+        "--prune",
+        "0.6",
+        "--prune-end",
+        str(LEG // 2),
+        "--prune-every",
+        "1",
+    ]
+    legs = [
+        (1, []),
+        (2, ["--zero", "1"]),
+        (2, ["--mesh", "tp=2"]),
+        (3, ["--zero", "3"]),
+        (2, ["--mesh", "pp=2"]),
+    ]
     if optimizer[0] == "muon":
         legs = legs[:3]
     before = None
     for number, (ranks, mesh) in enumerate(legs, 1):
-        train(ranks, options(tmp_path, *flags, *mesh, "--steps", str(number * LEG), "--resume", "auto"))
+        train(
+            ranks,
+            options(tmp_path, *flags, *mesh, "--steps", str(number * LEG), "--resume", "auto"),
+        )
         actual = zeros(final(tmp_path))
         assert actual.sum() == round(0.6 * actual.size)
         assert before is None or (actual == before).all()
@@ -116,34 +168,75 @@ def test_pruned_weights_stay_0_over_resumes_and_other_meshes(tmp_path, text, opt
 
 
 def test_a_longer_run_revives_nothing(tmp_path, text):
-    """Its schedule is another one, by which nothing would be pruned yet. A matrix that begins with zeros learns all the same."""
+    """Its schedule is another one, by which nothing would be pruned yet.
+
+    A matrix that begins with zeros learns all the same.
+    """
     flags = [*text, "--prune", "0.8"]
     train(1, options(tmp_path, *flags, "--steps", "4"))
     before = zeros(final(tmp_path))
     assert before.mean() == pytest.approx(0.8, abs=1e-3)
     train(
-        2, options(tmp_path, *flags, "--steps", "8", "--prune-begin", "7", "--prune-end", "7", "--zero", "1", "--resume", "auto")
+        2,
+        options(
+            tmp_path,
+            *flags,
+            "--steps",
+            "8",
+            "--prune-begin",
+            "7",
+            "--prune-end",
+            "7",
+            "--zero",
+            "1",
+            "--resume",
+            "auto",
+        ),
     )
     assert (zeros(final(tmp_path)) == before).all()
 
 
 def test_a_resume_without_the_option_keeps_zeros_and_says_so(tmp_path, text, capsys):
-    train(1, options(tmp_path, *text, "--steps", "4", "--prune", "0.8", "--prune-arrays", "*.weight,embedding.token"))
+    train(
+        1,
+        options(
+            tmp_path,
+            *text,
+            "--steps",
+            "4",
+            "--prune",
+            "0.8",
+            "--prune-arrays",
+            "*.weight,embedding.token",
+        ),
+    )
     before = {name: array == 0 for name, array in final(tmp_path).items()}
     assert before["embedding.token"].any()
-    for steps, amount in (("6", "0.8"), ("8", "keep")):  # the second time from a run that had no option either
+    # the second time from a run that had no option either
+    for steps, amount in (("6", "0.8"), ("8", "keep")):
         capsys.readouterr()
         train(2, options(tmp_path, *text, "--steps", steps, "--resume", "auto"))
-        assert capsys.readouterr().err.count(f"has --prune {amount}, so its weights that are 0 stay 0") == 1
+        assert (
+            capsys.readouterr().err.count(f"has --prune {amount}, so its weights that are 0 stay 0")
+            == 1
+        )
         after = final(tmp_path)
-        assert all((after[name][zero] == 0).all() for name, zero in before.items() if name.endswith((".weight", "token")))
+        assert all(
+            (after[name][zero] == 0).all()
+            for name, zero in before.items()
+            if name.endswith((".weight", "token"))
+        )
 
 
 def test_zeros_of_the_beginning_learn(tmp_path):
     def model():
         zero = nn.linear("linear2", 8, 3)
         weight = zero.parameters["weight"]._replace(initial="constant", scale=0.0)
-        parts = nn.linear("linear1", 2, 8), nn.relu(), zero._replace(parameters=zero.parameters | {"weight": weight})
+        parts = (
+            nn.linear("linear1", 2, 8),
+            nn.relu(),
+            zero._replace(parameters=zero.parameters | {"weight": weight}),
+        )
         return nn.sequential("zeros", *parts, loss=nn.softmax_cross_entropy())
 
     data = np.random.default_rng(0).standard_normal((30, 2)).astype(np.float32), np.arange(30) % 3
@@ -168,7 +261,9 @@ def test_only_zeros_of_a_checkpoint_are_kept(tmp_path, text, capsys):
 
 
 def test_masked_training_is_that_of_pytorch(tmp_path):
-    """torch.nn.utils.prune computes with weight * mask, so the gradient that is clipped has zeros there too."""
+    """torch.nn.utils.prune computes with weight * mask, so the gradient that is clipped has zeros
+    there too.
+    """
     torch = pytest.importorskip("torch")
     from torch.nn.utils import prune
 
@@ -177,23 +272,46 @@ def test_masked_training_is_that_of_pytorch(tmp_path):
     common = {"hidden": (8,), "batch": 40, "dtype": "f64"}
     fit("mlp", data, steps=8, prune=0.5, run_dir=tmp_path / "first", **common)
     begin = final(tmp_path, "first")
-    further = {"optimizer": "adam", "lr": 0.01, "weight_decay": 0.1, "clip_norm": 0.02, "prune": "keep"}
-    fit("mlp", data, steps=10, weights=tmp_path / "first", run_dir=tmp_path / "run", **common, **further)
+    further = {
+        "optimizer": "adam",
+        "lr": 0.01,
+        "weight_decay": 0.1,
+        "clip_norm": 0.02,
+        "prune": "keep",
+    }
+    fit(
+        "mlp",
+        data,
+        steps=10,
+        weights=tmp_path / "first",
+        run_dir=tmp_path / "run",
+        **common,
+        **further,
+    )
 
-    layers = {name: torch.nn.Linear(*begin[f"{name}.weight"].shape).double() for name in ("linear1", "linear2")}
+    layers = {
+        name: torch.nn.Linear(*begin[f"{name}.weight"].shape).double()
+        for name in ("linear1", "linear2")
+    }
     for name, layer in layers.items():
-        layer.weight.data, layer.bias.data = (torch.tensor(begin[f"{name}.{key}"].T) for key in ("weight", "bias"))
+        layer.weight.data, layer.bias.data = (
+            torch.tensor(begin[f"{name}.{key}"].T) for key in ("weight", "bias")
+        )
         prune.custom_from_mask(layer, "weight", layer.weight != 0)
     model = torch.nn.Sequential(layers["linear1"], torch.nn.ReLU(), layers["linear2"])
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01, weight_decay=0.1)
     for _ in range(10):
         optimizer.zero_grad()
-        torch.nn.functional.cross_entropy(model(torch.tensor(x).double()), torch.tensor(data[1])).backward()
+        torch.nn.functional.cross_entropy(
+            model(torch.tensor(x).double()), torch.tensor(data[1])
+        ).backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), 0.02)
         optimizer.step()
     model(torch.tensor(x).double())  # computes the masked weights
     for name, layer in layers.items():
-        np.testing.assert_allclose(final(tmp_path)[f"{name}.weight"], layer.weight.detach().numpy().T, rtol=0, atol=1e-7)
+        np.testing.assert_allclose(
+            final(tmp_path)[f"{name}.weight"], layer.weight.detach().numpy().T, rtol=0, atol=1e-7
+        )
 
 
 MOVEMENT = ["--prune-importance", "movement", "--prune-every", "2", "--prune-end", "6"]
@@ -206,8 +324,23 @@ def test_weights_that_gradients_drove_towards_0_go_first(tmp_path):
     data = (x, np.arange(40) % 3, x[:5], np.arange(5) % 3)
     common = {"hidden": (8,), "batch": 40, "dtype": "f64", "lr": 0.1}
     begin = fit("mlp", data, steps=1, run_dir=tmp_path / "first", **common).parameters
-    further = {"prune": 0.6, "prune_importance": "movement", "prune_begin": 5, "prune_end": 5, "prune_every": 9}
-    fit("mlp", data, steps=8, weights=tmp_path / "first", run_dir=tmp_path / "run", optimizer="momentum", **common, **further)
+    further = {
+        "prune": 0.6,
+        "prune_importance": "movement",
+        "prune_begin": 5,
+        "prune_end": 5,
+        "prune_every": 9,
+    }
+    fit(
+        "mlp",
+        data,
+        steps=8,
+        weights=tmp_path / "first",
+        run_dir=tmp_path / "run",
+        optimizer="momentum",
+        **common,
+        **further,
+    )
 
     params = {name: torch.tensor(array, requires_grad=True) for name, array in begin.items()}
     weights = [params["linear1.weight"], params["linear2.weight"]]
@@ -218,7 +351,9 @@ def test_weights_that_gradients_drove_towards_0_go_first(tmp_path):
         first, second = (tensor * mask for tensor, mask in zip(weights, masks, strict=True))
         hidden = torch.relu(torch.tensor(x).double() @ first + params["linear1.bias"])
         optimizer.zero_grad()
-        torch.nn.functional.cross_entropy(hidden @ second + params["linear2.bias"], torch.tensor(data[1])).backward()
+        torch.nn.functional.cross_entropy(
+            hidden @ second + params["linear2.bias"], torch.tensor(data[1])
+        ).backward()
         if step == 5:
             bound = (
                 torch.cat([tensor.flatten() for tensor in scores])
@@ -231,27 +366,50 @@ def test_weights_that_gradients_drove_towards_0_go_first(tmp_path):
         optimizer.step()
     actual = final(tmp_path)
     for name, mask in zip(("linear1.weight", "linear2.weight"), masks, strict=True):
-        np.testing.assert_allclose(actual[name], (params[name] * mask).detach().numpy(), rtol=0, atol=1e-9)
+        np.testing.assert_allclose(
+            actual[name], (params[name] * mask).detach().numpy(), rtol=0, atol=1e-9
+        )
 
 
-@pytest.mark.parametrize("ranks, mesh", [(2, ["--zero", "1"]), (3, ["--zero", "3"]), (4, ["--mesh", "dp=2,tp=2"])], ids=str)
+@pytest.mark.parametrize(
+    "ranks, mesh",
+    [(2, ["--zero", "1"]), (3, ["--zero", "3"]), (4, ["--mesh", "dp=2,tp=2"])],
+    ids=str,
+)
 def test_movement_is_the_same_on_any_mesh_and_over_a_resume(tmp_path, text, ranks, mesh):
     flags = [*text, "--dtype", "f64", "--optimizer", "adamw", "--prune", "0.7", *MOVEMENT]
     train(1, options(tmp_path, *flags, "--steps", "8", run="alone"))
-    train(ranks, options(tmp_path, *flags, *mesh, "--steps", "8", "--checkpoint-steps", "3", "--keep-checkpoints", "9"))
+    train(
+        ranks,
+        options(
+            tmp_path,
+            *flags,
+            *mesh,
+            "--steps",
+            "8",
+            "--checkpoint-steps",
+            "3",
+            "--keep-checkpoints",
+            "9",
+        ),
+    )
     begin = ["--resume", str(tmp_path / "run" / "checkpoints" / "step-000000003")]
     train(2, options(tmp_path, *flags, "--zero", "2", "--steps", "8", *begin, run="resumed"))
     expected = final(tmp_path, "alone")
     for run in ("run", "resumed"):
         for name, array in final(tmp_path, run).items():
-            np.testing.assert_allclose(array, expected[name], rtol=0, atol=1e-9, err_msg=f"{run} {name}")
+            np.testing.assert_allclose(
+                array, expected[name], rtol=0, atol=1e-9, err_msg=f"{run} {name}"
+            )
 
 
 def test_a_checkpoint_without_movement_is_refused_by_name(tmp_path, text):
     train(1, options(tmp_path, *text, "--steps", "2"))
     flags = ["--steps", "8", "--prune", "0.7", *MOVEMENT, "--resume", "auto"]
     for mesh in ([], ["--zero", "1"]):
-        with pytest.raises(CheckpointError, match=r"step-000000002 has no array optimizer\.movement"):
+        with pytest.raises(
+            CheckpointError, match=r"step-000000002 has no array optimizer\.movement"
+        ):
             train(2, options(tmp_path, *text, *flags, *mesh))
 
 
@@ -262,11 +420,20 @@ def test_a_checkpoint_without_movement_is_refused_by_name(tmp_path, text):
             ["--prune", "0.5", "--prune-importance", "movement", "--optimizer", "muon"],
             "muon does not work with --prune-importance movement",
         ),
-        (["--prune", "1"], "--prune: expected a number above 0 below 1, a pattern N:M such as 2:4, or keep"),
+        (
+            ["--prune", "1"],
+            "--prune: expected a number above 0 below 1, a pattern N:M such as 2:4, or keep",
+        ),
         (["--prune", "4:4"], "--prune: expected a number above 0"),
-        (["--prune", "2:4", "--prune-arrays", "embedding.*"], "embedding.token multiplies no inputs"),
+        (
+            ["--prune", "2:4", "--prune-arrays", "embedding.*"],
+            "embedding.token multiplies no inputs",
+        ),
         (["--prune", "keep"], "--prune keep with --resume never needs --weights CHECKPOINT"),
-        (["--prune", "0.5", "--strategy", "local:4"], "needs --strategy sync, got --strategy local:4"),
+        (
+            ["--prune", "0.5", "--strategy", "local:4"],
+            "needs --strategy sync, got --strategy local:4",
+        ),
         (["--prune", "0.5", "--prune-end", "50"], "the run ends after 5 steps"),
         (["--prune", "0.5", "--prune-arrays", "conv*"], "no array of the model is called conv"),
     ],
@@ -278,11 +445,27 @@ def test_invalid_options_are_refused(tmp_path, text, flags, words):
 
 @pytest.mark.parametrize(
     "ranks, mesh",
-    [(2, ["--zero", "1"]), (3, ["--zero", "3"]), (4, ["--mesh", "dp=2,tp=2", "--zero", "1"]), (2, ["--mesh", "pp=2"])],
+    [
+        (2, ["--zero", "1"]),
+        (3, ["--zero", "3"]),
+        (4, ["--mesh", "dp=2,tp=2", "--zero", "1"]),
+        (2, ["--mesh", "pp=2"]),
+    ],
     ids=["zero1", "zero3", "tp", "pp"],
 )
 def test_any_mesh_leaves_the_same_two_of_four(tmp_path, text, ranks, mesh):
-    flags = ["--steps", "6", "--dtype", "f64", "--optimizer", "adamw", "--prune", "2:4", "--prune-every", "1"]
+    flags = [
+        "--steps",
+        "6",
+        "--dtype",
+        "f64",
+        "--optimizer",
+        "adamw",
+        "--prune",
+        "2:4",
+        "--prune-every",
+        "1",
+    ]
     train(1, options(tmp_path, *text, *flags, run="alone"))
     train(ranks, options(tmp_path, *text, *flags, *mesh, "--resume", "never"))
     expected = final(tmp_path, "alone")

@@ -1,4 +1,6 @@
-"""A program for Horovod in the form of its synthetic benchmark, but for the import: gradients in groups, images a second."""
+"""A program for Horovod in the form of its synthetic benchmark, but for the import: gradients in
+groups, images a second.
+"""
 
 import argparse
 import timeit
@@ -25,7 +27,11 @@ hvd.init()
 assert hvd.mpi_threads_supported()
 torch.manual_seed(1)
 model = torch.nn.Sequential(
-    torch.nn.Conv2d(3, 6, 3, stride=2), torch.nn.BatchNorm2d(6), torch.nn.ReLU(), torch.nn.Flatten(), torch.nn.Linear(294, 10)
+    torch.nn.Conv2d(3, 6, 3, stride=2),
+    torch.nn.BatchNorm2d(6),
+    torch.nn.ReLU(),
+    torch.nn.Flatten(),
+    torch.nn.Linear(294, 10),
 )
 lr_scaler = hvd.size() if not args.use_adasum else 1
 if args.cuda:
@@ -71,6 +77,10 @@ for x in range(args.num_iters):
     time = timeit.timeit(benchmark_step, number=args.num_batches_per_iter)
     img_secs.append(args.batch_size * args.num_batches_per_iter / time)
     log(f"Iter #{x}: {img_secs[-1]:.1f} img/sec")
-mean, conf = hvd.grouped_allreduce([torch.tensor(np.mean(img_secs)), torch.tensor(1.96 * np.std(img_secs))], name="img_secs")
+mean, conf = hvd.grouped_allreduce(
+    [torch.tensor(np.mean(img_secs)), torch.tensor(1.96 * np.std(img_secs))], name="img_secs"
+)
 log(f"Total img/sec on {hvd.size()} rank(s): {hvd.size() * mean:.1f} +-{hvd.size() * conf:.1f}")
-hvd.broadcast_parameters({name: x for name, x in model.named_buffers() if x.is_floating_point()}, root_rank=0)
+hvd.broadcast_parameters(
+    {name: x for name, x in model.named_buffers() if x.is_floating_point()}, root_rank=0
+)

@@ -1,5 +1,5 @@
-"""A program for Horovod that learns pairs of images and texts, but for the import: each rank compares its pairs with those of all
-ranks, through which gradients flow; losses are scaled.
+"""A program for Horovod that learns pairs of images and texts, but for the import: each rank
+compares its pairs with those of all ranks, through which gradients flow; losses are scaled.
 """
 
 import math
@@ -22,13 +22,19 @@ class CLIP(nn.Module):
         self.logit_scale = nn.Parameter(torch.tensor(math.log(1 / 0.07)))
 
     def forward(self, image, text):
-        return F.normalize(self.visual(image), dim=-1), F.normalize(self.textual(text), dim=-1), self.logit_scale.exp()
+        return (
+            F.normalize(self.visual(image), dim=-1),
+            F.normalize(self.textual(text), dim=-1),
+            self.logit_scale.exp(),
+        )
 
 
 model = CLIP()
 decay = [p for p in model.parameters() if p.ndim > 1]
 others = [p for p in model.parameters() if p.ndim < 2]
-optimizer = torch.optim.AdamW([{"params": others, "weight_decay": 0.0}, {"params": decay, "weight_decay": 0.01}], lr=0.02)
+optimizer = torch.optim.AdamW(
+    [{"params": others, "weight_decay": 0.0}, {"params": decay, "weight_decay": 0.01}], lr=0.02
+)
 optimizer = hvd.DistributedOptimizer(optimizer, named_parameters=model.named_parameters())
 hvd.broadcast_parameters(model.state_dict(), root_rank=0)
 hvd.broadcast_optimizer_state(optimizer, root_rank=0)

@@ -1,4 +1,6 @@
-"""A program for Horovod in the form of its MNIST example, but for the import: samplers, dropout, averages of metrics by name."""
+"""A program for Horovod in the form of its MNIST example, but for the import: samplers, dropout,
+averages of metrics by name.
+"""
 
 import argparse
 

@@ -23,15 +23,21 @@ if torch.cuda.is_available():
     torch.cuda.manual_seed(42)
 
 data = digits()
-train_dataset = TensorDataset(torch.tensor(data.x_train).float() / 16, torch.tensor(data.y_train).long())
+train_dataset = TensorDataset(
+    torch.tensor(data.x_train).float() / 16, torch.tensor(data.y_train).long()
+)
 train_sampler = hvd.elastic.ElasticSampler(train_dataset)
 train_loader = DataLoader(train_dataset, batch_size=args.batch_size, sampler=train_sampler)
 
-model = torch.nn.Sequential(torch.nn.Linear(64, 48), torch.nn.ReLU(), torch.nn.Linear(48, 10), torch.nn.LogSoftmax(dim=1))
+model = torch.nn.Sequential(
+    torch.nn.Linear(64, 48), torch.nn.ReLU(), torch.nn.Linear(48, 10), torch.nn.LogSoftmax(dim=1)
+)
 lr_scaler = hvd.size() if not args.use_adasum else 1
 optimizer = torch.optim.SGD(model.parameters(), lr=args.lr * lr_scaler, momentum=0.5)
 optimizer = hvd.DistributedOptimizer(
-    optimizer, named_parameters=model.named_parameters(), op=hvd.Adasum if args.use_adasum else hvd.Average
+    optimizer,
+    named_parameters=model.named_parameters(),
+    op=hvd.Adasum if args.use_adasum else hvd.Average,
 )
 
 
@@ -60,7 +66,9 @@ def on_state_reset():
         group["lr"] = args.lr * hvd.size()
 
 
-state = hvd.elastic.TorchState(model, optimizer, train_sampler=train_sampler, epoch=1, batch=0, losses=[])
+state = hvd.elastic.TorchState(
+    model, optimizer, train_sampler=train_sampler, epoch=1, batch=0, losses=[]
+)
 state.register_reset_callbacks([on_state_reset])
 train(state)
 losses = state.losses

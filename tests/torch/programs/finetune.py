@@ -1,5 +1,5 @@
-"""A program for Horovod that goes on from a trained body, but for the import: frozen layers, several backward passes a step, bf16,
-predictions of all ranks gathered for a score.
+"""A program for Horovod that goes on from a trained body, but for the import: frozen layers,
+several backward passes a step, bf16, predictions of all ranks gathered for a score.
 """
 
 import os
@@ -42,7 +42,10 @@ train_sampler = DistributedSampler(train_set, num_replicas=hvd.size(), rank=hvd.
 train_loader = DataLoader(train_set, batch_size=24 // hvd.size() or 1, sampler=train_sampler)
 optimizer = torch.optim.AdamW(filter(lambda p: p.requires_grad, model.parameters()), lr=0.01)
 optimizer = hvd.DistributedOptimizer(
-    optimizer, named_parameters=model.named_parameters(), backward_passes_per_step=ACCUMULATION, compression=hvd.Compression.fp16
+    optimizer,
+    named_parameters=model.named_parameters(),
+    backward_passes_per_step=ACCUMULATION,
+    compression=hvd.Compression.fp16,
 )
 hvd.broadcast_parameters(model.state_dict(), root_rank=0)
 hvd.broadcast_optimizer_state(optimizer, root_rank=0)

@@ -30,7 +30,9 @@ def network():
 
 
 def groups():
-    """For each way to ask: the name that the program hears, and the classes of the default group and of a new group."""
+    """For each way to ask: the name that the program hears, and the classes of the default group
+    and of a new group.
+    """
     seen = {}
     for backend in (None, "mpi", "cpu:gloo,cuda:nccl", "gloo"):
         dist.init_process_group(backend)
@@ -39,7 +41,11 @@ def groups():
         dist.all_reduce(x, group=group)
         assert x.item() == int(os.environ["WORLD_SIZE"])
         assert dist.get_backend() == dist.get_backend(group)
-        seen[str(backend)] = [dist.get_backend(), type(dist.group.WORLD).__name__, type(group).__name__]
+        seen[str(backend)] = [
+            dist.get_backend(),
+            type(dist.group.WORLD).__name__,
+            type(group).__name__,
+        ]
         if backend != "gloo":
             dist.destroy_process_group()
     return seen
@@ -51,7 +57,9 @@ def train(workers):
     losses = []
     for context in workers:
         sampler = torch.utils.data.DistributedSampler(Samples())
-        for x, y in torch.utils.data.DataLoader(Samples(), 4, sampler=sampler, num_workers=1, multiprocessing_context=context):
+        for x, y in torch.utils.data.DataLoader(
+            Samples(), 4, sampler=sampler, num_workers=1, multiprocessing_context=context
+        ):
             loss = torch.nn.functional.cross_entropy(model(x), y)
             optimizer.zero_grad()
             loss.backward()
@@ -64,7 +72,10 @@ def train(workers):
 
 
 def checkpoint(model, folder):
-    """Load the sharded checkpoint of an earlier run, or else write one. Returns the sum of its first weights."""
+    """Load the sharded checkpoint of an earlier run, or else write one.
+
+    Returns the sum of its first weights.
+    """
     sharded = fully_shard(network(), mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
     state = sharded.state_dict()
     exists = os.path.exists(folder)
@@ -88,9 +99,20 @@ def main():
     logger.start()
     logger.join()
     model, seen["losses"] = train(arguments.workers)
-    seen["views"], seen["weights"] = model.gradient_as_bucket_view, checkpoint(model, arguments.folder)
+    seen["views"], seen["weights"] = (
+        model.gradient_as_bucket_view,
+        checkpoint(model, arguments.folder),
+    )
     seen["variables"] = [None] * dist.get_world_size()
-    names = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK", "MASTER_ADDR", "MASTER_PORT")
+    names = (
+        "RANK",
+        "WORLD_SIZE",
+        "LOCAL_RANK",
+        "LOCAL_WORLD_SIZE",
+        "GROUP_RANK",
+        "MASTER_ADDR",
+        "MASTER_PORT",
+    )
     dist.all_gather_object(seen["variables"], [os.environ[name] for name in names])
     dist.monitored_barrier()
     if dist.get_rank() == 0:

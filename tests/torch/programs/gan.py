@@ -1,5 +1,5 @@
-"""A program for Horovod with two networks against each other, but for the import: an optimizer for each, and normalization over all
-ranks, whose layers it puts in the place of PyTorch's.
+"""A program for Horovod with two networks against each other, but for the import: an optimizer for
+each, and normalization over all ranks, whose layers it puts in the place of PyTorch's.
 """
 
 import torch
@@ -11,7 +11,13 @@ import hpcai.torch.horovod as hvd
 def convert_sync_batchnorm(module):
     converted = module
     if isinstance(module, nn.modules.batchnorm._BatchNorm):
-        converted = hvd.SyncBatchNorm(module.num_features, module.eps, module.momentum, module.affine, module.track_running_stats)
+        converted = hvd.SyncBatchNorm(
+            module.num_features,
+            module.eps,
+            module.momentum,
+            module.affine,
+            module.track_running_stats,
+        )
         if module.affine:
             with torch.no_grad():
                 converted.weight = module.weight
@@ -26,14 +32,18 @@ def convert_sync_batchnorm(module):
 
 hvd.init()
 torch.manual_seed(0)
-netG = convert_sync_batchnorm(nn.Sequential(nn.Linear(4, 16), nn.BatchNorm1d(16), nn.ReLU(), nn.Linear(16, 2)))
+netG = convert_sync_batchnorm(
+    nn.Sequential(nn.Linear(4, 16), nn.BatchNorm1d(16), nn.ReLU(), nn.Linear(16, 2))
+)
 netD = nn.Sequential(nn.Linear(2, 16), nn.LeakyReLU(0.2), nn.Linear(16, 1))
 for net in (netG, netD):
     hvd.broadcast_parameters(net.state_dict(), root_rank=0)
 optimizerG = torch.optim.Adam(netG.parameters(), lr=0.01, betas=(0.5, 0.999))
 optimizerD = torch.optim.Adam(netD.parameters(), lr=0.01, betas=(0.5, 0.999))
 optimizerG = hvd.DistributedOptimizer(optimizerG, named_parameters=netG.named_parameters())
-optimizerD = hvd.DistributedOptimizer(optimizerD, named_parameters=netD.named_parameters(), backward_passes_per_step=2)
+optimizerD = hvd.DistributedOptimizer(
+    optimizerD, named_parameters=netD.named_parameters(), backward_passes_per_step=2
+)
 
 criterion = nn.BCEWithLogitsLoss()
 source = torch.Generator().manual_seed(50 + hvd.rank())

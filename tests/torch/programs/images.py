@@ -1,5 +1,6 @@
-"""A program for Horovod in the form of its ImageNet example, but for the import: several batches a step, a learning rate that
-warms up, metrics that are reduced between passes, checkpoints of rank 0 from which all ranks go on.
+"""A program for Horovod in the form of its ImageNet example, but for the import: several batches a
+step, a learning rate that warms up, metrics that are reduced between passes, checkpoints of rank 0
+from which all ranks go on.
 """
 
 import math
@@ -47,16 +48,24 @@ def adjust_learning_rate(optimizer, epoch, step, base):
 
 
 def main(folder, epochs, batches_per_allreduce=2):
-    """Train up to this epoch, from the last checkpoint in the folder; returns the state, and the loss of each epoch."""
+    """Train up to this epoch, from the last checkpoint in the folder; returns the state, and the
+    loss of each epoch.
+    """
     hvd.init()
     torch.manual_seed(42)
     torch.set_num_threads(1)
     model = network()
-    saved = [epoch for epoch in range(epochs, 0, -1) if os.path.exists(f"{folder}/checkpoint-{epoch}.pth")] or [0]
+    saved = [
+        epoch
+        for epoch in range(epochs, 0, -1)
+        if os.path.exists(f"{folder}/checkpoint-{epoch}.pth")
+    ] or [0]
     begin = hvd.broadcast(torch.tensor(saved[0]), root_rank=0, name="resume_from_epoch").item()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9, weight_decay=5e-5)
     optimizer = hvd.DistributedOptimizer(
-        optimizer, named_parameters=model.named_parameters(), backward_passes_per_step=batches_per_allreduce
+        optimizer,
+        named_parameters=model.named_parameters(),
+        backward_passes_per_step=batches_per_allreduce,
     )
     if begin and hvd.rank() == 0:
         checkpoint = torch.load(f"{folder}/checkpoint-{begin}.pth")
@@ -72,7 +81,10 @@ def main(folder, epochs, batches_per_allreduce=2):
         for step in range(STEPS):
             adjust_learning_rate(optimizer, epoch, step, 0.05)
             target = torch.randint(4, (BATCH * batches_per_allreduce,), generator=source)
-            data = torch.rand(len(target), 3, 8, 8, generator=source) + torch.eye(4)[target, :3, None, None]
+            data = (
+                torch.rand(len(target), 3, 8, 8, generator=source)
+                + torch.eye(4)[target, :3, None, None]
+            )
             optimizer.zero_grad()
             for i in range(0, len(data), BATCH):
                 loss = F.cross_entropy(model(data[i : i + BATCH]), target[i : i + BATCH])
@@ -82,5 +94,8 @@ def main(folder, epochs, batches_per_allreduce=2):
             optimizer.step()
         losses.append(train_loss.avg.item())
         if hvd.rank() == 0:
-            torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, f"{folder}/checkpoint-{epoch + 1}.pth")
+            torch.save(
+                {"model": model.state_dict(), "optimizer": optimizer.state_dict()},
+                f"{folder}/checkpoint-{epoch + 1}.pth",
+            )
     return model, losses

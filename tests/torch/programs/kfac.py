@@ -1,5 +1,6 @@
-"""A program for Horovod that preconditions gradients by Kronecker factors, but for the import: factors are averaged beside one
-another, and each layer is inverted on one rank, which broadcasts what it finds.
+"""A program for Horovod that preconditions gradients by Kronecker factors, but for the import:
+factors are averaged beside one another, and each layer is inverted on one rank, which broadcasts
+what it finds.
 """
 
 import itertools
@@ -26,7 +27,9 @@ class KFAC:
             m.register_full_backward_hook(self._save_grad_output)
 
     def _update(self, m, which, x):
-        self.factors[m][which] = self.decay * self.factors[m][which] + (1 - self.decay) * x.t() @ x / len(x)
+        self.factors[m][which] = self.decay * self.factors[m][which] + (
+            1 - self.decay
+        ) * x.t() @ x / len(x)
 
     def _save_input(self, m, inputs):
         self._update(m, 0, torch.cat([inputs[0].detach(), torch.ones(len(inputs[0]), 1)], dim=1))
@@ -35,15 +38,23 @@ class KFAC:
         self._update(m, 1, grad_output[0].detach() * len(grad_output[0]))
 
     def step(self):
-        handles = [hvd.allreduce_async_(x, op=hvd.Average) for m in self.modules for x in self.factors[m]]
+        handles = [
+            hvd.allreduce_async_(x, op=hvd.Average) for m in self.modules for x in self.factors[m]
+        ]
         for handle in handles:
             hvd.synchronize(handle)
         handles = []
         for i, m in enumerate(self.modules):
             for j, x in enumerate(self.factors[m]):
                 if self.rank_of[m] == hvd.rank():
-                    self.inverses[m][j].copy_(torch.linalg.inv(x + self.damping**0.5 * torch.eye(len(x))))
-                handles.append(hvd.broadcast_async_(self.inverses[m][j], self.rank_of[m], name=f"{i} inverse {j}"))
+                    self.inverses[m][j].copy_(
+                        torch.linalg.inv(x + self.damping**0.5 * torch.eye(len(x)))
+                    )
+                handles.append(
+                    hvd.broadcast_async_(
+                        self.inverses[m][j], self.rank_of[m], name=f"{i} inverse {j}"
+                    )
+                )
         while not all(hvd.poll(handle) for handle in handles):
             pass
         for m in self.modules:

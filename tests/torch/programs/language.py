@@ -1,5 +1,5 @@
-"""A program for Horovod that trains a recurrent language model, but for the import: clipped gradients, a rate that follows the
-validation, the best state on rank 0.
+"""A program for Horovod that trains a recurrent language model, but for the import: clipped
+gradients, a rate that follows the validation, the best state on rank 0.
 """
 
 import copy
@@ -51,15 +51,21 @@ for epoch in range(8):
     hidden = None
     for i in range(0, 3 * LENGTH, LENGTH):
         optimizer.zero_grad()
-        output, hidden = model(words[:, i : i + LENGTH], None if hidden is None else repackage_hidden(hidden))
-        nn.functional.cross_entropy(output.flatten(0, 1), words[:, i + 1 : i + LENGTH + 1].flatten()).backward()
+        output, hidden = model(
+            words[:, i : i + LENGTH], None if hidden is None else repackage_hidden(hidden)
+        )
+        nn.functional.cross_entropy(
+            output.flatten(0, 1), words[:, i + 1 : i + LENGTH + 1].flatten()
+        ).backward()
         optimizer.synchronize()
         torch.nn.utils.clip_grad_norm_(model.parameters(), CLIP)
         with optimizer.skip_synchronize():
             optimizer.step()
     with torch.no_grad():
         words = text(10_000 + hvd.rank())
-        val_loss = nn.functional.cross_entropy(model(words[:, :-1])[0].flatten(0, 1), words[:, 1:].flatten())
+        val_loss = nn.functional.cross_entropy(
+            model(words[:, :-1])[0].flatten(0, 1), words[:, 1:].flatten()
+        )
     val_loss = hvd.allreduce(val_loss, average=True, name="val_loss").item()
     scheduler.step(val_loss)
     losses.append(val_loss)

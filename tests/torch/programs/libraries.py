@@ -1,5 +1,7 @@
-"""Trains with accelerate, Trainer and Lightning in turn: `libraries.py FOLDER STEPS [import]`. Each resumes from its checkpoint in
-FOLDER if there is one. Rank 0 writes each library's losses and the class of its process group to FOLDER/STEPS.json.
+"""Trains with accelerate, Trainer and Lightning in turn: `libraries.py FOLDER STEPS [import]`.
+
+Each resumes from its checkpoint in FOLDER if there is one. Rank 0 writes each library's losses and
+the class of its process group to FOLDER/STEPS.json.
 """
 
 import json
@@ -29,7 +31,9 @@ class Classifier(lightning.LightningModule):
     def __init__(self):
         super().__init__()
         torch.manual_seed(0)
-        self.layers = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Tanh(), torch.nn.Linear(16, 3))
+        self.layers = torch.nn.Sequential(
+            torch.nn.Linear(8, 16), torch.nn.Tanh(), torch.nn.Linear(16, 3)
+        )
         self.losses = []
 
     def forward(self, x, labels):
@@ -51,7 +55,9 @@ def with_accelerate():
     saved = FOLDER / "accelerate"
     losses = []
     loaders = [torch.utils.data.DataLoader(samples, BATCH) for samples in (SAMPLES, SAMPLES[:17])]
-    model, optimizer, loader, uneven = accelerator.prepare(model, model.configure_optimizers(), *loaders)
+    model, optimizer, loader, uneven = accelerator.prepare(
+        model, model.configure_optimizers(), *loaders
+    )
     with accelerator.main_process_first():
         resumes = saved.exists()
     accelerator.wait_for_everyone()
@@ -72,9 +78,19 @@ def with_accelerate():
 def with_trainer():
     saved = FOLDER / "trainer"
     resumes = (saved / "checkpoint-4").exists()
-    options = {"logging_steps": 1, "save_steps": 4, "learning_rate": 0.03, "lr_scheduler_type": "constant", "report_to": "none"}
+    options = {
+        "logging_steps": 1,
+        "save_steps": 4,
+        "learning_rate": 0.03,
+        "lr_scheduler_type": "constant",
+        "report_to": "none",
+    }
     arguments = transformers.TrainingArguments(
-        str(saved), max_steps=STEPS, per_device_train_batch_size=BATCH, dataloader_pin_memory=False, **options
+        str(saved),
+        max_steps=STEPS,
+        per_device_train_batch_size=BATCH,
+        dataloader_pin_memory=False,
+        **options,
     )
     trainer = transformers.Trainer(Classifier(), arguments, train_dataset=SAMPLES)
     trainer.train(resume_from_checkpoint=resumes or None)
@@ -86,15 +102,29 @@ def with_lightning():
     model = Classifier()
     saved = FOLDER / "lightning.ckpt"
     devices = {"devices": RANKS} if "import" in sys.argv else {}  # the command makes it the default
-    trainer = lightning.Trainer(**devices, max_epochs=STEPS // 4, logger=False, enable_checkpointing=False)
-    trainer.fit(model, torch.utils.data.DataLoader(SAMPLES, BATCH), ckpt_path=saved if saved.exists() else None)
+    trainer = lightning.Trainer(
+        **devices, max_epochs=STEPS // 4, logger=False, enable_checkpointing=False
+    )
+    trainer.fit(
+        model,
+        torch.utils.data.DataLoader(SAMPLES, BATCH),
+        ckpt_path=saved if saved.exists() else None,
+    )
     trainer.save_checkpoint(saved)
     return model.losses
 
 
 seen = {}
-for name, train in (("accelerate", with_accelerate), ("trainer", with_trainer), ("lightning", with_lightning)):
-    seen[name] = {"losses": train(), "group": type(dist.group.WORLD).__name__, "ranks": dist.get_world_size()}
+for name, train in (
+    ("accelerate", with_accelerate),
+    ("trainer", with_trainer),
+    ("lightning", with_lightning),
+):
+    seen[name] = {
+        "losses": train(),
+        "group": type(dist.group.WORLD).__name__,
+        "ranks": dist.get_world_size(),
+    }
     if dist.get_rank() == 0:
         (FOLDER / f"{STEPS}.json").write_text(json.dumps(seen))
     dist.barrier()

@@ -1,4 +1,6 @@
-"""An elastic program for Horovod that loses ranks: first one in the middle, then the one that all others begin alike with."""
+"""An elastic program for Horovod that loses ranks: first one in the middle, then the one that all
+others begin alike with.
+"""
 
 import os
 import signal
@@ -10,7 +12,9 @@ import hpcai.torch.horovod as hvd
 hvd.init()
 torch.manual_seed(hvd.rank())
 model = torch.nn.Linear(6, 3)
-optimizer = hvd.DistributedOptimizer(torch.optim.Adam(model.parameters(), 0.02), named_parameters=model.named_parameters())
+optimizer = hvd.DistributedOptimizer(
+    torch.optim.Adam(model.parameters(), 0.02), named_parameters=model.named_parameters()
+)
 LOST = {(3, 10): 1, (2, 21): 0}  # ranks that there are, and the step -> who dies
 sizes = []
 
@@ -34,7 +38,9 @@ def train(state):
 
 
 data = torch.randn(1000, 6, generator=torch.Generator().manual_seed(1))
-state = hvd.elastic.TorchState(model, optimizer, sampler=hvd.elastic.ElasticSampler(data), step=0, steps=0)
+state = hvd.elastic.TorchState(
+    model, optimizer, sampler=hvd.elastic.ElasticSampler(data), step=0, steps=0
+)
 resets = []
 state.register_reset_callbacks([lambda: resets.append(hvd.size())])
 steps = train(state)

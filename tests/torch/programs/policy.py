@@ -1,5 +1,5 @@
-"""A program for Horovod that learns by trial, but for the import: it averages gradients by itself, with the names of `mpi_ops`, and
-episodes differ in length.
+"""A program for Horovod that learns by trial, but for the import: it averages gradients by itself,
+with the names of `mpi_ops`, and episodes differ in length.
 """
 
 import numpy as np
@@ -22,7 +22,10 @@ optimizer = torch.optim.Adam(model.parameters(), lr=0.03)
 
 
 def episode(policy):
-    """Walk home, which a step to the right brings nearer. Returns the log-probabilities of the steps."""
+    """Walk home, which a step to the right brings nearer.
+
+    Returns the log-probabilities of the steps.
+    """
     place = int(rng.integers(-2, 3))
     log_probs = []
     while place < HOME and len(log_probs) < LONGEST:
@@ -33,7 +36,9 @@ def episode(policy):
 
 
 def average_gradients(model):
-    handles = [allreduce_async_(p.grad.data, name=name, op=Sum) for name, p in model.named_parameters()]
+    handles = [
+        allreduce_async_(p.grad.data, name=name, op=Sum) for name, p in model.named_parameters()
+    ]
     for handle in reversed(handles):
         synchronize(handle)
     for p in model.parameters():
@@ -50,7 +55,9 @@ for _ in range(25):
     mean = everyone.mean()
     std = everyone.std()
     optimizer.zero_grad()
-    loss = -sum(one.sum() * (r - mean) / (std + 1e-6) for one, r in zip(episodes, returns, strict=True)) / len(episodes)
+    loss = -sum(
+        one.sum() * (r - mean) / (std + 1e-6) for one, r in zip(episodes, returns, strict=True)
+    ) / len(episodes)
     loss.backward()
     average_gradients(model)
     optimizer.step()

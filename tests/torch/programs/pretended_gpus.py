@@ -105,4 +105,5 @@ if hasattr(torch.accelerator, "device_index"):
     with torch.accelerator.device_index(1):
         assert torch.cuda.current_device() == 1
 assert torch.cuda.current_device() == 0
-assert torch.cuda.get_rng_state_all() == []  # PyTorch itself counts no GPU, and so does not start CUDA
+# PyTorch itself counts no GPU, and so does not start CUDA
+assert torch.cuda.get_rng_state_all() == []

@@ -1,4 +1,6 @@
-"""A program for Horovod whose ranks have different tables of embeddings: samples travel to the tables, and vectors back."""
+"""A program for Horovod whose ranks have different tables of embeddings: samples travel to the
+tables, and vectors back.
+"""
 
 import torch
 from torch import nn
@@ -16,7 +18,8 @@ dense = nn.Sequential(nn.Linear(WIDTH * hvd.size(), 16), nn.ReLU(), nn.Linear(16
 hvd.broadcast_parameters(dense.state_dict(), root_rank=0)
 table_optimizer = torch.optim.Adagrad(table.parameters(), lr=0.3)
 dense_optimizer = hvd.DistributedOptimizer(
-    torch.optim.Adagrad(dense.parameters(), lr=0.05), named_parameters=dense.named_parameters(prefix="dense")
+    torch.optim.Adagrad(dense.parameters(), lr=0.05),
+    named_parameters=dense.named_parameters(prefix="dense"),
 )
 
 features = torch.randint(WORDS, (hvd.size(), BATCH))  # of this rank's samples, one for each table

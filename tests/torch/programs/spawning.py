@@ -1,4 +1,7 @@
-"""Spawns workers in many ways, and prints as JSON what the parent and the workers observe. Its argument is an empty folder."""
+"""Spawns workers in many ways, and prints as JSON what the parent and the workers observe.
+
+Its argument is an empty folder.
+"""
 
 import atexit
 import concurrent.futures
@@ -49,8 +52,16 @@ def look(rank, folder, secret, options, queue):
         "random numbers differ": [first != second for first, second in zip(*numbers, strict=True)],
         "batch": options["batch"],
         "globals": [IMPORTED_AS, len(CALLS), len(spawning_settings.CALLS), "parent" in globals()],
-        "torch": [str(torch.get_default_dtype()), torch.is_grad_enabled(), torch.are_deterministic_algorithms_enabled()],
-        "logging": [len(logging.root.handlers), logging.root.level, len(logging.getLogger("training").handlers)],
+        "torch": [
+            str(torch.get_default_dtype()),
+            torch.is_grad_enabled(),
+            torch.are_deterministic_algorithms_enabled(),
+        ],
+        "logging": [
+            len(logging.root.handlers),
+            logging.root.level,
+            len(logging.getLogger("training").handlers),
+        ],
         "variables": [os.environ.get("OF_WORKER"), os.environ.get("REMOVED")],
         "folder": os.path.samefile(".", folder),
         "argv": sys.argv[2:],
@@ -134,7 +145,9 @@ def leave_messages(rank, folder, trial, queue):
 
 def outcome(function, *args):
     try:
-        return mp.start_processes(function, args, 2, start_method="forkserver" if function is end else "spawn")
+        return mp.start_processes(
+            function, args, 2, start_method="forkserver" if function is end else "spawn"
+        )
     except mp.ProcessExitedException as error:
         return [error.error_index, error.exit_code, str(error)]
     except mp.ProcessRaisedException as error:
@@ -155,7 +168,9 @@ def main(root):
         return folder
 
     seen = {}
-    atexit.register(lambda: print("exit function after", len(seen), "observations", file=sys.stderr))
+    atexit.register(
+        lambda: print("exit function after", len(seen), "observations", file=sys.stderr)
+    )
     context = mp.get_context("spawn")
     queue = context.SimpleQueue()
     torch.manual_seed(0)
@@ -176,7 +191,14 @@ def main(root):
         mp.spawn(look, (folder, secret, options, queue), nprocs=2)
         seen[f"fold {fold}"] = sorted(queue.get() for _ in range(2))
     carriers = {path.read_text() for path in folder.glob("carrier*")}
-    seen["parent"] = [draw(), options, CALLS, spawning_settings.CALLS, str(torch.get_default_dtype()), os.getenv("OF_WORKER")]
+    seen["parent"] = [
+        draw(),
+        options,
+        CALLS,
+        spawning_settings.CALLS,
+        str(torch.get_default_dtype()),
+        os.getenv("OF_WORKER"),
+    ]
 
     with context.Manager() as manager:
         tensor = torch.zeros(2)
@@ -199,7 +221,9 @@ def main(root):
     seen["failure"] = bool(outcome(fail_in_training, new_folder()))
 
     for join in (True, False):
-        processes = mp.start_processes(add_ranks, (new_folder(), queue), 2, join=join, start_method="fork")
+        processes = mp.start_processes(
+            add_ranks, (new_folder(), queue), 2, join=join, start_method="fork"
+        )
         seen[f"fork, join={join}"] = [queue.get(), queue.get()]
         while processes and not processes.join():
             pass
@@ -209,7 +233,8 @@ def main(root):
 if __name__ == "__main__":
     parent = True
     main(Path(sys.argv[1]))
-    atexit.register(time.sleep, 0.5)  # a launcher that takes an ended rank for failed has time to kill the parent
+    # a launcher that takes an ended rank for failed has time to kill the parent
+    atexit.register(time.sleep, 0.5)
     left_open = open(Path(sys.argv[1], "result"), "w")  # noqa: SIM115
     left_open.write("accuracy 0.9")
     sys.exit(3)

@@ -16,7 +16,14 @@ WEIGHTS = [0.5, 4.0, 1.25]
 
 def trained(tmp_path, ranks=2, model="softmax", data=mine.points, run="run", **options):
     """What rank 0 has."""
-    chosen = {"run_dir": tmp_path / run, "steps": 6, "batch": 50, "lr": 0.05, "optimizer": "sgd", "dtype": "f64"} | options
+    chosen = {
+        "run_dir": tmp_path / run,
+        "steps": 6,
+        "batch": 50,
+        "lr": 0.05,
+        "optimizer": "sgd",
+        "dtype": "f64",
+    } | options
     return threads.run(ranks, lambda comm: hpcai.fit(model, data, comm, **chosen))[0]
 
 
@@ -26,7 +33,9 @@ def labelled(labels):
 
 
 def by_hand(x, y, weights, steps, batch, clip=np.inf, lr=0.05):
-    """Softmax regression by sgd as one process would do it, in f64, the mean being divided by the batch's weight."""
+    """Softmax regression by sgd as one process would do it, in f64, the mean being divided by the
+    batch's weight.
+    """
     built = nn.softmax((5,), 3, nn.softmax_cross_entropy())
     flat = nn.models.initialise(built, 0, np.float64)
     (_, params) = nn.models.per_layer(built, flat)
@@ -49,7 +58,14 @@ def by_hand(x, y, weights, steps, batch, clip=np.inf, lr=0.05):
 def test_the_mean_is_divided_by_the_weight_of_the_global_batch(tmp_path, clip):
     data = hpcai.data.from_arrays(*mine.points())
     weights = 10 * np.array(WEIGHTS)
-    expected = by_hand(data.x_train.astype(np.float64), data.y_train, weights, steps=6, batch=50, clip=clip or np.inf)
+    expected = by_hand(
+        data.x_train.astype(np.float64),
+        data.y_train,
+        weights,
+        steps=6,
+        batch=50,
+        clip=clip or np.inf,
+    )
     parameters = trained(tmp_path, class_weights=weights, clip_norm=clip).parameters
     for key, value in expected.items():
         np.testing.assert_allclose(parameters[f"linear1.{key}"], value, rtol=1e-12, atol=1e-15)
@@ -106,7 +122,9 @@ def test_losses_and_gradients_are_those_of_torch():
     scores = rng.normal(size=(20, 3))
     target = rng.integers(0, 3, 20)
     logits = torch.tensor(scores, requires_grad=True)
-    expected = torch.nn.CrossEntropyLoss(weight=torch.tensor(WEIGHTS, dtype=torch.float64))(logits, torch.tensor(target))
+    expected = torch.nn.CrossEntropyLoss(weight=torch.tensor(WEIGHTS, dtype=torch.float64))(
+        logits, torch.tensor(target)
+    )
     expected.backward()
     loss = nn.softmax_cross_entropy(WEIGHTS)
     dy = np.empty_like(scores)
@@ -127,15 +145,26 @@ def test_the_test_loss_is_weighed_too(tmp_path):
 
 def test_names_lists_and_mappings_give_the_same_weights(tmp_path):
     data = labelled(["red", "green", "a=b,c"])  # in order: a=b,c, green, red
-    ways = [[3, 2, 1], {"red": 1, "green": 2, "a=b,c": 3}, np.array([3, 2, 1]), [("a=b,c", 3), ("green", 2.0)]]
-    runs = [trained(tmp_path, data=data, class_weights=way, run=str(i)).history for i, way in enumerate(ways)]
+    ways = [
+        [3, 2, 1],
+        {"red": 1, "green": 2, "a=b,c": 3},
+        np.array([3, 2, 1]),
+        [("a=b,c", 3), ("green", 2.0)],
+    ]
+    runs = [
+        trained(tmp_path, data=data, class_weights=way, run=str(i)).history
+        for i, way in enumerate(ways)
+    ]
     assert all(history == runs[0] for history in runs)
 
 
 def test_labels_that_are_numbers_are_names_too(tmp_path):
     data = labelled([30, 10, 20])
     ways = ["20=5", {20: 5}, [1, 5, 1]]
-    runs = [trained(tmp_path, data=data, class_weights=way, run=str(i)).history for i, way in enumerate(ways)]
+    runs = [
+        trained(tmp_path, data=data, class_weights=way, run=str(i)).history
+        for i, way in enumerate(ways)
+    ]
     assert all(history == runs[0] for history in runs)
 
 
@@ -169,20 +198,30 @@ def test_a_batch_of_weight_0_changes_no_parameter(tmp_path):
 def test_user_models_need_the_builtin_loss(tmp_path):
     named = trained(tmp_path, class_weights=WEIGHTS, run="a")
     option = trained(tmp_path, model=mine.model, class_weights=WEIGHTS, run="b")
-    own = trained(tmp_path, model=lambda data: nn.softmax(data.shape, data.outputs, nn.softmax_cross_entropy(WEIGHTS)), run="c")
+    own = trained(
+        tmp_path,
+        model=lambda data: nn.softmax(data.shape, data.outputs, nn.softmax_cross_entropy(WEIGHTS)),
+        run="c",
+    )
     asks = trained(
         tmp_path,
-        model=lambda data: nn.softmax(data.shape, data.outputs, nn.softmax_cross_entropy(data.class_weights)),
+        model=lambda data: nn.softmax(
+            data.shape, data.outputs, nn.softmax_cross_entropy(data.class_weights)
+        ),
         class_weights=WEIGHTS,
         run="d",
     )
     assert named.history == option.history == own.history == asks.history
     with pytest.raises(UsageError, match="model external has a loss of its own .external"):
         trained(tmp_path, model=mine.Program, class_weights=WEIGHTS, run="e")
-    with pytest.raises(UsageError, match="already has class weights; leave these or --class-weights out"):
+    with pytest.raises(
+        UsageError, match="already has class weights; leave these or --class-weights out"
+    ):
         trained(
             tmp_path,
-            model=lambda data: nn.softmax(data.shape, data.outputs, nn.softmax_cross_entropy([1, 1, 1])),
+            model=lambda data: nn.softmax(
+                data.shape, data.outputs, nn.softmax_cross_entropy([1, 1, 1])
+            ),
             class_weights=WEIGHTS,
             run="f",
         )
@@ -191,8 +230,15 @@ def test_user_models_need_the_builtin_loss(tmp_path):
 @pytest.mark.parametrize(
     "options, message",
     [
-        ({"class_weights": "rde=2"}, "names 'rde', which is not a class of the data .is red meant..; classes are blue, green"),
-        ({"class_weights": [1, 2]}, "2 weights for 3 classes .blue, green, red.; give one for each"),
+        (
+            {"class_weights": "rde=2"},
+            "names 'rde', which is not a class of the data .is red meant..; classes are blue, "
+            "green",
+        ),
+        (
+            {"class_weights": [1, 2]},
+            "2 weights for 3 classes .blue, green, red.; give one for each",
+        ),
         ({"class_weights": "red=1,green=2,red=3"}, "expected balanced, NAME=W"),
         ({"class_weights": "red=1,2"}, "expected balanced, NAME=W"),
         ({"class_weights": [0, 0, 0]}, "and not all are 0"),
@@ -209,7 +255,9 @@ def test_weights_that_fit_no_class_are_refused(tmp_path, options, message):
 
 def test_data_without_classes_are_refused(tmp_path):
     x, _ = mine.points()
-    with pytest.raises(UsageError, match="for classes, but the targets of own-data are not classes"):
+    with pytest.raises(
+        UsageError, match="for classes, but the targets of own-data are not classes"
+    ):
         trained(tmp_path, data=(x, x[:, 0] * 2), model="softmax", class_weights="balanced")
     (tmp_path / "t.txt").write_bytes(b"abcd" * 200)
     with pytest.raises(UsageError, match="t.txt does not work with --class-weights"):
@@ -218,8 +266,14 @@ def test_data_without_classes_are_refused(tmp_path):
 
 def test_samples_whose_targets_cannot_be_counted_are_refused(tmp_path):
     train, test = mine.rows()
-    with pytest.raises(DataError, match="the label 7; expected integers from 0 to below the 3 classes"):
-        trained(tmp_path, data=(mine.Rows(train.x, np.where(train.y == 2, 7, 0)), test), class_weights="balanced")
+    with pytest.raises(
+        DataError, match="the label 7; expected integers from 0 to below the 3 classes"
+    ):
+        trained(
+            tmp_path,
+            data=(mine.Rows(train.x, np.where(train.y == 2, 7, 0)), test),
+            class_weights="balanced",
+        )
 
 
 def test_invalid_weights_of_a_loss_are_refused():
@@ -247,4 +301,6 @@ def test_sample_objects_give_the_same_counts_as_arrays(tmp_path, monkeypatch):
         for source in (arrays, objects)
     ]
     assert runs[0].data.class_weights.tolist() == runs[1].data.class_weights.tolist()
-    assert runs[0].data.class_weights.tolist() == pytest.approx(class_weights.balanced(np.bincount(y)))
+    assert runs[0].data.class_weights.tolist() == pytest.approx(
+        class_weights.balanced(np.bincount(y))
+    )

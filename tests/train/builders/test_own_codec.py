@@ -1,4 +1,6 @@
-"""--compress file.py:function: a user's codec trains like a built-in one, gets only its device's arrays, or is refused by name."""
+"""--compress file.py:function: a user's codec trains like a built-in one, gets only its device's
+arrays, or is refused by name.
+"""
 
 import json
 
@@ -53,14 +55,18 @@ def uses_what_is_missing():
 
 COPY = Codec("copy", lambda x, state: ((x.copy(),), state), lambda payload, n: payload[0])
 NO_CODEC = 3
-NO_TUPLE = COPY._replace(encode=lambda x, state: (x.copy(), state), decode=lambda payload, n: payload)
+NO_TUPLE = COPY._replace(
+    encode=lambda x, state: (x.copy(), state), decode=lambda payload, n: payload
+)
 UNALIGNED = COPY._replace(encode=lambda x, state: ((np.zeros(1, np.uint8), x.copy()), state))
 WIDENS = COPY._replace(decode=lambda payload, n: payload[0].astype(np.float64))
 KEEPS_AN_ARRAY = COPY._replace(init=np.zeros_like)
 
 
 def run(tmp_path, ranks, name, codec, *more, steps=3):
-    flags = f"--model mlp --hidden 16 --seed 0 --steps {steps} --compress-smallest 1 --compress {codec}"
+    flags = (
+        f"--model mlp --hidden 16 --seed 0 --steps {steps} --compress-smallest 1 --compress {codec}"
+    )
     train(ranks, options(tmp_path, *flags.split(), *more, run=name))
     return final(tmp_path, name)
 
@@ -71,9 +77,14 @@ def assert_same(actual, expected):
         np.testing.assert_array_equal(actual[key], expected[key], key)
 
 
-@pytest.mark.parametrize(("ranks", "own", "builtin"), [(2, "int8", "int8"), (3, "int8", "int8"), (2, "summable", "randomk:0.5")])
+@pytest.mark.parametrize(
+    ("ranks", "own", "builtin"),
+    [(2, "int8", "int8"), (3, "int8", "int8"), (2, "summable", "randomk:0.5")],
+)
 def test_a_named_codec_gives_the_bits_of_the_same_built_in_one(tmp_path, ranks, own, builtin):
-    assert_same(run(tmp_path, ranks, "own", f"{HERE}:{own}"), run(tmp_path, ranks, "builtin", builtin))
+    assert_same(
+        run(tmp_path, ranks, "own", f"{HERE}:{own}"), run(tmp_path, ranks, "builtin", builtin)
+    )
 
 
 def test_some_layers_may_take_a_named_codec(tmp_path):
@@ -81,12 +92,18 @@ def test_some_layers_may_take_a_named_codec(tmp_path):
     assert_same(own, run(tmp_path, 2, "builtin", "sign", "--compress-layers", "linear1.*=int8"))
 
 
-def test_a_resumed_run_continues_the_counter_and_the_residuals_but_takes_no_code_from_its_checkpoint(tmp_path):
+def test_a_resumed_run_continues_the_counter_and_the_residuals_but_takes_no_code_from_its_checkpoint(
+    tmp_path,
+):
     codec = f"{HERE}:stochastic"
     run(tmp_path, 2, "resumed", codec, "--lr-schedule", "constant", steps=2)
     with pytest.raises(UsageError, match=f"give --compress {codec}"):
-        run(tmp_path, 2, "resumed", "auto", "--lr-schedule", "constant", "--resume", "auto", steps=4)
-    resumed = run(tmp_path, 2, "resumed", codec, "--lr-schedule", "constant", "--resume", "auto", steps=4)
+        run(
+            tmp_path, 2, "resumed", "auto", "--lr-schedule", "constant", "--resume", "auto", steps=4
+        )
+    resumed = run(
+        tmp_path, 2, "resumed", codec, "--lr-schedule", "constant", "--resume", "auto", steps=4
+    )
     assert_same(resumed, run(tmp_path, 2, "whole", codec, "--lr-schedule", "constant", steps=4))
 
 

@@ -1,4 +1,6 @@
-"""Runs with a teacher: the same on any mesh, resumed bit for bit and only with the same teacher; others are refused by a line."""
+"""Runs with a teacher: the same on any mesh, resumed bit for bit and only with the same teacher;
+others are refused by a line.
+"""
 
 import numpy as np
 import pytest
@@ -16,14 +18,28 @@ pytestmark = pytest.mark.usefixtures("clean_environment")
 
 def train(folder, *flags, ranks=1):
     """The parameters after a run in this folder."""
-    chosen = parser.parse(["--run-dir", str(folder), "--hidden", "6", "--batch", "24", "--lr", "0.01", *map(str, flags)])
+    chosen = parser.parse(
+        [
+            "--run-dir",
+            str(folder),
+            "--hidden",
+            "6",
+            "--batch",
+            "24",
+            "--lr",
+            "0.01",
+            *map(str, flags),
+        ]
+    )
     threads.run(ranks, lambda comm: fit(chosen, comm))
     return load(folder).parameters
 
 
 @pytest.fixture(scope="module")
 def teacher(tmp_path_factory):
-    return trained(tmp_path_factory.mktemp("teacher"), "cnn", "digits", channels=(4,), steps=30, dtype="f64")[0]
+    return trained(
+        tmp_path_factory.mktemp("teacher"), "cnn", "digits", channels=(4,), steps=30, dtype="f64"
+    )[0]
 
 
 def off(first, other):
@@ -32,7 +48,13 @@ def off(first, other):
 
 @pytest.mark.parametrize(
     "flags",
-    [("--mesh", "dp=3"), ("--mesh", "pp=2"), ("--micro-batches", 3), ("--zero", 3, "--mesh", "dp=2"), ("--recompute", "true")],
+    [
+        ("--mesh", "dp=3"),
+        ("--mesh", "pp=2"),
+        ("--micro-batches", 3),
+        ("--zero", 3, "--mesh", "dp=2"),
+        ("--recompute", "true"),
+    ],
 )
 def test_any_mesh_learns_the_same(tmp_path, teacher, flags):
     common = ("--teacher", teacher, "--steps", 5, "--dtype", "f64")
@@ -44,7 +66,16 @@ def test_any_mesh_learns_the_same(tmp_path, teacher, flags):
 
 
 def test_a_run_resumes_bit_for_bit_and_only_with_its_teacher(tmp_path, teacher):
-    flags = ("--teacher", teacher, "--temperature", 3, "--teacher-weight", 0.7, "--checkpoint-steps", 4)
+    flags = (
+        "--teacher",
+        teacher,
+        "--temperature",
+        3,
+        "--teacher-weight",
+        0.7,
+        "--checkpoint-steps",
+        4,
+    )
     whole = train(tmp_path / "whole", *flags, "--steps", 8)
     train(tmp_path / "parts", *flags, "--steps", 4)
     for other in (("--teacher", str(tmp_path / "whole")), ()):
@@ -59,22 +90,72 @@ def test_a_run_resumes_bit_for_bit_and_only_with_its_teacher(tmp_path, teacher):
 def test_a_gpt_learns_from_a_gpt(tmp_path):
     data = text(tmp_path)
     teacher, _ = trained(tmp_path, "gpt", data, **GPT)
-    flags = ("--data", data, "--model", "gpt", "--layers", 1, "--width", 8, "--heads", 2, "--context", 8, "--steps", 3)
-    assert off(train(tmp_path / "a", *flags, "--teacher", teacher), train(tmp_path / "b", *flags)) > 1e-4
+    flags = (
+        "--data",
+        data,
+        "--model",
+        "gpt",
+        "--layers",
+        1,
+        "--width",
+        8,
+        "--heads",
+        2,
+        "--context",
+        8,
+        "--steps",
+        3,
+    )
+    assert (
+        off(train(tmp_path / "a", *flags, "--teacher", teacher), train(tmp_path / "b", *flags))
+        > 1e-4
+    )
 
 
 def test_teachers_that_cannot_teach_are_refused_before_anything_is_written(tmp_path, teacher):
     rows = np.random.default_rng(0).normal(50, 9, (2, 40))
     for name, x in zip("ab", rows, strict=True):
-        (tmp_path / f"{name}.csv").write_text(f"{name},y\n" + "\n".join(f"{v:.2f},{i % 2}" for i, v in enumerate(x)) + "\n")
+        (tmp_path / f"{name}.csv").write_text(
+            f"{name},y\n" + "\n".join(f"{v:.2f},{i % 2}" for i, v in enumerate(x)) + "\n"
+        )
     table = (f"csv:{tmp_path / 'a.csv'}", "--label-column", "y")
     other, _ = trained(tmp_path, "softmax", f"csv:{tmp_path / 'b.csv'}", label_column="y")
     for error, words, *flags in [
         (CheckpointError, "does not exist", "--teacher", tmp_path / "nothing"),
-        (CheckpointError, r"data with shape \[8, 8\], but this run has shape \[1\]", "--teacher", teacher, "--data", *table),
-        (CheckpointError, "the columns b, but this run has a", "--teacher", other, "--data", *table),
-        (UsageError, "without --class-weights", "--teacher", teacher, "--class-weights", "balanced"),
-        (UsageError, "score for each class", "--teacher", other, "--data", *table, "--task", "regression"),
+        (
+            CheckpointError,
+            r"data with shape \[8, 8\], but this run has shape \[1\]",
+            "--teacher",
+            teacher,
+            "--data",
+            *table,
+        ),
+        (
+            CheckpointError,
+            "the columns b, but this run has a",
+            "--teacher",
+            other,
+            "--data",
+            *table,
+        ),
+        (
+            UsageError,
+            "without --class-weights",
+            "--teacher",
+            teacher,
+            "--class-weights",
+            "balanced",
+        ),
+        (
+            UsageError,
+            "score for each class",
+            "--teacher",
+            other,
+            "--data",
+            *table,
+            "--task",
+            "regression",
+        ),
     ]:
         with pytest.raises(error, match=words):
             train(tmp_path / "new", *flags)

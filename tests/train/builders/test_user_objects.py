@@ -1,4 +1,6 @@
-"""A user's own models, data and optimizers: the same results as the built-in ones, or a clear error."""
+"""A user's own models, data and optimizers: the same results as the built-in ones, or a clear
+error.
+"""
 
 import pickle
 import sys
@@ -16,7 +18,18 @@ from tests.train.test_loop import final, options, train
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
 HERE = "tests.train.mine"
-PLAIN = ["--steps", "30", "--batch", "32", "--dtype", "f64", "--optimizer", "momentum", "--lr", "0.1"]
+PLAIN = [
+    "--steps",
+    "30",
+    "--batch",
+    "32",
+    "--dtype",
+    "f64",
+    "--optimizer",
+    "momentum",
+    "--lr",
+    "0.1",
+]
 
 
 def flat(tmp_path, run):
@@ -26,7 +39,12 @@ def flat(tmp_path, run):
 @pytest.fixture
 def layers(tmp_path):
     """What the model of layers comes to on one rank."""
-    train(1, options(tmp_path, *PLAIN, "--model", f"{HERE}:model", "--data", f"{HERE}:points", run="layers"))
+    train(
+        1,
+        options(
+            tmp_path, *PLAIN, "--model", f"{HERE}:model", "--data", f"{HERE}:points", run="layers"
+        ),
+    )
     return flat(tmp_path, "layers")
 
 
@@ -47,7 +65,9 @@ def test_a_program_that_gives_gradients_trains_as_its_layers_do(tmp_path, flags,
     flags = [*PLAIN, "--data", f"{HERE}:points", *flags.split()]
     train(1, options(tmp_path, *flags, "--model", f"{HERE}:model", run="layers"))
     summary = train(ranks, options(tmp_path, *flags, "--model", f"{HERE}:{program}", run="own"))
-    np.testing.assert_allclose(flat(tmp_path, "own"), flat(tmp_path, "layers"), rtol=1e-9, atol=1e-12)
+    np.testing.assert_allclose(
+        flat(tmp_path, "own"), flat(tmp_path, "layers"), rtol=1e-9, atol=1e-12
+    )
     assert (summary["test_accuracy"] is None) == (program == "Silent")
 
 
@@ -73,7 +93,10 @@ def test_a_user_model_is_reproducible(tmp_path):
 
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_sample_objects_train_like_arrays(tmp_path, layers, ranks):
-    summary = train(ranks, options(tmp_path, *PLAIN, "--model", f"{HERE}:model", "--data", f"{HERE}:rows", run="rows"))
+    summary = train(
+        ranks,
+        options(tmp_path, *PLAIN, "--model", f"{HERE}:model", "--data", f"{HERE}:rows", run="rows"),
+    )
     np.testing.assert_allclose(flat(tmp_path, "rows"), layers, rtol=1e-6)
     assert summary["test_accuracy"] > 0.7
 
@@ -81,7 +104,16 @@ def test_sample_objects_train_like_arrays(tmp_path, layers, ranks):
 @pytest.mark.parametrize("optimizer", ["optimizer", "signed"])
 @pytest.mark.parametrize("flags", ["", "--zero 1", "--zero 2 --redundancy 1"])
 def test_a_user_optimizer_trains_like_a_builtin_one(tmp_path, optimizer, flags):
-    flags = [*PLAIN[:-4], "--data", f"{HERE}:points", "--model", "softmax", "--optimizer", f"{HERE}:{optimizer}", *flags.split()]
+    flags = [
+        *PLAIN[:-4],
+        "--data",
+        f"{HERE}:points",
+        "--model",
+        "softmax",
+        "--optimizer",
+        f"{HERE}:{optimizer}",
+        *flags.split(),
+    ]
     train(1, options(tmp_path, *flags, run="one"))
     train(3, options(tmp_path, *flags, "--steps", "11", run="many"))
     train(2, options(tmp_path, *flags, "--resume", "auto", run="many"))
@@ -94,18 +126,27 @@ def test_a_user_optimizer_trains_like_a_builtin_one(tmp_path, optimizer, flags):
 
 def test_a_file_may_be_named_instead_of_a_module(tmp_path, layers):
     name = f"{mine.__file__}:model"
-    train(2, options(tmp_path, *PLAIN, "--model", name, "--data", f"{mine.__file__}:points", run="file"))
+    train(
+        2,
+        options(tmp_path, *PLAIN, "--model", name, "--data", f"{mine.__file__}:points", run="file"),
+    )
     np.testing.assert_allclose(flat(tmp_path, "file"), layers, rtol=1e-9, atol=1e-12)
 
 
 @pytest.mark.parametrize(
     "flags, words",
     [
-        ("--model nowhere.at_all:model", "--model nowhere.at_all:model: there is no module nowhere here"),
+        (
+            "--model nowhere.at_all:model",
+            "--model nowhere.at_all:model: there is no module nowhere here",
+        ),
         ("--model tests.train.nowhere:model", "there is no module tests.train.nowhere here"),
         (f"--model {HERE}:modle", f"{HERE} has no modle (is model meant?)"),
         ("--model /nowhere/mine.py:model", "there is no file /nowhere/mine.py"),
-        (f"--model {HERE}:wants_two", "takes data, more, but is called with nothing or the data set"),
+        (
+            f"--model {HERE}:wants_two",
+            "takes data, more, but is called with nothing or the data set",
+        ),
         (f"--model {HERE}:wrong", "gave int; expected an hpcai.nn.Model"),
         (f"--model {HERE}:THREE", "gave int; expected an hpcai.nn.Model"),
         (f"--data {HERE}:wrong", "gave int; expected (x, y)"),
@@ -117,7 +158,8 @@ def test_a_file_may_be_named_instead_of_a_module(tmp_path, layers):
         (f"--model {HERE}:model --mesh tp=2", "--mesh tp=2 needs --model gpt"),
         (
             "--model mpl",
-            "one of softmax, mlp, cnn, resnet, gpt, llama, logistic, fm, or package.module:function, got 'mpl' (is mlp meant?)",
+            "one of softmax, mlp, cnn, resnet, gpt, llama, logistic, fm, or "
+            "package.module:function, got 'mpl' (is mlp meant?)",
         ),
         ("--model a:b:c", "or package.module:function, got 'a:b:c'"),
     ],
@@ -134,7 +176,9 @@ def test_errors_of_user_code_pass_unchanged(tmp_path):
         train(2, options(tmp_path, "--data", f"{HERE}:points", "--model", f"{HERE}:fails"))
 
 
-def test_a_failing_import_inside_a_module_is_not_reported_as_a_missing_module(tmp_path, monkeypatch):
+def test_a_failing_import_inside_a_module_is_not_reported_as_a_missing_module(
+    tmp_path, monkeypatch
+):
     (tmp_path / "lacking.py").write_text("import not_there_at_all\n")
     monkeypatch.syspath_prepend(tmp_path)
     with pytest.raises(ModuleNotFoundError, match="not_there_at_all"):
@@ -145,16 +189,25 @@ def test_a_file_that_trains_when_it_is_imported_is_refused(tmp_path):
     (tmp_path / "script.py").write_text("import hpcai\nhpcai.fit(steps=1)\n")
     with pytest.raises(UsageError, match="put the call of fit below"):
         user_objects.data(own_name.OwnObject(f"{tmp_path / 'script.py'}:points"))
-    assert not [name for name in sys.modules if name.startswith("hpcai_own_") and name.endswith("script_py")]
+    assert not [
+        name for name in sys.modules if name.startswith("hpcai_own_") and name.endswith("script_py")
+    ]
 
 
 def test_functions_keep_their_names_and_objects_have_none():
     assert own_name.as_option("mlp", "model") == "mlp"
     assert own_name.as_option(mine.model, "model") == f"{HERE}:model"
-    for value in (lambda data: None, mine.Program(), nn.softmax((2,), 2, nn.softmax_cross_entropy()), (1, 2)):
+    for value in (
+        lambda data: None,
+        mine.Program(),
+        nn.softmax((2,), 2, nn.softmax_cross_entropy()),
+        (1, 2),
+    ):
         assert own_name.as_option(value, "model") == "own-model"
         assert own_name.as_option(value, "model").value is value
-    with pytest.raises(UsageError, match="--elastic grow starts ranks that must build the model too"):
+    with pytest.raises(
+        UsageError, match="--elastic grow starts ranks that must build the model too"
+    ):
         own_name.require_names({"--model": own_name.as_option(mine.Program(), "model")})
     own_name.require_names({"--model": own_name.as_option(mine.model, "model"), "--data": "digits"})
 
@@ -172,7 +225,9 @@ def test_data_may_be_given_in_some_forms(form):
     dataset = user_objects.data(own_name.OwnObject("points", value))
     assert (dataset.name, dataset.train_samples) == ("points", 240)
     four = {"x_train": x[:200], "y_train": y[:200], "x_test": x[200:], "y_test": y[200:]}
-    dataset = user_objects.data(own_name.OwnObject("points", four if form is dict else form(four.values())))
+    dataset = user_objects.data(
+        own_name.OwnObject("points", four if form is dict else form(four.values()))
+    )
     assert (dataset.train_samples, dataset.test_samples) == (200, 100)
 
 
@@ -217,10 +272,22 @@ def test_a_user_model_trains_on_text(tmp_path):
 
     def model(dataset):
         bytes_in = nn.embedding("embedding", 256, 8, dataset.context)
-        return nn.sequential("bytes", bytes_in, nn.linear("out", 8, 256), loss=nn.token_cross_entropy())
+        return nn.sequential(
+            "bytes", bytes_in, nn.linear("out", 8, 256), loss=nn.token_cross_entropy()
+        )
 
     chosen = options(
-        tmp_path, "--data", f"text:{tmp_path / 't.txt'}", "--model", "m:m", "--context", "16", "--steps", "60", "--lr", "0.1"
+        tmp_path,
+        "--data",
+        f"text:{tmp_path / 't.txt'}",
+        "--model",
+        "m:m",
+        "--context",
+        "16",
+        "--steps",
+        "60",
+        "--lr",
+        "0.1",
     )
     object.__setattr__(chosen, "model", own_name.UserObject("bytes", model))
     assert train(2, chosen)["test_loss"] < np.log(256) / 2

@@ -27,7 +27,18 @@ def table(path, rows, header="a,b,y"):
 
 
 def train(tmp_path, data, steps, *flags, ranks=2):
-    common = ["--run-dir", str(tmp_path / "run"), "--batch", "16", "--hidden", "4", "--label-column", "y", "--resume", "auto"]
+    common = [
+        "--run-dir",
+        str(tmp_path / "run"),
+        "--batch",
+        "16",
+        "--hidden",
+        "4",
+        "--label-column",
+        "y",
+        "--resume",
+        "auto",
+    ]
     chosen = parser.parse([*common, "--data", data, "--steps", str(steps), *flags])
     return threads.run(ranks, lambda comm: fit(chosen, comm))[-1]
 
@@ -35,14 +46,19 @@ def train(tmp_path, data, steps, *flags, ranks=2):
 def test_the_same_data_resume_under_another_name_and_format(tmp_path):
     (tmp_path / "there").mkdir()
     train(tmp_path, table(tmp_path / "one.csv", ROWS), 3)
-    for i, path in enumerate((tmp_path / "there" / "two.csv.gz", tmp_path / "there" / ".." / "one.csv")):
+    for i, path in enumerate(
+        (tmp_path / "there" / "two.csv.gz", tmp_path / "there" / ".." / "one.csv")
+    ):
         assert train(tmp_path, table(path, ROWS), 4 + i)["steps"] == 4 + i
     wider = table(tmp_path / "three.csv", [[*row, 5] for row in ROWS], header="a,b,y,c")
     assert train(tmp_path, wider, 6, "--ignore-columns", "c")["steps"] == 6
 
 
 CHANGES = {
-    "labels inverted": ([[a, b, 1 - y] for a, b, y in ROWS], "other training targets and other test targets"),
+    "labels inverted": (
+        [[a, b, 1 - y] for a, b, y in ROWS],
+        "other training targets and other test targets",
+    ),
     "a cell": ([[99, 2, 0], *ROWS[1:]], "other training inputs"),
     "a row gone": (ROWS[1:], r"12 test samples \(now 11\)"),
     "rows added": (ROWS + ROWS[:5], r"48 training samples \(now 52\)"),
@@ -72,7 +88,10 @@ def test_a_checkpoint_without_a_fingerprint_resumes_with_a_warning(tmp_path, mon
     data = table(tmp_path / "t.csv", ROWS)
     monkeypatch.setattr("hpcai.train.setup.data.contents", lambda dataset: None)
     train(tmp_path, data, 3, ranks=1)
-    assert json.loads((resume.newest(tmp_path / "run") / "manifest.json").read_text())["meta"]["data"] is None
+    assert (
+        json.loads((resume.newest(tmp_path / "run") / "manifest.json").read_text())["meta"]["data"]
+        is None
+    )
     monkeypatch.undo()
     assert train(tmp_path, data, 5, ranks=1)["steps"] == 5
     assert "does not describe its data" in capsys.readouterr().err
@@ -116,20 +135,34 @@ ABSENT = {
     empty: "holds no checkpoint: it has nothing",
     of_others: "holds no checkpoint: it has 'a', 'b', 'c', 'd', 'e' and 2 more",
     file: "is not a folder",
-    another_step: "does not exist, but beside it there are 2 checkpoints, step-000000002 to step-000000004",
-    misspelt: "does not exist; {tmp}/run has '.lock', 'checkpoints', 'events.jsonl', 'metrics.jsonl', 'summary.json'",
+    another_step: (
+        "does not exist, but beside it there are 2 checkpoints, step-000000002 to step-000000004"
+    ),
+    misspelt: (
+        "does not exist; {tmp}/run has '.lock', 'checkpoints', 'events.jsonl', 'metrics.jsonl', "
+        "'summary.json'"
+    ),
     run_without: "holds no checkpoint: it has 'checkpoints'",
 }
 
 
 @pytest.mark.parametrize("where", ABSENT, ids=lambda where: where.__name__)
 def test_a_path_without_a_checkpoint_is_refused_before_anything_is_written(tmp_path, where):
-    threads.run(1, lambda comm: fit(absent_options(tmp_path, "--run-dir", f"{tmp_path}/run", "--checkpoint-steps", "2"), comm))
+    threads.run(
+        1,
+        lambda comm: fit(
+            absent_options(tmp_path, "--run-dir", f"{tmp_path}/run", "--checkpoint-steps", "2"),
+            comm,
+        ),
+    )
     path = where(tmp_path)
 
     def program(comm):
         with pytest.raises(CheckpointError) as refused:
-            fit(absent_options(tmp_path, "--run-dir", f"{tmp_path}/new", "--resume", str(path)), comm)
+            fit(
+                absent_options(tmp_path, "--run-dir", f"{tmp_path}/new", "--resume", str(path)),
+                comm,
+            )
         return str(refused.value)
 
     first, other = threads.run(2, program)
@@ -144,7 +177,10 @@ def test_refused_weights_leave_the_files_of_an_earlier_run_where_they_are(tmp_pa
     """Also those of the run itself, whose folder may be both --weights and --run-dir."""
     threads.run(1, lambda comm: fit(absent_options(tmp_path, "--run-dir", f"{tmp_path}/run"), comm))
     before = sorted(tmp_path.rglob("*"))
-    for flags in (["--weights", f"{tmp_path}/absent"], ["--weights", f"{tmp_path}/run", "--hidden", "7"]):
+    for flags in (
+        ["--weights", f"{tmp_path}/absent"],
+        ["--weights", f"{tmp_path}/run", "--hidden", "7"],
+    ):
         for folder in ("run", "new/deep", "new"):
             with pytest.raises(CheckpointError, match="--weights|does not exist|no checkpoint"):
                 threads.run(
@@ -171,7 +207,9 @@ def test_an_epochs_record_is_of_its_own_samples():
     assert (progress.step, progress.loss_sum, progress.samples) == (4, 0.0, 0)
 
 
-def test_a_run_counts_its_epochs_on_when_a_checkpoint_omits_the_first_records(tmp_path, monkeypatch, capsys):
+def test_a_run_counts_its_epochs_on_when_a_checkpoint_omits_the_first_records(
+    tmp_path, monkeypatch, capsys
+):
     data = table(tmp_path / "one.csv", ROWS)
 
     def epoch_losses(folder, steps):
@@ -191,7 +229,18 @@ def test_a_run_counts_its_epochs_on_when_a_checkpoint_omits_the_first_records(tm
 
 
 @pytest.mark.parametrize(
-    "further", [(), ("validation_loss", "validation_accuracy", "weight_norm", "test_mae", "test_rmse", "test_r2")]
+    "further",
+    [
+        (),
+        (
+            "validation_loss",
+            "validation_accuracy",
+            "weight_norm",
+            "test_mae",
+            "test_rmse",
+            "test_r2",
+        ),
+    ],
 )
 def test_the_records_of_200_000_epochs_leave_room_for_thousands_of_nodes(further):
     longest_number = -1.2345678901234567e-100

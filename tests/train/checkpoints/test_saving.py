@@ -60,7 +60,16 @@ def test_resuming_an_older_checkpoint_sets_later_ones_aside(tmp_path, capsys):
 
 def test_later_checkpoints_are_set_aside_on_a_url_too(tmp_path):
     url = f"memory://{tmp_path}/there"
-    flags = ["--hidden", "16", "--checkpoint-steps", "3", "--keep-checkpoints", "9", "--checkpoint-dir", url]
+    flags = [
+        "--hidden",
+        "16",
+        "--checkpoint-steps",
+        "3",
+        "--keep-checkpoints",
+        "9",
+        "--checkpoint-dir",
+        url,
+    ]
     train(2, options(tmp_path, *flags, "--steps", "9"))
     train(2, options(tmp_path, *flags, "--steps", "5", "--resume", f"{url}/{naming.name_of(3)}"))
     assert storage.open_store(url).names() == steps(3, 5)
@@ -119,7 +128,19 @@ def test_a_checkpoint_is_dropped_only_where_another_is_durable(tmp_path, monkeyp
 
     monkeypatch.setattr(local, "_sync_folder", synced)
     monkeypatch.setattr(local, "_move", moved)
-    train(2, options(tmp_path, *SMALL, "--steps", "6", "--checkpoint-steps", "1", "--keep-checkpoints", str(keep)))
+    train(
+        2,
+        options(
+            tmp_path,
+            *SMALL,
+            "--steps",
+            "6",
+            "--checkpoint-steps",
+            "1",
+            "--keep-checkpoints",
+            str(keep),
+        ),
+    )
     assert checkpoint_names(tmp_path) == steps(*range(7 - keep, 7))
     assert dropped == steps(*range(1, 7 - keep))
 
@@ -128,7 +149,9 @@ def test_files_are_synced_before_their_folder_gets_its_name(tmp_path, monkeypatc
     """Of a checkpoint that is written, and of those that are set aside."""
     place = LocalStore(tmp_path)
     synced = []
-    monkeypatch.setattr(local, "_sync_folder", lambda path: synced.append((path.name, place.names())))
+    monkeypatch.setattr(
+        local, "_sync_folder", lambda path: synced.append((path.name, place.names()))
+    )
     name = naming.name_of(1)
     place.write(name, "shard", memoryview(b"x"))
     place.commit(name, b"manifest")
@@ -142,7 +165,8 @@ def test_a_broken_checkpoint_is_not_counted_as_one_that_is_kept(tmp_path):
     flags = [*SMALL, "--keep-checkpoints", "2"]
     train(2, options(tmp_path, *flags, "--steps", "6"))
     place = tmp_path / "run" / "checkpoints"
-    (place / naming.name_of(6)).rename(place / naming.name_of(2))  # an older one now, of a manifest that is whole
+    # an older one now, of a manifest that is whole
+    (place / naming.name_of(6)).rename(place / naming.name_of(2))
     next((place / naming.name_of(2)).glob("*.safetensors")).unlink()
     (place / naming.name_of(1)).mkdir()
     (place / naming.name_of(1) / "manifest.json").write_text('{"format": "of another program"}')
@@ -155,7 +179,10 @@ def test_a_broken_checkpoint_is_not_counted_as_one_that_is_kept(tmp_path):
 def test_a_broken_newest_one_is_set_aside(tmp_path):
     flags = [*SMALL, "--keep-checkpoints", "2"]
     train(2, options(tmp_path, *flags, "--steps", "6"))
-    flipped(tmp_path / "run" / "checkpoints" / naming.name_of(6) / "shard-00000-of-00001.safetensors", -100)
+    flipped(
+        tmp_path / "run" / "checkpoints" / naming.name_of(6) / "shard-00000-of-00001.safetensors",
+        -100,
+    )
     train(2, options(tmp_path, *flags, "--steps", "5", "--resume", "auto"))
     assert checkpoint_names(tmp_path) == steps(3, 5)
     assert (tmp_path / "run" / "checkpoints" / "previous-1" / naming.name_of(6)).exists()
@@ -166,7 +193,11 @@ def test_a_step_that_is_complete_is_not_written_again_after_a_recovery(tmp_path,
     url = f"memory://{tmp_path}/there"
     written = []
     real = RemoteStore.write
-    monkeypatch.setattr(RemoteStore, "write", lambda self, name, *more: written.append(name) or real(self, name, *more))
+    monkeypatch.setattr(
+        RemoteStore,
+        "write",
+        lambda self, name, *more: written.append(name) or real(self, name, *more),
+    )
 
     def program(comm):
         replica = new_replica(chosen, load(chosen, comm), comm)
@@ -257,7 +288,9 @@ def test_a_new_saver_keeps_only_the_threads_of_the_old_one(tmp_path):
 
 
 @pytest.mark.parametrize("slow", ["write", "commit", "discard"])
-def test_a_disk_that_is_slower_than_ranks_wait_for_each_other_is_waited_for(tmp_path, slow, monkeypatch):
+def test_a_disk_that_is_slower_than_ranks_wait_for_each_other_is_waited_for(
+    tmp_path, slow, monkeypatch
+):
     real = getattr(LocalStore, slow)
 
     def slowly(self, name=None, *more):
@@ -281,8 +314,12 @@ def test_a_disk_that_is_slower_than_ranks_wait_for_each_other_is_waited_for(tmp_
     assert LocalStore(tmp_path / "there").names() == steps(5, 6)
 
 
-@pytest.mark.parametrize("vote, code", [(signals.LEAVE, signals.REQUEUE), (signals.INTERRUPT, signals.INTERRUPTED)])
-def test_leaving_with_a_checkpoint_that_cannot_be_written_keeps_its_code(tmp_path, vote, code, monkeypatch, capsys):
+@pytest.mark.parametrize(
+    "vote, code", [(signals.LEAVE, signals.REQUEUE), (signals.INTERRUPT, signals.INTERRUPTED)]
+)
+def test_leaving_with_a_checkpoint_that_cannot_be_written_keeps_its_code(
+    tmp_path, vote, code, monkeypatch, capsys
+):
     failing(monkeypatch, 28, {4})
     real = Run.process_votes
     chosen = options(tmp_path, *SMALL, "--steps", "9")
@@ -320,7 +357,10 @@ def test_a_signal_during_the_start_ends_the_run_after_a_step(tmp_path, monkeypat
         assert left.value.exit_code == 85
     assert signal.getsignal(number) == before
     monkeypatch.undo()
-    assert fit(options(tmp_path, *SMALL, "--steps", "9", "--resume", "auto"), threads.alone())["steps"] == 9
+    assert (
+        fit(options(tmp_path, *SMALL, "--steps", "9", "--resume", "auto"), threads.alone())["steps"]
+        == 9
+    )
 
 
 def test_a_slow_disk_gets_one_warning(tmp_path, monkeypatch, capsys):
@@ -335,10 +375,14 @@ def test_a_slow_disk_gets_one_warning(tmp_path, monkeypatch, capsys):
         saving._all_done(comm, [WriterThread().begin(WriteTask(slow))] if comm.rank else [])
 
     threads.run(2, program)
-    assert "".join([*lines, capsys.readouterr().err]).count("checkpoints are still not on disk") == 1
+    assert (
+        "".join([*lines, capsys.readouterr().err]).count("checkpoints are still not on disk") == 1
+    )
 
 
-def test_a_run_whose_last_checkpoint_fails_ends_with_the_error_though_earlier_ones_are_complete(tmp_path, monkeypatch):
+def test_a_run_whose_last_checkpoint_fails_ends_with_the_error_though_earlier_ones_are_complete(
+    tmp_path, monkeypatch
+):
     failing(monkeypatch, 28, {6})
     with pytest.raises(CheckpointError, match="step-000000006 could not be written"):
         train(2, options(tmp_path, *SMALL, "--steps", "6"))

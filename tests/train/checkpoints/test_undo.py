@@ -20,8 +20,14 @@ def fit(folder, ranks=2, **options):
 
 
 def contents(folder):
-    """Return all folders and files with their bytes, except the locks, which name the last process that took them."""
-    return {path: path.is_dir() or path.read_bytes() for path in folder.rglob("*") if path.name != ".lock"}
+    """Return all folders and files with their bytes, except the locks, which name the last process
+    that took them.
+    """
+    return {
+        path: path.is_dir() or path.read_bytes()
+        for path in folder.rglob("*")
+        if path.name != ".lock"
+    }
 
 
 def raising(error):
@@ -50,7 +56,9 @@ STAGES = {
     "first batch": ("step_functions.batch_of", DataError("refused")),
     "memory": ("step_functions.train_step", MemoryError()),
 }
-"""What a run does between moving an earlier run aside and the end of its first step, and how each part can refuse."""
+"""What a run does between moving an earlier run aside and the end of its first step, and how each
+part can refuse.
+"""
 
 
 @pytest.mark.parametrize("stage", STAGES)
@@ -65,7 +73,9 @@ def test_a_late_refusal_leaves_the_earlier_run_in_place(earlier, tmp_path, monke
     assert fit(folder, weights=str(folder)).summary["steps"] == 2
 
 
-@pytest.mark.parametrize("layout", ["new folder", "linked checkpoints", "tensorboard", "first tensorboard", "private"])
+@pytest.mark.parametrize(
+    "layout", ["new folder", "linked checkpoints", "tensorboard", "first tensorboard", "private"]
+)
 def test_any_folder_is_restored(tmp_path, monkeypatch, layout):
     folder = tmp_path / "run"
     options = {}
@@ -93,8 +103,14 @@ def test_any_folder_is_restored(tmp_path, monkeypatch, layout):
     "options, message",
     [
         ({"private": "epsilon=1,delta=1e-5"}, "give a larger epsilon"),
-        ({"private": "epsilon=1,delta=1e-5", "resume": "auto", "steps": 4}, "give a larger epsilon"),
-        ({"private": "epsilon=0.01,delta=1e-12", "weights": None, "batch": 1438, "steps": 1000}, "no noise multiplier"),
+        (
+            {"private": "epsilon=1,delta=1e-5", "resume": "auto", "steps": 4},
+            "give a larger epsilon",
+        ),
+        (
+            {"private": "epsilon=0.01,delta=1e-12", "weights": None, "batch": 1438, "steps": 1000},
+            "no noise multiplier",
+        ),
         ({"private": NOISE, "model": "mlp"}, "give the options that made"),
         ({"resume": "auto"}, "was made with --private"),
     ],
@@ -109,7 +125,9 @@ def test_an_early_refusal_moves_nothing(tmp_path, capsys, options, message):
     assert "moved" not in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("name, error", [("finish", DataError("late")), ("_step", NonFiniteError("NaN"))])
+@pytest.mark.parametrize(
+    "name, error", [("finish", DataError("late")), ("_step", NonFiniteError("NaN"))]
+)
 def test_a_run_that_fails_keeps_its_files(earlier, tmp_path, monkeypatch, name, error):
     folder = shutil.copytree(earlier, tmp_path / "run")
     monkeypatch.setattr(loop, name, raising(error))
@@ -129,9 +147,19 @@ def test_the_refusal_is_shown_even_if_the_folder_cannot_be_restored(tmp_path, mo
 
 def test_text_is_sampled_although_the_weights_were_moved_aside(tmp_path):
     (tmp_path / "text.txt").write_text("one two three " * 300)
-    gpt = {"model": "gpt", "data": str(tmp_path / "text.txt"), "layers": 1, "width": 8, "heads": 1, "context": 8, "batch": 4}
+    gpt = {
+        "model": "gpt",
+        "data": str(tmp_path / "text.txt"),
+        "layers": 1,
+        "width": 8,
+        "heads": 1,
+        "context": 8,
+        "batch": 4,
+    }
     first = fit(tmp_path / "run", **gpt, steps=1)
-    assert fit(tmp_path / "run", **gpt, weights=first.checkpoint, sample_bytes=3).summary["steps"] == 2
+    assert (
+        fit(tmp_path / "run", **gpt, weights=first.checkpoint, sample_bytes=3).summary["steps"] == 2
+    )
 
 
 def test_a_refused_run_leaves_a_metrics_file_of_another_name_as_it_was(tmp_path, monkeypatch):

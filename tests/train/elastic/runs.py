@@ -11,7 +11,18 @@ from hpcai.comm.transport.mpi.ulfm import RECOVERABLE
 from hpcai.train.checkpoints import resume
 from tests.command import MPIRUN, end, start
 
-FLAGS = ["--steps", "40", "--hidden", "24", "--batch", "64", "--dtype", "f64", "--checkpoint-steps", "20"]
+FLAGS = [
+    "--steps",
+    "40",
+    "--hidden",
+    "24",
+    "--batch",
+    "64",
+    "--dtype",
+    "f64",
+    "--checkpoint-steps",
+    "20",
+]
 PROGRAM = Path(__file__).parents[1] / "striking.py"
 
 
@@ -21,28 +32,45 @@ def without_ulfm():
         return "there is no mpirun beside this Python"
     version = subprocess.run([MPIRUN, "--version"], capture_output=True, text=True).stdout
     release = re.search(r"\(Open MPI\) (\d+)", version)
-    return "" if release and int(release[1]) >= 5 else "needs the ULFM of Open MPI 5: make MPI=openmpi ..."
+    return (
+        ""
+        if release and int(release[1]) >= 5
+        else "needs the ULFM of Open MPI 5: make MPI=openmpi ..."
+    )
 
 
 def ulfm(test):
     """Mark a test whose job outlives ranks. Each of them starts launchers."""
-    return pytest.mark.slow(pytest.mark.skipif(bool(without_ulfm()), reason=without_ulfm() or "ranks can go on")(test))
+    return pytest.mark.slow(
+        pytest.mark.skipif(bool(without_ulfm()), reason=without_ulfm() or "ranks can go on")(test)
+    )
 
 
 def struck(tmp_path, strikes, *flags, ranks=4, elastic="shrink", run="run", **variables):
-    """Run under mpirun --with-ft ulfm; returns (exit code, stderr). Every strike must have been made."""
+    """Run under mpirun --with-ft ulfm; returns (exit code, stderr).
+
+    Every strike must have been made.
+    """
     flags = [*FLAGS, "--elastic", elastic, *flags, "--run-dir", tmp_path / run]
-    launcher = ["--with-ft", "ulfm", *(["--prtemca", RECOVERABLE, "1"] if elastic == "grow" else [])]
+    launcher = [
+        "--with-ft",
+        "ulfm",
+        *(["--prtemca", RECOVERABLE, "1"] if elastic == "grow" else []),
+    ]
     strike_log = tmp_path / "strikes"
     strike_log.write_text("")
     variables["STRIKES"] = str(strike_log)
-    process = start(ranks, *strikes.split(), "--", *flags, program=(PROGRAM,), launcher=launcher, **variables)
+    process = start(
+        ranks, *strikes.split(), "--", *flags, program=(PROGRAM,), launcher=launcher, **variables
+    )
     try:
         _, err = process.communicate(timeout=200)
     except subprocess.TimeoutExpired:
         end(process)
         raise
-    assert sorted(strike_log.read_text().splitlines()) == sorted(re.findall(r"\d\S? \w+ \d+", strikes)), err
+    assert sorted(strike_log.read_text().splitlines()) == sorted(
+        re.findall(r"\d\S? \w+ \d+", strikes)
+    ), err
     return process.returncode, err
 
 

@@ -1,4 +1,6 @@
-"""--guard and --robust on processes: the exit code, a PyTorch module with dropout, and ranks that leave or die."""
+"""--guard and --robust on processes: the exit code, a PyTorch module with dropout, and ranks that
+leave or die.
+"""
 
 import json
 import socket
@@ -22,10 +24,14 @@ assert trained.summary["guard"] == {{"checked_steps": 6, "corruptions": []}}
 
 @pytest.mark.slow
 def test_the_command_ends_with_85_and_one_line_that_names_the_host(tmp_path):
-    code, _, err = run(3, "core", 1, 7, 12, *FLAGS, "--guard", "--run-dir", tmp_path, program=(FLIPPING,))
+    code, _, err = run(
+        3, "core", 1, 7, 12, *FLAGS, "--guard", "--run-dir", tmp_path, program=(FLIPPING,)
+    )
     (line,) = [line for line in err.splitlines() if "corruption" in line]
     assert code == 85
-    assert line.startswith(f"hpcai.train: error: silent corruption on rank 1 (host {socket.gethostname()}")
+    assert line.startswith(
+        f"hpcai.train: error: silent corruption on rank 1 (host {socket.gethostname()}"
+    )
 
 
 @pytest.mark.slow
@@ -38,11 +44,27 @@ def test_dropout_of_a_torch_module_is_replayed(tmp_path):
 @ulfm
 @pytest.mark.parametrize("flip", ["core 0 7 50", "optimizer 2 7 50"])
 def test_with_elastic_a_dropped_rank_leaves(tmp_path, undisturbed, flip):
-    flags = [*FLAGS, "--guard", "--guard-every", 1, "--guard-action", "drop", "--elastic", "shrink", "--run-dir", tmp_path]
-    code, _, err = run(4, *flip.split(), *flags, program=(FLIPPING,), launcher=["--with-ft", "ulfm"])
+    flags = [
+        *FLAGS,
+        "--guard",
+        "--guard-every",
+        1,
+        "--guard-action",
+        "drop",
+        "--elastic",
+        "shrink",
+        "--run-dir",
+        tmp_path,
+    ]
+    code, _, err = run(
+        4, *flip.split(), *flags, program=(FLIPPING,), launcher=["--with-ft", "ulfm"]
+    )
     assert code == 0, err
     summary = json.loads((tmp_path / "summary.json").read_text())
-    assert (summary["ranks"], [record["ranks"] for record in summary["guard"]["corruptions"]]) == (3, [[int(flip.split()[1])]])
+    assert (summary["ranks"], [record["ranks"] for record in summary["guard"]["corruptions"]]) == (
+        3,
+        [[int(flip.split()[1])]],
+    )
     np.testing.assert_allclose(parameters(tmp_path), undisturbed, atol=1e-9)
 
 
@@ -55,7 +77,9 @@ def test_a_death_in_a_checked_step_is_no_corruption(tmp_path, undisturbed, strik
 
 
 @ulfm
-@pytest.mark.parametrize("strikes, more", [("1 reducing 9", []), ("0 decided 9", ["--spare-ranks", 1, "--guard"])])
+@pytest.mark.parametrize(
+    "strikes, more", [("1 reducing 9", []), ("0 decided 9", ["--spare-ranks", 1, "--guard"])]
+)
 def test_the_state_of_a_robust_rule_survives_a_death(tmp_path, strikes, more):
     code, err = struck(tmp_path, strikes, "--robust", "centered", "--robust-momentum", 0.5, *more)
     assert code == 0, err

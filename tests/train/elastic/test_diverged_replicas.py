@@ -1,4 +1,7 @@
-"""Diverged replicas: a failure costs only the failed replica's steps since the last exchange. Needs Open MPI."""
+"""Diverged replicas: a failure costs only the failed replica's steps since the last exchange.
+
+Needs Open MPI.
+"""
 
 import json
 import subprocess
@@ -22,11 +25,16 @@ from tests.train.test_loop import options, train
 RATE = 0.3
 EVERY = 8
 STEPS = 40
-SOFTMAX = f"--model softmax --optimizer sgd --lr {RATE} --batch 30 --steps {STEPS} --strategy diloco:{EVERY}"
+SOFTMAX = (
+    f"--model softmax --optimizer sgd --lr {RATE} --batch 30 --steps {STEPS} --strategy "
+    f"diloco:{EVERY}"
+)
 
 
 def reference(chosen, lost, after):
-    """The outer parameters of DiLoCo on 4 replicas, of which one is lost in the exchange after so many steps, or none; in one process."""
+    """The outer parameters of DiLoCo on 4 replicas, of which one is lost in the exchange after so
+    many steps, or none; in one process.
+    """
 
     def begun(comm):
         dataset = load(chosen, comm)
@@ -37,7 +45,10 @@ def reference(chosen, lost, after):
     own = [anchor] * 4
     momentum = np.zeros_like(anchor)
     for step in range(STEPS):
-        own = [p - RATE * of_softmax(dataset, where, p, step, rank, len(own)) for rank, p in enumerate(own)]
+        own = [
+            p - RATE * of_softmax(dataset, where, p, step, rank, len(own))
+            for rank, p in enumerate(own)
+        ]
         if step + 1 == after:
             del own[lost]
         if (step + 1) % EVERY == 0:
@@ -49,12 +60,18 @@ def reference(chosen, lost, after):
 
 
 @ulfm
-@pytest.mark.parametrize("strikes, after", [("1 exchanging 15", 16), ("0 exchanging 23", 24), ("2! exchanging 15", None)])
+@pytest.mark.parametrize(
+    "strikes, after", [("1 exchanging 15", 16), ("0 exchanging 23", 24), ("2! exchanging 15", None)]
+)
 def test_the_survivors_make_the_exchange_without_the_failed_replica(tmp_path, strikes, after):
-    """Also where the others have its result, and one rank alone believes that another failed: then all make it again."""
+    """Also where the others have its result, and one rank alone believes that another failed: then
+    all make it again.
+    """
     code, err = struck(tmp_path, strikes, *SOFTMAX.split())
     assert code == 0, err
-    expected = reference(options(tmp_path, *SOFTMAX.split(), "--dtype", "f64"), int(strikes[0]), after)
+    expected = reference(
+        options(tmp_path, *SOFTMAX.split(), "--dtype", "f64"), int(strikes[0]), after
+    )
     np.testing.assert_allclose(parameters(tmp_path / "run"), expected, rtol=1e-9, atol=1e-12)
 
 
@@ -81,9 +98,13 @@ def test_no_sample_of_the_others_is_lost_or_counted_twice(tmp_path, strikes, fla
 
 
 @ulfm
-@pytest.mark.parametrize("strikes, elastic, left", [("1- exchanging 15", "grow", 4), ("2- agreeing 15", "shrink", 3)])
+@pytest.mark.parametrize(
+    "strikes, elastic, left", [("1- exchanging 15", "grow", 4), ("2- agreeing 15", "shrink", 3)]
+)
 def test_a_frozen_replica_is_left_out(tmp_path, strikes, elastic, left):
-    code, err = struck(tmp_path, strikes, "--strategy", "diloco:8", "--stall-timeout", "6", elastic=elastic)
+    code, err = struck(
+        tmp_path, strikes, "--strategy", "diloco:8", "--stall-timeout", "6", elastic=elastic
+    )
     assert code == 0, err
     assert "is frozen and keeps others waiting" in err
     assert json.loads((tmp_path / "run" / "summary.json").read_text())["ranks"] == left
@@ -93,8 +114,26 @@ def test_a_frozen_replica_is_left_out(tmp_path, strikes, elastic, left):
 @pytest.mark.timeout(400)
 def test_replicas_that_are_killed_at_random_cost_their_own_steps_alone():
     """make MPI=openmpi torture kills many."""
-    command = [sys.executable, "-m", "tests.torture", "--replicas", "--kills", "2", "--seed", "3", "--steps", "1500"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=380, cwd=Path(__file__).parents[3], env=environment())
+    command = [
+        sys.executable,
+        "-m",
+        "tests.torture",
+        "--replicas",
+        "--kills",
+        "2",
+        "--seed",
+        "3",
+        "--steps",
+        "1500",
+    ]
+    done = subprocess.run(
+        command,
+        capture_output=True,
+        text=True,
+        timeout=380,
+        cwd=Path(__file__).parents[3],
+        env=environment(),
+    )
     assert done.returncode == 0, done.stdout + done.stderr
 
 
@@ -107,7 +146,9 @@ def test_all_replicas_are_killed_and_go_on_bit_for_bit(tmp_path):
     for run in ("killed", "undisturbed"):
         code, err = struck(tmp_path, "", *flags, "--resume", "auto", run=run)
         assert code == 0, err
-    actual, expected = (format.read(resume.newest(run))[1].arrays for run in (killed, tmp_path / "undisturbed"))
+    actual, expected = (
+        format.read(resume.newest(run))[1].arrays for run in (killed, tmp_path / "undisturbed")
+    )
     assert {name: array.tobytes() for name, array in actual.items()} == {
         name: array.tobytes() for name, array in expected.items()
     }

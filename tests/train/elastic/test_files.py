@@ -24,11 +24,16 @@ SAMPLES = 1500
 
 
 def ranks_after_recoveries(folder):
-    return [recovery["ranks"] for recovery in json.loads((folder / "run/summary.json").read_text())["recoveries"]]
+    return [
+        recovery["ranks"]
+        for recovery in json.loads((folder / "run/summary.json").read_text())["recoveries"]
+    ]
 
 
 def assert_undisturbed(folder):
-    np.testing.assert_allclose(parameters(folder / "run"), parameters(folder / "calm/run"), rtol=1e-9, atol=1e-11)
+    np.testing.assert_allclose(
+        parameters(folder / "run"), parameters(folder / "calm/run"), rtol=1e-9, atol=1e-11
+    )
 
 
 @ulfm
@@ -55,11 +60,18 @@ def test_a_spare_and_a_new_rank_read_token_files(tmp_path, monkeypatch):
     folder.mkdir()
     byte_tokenizer(folder)
     for split, count in (("train", 900), ("test", 90)):
-        np.save(folder / split, np.random.default_rng(count).integers(256, size=count, dtype=np.uint16))
-    flags = f"--data token-files:{folder} --context 8 --width 8 --layers 1 --heads 1 --batch 16 --steps 10 --dtype f64"
+        np.save(
+            folder / split, np.random.default_rng(count).integers(256, size=count, dtype=np.uint16)
+        )
+    flags = (
+        f"--data token-files:{folder} --context 8 --width 8 --layers 1 --heads 1 --batch 16 "
+        "--steps 10 --dtype f64"
+    )
     monkeypatch.setattr(runs, "FLAGS", [*flags.split(), "--optimizer", "sgd"])
     train(1, options(tmp_path / "calm", *runs.FLAGS))
-    code, err = struck(tmp_path, "0 backward 3 1 decided 6", "--spare-ranks", "1", ranks=3, elastic="grow")
+    code, err = struck(
+        tmp_path, "0 backward 3 1 decided 6", "--spare-ranks", "1", ranks=3, elastic="grow"
+    )
     assert code == 0, err
     assert ranks_after_recoveries(tmp_path) == [2, 2]
     assert_undisturbed(tmp_path)
@@ -67,8 +79,12 @@ def test_a_spare_and_a_new_rank_read_token_files(tmp_path, monkeypatch):
 
 @ulfm
 def test_diverged_replicas_survive_a_failure_in_a_fetch(tmp_path):
-    flags = f"--data data-files:{write_splits(tmp_path / 'set', SAMPLES)} {STREAMED} --strategy local:5"
-    code, err = struck(tmp_path, "1 backward 7 2 fetching 24", *flags.split(), HPCAI_RANKS_PER_NODE="2")
+    flags = (
+        f"--data data-files:{write_splits(tmp_path / 'set', SAMPLES)} {STREAMED} --strategy local:5"
+    )
+    code, err = struck(
+        tmp_path, "1 backward 7 2 fetching 24", *flags.split(), HPCAI_RANKS_PER_NODE="2"
+    )
     assert code == 0, err
     assert ledger.wrong(tmp_path / "ledgers", 40) == ""
 
@@ -97,11 +113,28 @@ def test_a_new_rank_gets_the_loaders_and_their_transforms(tmp_path):
     folder = write_splits(tmp_path / "set")
     flip = transforms.flip(column="x")
     alone = threads.alone()
-    loaders = [hpcai.data.loader(folder, 32, alone, split=split, transform=flip) for split in ("train", "test")]
-    hpcai.fit("mlp", loaders, alone, hidden=(8,), epochs=2, dtype="f64", run_dir=str(tmp_path / "calm/run"))
+    loaders = [
+        hpcai.data.loader(folder, 32, alone, split=split, transform=flip)
+        for split in ("train", "test")
+    ]
+    hpcai.fit(
+        "mlp",
+        loaders,
+        alone,
+        hidden=(8,),
+        epochs=2,
+        dtype="f64",
+        run_dir=str(tmp_path / "calm/run"),
+    )
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)
-    process = start(2, folder, tmp_path / "run", program=(script,), launcher=["--with-ft", "ulfm", "--prtemca", RECOVERABLE, "1"])
+    process = start(
+        2,
+        folder,
+        tmp_path / "run",
+        program=(script,),
+        launcher=["--with-ft", "ulfm", "--prtemca", RECOVERABLE, "1"],
+    )
     try:
         _, err = process.communicate(timeout=200)
     except subprocess.TimeoutExpired:

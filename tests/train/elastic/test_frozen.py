@@ -1,4 +1,7 @@
-"""Ranks that freeze, are slow, or are struck at random: the others go on from memory, or all end. Needs Open MPI."""
+"""Ranks that freeze, are slow, or are struck at random: the others go on from memory, or all end.
+
+Needs Open MPI.
+"""
 
 import json
 import os
@@ -60,9 +63,12 @@ def test_a_slow_rank_costs_a_step_that_is_made_again_and_nobody_is_lost(tmp_path
         ("1- backward 7", "the recovery from a failure did not end within 21 s", {"BLIND": "1"}),
     ],
 )
-def test_a_rank_that_is_always_late_or_frozen_out_of_sight_ends_the_run_with_85(tmp_path, strikes, words, variables):
+def test_a_rank_that_is_always_late_or_frozen_out_of_sight_ends_the_run_with_85(
+    tmp_path, strikes, words, variables
+):
     code, err = struck(tmp_path, strikes, "--stall-timeout", "6", **variables)
-    assert code == 85 or (code == -signal.SIGKILL and variables), err  # the launcher waits for the frozen rank, so it is killed
+    # the launcher waits for the frozen rank, so it is killed
+    assert code == 85 or (code == -signal.SIGKILL and variables), err
     assert words in err
 
 
@@ -82,7 +88,9 @@ comm.barrier()
 @pytest.mark.parametrize("rank, when", [("0", "before"), ("1", "after")])
 def test_a_rank_that_is_frozen_while_a_run_starts_ends_it_with_85(rank, when):
     """Before MPI is there, or after."""
-    process = start(3, rank, when, program=("-c", STARTING), launcher=["--with-ft", "ulfm"], HPCAI_TIMEOUT_S="8")
+    process = start(
+        3, rank, when, program=("-c", STARTING), launcher=["--with-ft", "ulfm"], HPCAI_TIMEOUT_S="8"
+    )
     _, err = process.communicate(timeout=150)
     assert process.returncode == 85, err
     assert "StallError" in err
@@ -91,7 +99,16 @@ def test_a_rank_that_is_frozen_while_a_run_starts_ends_it_with_85(rank, when):
 @ulfm
 def test_ranks_end_with_their_launcher_frozen_ones_too(tmp_path):
     """By themselves the kernel would thaw them, and they go on alone."""
-    flags = ["--elastic", "shrink", "--epochs", "4000", "--hidden", "24", "--run-dir", tmp_path / "run"]
+    flags = [
+        "--elastic",
+        "shrink",
+        "--epochs",
+        "4000",
+        "--hidden",
+        "24",
+        "--run-dir",
+        tmp_path / "run",
+    ]
     process = start(2, *flags, launcher=["--with-ft", "ulfm"])
     wait_for(lambda: trains(tmp_path / "run"))
     ranks = [(pid, host.started(pid)) for pid in children(process)]
@@ -108,5 +125,12 @@ def test_ranks_end_with_their_launcher_frozen_ones_too(tmp_path):
 def test_ranks_that_are_struck_at_random_cost_neither_results_nor_metrics(how):
     """make MPI=openmpi torture strikes many."""
     command = [sys.executable, "-m", "tests.torture", "--seed", "3", *how]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=380, cwd=Path(__file__).parents[3], env=environment())
+    done = subprocess.run(
+        command,
+        capture_output=True,
+        text=True,
+        timeout=380,
+        cwd=Path(__file__).parents[3],
+        env=environment(),
+    )
     assert done.returncode == 0, done.stdout + done.stderr

@@ -1,6 +1,9 @@
-"""Strategies that make their own steps hand unfinished work to the survivors. Ranks are threads, so no Open MPI is needed.
+"""Strategies that make their own steps hand unfinished work to the survivors.
 
-All ranks notice the failure at the same point, and the failed rank leaves when the others shrink their communicator.
+Ranks are threads, so no Open MPI is needed.
+
+All ranks notice the failure at the same point, and the failed rank leaves when the others shrink
+their communicator.
 """
 
 import contextlib
@@ -33,7 +36,11 @@ class Died(Exception):
 
 
 def train_and_lose(monkeypatch, ranks, victim, chosen, module, name, call):
-    """Train; all ranks raise RankFailed at this call of `module.name`, counted from 1, and `victim` leaves. Return the summary."""
+    """Train; all ranks raise RankFailed at this call of `module.name`, counted from 1, and `victim`
+    leaves.
+
+    Return the summary.
+    """
     original = getattr(module, name)
     local = threading.local()
 
@@ -55,7 +62,9 @@ def train_and_lose(monkeypatch, ranks, victim, chosen, module, name, call):
 
     monkeypatch.setattr(module, name, failing)
     monkeypatch.setattr(Membership, "shrink", shrink)
-    monkeypatch.setattr(ThreadTransport, "all_agree", lambda transport, fine: all(transport.exchange(fine)))
+    monkeypatch.setattr(
+        ThreadTransport, "all_agree", lambda transport, fine: all(transport.exchange(fine))
+    )
     for owner, unneeded in (
         (recover, "check"),
         (Membership, "prepare"),
@@ -77,7 +86,10 @@ def test_the_survivors_make_the_exchange_that_the_failure_prevented(tmp_path, mo
 
 @pytest.mark.parametrize("victim", [0, 2, 3])
 def test_gradients_that_servers_have_applied_are_not_computed_again(tmp_path, monkeypatch, victim):
-    """Ranks 2 and 3 are the servers. The optimizer counts, so that the parameters tell how many gradients they have."""
+    """Ranks 2 and 3 are the servers.
+
+    The optimizer counts, so that the parameters tell how many gradients they have.
+    """
     applied = []
     take = Server.take
     begin = Stale.begin
@@ -95,11 +107,25 @@ def test_gradients_that_servers_have_applied_are_not_computed_again(tmp_path, mo
         begin(state, first, steps)
         part_counts.update(dict.fromkeys(range(first, first + steps), state.ledger.parts))
 
-    monkeypatch.setattr(parts, "build_optimizer", lambda *arguments: Optimizer("sgd", lambda params: {}, count))
+    monkeypatch.setattr(
+        parts, "build_optimizer", lambda *arguments: Optimizer("sgd", lambda params: {}, count)
+    )
     monkeypatch.setattr(Server, "take", recording_take)
     monkeypatch.setattr(Stale, "begin", recording_begin)
-    flags = "--model softmax --dtype f64 --steps 30 --strategy ps:async --servers 2 --elastic shrink"
-    summary = train_and_lose(monkeypatch, 4, victim, options(tmp_path, *flags.split()), sync_points, "sum_reports", call=2)
+    flags = (
+        "--model softmax --dtype f64 --steps 30 --strategy ps:async --servers 2 --elastic shrink"
+    )
+    summary = train_and_lose(
+        monkeypatch,
+        4,
+        victim,
+        options(tmp_path, *flags.split()),
+        sync_points,
+        "sum_reports",
+        call=2,
+    )
     assert (summary["ranks"], summary["steps"]) == (3, 30)
-    assert sorted(applied) == [(step, part) for step in range(30) for part in range(part_counts[step])]
+    assert sorted(applied) == [
+        (step, part) for step in range(30) for part in range(part_counts[step])
+    ]
     assert (final(tmp_path)["params"] == len(applied)).all()

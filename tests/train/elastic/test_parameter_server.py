@@ -1,4 +1,8 @@
-"""Asynchronous parameter servers: a mirror replaces a failed server, and a failed worker costs its own part. Needs Open MPI."""
+"""Asynchronous parameter servers: a mirror replaces a failed server, and a failed worker costs its
+own part.
+
+Needs Open MPI.
+"""
 
 import json
 

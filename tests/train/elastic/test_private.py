@@ -1,4 +1,7 @@
-"""A private run whose ranks are killed: the survivors and their replacements keep one ledger. Needs Open MPI."""
+"""A private run whose ranks are killed: the survivors and their replacements keep one ledger.
+
+Needs Open MPI.
+"""
 
 import json
 import subprocess
@@ -33,7 +36,17 @@ sys.exit(main())
 def test_the_step_in_which_rank_0_dies_counts(tmp_path, flags):
     pytest.importorskip("dp_accounting")
     (tmp_path / "dying.py").write_text(PROGRAM)
-    flags = ["--private", "epsilon=1,delta=1e-5", "--model", "softmax", "--steps", "20", "--run-dir", tmp_path, *flags.split()]
+    flags = [
+        "--private",
+        "epsilon=1,delta=1e-5",
+        "--model",
+        "softmax",
+        "--steps",
+        "20",
+        "--run-dir",
+        tmp_path,
+        *flags.split(),
+    ]
     launcher = ["--with-ft", "ulfm", *(["--prtemca", RECOVERABLE, "1"] if "grow" in flags else [])]
     process = start(3, *flags, program=(tmp_path / "dying.py",), launcher=launcher)
     try:
@@ -43,6 +56,10 @@ def test_the_step_in_which_rank_0_dies_counts(tmp_path, flags):
         raise
     assert process.returncode == 0, err
     summary = json.loads((tmp_path / "summary.json").read_text())
-    assert (summary["steps"], summary["privacy"]["steps"], len(summary["recoveries"])) == (19, 20, 1)
+    assert (summary["steps"], summary["privacy"]["steps"], len(summary["recoveries"])) == (
+        19,
+        20,
+        1,
+    )
     assert summary["privacy"]["epsilon"] <= 1
     assert [entry["steps"] for entry in ledger.read(tmp_path / ledger.FILE)] == [20]

@@ -21,10 +21,17 @@ from tests.train.elastic.runs import FLAGS, PROGRAM, parameters, struck, ulfm
 
 
 @ulfm
-@pytest.mark.parametrize("split", ["", "--zero 1", "--compress int8 --dtype f32 --compress-smallest 1"])
+@pytest.mark.parametrize(
+    "split", ["", "--zero 1", "--compress int8 --dtype f32 --compress-smallest 1"]
+)
 def test_new_ranks_replace_failed_ranks(tmp_path, undisturbed, split):
     """Of those that were there at the start none is left at the end."""
-    code, err = struck(tmp_path, "1 decided 7 0 backward 14 3 backward 20 2 backward 21", *split.split(), elastic="grow")
+    code, err = struck(
+        tmp_path,
+        "1 decided 7 0 backward 14 3 backward 20 2 backward 21",
+        *split.split(),
+        elastic="grow",
+    )
     assert code == 0, err
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())
     assert [recovery["ranks"] for recovery in summary["recoveries"]] == [4, 4, 4, 4]
@@ -36,15 +43,19 @@ def test_new_ranks_replace_failed_ranks(tmp_path, undisturbed, split):
 @ulfm
 @pytest.mark.parametrize("phase", ["starting", "welcomed"])
 def test_ranks_that_fail_while_new_ones_come_cost_nothing_either(tmp_path, undisturbed, phase):
-    """Before they are started; or the new rank, which had its part already, leaves, and others come in its place. The run goes on
-    when all are there, not in between.
+    """Before they are started; or the new rank, which had its part already, leaves, and others come
+    in its place.
+
+    The run goes on when all are there, not in between.
     """
     code, err = struck(tmp_path, f"1 backward 7 0 {phase} 7", elastic="grow")
     assert code == 0, err
     np.testing.assert_allclose(parameters(tmp_path / "run"), undisturbed, rtol=1e-9, atol=1e-11)
     assert err.count("epoch   2/2") == 1
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())
-    assert [(sorted(recovery["lost"]), recovery["ranks"]) for recovery in summary["recoveries"]] == [([0, 1], 4)]
+    assert [
+        (sorted(recovery["lost"]), recovery["ranks"]) for recovery in summary["recoveries"]
+    ] == [([0, 1], 4)]
     assert "Traceback" not in err
 
 
@@ -68,7 +79,9 @@ def test_ranks_that_fail_while_new_ones_come_cost_nothing_either(tmp_path, undis
     ],
 )
 def test_spare_ranks_replace_failed_ranks(tmp_path, undisturbed, strikes, split, ranks):
-    """Also when a spare one fails in that, or while it waits, or is frozen, or one whose place it gets is frozen and ended."""
+    """Also when a spare one fails in that, or while it waits, or is frozen, or one whose place it
+    gets is frozen and ended.
+    """
     code, err = struck(tmp_path, strikes, "--spare-ranks", "2", *split.split(), ranks=6)
     assert code == 0, err
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())
@@ -83,7 +96,9 @@ def test_spare_ranks_replace_failed_ranks(tmp_path, undisturbed, strikes, split,
 @pytest.mark.parametrize("then", ["4 decided 14", "3 starting 7"])
 def test_where_spare_ranks_do_not_suffice_new_ones_are_started(tmp_path, undisturbed, then):
     """Also when one fails before that, which the spare one meets too that has just come."""
-    code, err = struck(tmp_path, f"1 backward 7 2 backward 7 {then}", "--spare-ranks", "1", ranks=5, elastic="grow")
+    code, err = struck(
+        tmp_path, f"1 backward 7 2 backward 7 {then}", "--spare-ranks", "1", ranks=5, elastic="grow"
+    )
     assert code == 0, err
     assert json.loads((tmp_path / "run" / "summary.json").read_text())["ranks"] == 4
     np.testing.assert_allclose(parameters(tmp_path / "run"), undisturbed, rtol=1e-9, atol=1e-11)
@@ -91,9 +106,25 @@ def test_where_spare_ranks_do_not_suffice_new_ones_are_started(tmp_path, undistu
 
 @ulfm
 def test_spare_ranks_end_with_the_others(tmp_path):
-    """By the signal to leave, which the launcher gives to all; and when all that trained were killed."""
-    flags = ["--elastic", "shrink", "--spare-ranks", "2", "--epochs", "4000", "--hidden", "24", "--checkpoint-steps", "20"]
-    for strike, code, words in ((None, 85, "asked to leave"), (signal.SIGKILL, 85, "all training ranks have ended")):
+    """By the signal to leave, which the launcher gives to all; and when all that trained were
+    killed.
+    """
+    flags = [
+        "--elastic",
+        "shrink",
+        "--spare-ranks",
+        "2",
+        "--epochs",
+        "4000",
+        "--hidden",
+        "24",
+        "--checkpoint-steps",
+        "20",
+    ]
+    for strike, code, words in (
+        (None, 85, "asked to leave"),
+        (signal.SIGKILL, 85, "all training ranks have ended"),
+    ):
         run = tmp_path / str(code) / words[:3]
         process = start(4, *flags, "--run-dir", run, launcher=["--with-ft", "ulfm"])
         wait_for(lambda: trains(run))  # noqa: B023
@@ -113,14 +144,25 @@ def test_spare_ranks_end_with_the_others(tmp_path):
 @pytest.mark.parametrize(
     "flags, words",
     [
-        (["--elastic", "shrink", "--spare-ranks", "2"], "--spare-ranks 2 of 2 ranks: 2 at least must train"),
-        (["--elastic", "shrink", "--spare-ranks", "1"], "can copy the state of another; start 1 more"),
+        (
+            ["--elastic", "shrink", "--spare-ranks", "2"],
+            "--spare-ranks 2 of 2 ranks: 2 at least must train",
+        ),
+        (
+            ["--elastic", "shrink", "--spare-ranks", "1"],
+            "can copy the state of another; start 1 more",
+        ),
         (["--spare-ranks", "1"], "--spare-ranks 1 needs --elastic shrink or grow"),
-        (["--elastic", "shrink", "--spare-ranks", "-1"], "--spare-ranks: expected an integer from 0, got '-1'"),
+        (
+            ["--elastic", "shrink", "--spare-ranks", "-1"],
+            "--spare-ranks: expected an integer from 0, got '-1'",
+        ),
     ],
 )
 def test_invalid_spare_ranks_are_refused(tmp_path, flags, words):
-    process = start(2, *FLAGS, *flags, "--run-dir", tmp_path / "run", launcher=["--with-ft", "ulfm"])
+    process = start(
+        2, *FLAGS, *flags, "--run-dir", tmp_path / "run", launcher=["--with-ft", "ulfm"]
+    )
     _, err = process.communicate(timeout=150)
     assert process.returncode == 2
     assert words in err
@@ -130,10 +172,29 @@ def test_invalid_spare_ranks_are_refused(tmp_path, flags, words):
 @ulfm
 def test_a_signal_to_leave_survives_a_failure_and_reaches_new_ranks(tmp_path):
     """A rank dies while all write the checkpoint with which they leave."""
-    flags = ["--elastic", "grow", "--run-dir", tmp_path / "run", "--epochs", "4000", "--hidden", "24", "--checkpoint-steps", "0"]
+    flags = [
+        "--elastic",
+        "grow",
+        "--run-dir",
+        tmp_path / "run",
+        "--epochs",
+        "4000",
+        "--hidden",
+        "24",
+        "--checkpoint-steps",
+        "0",
+    ]
     launcher = ["--with-ft", "ulfm", "--prtemca", RECOVERABLE, "1"]
     process = start(
-        3, "2", "leaving", "0", "--", *flags, program=(PROGRAM,), launcher=launcher, STRIKES=str(tmp_path / "strikes")
+        3,
+        "2",
+        "leaving",
+        "0",
+        "--",
+        *flags,
+        program=(PROGRAM,),
+        launcher=launcher,
+        STRIKES=str(tmp_path / "strikes"),
     )
     wait_for(lambda: trains(tmp_path / "run"))
     time.sleep(1)
@@ -145,15 +206,30 @@ def test_a_signal_to_leave_survives_a_failure_and_reaches_new_ranks(tmp_path):
 
 
 @ulfm
-def test_a_new_rank_of_the_script_finds_the_model_and_not_the_checkout_beside_it(tmp_path, monkeypatch):
+def test_a_new_rank_of_the_script_finds_the_model_and_not_the_checkout_beside_it(
+    tmp_path, monkeypatch
+):
     monkeypatch.chdir(tmp_path)
     add_checkout(tmp_path)
     (tmp_path / "mine.py").write_text(MODEL)
-    flags = ["--model", "mine:make", "--elastic", "grow", "--run-dir", "run", "--epochs", "100000", "--checkpoint-steps", "0"]
+    flags = [
+        "--model",
+        "mine:make",
+        "--elastic",
+        "grow",
+        "--run-dir",
+        "run",
+        "--epochs",
+        "100000",
+        "--checkpoint-steps",
+        "0",
+    ]
     launcher = ["--with-ft", "ulfm", "--prtemca", RECOVERABLE, "1"]
     errors = tmp_path / "errors"
     program = (console_script(), "train")
-    process = start(3, *flags, program=program, launcher=launcher, errors=errors, PYTHONPATH=str(PACKAGE.parent))
+    process = start(
+        3, *flags, program=program, launcher=launcher, errors=errors, PYTHONPATH=str(PACKAGE.parent)
+    )
     try:
         wait_for(lambda: trains(tmp_path / "run"))
         first, _, last = sorted(children(process, b"mine:make"))
@@ -195,6 +271,9 @@ def test_a_joining_rank_leaves_signals_to_the_others(monkeypatch):
     monkeypatch.setattr(join.timeouts, "survive_timeouts", lambda: None)
     monkeypatch.setattr(join.job, "merge_with_parents", merge_under_signals)
     in_place_of_defaults = dict.fromkeys(numbers, lambda number, frame: fatal.append(number))
-    with handlers.handling(in_place_of_defaults), pytest.raises(ConnectionError, match="no parents"):
+    with (
+        handlers.handling(in_place_of_defaults),
+        pytest.raises(ConnectionError, match="no parents"),
+    ):
         join.main()
     assert fatal == []

@@ -31,7 +31,12 @@ sys.exit(f"loaded: {new}" if (new := sorted(set(sys.modules) - before)) else 0)
 @pytest.mark.slow
 def test_the_warm_up_loads_all_that_a_replica_needs():
     for strategy in ("ps:async", "diloco:8"):
-        done = subprocess.run([sys.executable, "-c", STEPS, strategy], capture_output=True, text=True, env=environment())
+        done = subprocess.run(
+            [sys.executable, "-c", STEPS, strategy],
+            capture_output=True,
+            text=True,
+            env=environment(),
+        )
         assert done.returncode == 0, done.stderr
 
 
@@ -41,6 +46,8 @@ def test_the_warm_up_is_skipped_if_memory_is_short(tmp_path, monkeypatch):
     dataset = planned.load_local(chosen)
     monkeypatch.setattr(spares, "new_replica", lambda *arguments: calls.append(arguments))
     for free, rehearsed in ((1 << 40, 1), (1 << 10, 1)):
-        monkeypatch.setattr(memory_check, "pools", lambda free=free: [memory_check.MemoryPool("here", "here", free)])
+        monkeypatch.setattr(
+            memory_check, "pools", lambda free=free: [memory_check.MemoryPool("here", "here", free)]
+        )
         spares.warm_up(planned.plan_of(chosen, dataset), dataset)
         assert len(calls) == rehearsed

@@ -20,21 +20,42 @@ HOGWILD = "--strategy hogwild --data svmlight:a --optimizer sgd"
 
 
 def test_every_requirement_names_an_option_or_a_mesh_axis():
-    """A misspelt name would be skipped like the axis of a mesh that is not known yet, and would refuse nothing."""
-    rows = [row.requires for table in (OPTIMIZERS, MODELS, CODECS, STRATEGIES) for row in table.values()]
+    """A misspelt name would be skipped like the axis of a mesh that is not known yet, and would
+    refuse nothing.
+    """
+    rows = [
+        row.requires for table in (OPTIMIZERS, MODELS, CODECS, STRATEGIES) for row in table.values()
+    ]
     rules = [part for rule in compatibility.RULES for part in rule]
-    names = {name for requirements in (*rows, *rules, *remarks.EFFECTIVE_WITH.values()) for name in requirements}
+    names = {
+        name
+        for requirements in (*rows, *rules, *remarks.EFFECTIVE_WITH.values())
+        for name in requirements
+    }
     assert names <= {*(field.name for field in dataclasses.fields(Options)), *Sizes._fields}
 
 
 @pytest.mark.parametrize(
     "flags, message",
     [
-        (f"{HOGWILD} --device cuda", "--model logistic needs --device cpu, got --device cuda; sparse layers have no GPU kernels"),
+        (
+            f"{HOGWILD} --device cuda",
+            "--model logistic needs --device cpu, got --device cuda; sparse layers have no GPU "
+            "kernels",
+        ),
         (f"{HOGWILD} --clip-norm 1", "--strategy hogwild does not work with --clip-norm 1"),
-        ("--optimizer lamb --zero 1", "--optimizer lamb needs --zero 0, got --zero 1; it takes norms of whole arrays"),
-        ("--strategy local:4 --elastic grow --delay 1", "--strategy local:4 with --elastic grow needs --delay 0, got --delay 1"),
-        ("--model cnn --channels []", "--model cnn needs --channels with at least one number, got no --channels"),
+        (
+            "--optimizer lamb --zero 1",
+            "--optimizer lamb needs --zero 0, got --zero 1; it takes norms of whole arrays",
+        ),
+        (
+            "--strategy local:4 --elastic grow --delay 1",
+            "--strategy local:4 with --elastic grow needs --delay 0, got --delay 1",
+        ),
+        (
+            "--model cnn --channels []",
+            "--model cnn needs --channels with at least one number, got no --channels",
+        ),
     ],
 )
 def test_a_refusal_names_the_options_and_the_allowed_values(flags, message):
@@ -72,5 +93,7 @@ def test_options_that_contradict_each_other_are_named():
 def test_parameter_servers_need_a_worker():
     options = read_options(["--strategy", "ps:async", "--servers", "2"])
     compatibility.check_mesh(options, 3, 1, 1)
-    with pytest.raises(UsageError, match="with 2 servers needs workers too: start 3 ranks at least, not 2"):
+    with pytest.raises(
+        UsageError, match="with 2 servers needs workers too: start 3 ranks at least, not 2"
+    ):
         compatibility.check_mesh(options, 2, 1, 1)

@@ -35,6 +35,10 @@ def test_help_all_names_every_value(capsys):
     hints = typing.get_type_hints(Options)
     for field in dataclasses.fields(Options):
         name = value_name(field, parser.readers_of(Options)[field.name])
-        assert re.search(rf"^  {flag(field.name)} \[?{re.escape(name)}", text, re.MULTILINE), field.name
-        assert name != "N" or hints[field.name] in (int, int | None), f"{field.name} needs value=NAME"
+        assert re.search(rf"^  {flag(field.name)} \[?{re.escape(name)}", text, re.MULTILINE), (
+            field.name
+        )
+        assert name != "N" or hints[field.name] in (int, int | None), (
+            f"{field.name} needs value=NAME"
+        )
     assert not re.search(r"\bX\b", text)

@@ -13,7 +13,10 @@ def test_defaults_depend_on_other_options():
     assert parser.parse([]).epochs == 20
     assert parser.parse(["--steps", "5"]).epochs is None
     assert parser.parse(["--optimizer", "sgd"]).lr == 0.1
-    assert parser.parse(["--data", "csv:some/table.csv.gz", "--model", "softmax"]).run_dir == "runs/table-softmax"
+    assert (
+        parser.parse(["--data", "csv:some/table.csv.gz", "--model", "softmax"]).run_dir
+        == "runs/table-softmax"
+    )
     assert parser.parse(["--data", "mnist"]).run_dir == "runs/mnist-mlp"
 
 
@@ -23,7 +26,12 @@ def test_flags_win_over_variables_and_those_over_the_file(tmp_path, monkeypatch)
     monkeypatch.setenv("HPCAI_SEED", "10")
     monkeypatch.setenv("HPCAI_DATA_DIR", "/data")
     options = parser.parse(["--config", str(tmp_path / "c.yaml"), "--seed", "11"])
-    assert (options.lr, options.hidden, options.seed, options.data_dir) == (0.5, (3, 4), 11, "/data")
+    assert (options.lr, options.hidden, options.seed, options.data_dir) == (
+        0.5,
+        (3, 4),
+        11,
+        "/data",
+    )
 
 
 @pytest.mark.parametrize(
@@ -51,7 +59,10 @@ def test_the_data_variable_is_a_data_set_or_a_folder(monkeypatch, value, data):
 def test_a_data_variable_that_is_neither_is_refused(monkeypatch, value):
     monkeypatch.chdir(Path(__file__).parents[3])
     monkeypatch.setenv("HPCAI_DATA", value)
-    with pytest.raises(UsageError, match="HPCAI_DATA is .*, which is no folder; expected a folder, or a data set as in csv:"):
+    with pytest.raises(
+        UsageError,
+        match="HPCAI_DATA is .*, which is no folder; expected a folder, or a data set as in csv:",
+    ):
         parser.parse([])
 
 
@@ -71,17 +82,25 @@ def test_hidden(text, numbers):
         (["--lr", "-0.1"], "--lr: expected a number above 0 to 3e+38, got '-0.1'"),
         (["--lr", "nan"], "--lr: expected a number above 0 to 3e+38, got 'nan'"),
         (["--lr", ".inf"], "--lr: expected a number above 0 to 3e+38, got '.inf'"),
-        (["--image-channels", "first"], "--image-channels first with no --augment needs --model cnn or resnet, got --model mlp"),
+        (
+            ["--image-channels", "first"],
+            "--image-channels first with no --augment needs --model cnn or resnet, got --model mlp",
+        ),
         (
             ["--model", "transformer"],
-            "--model: expected one of softmax, mlp, cnn, resnet, gpt, llama, logistic, fm, or package.module:function, got 'tr",
+            "--model: expected one of softmax, mlp, cnn, resnet, gpt, llama, logistic, fm, or "
+            "package.module:function, got 'tr",
         ),
-        (["--hidden", "10,x"], "--hidden: expected integers above 0, such as 1024,1024, got '10,x'"),
+        (
+            ["--hidden", "10,x"],
+            "--hidden: expected integers above 0, such as 1024,1024, got '10,x'",
+        ),
         (["--hidden", "10,-1"], "hidden"),
         (["--momentum", "1.5"], "--momentum: expected a number from 0 below 1, got '1.5'"),
         (
             ["--momentum", "0.9", "--optimizer", "adam"],
-            "--momentum 0.9 needs --optimizer sgd, momentum, nesterov or muon, got --optimizer adam",
+            "--momentum 0.9 needs --optimizer sgd, momentum, nesterov or muon, got --optimizer "
+            "adam",
         ),
         (["--config", "absent.yaml"], "absent.yaml"),
         (["--keep-checkpoints", "0"], "--keep-checkpoints"),
@@ -89,7 +108,8 @@ def test_hidden(text, numbers):
         (["--seed", str(10**23)], "--seed: expected an integer from 0 to"),
         (
             ["--compress", "zip"],
-            "--compress: expected one of none, bf16, fp16, fp8, int8, int4, sign, int8sum, dynamiq:BITS, topk:RATIO, randomk:RATIO, powersgd:RANK, reproducible; got 'zip'",
+            "--compress: expected one of none, bf16, fp16, fp8, int8, int4, sign, int8sum, "
+            "dynamiq:BITS, topk:RATIO, randomk:RATIO, powersgd:RANK, reproducible; got 'zip'",
         ),
         (["--compress", "topk"], "as in topk:0.01; got 'topk'"),
         (["--compress", "topk:2"], "a ratio above 0 and up to 1"),
@@ -102,13 +122,28 @@ def test_hidden(text, numbers):
         (["--compress", "powersgd:0"], "got 'powersgd:0'"),
         (["--compress", "int8:3"], "got 'int8:3'"),
         (["--compress", "int8", "--dtype", "f64"], "needs --dtype f32, got --dtype f64"),
-        (["--compress-layers", "linear1.weight=int8"], "needs --compress CODEC, got --compress none"),
-        (["--compress", "int8", "--compress-layers", "linear1.weight"], "pattern=choice pairs separated by commas"),
+        (
+            ["--compress-layers", "linear1.weight=int8"],
+            "needs --compress CODEC, got --compress none",
+        ),
+        (
+            ["--compress", "int8", "--compress-layers", "linear1.weight"],
+            "pattern=choice pairs separated by commas",
+        ),
         (["--compress", "int8", "--compress-layers", "linear1.weight=zip"], "got 'zip'"),
-        (["--compress", "reproducible", "--compress-layers", "linear1.weight=int8"], "applies to all arrays"),
+        (
+            ["--compress", "reproducible", "--compress-layers", "linear1.weight=int8"],
+            "applies to all arrays",
+        ),
         (["--compress", "reproducible", "--dtype", "f64"], "needs --dtype f32, got --dtype f64"),
-        (["--compress", "reproducible", "--fixed-micro-batch", "0"], "--fixed-micro-batch: expected an integer from 1"),
-        (["--compress", "reproducible", "--fixed-micro-batch", "1", "--batch", "100000"], "--fixed-micro-batch 1 is too small"),
+        (
+            ["--compress", "reproducible", "--fixed-micro-batch", "0"],
+            "--fixed-micro-batch: expected an integer from 1",
+        ),
+        (
+            ["--compress", "reproducible", "--fixed-micro-batch", "1", "--batch", "100000"],
+            "--fixed-micro-batch 1 is too small",
+        ),
         (["--compress-warmup-steps", "-1"], "--compress-warmup-steps"),
         (["--bucket-bytes", "0"], "--bucket-bytes: expected an integer from 1"),
         (["--overlap", "perhaps"], "--overlap: expected one of auto, always, never, got 'perhaps'"),
@@ -137,7 +172,8 @@ def test_a_config_file_with_unknown_keys_is_refused(tmp_path):
 def test_a_config_file_that_is_no_mapping_gets_a_short_error(tmp_path):
     (tmp_path / "c.yaml").write_text("just text\n" * 1000)
     with pytest.raises(
-        UsageError, match="--config: expected a YAML file of options, got a file that starts with 'just text"
+        UsageError,
+        match="--config: expected a YAML file of options, got a file that starts with 'just text",
     ) as caught:
         parser.parse(["--config", str(tmp_path / "c.yaml")])
     assert len(str(caught.value)) < 250

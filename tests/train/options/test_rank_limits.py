@@ -1,4 +1,6 @@
-"""Options whose cost grows with the ranks get a warning past their limits, or are refused, before the run starts."""
+"""Options whose cost grows with the ranks get a warning past their limits, or are refused, before
+the run starts.
+"""
 
 import re
 from pathlib import Path
@@ -27,7 +29,9 @@ def options_of(**values):
 
 
 @pytest.mark.parametrize("values, option, limit", CASES)
-def test_the_limit_is_accepted_and_one_more_rank_is_warned_or_refused(values, option, limit, capsys):
+def test_the_limit_is_accepted_and_one_more_rank_is_warned_or_refused(
+    values, option, limit, capsys
+):
     options = options_of(**values)
     checks.require_mesh(options, limit)
     rank_limits.warn(options, limit)
@@ -39,18 +43,37 @@ def test_the_limit_is_accepted_and_one_more_rank_is_warned_or_refused(values, op
     else:
         checks.require_mesh(options, limit + 1)
         rank_limits.warn(options, limit + 1)
-        assert f"warning: {option} may be slow on more than {limit:,} data-parallel ranks" in capsys.readouterr().err
+        assert (
+            f"warning: {option} may be slow on more than {limit:,} data-parallel ranks"
+            in capsys.readouterr().err
+        )
 
 
-def test_a_run_past_a_limit_is_warned_once_and_trains(tmp_path, monkeypatch, capsys, clean_environment):
-    monkeypatch.setattr(rank_limits, "LIMITS", [limit._replace(max_ranks=2) for limit in rank_limits.LIMITS])
-    summary = train(3, parser.from_values({"model": "softmax", "guard": True, "steps": 1, "run_dir": str(tmp_path)}))
+def test_a_run_past_a_limit_is_warned_once_and_trains(
+    tmp_path, monkeypatch, capsys, clean_environment
+):
+    monkeypatch.setattr(
+        rank_limits, "LIMITS", [limit._replace(max_ranks=2) for limit in rank_limits.LIMITS]
+    )
+    summary = train(
+        3,
+        parser.from_values(
+            {"model": "softmax", "guard": True, "steps": 1, "run_dir": str(tmp_path)}
+        ),
+    )
     assert summary["steps"] == 1
     assert capsys.readouterr().err.count("--guard may be slow") == 1
 
 
 @pytest.mark.parametrize(
-    "values", [{}, {"zero": 3}, {"compress": "int8"}, {"strategy": "gossip:complete"}, {"strategy": "local:8"}]
+    "values",
+    [
+        {},
+        {"zero": 3},
+        {"compress": "int8"},
+        {"strategy": "gossip:complete"},
+        {"strategy": "local:8"},
+    ],
 )
 def test_other_options_have_no_limit(values):
     checks.require_mesh(options_of(**values), 128_000)

@@ -13,7 +13,10 @@ def test_every_signal_is_read_in_each_spelling():
 
 def test_every_column_needs_a_known_kind_also_the_last():
     for end in ("", ",", ", "):
-        assert readers.column_kinds(f"a=number,b=date:mdy{end}") == (("a", "number"), ("b", "date:mdy"))
+        assert readers.column_kinds(f"a=number,b=date:mdy{end}") == (
+            ("a", "number"),
+            ("b", "date:mdy"),
+        )
     for wrong in ("b=numbr", "b=date:ymd", "b=", "b"):
         for value in (wrong, f"a=number,{wrong}"):
             with pytest.raises(UsageError, match="--columns: expected NAME=KIND pairs"):

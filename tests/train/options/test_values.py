@@ -1,4 +1,6 @@
-"""The values of all options, from every source: invalid values are refused in one line, valid values are converted correctly."""
+"""The values of all options, from every source: invalid values are refused in one line, valid
+values are converted correctly.
+"""
 
 import contextlib
 import dataclasses
@@ -40,7 +42,9 @@ def refused(arguments):
 
 
 def refused_value(name, value):
-    return refused_by(lambda: parser._read(Options, name, value, flag(name, value)[0].partition("=")[0]))
+    return refused_by(
+        lambda: parser._read(Options, name, value, flag(name, value)[0].partition("=")[0])
+    )
 
 
 def refused_by(parse):
@@ -96,7 +100,10 @@ def test_numbers_that_are_cast_fit():
 
 @pytest.mark.parametrize("name", of_type(bool))
 def test_flags_take_words(name, monkeypatch):
-    for words, expected in ((("", "=true", "=1", "=Yes", "=on"), True), (("=false", "=0", "=no", "=OFF"), False)):
+    for words, expected in (
+        (("", "=true", "=1", "=Yes", "=on"), True),
+        (("=false", "=0", "=no", "=OFF"), False),
+    ):
         for word in words:
             values, _ = parser.collect(Options, [f"--{name.replace('_', '-')}{word}"], {})
             assert values == {name: expected}
@@ -120,13 +127,27 @@ def test_texts_must_not_be_empty(name):
 
 @pytest.mark.parametrize("name", ["hidden", "channels"])
 def test_widths(name):
-    for value in ("0", "-1", "1.5", "nan", "1_0", "\uff18", "8,x", "9" * 30, ",".join(["1"] * 2000), "1;2"):
+    for value in (
+        "0",
+        "-1",
+        "1.5",
+        "nan",
+        "1_0",
+        "\uff18",
+        "8,x",
+        "9" * 30,
+        ",".join(["1"] * 2000),
+        "1;2",
+    ):
         assert "expected integers above 0" in refused_value(name, value)
 
 
 def test_choices_are_words():
     for name in NAMES:
-        if typing.Literal in (typing.get_origin(HINTS[name]), *map(typing.get_origin, typing.get_args(HINTS[name]))):
+        if typing.Literal in (
+            typing.get_origin(HINTS[name]),
+            *map(typing.get_origin, typing.get_args(HINTS[name])),
+        ):
             for value in ("", "x", "f32 ", "NEVER\n", "\uff46"):
                 assert "expected one of " in refused_value(name, value)
 
@@ -140,7 +161,10 @@ def test_every_option_has_a_reader_that_takes_its_default_and_own_values():
             assert reader(field.default) == field.default
 
 
-@pytest.mark.parametrize("value", [{"a": "1"}, ["x", ["y"]], [{}], b"1", 1.5j, float("nan"), float("inf"), -1, 10**400, object()])
+@pytest.mark.parametrize(
+    "value",
+    [{"a": "1"}, ["x", ["y"]], [{}], b"1", 1.5j, float("nan"), float("inf"), -1, 10**400, object()],
+)
 def test_readers_convert_any_value_or_raise_value_error(value):
     for name in NAMES:
         reader = parser.readers_of(Options)[name]
@@ -193,16 +217,44 @@ def test_valid_config_files_are_accepted(tmp_path, text):
 
 
 def test_yaml_types_do_not_change_words_and_numbers(tmp_path):
-    text = "data: csv:x\nresume: no\noverlap: no\nelastic: off\nlabel: no\nignore: [1, on, 2026-01-01]\nlr: 1e-3\nsignals: none\n"
+    text = (
+        "data: csv:x\n"
+        "resume: no\n"
+        "overlap: no\n"
+        "elastic: off\n"
+        "label: no\n"
+        "ignore: [1, on, 2026-01-01]\n"
+        "lr: 1e-3\n"
+        "signals: none\n"
+    )
     options = parser.parse(written(tmp_path, text))
-    assert (options.resume, options.overlap, options.elastic, options.label_column) == ("never", "never", "never", "no")
-    assert (options.ignore_columns, options.lr, options.signals) == (("1", "on", "2026-01-01"), 1e-3, ())
+    assert (options.resume, options.overlap, options.elastic, options.label_column) == (
+        "never",
+        "never",
+        "never",
+        "no",
+    )
+    assert (options.ignore_columns, options.lr, options.signals) == (
+        ("1", "on", "2026-01-01"),
+        1e-3,
+        (),
+    )
     assert parser.parse(written(tmp_path, "overlap: yes\n")).overlap == "always"
     assert "batch in" in refused(written(tmp_path, "batch: 010\n"))
 
 
 def test_print_config_gives_a_valid_config_file(tmp_path, capsys):
-    flags = ["--hidden", "8,4", "--compress", "int8", "--compress-layers", "a*=int4", "--seed", str(2**64 - 1), "--plot"]
+    flags = [
+        "--hidden",
+        "8,4",
+        "--compress",
+        "int8",
+        "--compress-layers",
+        "a*=int4",
+        "--seed",
+        str(2**64 - 1),
+        "--plot",
+    ]
     with pytest.raises(SystemExit):
         parser.parse([*flags, "--print_config"])
     printed = capsys.readouterr().out
@@ -217,7 +269,10 @@ BAD_FILES = {
     "alias bomb": (BOMB, "has more than 2,000 values"),
     "alias of itself": ("hidden: &a [*a]\n", "or its value contains it"),
     "alias of nothing": ("hidden: *a\n", "the alias *a"),
-    "a million keys": ("".join(f"k{i}: 1\n" for i in range(1_000_000)), "has more than 65,536 bytes"),
+    "a million keys": (
+        "".join(f"k{i}: 1\n" for i in range(1_000_000)),
+        "has more than 65,536 bytes",
+    ),
     "many keys": ("".join(f"k{i}: 1\n" for i in range(5000)), "has more than 2,000 values"),
     "deep lists": ("hidden: " + "[" * 30_000 + "]" * 30_000, "is nested deeper than 5 levels"),
     "deep mappings": ("{a: " * 10_000 + "}" * 10_000, "is nested deeper than 5 levels"),
@@ -274,7 +329,14 @@ def test_a_huge_file_is_not_read(tmp_path):
 
 
 def test_a_config_file_may_hold_the_longest_allowed_list(tmp_path):
-    assert len(config_file.read(written(tmp_path, f"ignore: {json.dumps(['c'] * 1000)}\n")[1])["ignore"]) == 1000
+    assert (
+        len(
+            config_file.read(written(tmp_path, f"ignore: {json.dumps(['c'] * 1000)}\n")[1])[
+                "ignore"
+            ]
+        )
+        == 1000
+    )
     assert readers.MAX_NAMES < config_file.MAX_VALUES
 
 
@@ -310,7 +372,14 @@ def test_a_misspelt_option_or_choice_gets_a_suggestion(arguments, words):
 
 @pytest.mark.parametrize(
     "arguments",
-    [["--jazz", "32"], ["x"], ["--" + "bacth" * 10_000], ["--optimizer", "9"], ["--model", "[" * 5000], ["--x=\n"]],
+    [
+        ["--jazz", "32"],
+        ["x"],
+        ["--" + "bacth" * 10_000],
+        ["--optimizer", "9"],
+        ["--model", "[" * 5000],
+        ["--x=\n"],
+    ],
 )
 def test_an_unrelated_word_gets_no_suggestion(arguments):
     assert "meant?" not in refused(arguments)
@@ -323,21 +392,35 @@ def test_misspelt_keys_and_variables_get_suggestions(tmp_path, monkeypatch):
     path.write_text("optimizer: adamm\n")
     assert "(is adam meant?)" in refused(["--config", str(path)])
     monkeypatch.setenv("HPCAI_LR_SCHEDULE", "cosin")
-    assert "$HPCAI_LR_SCHEDULE: expected one of constant, cosine, step, got 'cosin' (is cosine meant?)" in refused([])
+    assert (
+        "$HPCAI_LR_SCHEDULE: expected one of constant, cosine, step, got 'cosin' (is cosine meant?)"
+        in refused([])
+    )
 
 
 @pytest.mark.parametrize("old", RENAMED)
 def test_an_earlier_name_works_and_prints_the_new_name(old, capsys, tmp_path, monkeypatch):
     new = RENAMED[old]
     flag = "--" + old.replace("_", "-")
-    value = {"spares": "0", "chunks": "1", "schedule": "cosine", "pipeline": "gpipe", "reduction": "sum", "algorithm": "ring"}
-    value = value.get(old, "" if old in ("label", "ignore", "categorical", "sample", "trace") else "7")
+    value = {
+        "spares": "0",
+        "chunks": "1",
+        "schedule": "cosine",
+        "pipeline": "gpipe",
+        "reduction": "sum",
+        "algorithm": "ring",
+    }
+    value = value.get(
+        old, "" if old in ("label", "ignore", "categorical", "sample", "trace") else "7"
+    )
     if not value:
         pytest.skip("needs other options beside it")
     expected = getattr(parser.parse([f"--{new.replace('_', '-')}={value}"]), new)
     assert capsys.readouterr().err == ""
     assert getattr(parser.parse([f"{flag}={value}"]), new) == expected
-    assert capsys.readouterr().err == f"hpcai.train: {flag} is called --{new.replace('_', '-')} now\n"
+    assert (
+        capsys.readouterr().err == f"hpcai.train: {flag} is called --{new.replace('_', '-')} now\n"
+    )
     (tmp_path / "options.yaml").write_text(f"{old}: {value}\n")
     assert getattr(parser.parse(["--config", str(tmp_path / "options.yaml")]), new) == expected
     assert getattr(parser.from_values({old: value}), new) == expected
@@ -349,7 +432,9 @@ def test_an_earlier_name_works_and_prints_the_new_name(old, capsys, tmp_path, mo
 
 
 def test_an_earlier_name_and_the_new_one_are_refused_together():
-    assert "--clip is the earlier name of --clip-norm; give one of them, not both" in refused(["--clip", "1", "--clip-norm", "2"])
+    assert "--clip is the earlier name of --clip-norm; give one of them, not both" in refused(
+        ["--clip", "1", "--clip-norm", "2"]
+    )
 
 
 def test_help_has_its_options_in_groups_and_no_earlier_names(capsys):
@@ -387,7 +472,11 @@ NO_PATHS = {
 def test_paths_may_begin_in_the_home_folder(tmp_path, monkeypatch):
     """All options that are texts and have no choices are paths, but NO_PATHS."""
     monkeypatch.setenv("HOME", "/home/somebody")
-    words = {name for name in NAMES if any(typing.get_origin(hint) is typing.Literal for hint in typing.get_args(HINTS[name]))}
+    words = {
+        name
+        for name in NAMES
+        if any(typing.get_origin(hint) is typing.Literal for hint in typing.get_args(HINTS[name]))
+    }
     paths = sorted(set(of_type(str)) - words - NO_PATHS)
     assert len(paths) == 10
     for name in paths:
@@ -398,7 +487,10 @@ def test_paths_may_begin_in_the_home_folder(tmp_path, monkeypatch):
             assert getattr(parser.parse([]), name) == expected
             monkeypatch.delenv(parser.variable(name))
             assert getattr(parser.parse([f"--{name.replace('_', '-')}={path}"]), name) == expected
-            assert getattr(parser.parse(["--config", str(tmp_path / "options.yaml")]), name) == expected
+            assert (
+                getattr(parser.parse(["--config", str(tmp_path / "options.yaml")]), name)
+                == expected
+            )
             assert getattr(parser.from_values({name: path}), name) == expected
 
 

@@ -49,8 +49,12 @@ TAKE_THE_PLAN = {
 @functools.cache
 def trees():
     """Return the syntax trees of the files that can use the trainer."""
-    sources = {path.relative_to(PACKAGE).as_posix(): path.read_text() for path in PACKAGE.rglob("*.py")}
-    return {file: ast.parse(source) for file, source in sources.items() if "from hpcai.train" in source}
+    sources = {
+        path.relative_to(PACKAGE).as_posix(): path.read_text() for path in PACKAGE.rglob("*.py")
+    }
+    return {
+        file: ast.parse(source) for file, source in sources.items() if "from hpcai.train" in source
+    }
 
 
 def definitions_that(match):
@@ -68,20 +72,34 @@ def is_name(node, *names):
 
 
 def is_attribute(node, name, *owners):
-    return isinstance(node, ast.Attribute) and node.attr == name and ast.unparse(node.value).endswith(owners)
+    return (
+        isinstance(node, ast.Attribute)
+        and node.attr == name
+        and ast.unparse(node.value).endswith(owners)
+    )
 
 
 def test_no_function_below_the_plan_takes_options():
     found = definitions_that(lambda node: is_name(node, "Options", "PendingOptions"))
-    below = {file: names for file, names in found.items() if not file.startswith((*FRONT, "report/"))}  # reports show defaults
+    # reports show defaults
+    below = {
+        file: names for file, names in found.items() if not file.startswith((*FRONT, "report/"))
+    }
     assert below == TAKE_OPTIONS
 
 
 def test_only_the_planning_and_the_result_open_the_record():
     found = definitions_that(lambda node: is_attribute(node, "options", "record"))
-    assert {file for file in found if file.startswith("train/")} == {"train/planning/resolve.py", "train/api.py"}
+    assert {file for file in found if file.startswith("train/")} == {
+        "train/planning/resolve.py",
+        "train/api.py",
+    }
 
 
 def test_only_functions_that_compose_a_run_take_the_plan():
-    found = definitions_that(lambda node: is_name(node, "TrainingPlan") or is_attribute(node, "plan", "training", "invitation"))
+    found = definitions_that(
+        lambda node: (
+            is_name(node, "TrainingPlan") or is_attribute(node, "plan", "training", "invitation")
+        )
+    )
     assert {file for file in found if not file.startswith("train/planning/")} == TAKE_THE_PLAN

@@ -21,11 +21,25 @@ from tests.train import planned
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
-FILE_CALLS = {"open", "stat", "lstat", "access", "listdir", "scandir", "readlink", "_path_isdir", "_path_isfile", "_path_exists"}
+FILE_CALLS = {
+    "open",
+    "stat",
+    "lstat",
+    "access",
+    "listdir",
+    "scandir",
+    "readlink",
+    "_path_isdir",
+    "_path_isfile",
+    "_path_exists",
+}
 
 
 def file_calls(function):
-    """Return the names of the built-in functions on files that a call makes. Audit hooks would miss `stat`."""
+    """Return the names of the built-in functions on files that a call makes.
+
+    Audit hooks would miss `stat`.
+    """
     calls = []
 
     def note(frame, event, called):
@@ -42,7 +56,9 @@ def file_calls(function):
 
 def is_translating(frame):
     """Return whether argparse looks for translations of its own messages."""
-    return any(caller.f_globals["__name__"] == "gettext" for caller, _ in traceback.walk_stack(frame))
+    return any(
+        caller.f_globals["__name__"] == "gettext" for caller, _ in traceback.walk_stack(frame)
+    )
 
 
 def fit(folder, *flags):
@@ -57,12 +73,19 @@ def fit(folder, *flags):
         {"data": "table.csv", "resume": "auto", "compress": "int8"},
         {"data": "some/folder"},
         {"data": "book", "model": "gpt"},
-        {"data": "text:book.txt", "weights": "owner/model", "lora_rank": 4, "resume": "auto", "run_dir": "run"},
+        {
+            "data": "text:book.txt",
+            "weights": "owner/model",
+            "lora_rank": 4,
+            "resume": "auto",
+            "run_dir": "run",
+        },
     ],
 )
 def test_parsing_touches_no_file(values):
     flags = [f"--{name.replace('_', '-')}={value}" for name, value in values.items()]
-    assert parser.parse(flags) == parser.from_values(values)  # which also imports all that they need
+    # which also imports all that they need
+    assert parser.parse(flags) == parser.from_values(values)
     assert file_calls(lambda: (parser.parse(flags), parser.from_values(values))) == []
 
 
@@ -73,7 +96,11 @@ def test_completing_looks_at_the_path_of_the_data(tmp_path):
     os.mkdir(tmp_path / "parts.csv")
     complete = files.complete(dataclasses.replace(pending, seed=7))
     assert type(complete) is Options
-    assert (complete.data, complete.seed, complete.run_dir) == (f"data-files:{tmp_path}/parts.csv", 7, "runs/parts-mlp")
+    assert (complete.data, complete.seed, complete.run_dir) == (
+        f"data-files:{tmp_path}/parts.csv",
+        7,
+        "runs/parts-mlp",
+    )
 
 
 def test_a_run_refuses_pending_options_that_do_not_work_together(tmp_path):
@@ -82,11 +109,15 @@ def test_a_run_refuses_pending_options_that_do_not_work_together(tmp_path):
     assert not (tmp_path / "run").exists()
 
 
-def test_a_resumed_run_searches_its_checkpoint_once_to_plan_and_once_to_restore(tmp_path, monkeypatch):
+def test_a_resumed_run_searches_its_checkpoint_once_to_plan_and_once_to_restore(
+    tmp_path, monkeypatch
+):
     fit(tmp_path, "--steps", "2")
     searches = []
     search = finding.search
-    monkeypatch.setattr(finding, "search", lambda *more, **named: searches.append(named) or search(*more, **named))
+    monkeypatch.setattr(
+        finding, "search", lambda *more, **named: searches.append(named) or search(*more, **named)
+    )
     assert fit(tmp_path, "--steps", "3", "--resume", "auto")["steps"] == 3
     assert searches == [{"warns": False}, {}, {}]  # rank 0 alone, and then both ranks together
 
@@ -104,7 +135,20 @@ def test_a_checkpoint_that_was_written_before_the_lock_was_taken_is_seen(tmp_pat
 
 
 def test_a_plan_has_resolved_values_and_reaches_a_new_rank_unchanged():
-    options = parser.parse(["--epochs", "2", "--batch", "100", "--strategy", "ps", "--servers", "2", "--elastic", "shrink"])
+    options = parser.parse(
+        [
+            "--epochs",
+            "2",
+            "--batch",
+            "100",
+            "--strategy",
+            "ps",
+            "--servers",
+            "2",
+            "--elastic",
+            "shrink",
+        ]
+    )
     plan = planned.plan_of(options, sources.digits(), ranks=4)
     assert (plan.total_steps, plan.lr.peak, plan.parallelism.axes) == (30, 1e-3, Sizes(dp=4))
     assert pickle.loads(pickle.dumps(plan)) == plan

@@ -18,11 +18,19 @@ def of_the_library(steps, delta, **settings):
 
 
 @pytest.mark.parametrize(
-    "steps", [{(0.01, 1.1): 6000}, {(1.0, 5.0): 10}, {(0.001, 2.0): 50_000}, {(0.1, 2.0): 99, (0.1, 3.0): 7}]
+    "steps",
+    [
+        {(0.01, 1.1): 6000},
+        {(1.0, 5.0): 10},
+        {(0.001, 2.0): 50_000},
+        {(0.1, 2.0): 99, (0.1, 3.0): 7},
+    ],
 )
 def test_epsilon_is_that_of_dp_accounting(steps):
     epsilon = accounting.epsilon(steps, 1e-5)
-    assert epsilon == pytest.approx(of_the_library(steps, 1e-5, value_discretization_interval=accounting.interval(steps)), 1e-7)
+    assert epsilon == pytest.approx(
+        of_the_library(steps, 1e-5, value_discretization_interval=accounting.interval(steps)), 1e-7
+    )
     assert 1 - 1e-7 <= epsilon / of_the_library(steps, 1e-5) < 1.005  # with its default, finer grid
 
 

@@ -1,4 +1,6 @@
-"""Windows of a private text with a tokenizer: a passage changes only the windows whose bytes it touches."""
+"""Windows of a private text with a tokenizer: a passage changes only the windows whose bytes it
+touches.
+"""
 
 import numpy as np
 import pytest
@@ -24,7 +26,8 @@ def load(folder, content):
     (folder / "text.txt").write_text(content)
     options = parser.from_values({"model": "gpt", "data": f"text:{folder}/text.txt", "context": 4})
     return data.load(
-        from_options.data(options), DataOptions(context=4, tokens=text.BYTES._replace(encode=encode, size=len(WORDS)))
+        from_options.data(options),
+        DataOptions(context=4, tokens=text.BYTES._replace(encode=encode, size=len(WORDS))),
     )
 
 
@@ -63,15 +66,33 @@ def test_a_text_without_a_span_is_refused(tmp_path):
 def test_a_private_run_with_a_tokenizer_trains_and_resumes(tmp_path, clean_environment, seeded):
     pytest.importorskip("dp_accounting")
     tokenizers = pytest.importorskip("tokenizers")
-    tokenizer = tokenizers.Tokenizer(tokenizers.models.WordLevel({word: i for i, word in enumerate(WORDS)}, unk_token="?"))
+    tokenizer = tokenizers.Tokenizer(
+        tokenizers.models.WordLevel({word: i for i, word in enumerate(WORDS)}, unk_token="?")
+    )
     tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
     tokenizer.save(str(tmp_path / "tokenizer.json"))
     (tmp_path / "text.txt").write_text("a b c d é\n" * 1000)
-    options = {"layers": 1, "width": 16, "heads": 1, "context": 4, "batch": 200, "lr": 0.03, "run_dir": tmp_path / "run"}
-    options |= {"tokenizer": tmp_path / "tokenizer.json", "private": "noise_multiplier=0.5,delta=1e-5"}
+    options = {
+        "layers": 1,
+        "width": 16,
+        "heads": 1,
+        "context": 4,
+        "batch": 200,
+        "lr": 0.03,
+        "run_dir": tmp_path / "run",
+    }
+    options |= {
+        "tokenizer": tmp_path / "tokenizer.json",
+        "private": "noise_multiplier=0.5,delta=1e-5",
+    }
 
     def fit(**more):
-        return hpcai.run_threads(2, lambda comm: hpcai.fit("gpt", f"text:{tmp_path}/text.txt", comm=comm, **options, **more))[0]
+        return hpcai.run_threads(
+            2,
+            lambda comm: hpcai.fit(
+                "gpt", f"text:{tmp_path}/text.txt", comm=comm, **options, **more
+            ),
+        )[0]
 
     fit(steps=10)
     summary = fit(steps=30, resume="auto").summary

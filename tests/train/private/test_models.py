@@ -1,4 +1,6 @@
-"""Every built-in model trains privately or is named on the page, and so do pretrained language models."""
+"""Every built-in model trains privately or is named on the page, and so do pretrained language
+models.
+"""
 
 import re
 from pathlib import Path
@@ -15,7 +17,15 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 PAGE = Path(__file__).parents[3] / "docs" / "how-to" / "private.md"
 
-TINY = {"layers": 1, "width": 8, "heads": 2, "context": 8, "channels": (4,), "hidden": (4,), "hidden_width": 8}
+TINY = {
+    "layers": 1,
+    "width": 8,
+    "heads": 2,
+    "context": 8,
+    "channels": (4,),
+    "hidden": (4,),
+    "hidden_width": 8,
+}
 
 
 def text(folder):
@@ -25,7 +35,12 @@ def text(folder):
 
 def tiny(model, folder):
     shape = {name: value for name, value in TINY.items() if name in MODELS[model].options}
-    return shape | {"model": model, "data": text(folder) if model in LANGUAGE else "digits", "batch": 4, "steps": 2}
+    return shape | {
+        "model": model,
+        "data": text(folder) if model in LANGUAGE else "digits",
+        "batch": 4,
+        "steps": 2,
+    }
 
 
 @pytest.mark.parametrize("model", MODELS)
@@ -49,8 +64,21 @@ def test_a_pretrained_model_trains_also_with_a_shorter_context(tmp_path, model, 
     grouped = {"kv_heads": 1} if model == "llama" else {}
     base = fit(tmp_path / "base", private=None, **tiny(model, tmp_path), **grouped)
     assert export([str(tmp_path / "base"), "--to", "hf", "--output", str(tmp_path / "folder")]) == 0
-    options = {"data": text(tmp_path), "weights": str(tmp_path / source), "batch": 4, "steps": 2, "lr": 1e-4}
-    run = fit(tmp_path / "run", 2, model=None, private=NOISE, **options, **({"context": context} if context else {}))
+    options = {
+        "data": text(tmp_path),
+        "weights": str(tmp_path / source),
+        "batch": 4,
+        "steps": 2,
+        "lr": 1e-4,
+    }
+    run = fit(
+        tmp_path / "run",
+        2,
+        model=None,
+        private=NOISE,
+        **options,
+        **({"context": context} if context else {}),
+    )
     assert (run.summary["privacy"]["steps"], run.options.context) == (2, context or 8)
     for name, array in base.parameters.items():
         assert 0 < np.abs(run.parameters[name] - array).max() < 1e-3, name

@@ -30,7 +30,13 @@ def test_noise_is_gaussian_and_independent(seeded, dtype):
     assert stats.kstest(noise, "norm").pvalue > 0.001
     assert noise.std() == pytest.approx(1, abs=0.005)
     for lag in (1, randomness.PAIRS, 2 * randomness.PAIRS):
-        assert max(abs(np.corrcoef(noise[lag:] ** power, noise[:-lag] ** power)[0, 1]) for power in (1, 2)) < 0.01
+        assert (
+            max(
+                abs(np.corrcoef(noise[lag:] ** power, noise[:-lag] ** power)[0, 1])
+                for power in (1, 2)
+            )
+            < 0.01
+        )
     assert randomness.add_noise_into(np.zeros(1, dtype), 1.0)[0] != 0
 
 

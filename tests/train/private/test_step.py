@@ -1,4 +1,6 @@
-"""The noisy mean on any mesh: the clipped sum of plain numpy, and noise of the stated deviation exactly once."""
+"""The noisy mean on any mesh: the clipped sum of plain numpy, and noise of the stated deviation
+exactly once.
+"""
 
 import numpy as np
 import pytest
@@ -17,8 +19,15 @@ from tests.train.planned import new_replica
 
 COMMON = {"private": "noise_multiplier=1,delta=1e-5", "dtype": "f64", "batch": 24}
 GPT = {"data": "text:unread", "layers": 2, "width": 12, "heads": 2, "context": 6}
-LLAMA = GPT | {"model": "llama", "width": 16, "heads": 4, "kv_heads": 2, "architecture": ALL_SETTINGS}
-TEXT = np.random.default_rng(0).integers(120, 136, 400).astype(np.uint8)  # on both sides of the vocabulary's middle
+LLAMA = GPT | {
+    "model": "llama",
+    "width": 16,
+    "heads": 4,
+    "kv_heads": 2,
+    "architecture": ALL_SETTINGS,
+}
+# on both sides of the vocabulary's middle
+TEXT = np.random.default_rng(0).integers(120, 136, 400).astype(np.uint8)
 
 MESHES = {
     "one rank": (1, {"hidden": (16, 8)}),
@@ -28,9 +37,15 @@ MESHES = {
     "zero 3": (2, GPT | {"zero": 3, "tied": True, "bucket_bytes": 4000}),
     "tp": (2, GPT | {"mesh": "tp=2", "tied": True}),
     "pp": (2, {"model": "resnet", "channels": (4, 8), "mesh": "pp=2", "micro_batches": 3}),
-    "dp, tp, pp": (8, GPT | {"mesh": "dp=2,tp=2,pp=2", "micro_batches": 2, "norm": "rms", "zero": 1}),
+    "dp, tp, pp": (
+        8,
+        GPT | {"mesh": "dp=2,tp=2,pp=2", "micro_batches": 2, "norm": "rms", "zero": 1},
+    ),
     "more positions, tp": (2, GPT | {"mesh": "tp=2", "architecture": '{"positions": 9}'}),
-    "llama, zero 3": (2, LLAMA | {"zero": 3, "tied": True, "architecture": None, "micro_batches": 2}),
+    "llama, zero 3": (
+        2,
+        LLAMA | {"zero": 3, "tied": True, "architecture": None, "micro_batches": 2},
+    ),
     "llama, tp, pp": (4, LLAMA | {"mesh": "tp=2,pp=2", "micro_batches": 2}),
 }
 
@@ -43,7 +58,10 @@ def prepared(values):
 
 
 def noisy_mean(ranks, options, dataset, batch, mechanism):
-    """Return the gradient in the whole model's layout, joined from all ranks. Copies of an element must be equal."""
+    """Return the gradient in the whole model's layout, joined from all ranks.
+
+    Copies of an element must be equal.
+    """
 
     def pieces(comm):
         replica = new_replica(options, dataset, comm)
@@ -60,7 +78,9 @@ def noisy_mean(ranks, options, dataset, batch, mechanism):
         whole[slot.start : slot.stop] = np.nan
     for flat, boxes, _ in results:
         for name, shape, box, offset in boxes:
-            view = whole[slots[name].start : slots[name].stop].reshape(shape)[tuple(slice(*ends) for ends in box)]
+            view = whole[slots[name].start : slots[name].stop].reshape(shape)[
+                tuple(slice(*ends) for ends in box)
+            ]
             piece = flat[offset : offset + view.size].reshape(view.shape)
             assert ((view == piece) | np.isnan(view) | np.isnan(piece)).all()
             view[...] = np.where(np.isnan(piece), view, piece)
@@ -74,7 +94,11 @@ def test_the_clipped_sum_is_numpy_s_on_any_mesh(name, samples):
     (options, dataset) = prepared(MESHES[name][1])
     model = planned.build_model(options, dataset)
     batch = np.arange(samples) * 3
-    rows = one_by_one(model, models.initialise(model, 0, np.float64), *take(dataset, batch, np.empty((samples, 64))))
+    rows = one_by_one(
+        model,
+        models.initialise(model, 0, np.float64),
+        *take(dataset, batch, np.empty((samples, 64))),
+    )
     limit = 0.99 * np.median(np.linalg.norm(rows, axis=1))
     got, _ = noisy_mean(ranks, options, dataset, batch, Mechanism(0.1, 0.0, limit, 24))
     assert np.linalg.norm(got * 24 - clipped(rows, limit)) < 1e-12 * limit
@@ -84,7 +108,9 @@ def test_the_clipped_sum_is_numpy_s_on_any_mesh(name, samples):
 def test_an_empty_batch_gives_each_element_its_noise_once(seeded, name):
     ranks = MESHES[name][0]
     (options, dataset) = prepared(MESHES[name][1])
-    got, slots = noisy_mean(ranks, options, dataset, np.zeros(0, np.int64), Mechanism(0.1, 3.0, 2.0, 24))
+    got, slots = noisy_mean(
+        ranks, options, dataset, np.zeros(0, np.int64), Mechanism(0.1, 3.0, 2.0, 24)
+    )
     noise = np.concatenate([got[slot.start : slot.stop] for slot in slots]) * 24 / 6
     assert len(np.unique(np.abs(noise))) == len(noise) == np.count_nonzero(got)
     assert noise.std() == pytest.approx(1, abs=3 / np.sqrt(len(noise)))
@@ -92,5 +118,8 @@ def test_an_empty_batch_gives_each_element_its_noise_once(seeded, name):
 
 def test_the_seed_does_not_tell_the_masks_of_dropout():
     options, dataset = prepared(GPT | {"dropout": 0.5})
-    first, second = (noisy_mean(1, options, dataset, np.arange(3), Mechanism(0.1, 0.0, 1.0, 24))[0] for _ in range(2))
+    first, second = (
+        noisy_mean(1, options, dataset, np.arange(3), Mechanism(0.1, 0.0, 1.0, 24))[0]
+        for _ in range(2)
+    )
     assert not np.allclose(first, second)

@@ -1,4 +1,6 @@
-"""A PyTorch module's clipped sums equal those of Opacus and of one backward pass for each sample, or the module is refused."""
+"""A PyTorch module's clipped sums equal those of Opacus and of one backward pass for each sample,
+or the module is refused.
+"""
 
 import copy
 import warnings
@@ -45,12 +47,24 @@ def lora():
 
 
 def convolutions():
-    layers = nn.Conv2d(2, 4, 3, stride=2), nn.GroupNorm(2, 4), nn.ReLU(), nn.Conv2d(4, 4, 2, groups=2), nn.Flatten()
+    layers = (
+        nn.Conv2d(2, 4, 3, stride=2),
+        nn.GroupNorm(2, 4),
+        nn.ReLU(),
+        nn.Conv2d(4, 4, 2, groups=2),
+        nn.Flatten(),
+    )
     return nn.Sequential(*layers, nn.Linear(16, 3))
 
 
 def tokens(tied=False, padding=None):
-    net = nn.Sequential(nn.Embedding(3, 8, padding), nn.LayerNorm(8), nn.Linear(8, 8), nn.GELU(), nn.Linear(8, 3, bias=False))
+    net = nn.Sequential(
+        nn.Embedding(3, 8, padding),
+        nn.LayerNorm(8),
+        nn.Linear(8, 8),
+        nn.GELU(),
+        nn.Linear(8, 3, bias=False),
+    )
     if tied:
         net[-1].weight = net[0].weight
     return net
@@ -78,7 +92,10 @@ OTHERS = {
     "padding": (lambda: tokens(padding=1), None),
     "transformer": (transformer, None),
     "used twice": (lambda: Calls(lambda m, x: m.a(m.a(x).relu_())[:, :3], a=nn.Linear(8, 8)), (8,)),
-    "also used directly": (lambda: Calls(lambda m, x: m.a(x) + x.square() @ m.a.weight.T, a=nn.Linear(8, 3)), (8,)),
+    "also used directly": (
+        lambda: Calls(lambda m, x: m.a(x) + x.square() @ m.a.weight.T, a=nn.Linear(8, 3)),
+        (8,),
+    ),
     "unused": (lambda: Calls(lambda m, x: m.a(x), a=nn.Linear(8, 3), b=nn.Linear(2, 2)), (8,)),
     "mean of the batch": (lambda: Calls(lambda m, x: m.a(x + x.mean(0)), a=nn.Linear(8, 3)), (8,)),
     "weight norm": (lambda: nn.utils.parametrizations.weight_norm(nn.Linear(8, 3)), (8,)),
@@ -90,11 +107,17 @@ def problem(make, shape):
     rng = np.random.default_rng(0)
     if shape is None:
         return make(), *rng.integers(0, 3, (2, SAMPLES, CONTEXT))
-    return make(), rng.normal(size=(SAMPLES, *shape)).astype(np.float32), rng.integers(0, 3, SAMPLES)
+    return (
+        make(),
+        rng.normal(size=(SAMPLES, *shape)).astype(np.float32),
+        rng.integers(0, 3, SAMPLES),
+    )
 
 
 def loss_of(net, x, target):
-    return nn.functional.cross_entropy(net(torch.from_numpy(x)).flatten(0, -2), torch.from_numpy(target).flatten())
+    return nn.functional.cross_entropy(
+        net(torch.from_numpy(x)).flatten(0, -2), torch.from_numpy(target).flatten()
+    )
 
 
 def trainable(net):
@@ -111,20 +134,29 @@ def by_opacus(net, x, target):
 
 def one_by_one(net, x, target):
     losses = (loss_of(net, x[i : i + 1], target[i : i + 1]) for i in range(len(x)))
-    rows = (torch.autograd.grad(loss, trainable(net), allow_unused=True, materialize_grads=True) for loss in losses)
-    return np.array([torch.cat([gradient.flatten() for gradient in row]).double().numpy() for row in rows])
+    rows = (
+        torch.autograd.grad(loss, trainable(net), allow_unused=True, materialize_grads=True)
+        for loss in losses
+    )
+    return np.array(
+        [torch.cat([gradient.flatten() for gradient in row]).double().numpy() for row in rows]
+    )
 
 
 def wrapped(net, x, **keywords):
     from hpcai.torch import modules
 
-    return modules.model(net, **keywords)(SimpleNamespace(classes=3, context=CONTEXT * (x.dtype == np.int64)))
+    return modules.model(net, **keywords)(
+        SimpleNamespace(classes=3, context=CONTEXT * (x.dtype == np.int64))
+    )
 
 
 def clipped_sum(model, x, target, limit):
     flat = models.initialise(model, 0)
     total = np.full_like(flat, np.nan)
-    per_sample.external(model).sum_into(*(models.per_layer(model, array)[0] for array in (total, flat)), x, target, limit, 1.0, 0)
+    per_sample.external(model).sum_into(
+        *(models.per_layer(model, array)[0] for array in (total, flat)), x, target, limit, 1.0, 0
+    )
     return np.concatenate([view.reshape(-1) for view in arena.views(total, model.layout).values()])
 
 
@@ -136,16 +168,20 @@ def test_the_clipped_sum_is_that_of_the_oracle(monkeypatch, name):
     model = wrapped(net, x)
     per_sample.require(model, x[:1], target[:1])
     limit = np.median(np.linalg.norm(rows, axis=1))
-    assert np.linalg.norm(clipped_sum(model, x, target, limit) - clipped(rows, limit)) < 1e-6 * np.linalg.norm(
-        clipped(rows, limit)
-    )
+    assert np.linalg.norm(
+        clipped_sum(model, x, target, limit) - clipped(rows, limit)
+    ) < 1e-6 * np.linalg.norm(clipped(rows, limit))
     assert not clipped_sum(model, x[:0], target[:0], limit).any()
 
 
 def test_linear_layers_and_embeddings_get_no_gradient_for_each_sample():
     net, x, target = problem(lambda: tokens(tied=True), None)
     clipped_sum(model := wrapped(net, x), x, target, 1.0)
-    assert [use.name for use in per_sample.external(model).sum_into.__self__.uses] == ["0.weight", "2.weight", "0.weight"]
+    assert [use.name for use in per_sample.external(model).sum_into.__self__.uses] == [
+        "0.weight",
+        "2.weight",
+        "0.weight",
+    ]
 
 
 def counting():
@@ -163,7 +199,12 @@ def counting():
             {},
             r"0 \(BatchNorm1d\) mixes",
         ),
-        (lambda: nn.Sequential(nn.Embedding(3, 3, max_norm=1.0)), None, {}, r"0 \(Embedding\) .* max_norm"),
+        (
+            lambda: nn.Sequential(nn.Embedding(3, 3, max_norm=1.0)),
+            None,
+            {},
+            r"0 \(Embedding\) .* max_norm",
+        ),
         (
             lambda: Calls(lambda m, x: m.a(x) if x.sum() > 0 else -m.a(x), a=nn.Linear(8, 3)),
             (8,),
@@ -171,7 +212,12 @@ def counting():
             r"the module \(Calls\) cannot",
         ),
         (counting, (8,), {}, "the buffer calls changes|cannot compute each sample"),
-        (lambda: nn.Linear(8, 3), (8,), {"loss": nn.CrossEntropyLoss(torch.ones(3))}, "weights of classes"),
+        (
+            lambda: nn.Linear(8, 3),
+            (8,),
+            {"loss": nn.CrossEntropyLoss(torch.ones(3))},
+            "weights of classes",
+        ),
         (lambda: nn.Linear(8, 3), (8,), {"reduction": "batch"}, "reduction='batch'"),
     ],
 )
@@ -196,6 +242,8 @@ def test_fit_trains_a_module_privately(tmp_path, seeded):
         "micro_batches": 2,
         "dtype": "f64",
     }
-    run = hpcai.run_threads(1, lambda comm: hpcai.fit(net, "digits", comm, run_dir=tmp_path, **options))[0]
+    run = hpcai.run_threads(
+        1, lambda comm: hpcai.fit(net, "digits", comm, run_dir=tmp_path, **options)
+    )[0]
     assert run.summary["test_accuracy"] > 0.8
     assert run.summary["privacy"]["steps"] == 30

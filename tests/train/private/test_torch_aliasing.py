@@ -14,7 +14,10 @@ from tests.train.private.test_torch import Calls, clipped_sum, one_by_one, probl
 nn = torch.nn
 functional = torch.nn.functional
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated"),
+]
 
 
 def net(middle, prepare=lambda module: None):
@@ -110,9 +113,17 @@ EQUAL = {
     "weight detached": (lambda m, h: m.a(h) @ m.a.weight.detach(),),
     "weight by keyword": (lambda m, h: functional.linear(m.a(h), weight=m.a.weight),),
     "weight as an input": (lambda m, h: m.a(h) @ m.b(m.a.weight),),
-    "weight as a table": (lambda m, h: m.a(h) * functional.embedding(torch.tensor([2]), m.a.weight),),
-    "forward hook": (both, lambda m: m.a.register_forward_hook(lambda _, x, y: y.mul_(2).add_(x[0]))),
-    "forward hook with the weight": (both, lambda m: m.a.register_forward_hook(lambda a, x, y: y @ a.weight)),
+    "weight as a table": (
+        lambda m, h: m.a(h) * functional.embedding(torch.tensor([2]), m.a.weight),
+    ),
+    "forward hook": (
+        both,
+        lambda m: m.a.register_forward_hook(lambda _, x, y: y.mul_(2).add_(x[0])),
+    ),
+    "forward hook with the weight": (
+        both,
+        lambda m: m.a.register_forward_hook(lambda a, x, y: y @ a.weight),
+    ),
     "forward pre-hook": (both, lambda m: m.a.register_forward_pre_hook(lambda _, x: x[0].mul_(2))),
     "hook on a tensor": (hook_on_tensor,),
     "derivative": (derivative,),
@@ -125,11 +136,30 @@ REFUSED = {
     "inner grad": (BY_VMAP, lambda m, h: torch.func.grad(lambda h: both(m, h).sum())(h)),
     "inner jvp": (BY_VMAP, lambda m, h: torch.func.jvp(lambda h: both(m, h), (h,), (h,))[1]),
     "inner vmap": (BY_VMAP, lambda m, h: torch.func.vmap(m.a)(h)),
-    "checkpoint": (BY_VMAP, lambda m, h: torch.utils.checkpoint.checkpoint(m.a, h, use_reentrant=False)),
-    "backward hook": (BY_VMAP, both, lambda m: m.a.register_full_backward_hook(lambda _, dx, dy: (2 * dx[0],))),
-    "hook on a weight": ("a.weight has a hook", both, lambda m: m.a.weight.register_hook(lambda gradient: 0 * gradient)),
-    "input kept in a buffer": ("the buffer seen changes", remember, lambda m: m.register_buffer("seen", torch.zeros(1, 8))),
-    "weight kept in a list": ("^--private: expected a.weight to be read", lambda m, h: m.a(h) @ m.kept[0], keep_in_list),
+    "checkpoint": (
+        BY_VMAP,
+        lambda m, h: torch.utils.checkpoint.checkpoint(m.a, h, use_reentrant=False),
+    ),
+    "backward hook": (
+        BY_VMAP,
+        both,
+        lambda m: m.a.register_full_backward_hook(lambda _, dx, dy: (2 * dx[0],)),
+    ),
+    "hook on a weight": (
+        "a.weight has a hook",
+        both,
+        lambda m: m.a.weight.register_hook(lambda gradient: 0 * gradient),
+    ),
+    "input kept in a buffer": (
+        "the buffer seen changes",
+        remember,
+        lambda m: m.register_buffer("seen", torch.zeros(1, 8)),
+    ),
+    "weight kept in a list": (
+        "^--private: expected a.weight to be read",
+        lambda m, h: m.a(h) @ m.kept[0],
+        keep_in_list,
+    ),
 }
 
 
@@ -138,7 +168,9 @@ def require_equal(module, oracle, x, target):
     limit = np.median(np.linalg.norm(rows, axis=1))
     model = wrapped(module, x)
     per_sample.require(model, x[:1], target[:1])
-    np.testing.assert_allclose(clipped_sum(model, x, target, limit), clipped(rows, limit), atol=1e-5 * limit)
+    np.testing.assert_allclose(
+        clipped_sum(model, x, target, limit), clipped(rows, limit), atol=1e-5 * limit
+    )
 
 
 @pytest.mark.parametrize("name", CHANGED_INPUTS)
@@ -157,7 +189,9 @@ def test_the_gradients_are_autograd_s(name):
 
 def test_an_embedding_s_gradient_has_its_tokens_as_they_were():
     def make(function):
-        return problem(lambda: Calls(function, embed=nn.Embedding(3, 8), head=nn.Linear(8, 3)), None)
+        return problem(
+            lambda: Calls(function, embed=nn.Embedding(3, 8), head=nn.Linear(8, 3)), None
+        )
 
     module, x, target = make(shifted_tokens)
     oracle, _, _ = make(lambda m, x: m.head(m.embed(x) + m.embed(2 - x).tanh()))
@@ -174,6 +208,10 @@ def test_the_rest_is_refused_by_name(name):
 
 def test_a_loss_that_reads_the_weights_is_refused():
     module, x, target = problem(lambda: net(both), (8,))
-    model = wrapped(module, x, loss=lambda y, target: functional.cross_entropy(y, target) + module.b.weight.square().sum())
+    model = wrapped(
+        module,
+        x,
+        loss=lambda y, target: functional.cross_entropy(y, target) + module.b.weight.square().sum(),
+    )
     with pytest.raises(UsageError, match=r"expected b\.weight to be read"):
         per_sample.require(model, x[:1], target[:1])

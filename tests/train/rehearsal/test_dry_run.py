@@ -1,4 +1,6 @@
-"""The output of --dry-run and --find-lr: the same on any number of ranks, and no file of a run is written."""
+"""The output of --dry-run and --find-lr: the same on any number of ranks, and no file of a run is
+written.
+"""
 
 import json
 import re
@@ -43,7 +45,9 @@ def rehearse(ranks, chosen):
     ],
 )
 def test_a_dry_run_says_what_would_be_trained_and_writes_nothing(tmp_path, capsys, ranks, flags):
-    rehearse(ranks, options(tmp_path, *flags.split(), "--dry-run", "--epochs", "2", "--batch", "64"))
+    rehearse(
+        ranks, options(tmp_path, *flags.split(), "--dry-run", "--epochs", "2", "--batch", "64")
+    )
     out = capsys.readouterr().out
     assert not (tmp_path / "run").exists()
     assert "nothing was written" in out
@@ -52,7 +56,8 @@ def test_a_dry_run_says_what_would_be_trained_and_writes_nothing(tmp_path, capsy
     summary = train(ranks, options(tmp_path, *flags.split(), "--epochs", "2", "--batch", "64"))
     assert parameters == summary["parameters"]
     assert f"  steps             {summary['steps']:,} (" in out
-    for name, nbytes in summary["memory"].items():  # rank 0's; what is said is the most that a rank has
+    # rank 0's; what is said is the most that a rank has
+    for name, nbytes in summary["memory"].items():
         match = re.search(rf"{name} ([0-9.]+)", out)
         assert not nbytes or float(match[1]) >= round(nbytes / 2**20, 1)
 
@@ -68,7 +73,9 @@ def test_a_dry_run_shows_the_resumed_step(tmp_path, capsys):
     train(2, options(tmp_path, "--epochs", "1", "--batch", "64"))
     before = sorted(path for path in (tmp_path / "run").rglob("*"))
     capsys.readouterr()
-    rehearse(2, options(tmp_path, "--epochs", "3", "--batch", "64", "--resume", "auto", "--dry-run"))
+    rehearse(
+        2, options(tmp_path, "--epochs", "3", "--batch", "64", "--resume", "auto", "--dry-run")
+    )
     assert re.search(r"steps +69 \(23 an epoch, 23 of them done", capsys.readouterr().out)
     assert sorted(path for path in (tmp_path / "run").rglob("*")) == before
     with pytest.raises(CheckpointError):
@@ -82,7 +89,12 @@ def lr_record(folder):
 def test_the_rate_is_the_same_on_any_number_of_ranks_and_nothing_else_is_written(tmp_path):
     suggestions = []
     for ranks, more in ((1, []), (2, ["--zero", "1"]), (4, ["--mesh", "dp=2,pp=2"])):
-        rehearse(ranks, options(tmp_path / str(ranks), "--hidden", "32,16", "--dtype", "f64", "--find-lr", *more))
+        rehearse(
+            ranks,
+            options(
+                tmp_path / str(ranks), "--hidden", "32,16", "--dtype", "f64", "--find-lr", *more
+            ),
+        )
         assert [path.name for path in (tmp_path / str(ranks) / "run").iterdir()] == ["find-lr.json"]
         suggestions.append(lr_record(tmp_path / str(ranks))["suggestion"])
     assert suggestions[1:] == pytest.approx([suggestions[0]] * 2, rel=1e-9)
@@ -93,7 +105,12 @@ def test_the_suggested_rate_trains(tmp_path):
     rehearse(2, options(tmp_path, "--hidden", "32", "--optimizer", "sgd", "--find-lr"))
     rate = lr_record(tmp_path)["suggestion"]
     assert (
-        train(2, options(tmp_path, "--hidden", "32", "--optimizer", "sgd", "--lr", str(rate), "--epochs", "3"))["test_accuracy"]
+        train(
+            2,
+            options(
+                tmp_path, "--hidden", "32", "--optimizer", "sgd", "--lr", str(rate), "--epochs", "3"
+            ),
+        )["test_accuracy"]
         > 0.8
     )
 
@@ -111,7 +128,9 @@ def test_rates_grow_by_the_same_factor_until_the_loss_does():
         rates.append(finder.lr)
         if not finder.record(1.0):
             break
-    np.testing.assert_allclose(rates, np.geomspace(lr_finder.LOWEST, lr_finder.HIGHEST, lr_finder.STEPS))
+    np.testing.assert_allclose(
+        rates, np.geomspace(lr_finder.LOWEST, lr_finder.HIGHEST, lr_finder.STEPS)
+    )
     finder = RangeTest()
     losses = [1.0] * 30 + [1e9]
     assert [finder.record(loss) for loss in losses] == [True] * 30 + [False]
@@ -166,12 +185,22 @@ def test_a_dry_run_refuses_what_the_run_would(tmp_path):
     [
         (1, "", "not sent: there is one data-parallel rank"),
         (2, "", "all-reduce through shared memory, 0.6 MiB in 1 bucket"),
-        (2, "--zero 1 --allreduce-algorithm ring", "reduce-scatter by messages, 0.6 MiB in 1 bucket, --zero 1"),
+        (
+            2,
+            "--zero 1 --allreduce-algorithm ring",
+            "reduce-scatter by messages, 0.6 MiB in 1 bucket, --zero 1",
+        ),
         (2, "--zero 2", "reduce-scatter while backward computes them, --zero 2"),
-        (2, "--compress int8 --overlap always", "--compress int8 through shared memory, 0.6 MiB in 1 bucket, during backward"),
+        (
+            2,
+            "--compress int8 --overlap always",
+            "--compress int8 through shared memory, 0.6 MiB in 1 bucket, during backward",
+        ),
     ],
 )
-def test_a_dry_run_shows_the_gradient_exchange_and_the_residuals(tmp_path, capsys, ranks, flags, words):
+def test_a_dry_run_shows_the_gradient_exchange_and_the_residuals(
+    tmp_path, capsys, ranks, flags, words
+):
     rehearse(ranks, options(tmp_path, "--dry-run", *flags.split()))
     out = capsys.readouterr().out
     assert words in out
@@ -203,29 +232,49 @@ def test_an_error_while_listing_layers_is_raised_on_all_ranks(tmp_path, monkeypa
 @pytest.mark.parametrize("flags", [["--dry-run"], ["--find-lr"]])
 def test_a_memory_error_gets_the_advice_of_training(tmp_path, monkeypatch, flags):
     monkeypatch.setattr(dry_run, "train_step", lambda *arguments: np.empty(1 << 60, np.uint8))
-    with pytest.raises(UsageError, match=r"memory ran out after 0 steps \(Unable to allocate .*What helps: a smaller --batch"):
+    with pytest.raises(
+        UsageError,
+        match=r"memory ran out after 0 steps \(Unable to allocate .*What helps: a smaller --batch",
+    ):
         rehearse(1, options(tmp_path, *flags))
 
 
 def test_the_memory_table_is_printed_before_the_first_step(tmp_path, monkeypatch, capsys):
     before_steps = []
-    monkeypatch.setattr(dry_run, "train_step", lambda *arguments: before_steps.append(capsys.readouterr().out))
+    monkeypatch.setattr(
+        dry_run, "train_step", lambda *arguments: before_steps.append(capsys.readouterr().out)
+    )
     rehearse(1, options(tmp_path, "--dry-run"))
-    assert re.search(r"memory of a rank .*parameters 0.6, gradients 0.6, optimizer 1.3, activations, about", before_steps[0])
+    assert re.search(
+        r"memory of a rank .*parameters 0.6, gradients 0.6, optimizer 1.3, activations, about",
+        before_steps[0],
+    )
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
 @pytest.mark.parametrize(
     "free, flags, uses, error",
     [
-        (10**6, "", r"parameters 0\.6, gradients 0\.6, optimizer 1\.3, initial values 1\.0\n", "parameters do not fit"),
-        (10**7, "--hidden 4000 --batch 1438", r"activations, about \d\d", "activations do not fit.*a smaller --batch"),
+        (
+            10**6,
+            "",
+            r"parameters 0\.6, gradients 0\.6, optimizer 1\.3, initial values 1\.0\n",
+            "parameters do not fit",
+        ),
+        (
+            10**7,
+            "--hidden 4000 --batch 1438",
+            r"activations, about \d\d",
+            "activations do not fit.*a smaller --batch",
+        ),
     ],
 )
 def test_a_prediction_above_the_free_memory_is_printed_and_nothing_is_allocated(
     tmp_path, monkeypatch, capsys, ranks, free, flags, uses, error
 ):
-    monkeypatch.setattr(memory_check, "pools", lambda: [memory_check.MemoryPool("node n", "n", ranks * free)])
+    monkeypatch.setattr(
+        memory_check, "pools", lambda: [memory_check.MemoryPool("node n", "n", ranks * free)]
+    )
     for name in ("new_replica", "train_step", *["layer_summaries"] * (not flags)):
         monkeypatch.setattr(dry_run, name, None)
     with pytest.raises(UsageError, match=error):
@@ -235,25 +284,39 @@ def test_a_prediction_above_the_free_memory_is_printed_and_nothing_is_allocated(
     assert "no step was made" in out
 
 
-@pytest.mark.parametrize("ranks, flags", [(1, ""), (2, "--mesh tp=2 --recompute"), (2, "--mesh pp=2 --tied")])
+@pytest.mark.parametrize(
+    "ranks, flags", [(1, ""), (2, "--mesh tp=2 --recompute"), (2, "--mesh pp=2 --tied")]
+)
 def test_a_dry_run_lists_the_layers_of_a_gpt(tmp_path, capsys, ranks, flags):
     (tmp_path / "a.txt").write_text("to be, or not to be " * 200)
-    gpt = f"--data text:{tmp_path / 'a.txt'} --layers 2 --width 16 --heads 2 --context 8 --batch 4 --dry-run {flags}"
+    gpt = (
+        f"--data text:{tmp_path / 'a.txt'} --layers 2 --width 16 --heads 2 --context 8 --batch 4 "
+        f"--dry-run {flags}"
+    )
     rehearse(ranks, read_options([*gpt.split(), "--run-dir", str(tmp_path / "run")]))
     assert re.search(r"model +gpt.*ms a step", capsys.readouterr().out, re.DOTALL)
 
 
 def test_fixed_micro_batches_limit_the_predicted_activations(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(memory_check, "pools", lambda: [memory_check.MemoryPool("node n", "n", 2 * 10**7)])
+    monkeypatch.setattr(
+        memory_check, "pools", lambda: [memory_check.MemoryPool("node n", "n", 2 * 10**7)]
+    )
     flags = ["--dry-run", "--hidden", "2000", "--batch", "1438"]
     with pytest.raises(UsageError, match="activations do not fit"):
         rehearse(1, options(tmp_path, *flags))
-    rehearse(1, options(tmp_path, *flags, "--compress", "reproducible", "--fixed-micro-batch", "128"))
+    rehearse(
+        1, options(tmp_path, *flags, "--compress", "reproducible", "--fixed-micro-batch", "128")
+    )
     assert "ms a step" in capsys.readouterr().out
 
 
 def test_a_dry_run_takes_rounded_pulls(tmp_path, capsys):
-    rehearse(2, options(tmp_path, "--dry-run", "--hidden", "8", "--strategy", "ps:async", "--pulls", "bf16"))
+    rehearse(
+        2,
+        options(
+            tmp_path, "--dry-run", "--hidden", "8", "--strategy", "ps:async", "--pulls", "bf16"
+        ),
+    )
     assert "pushed to 1 server" in capsys.readouterr().out
 
 
@@ -278,15 +341,27 @@ def test_a_file_that_cannot_be_written_is_refused_before_the_first_step(tmp_path
 
 def test_the_command_says_what_replicas_exchange_and_lists_60_layers(tmp_path, capsys):
     rehearse(2, options(tmp_path, "--dry-run", "--strategy", "local:2", "--hidden", "4"))
-    assert "not sent: with --strategy local:2 replicas exchange 0.0 MiB of parameters" in capsys.readouterr().out
-    assert main(["--run-dir", str(tmp_path / "run"), "--dry-run", "--hidden", ",".join(["2"] * 30)]) == 0
-    assert re.search(r"and 2 more +30\n", capsys.readouterr().out)  # the last activation, and 2 x 10 weights with 10 biases
+    assert (
+        "not sent: with --strategy local:2 replicas exchange 0.0 MiB of parameters"
+        in capsys.readouterr().out
+    )
+    assert (
+        main(["--run-dir", str(tmp_path / "run"), "--dry-run", "--hidden", ",".join(["2"] * 30)])
+        == 0
+    )
+    # the last activation, and 2 x 10 weights with 10 biases
+    assert re.search(r"and 2 more +30\n", capsys.readouterr().out)
 
 
 def test_the_range_test_begins_with_the_given_weights(tmp_path, monkeypatch):
     (tmp_path / "text").write_text("ab" * 400)
     flags = f"--data text:{tmp_path / 'text'} --model gpt --layers 1 --width 8 --heads 1 --context 4 --batch 4".split()
-    train(1, options(tmp_path, *flags, "--steps", "20", "--optimizer", "adam", "--lr", "0.1", run="base"))
+    train(
+        1,
+        options(
+            tmp_path, *flags, "--steps", "20", "--optimizer", "adam", "--lr", "0.1", run="base"
+        ),
+    )
     trials = []
     monkeypatch.setattr(lr_finder, "_report", lambda tried, *more: trials.extend(tried))
     rehearse(1, options(tmp_path, *flags, "--find-lr", "--weights", str(tmp_path / "base")))

@@ -10,7 +10,11 @@ def test_smoothed_losses_are_weighted_means_from_the_first_step_on():
     finder = RangeTest()
     losses = np.random.default_rng(0).uniform(2, 3, STEPS).tolist()
     assert [finder.record(loss) for loss in losses] == [True] * (STEPS - 1) + [False]
-    means = [np.average(losses[:n], weights=SMOOTHING ** np.arange(n)[::-1]) for n in range(1, STEPS + 1)]
+    means = [
+        np.average(losses[:n], weights=SMOOTHING ** np.arange(n)[::-1]) for n in range(1, STEPS + 1)
+    ]
     assert [trial.smoothed for trial in finder.tried] == pytest.approx(means)
-    assert [trial.lr for trial in finder.tried] == pytest.approx(np.geomspace(LOWEST, HIGHEST, STEPS))
+    assert [trial.lr for trial in finder.tried] == pytest.approx(
+        np.geomspace(LOWEST, HIGHEST, STEPS)
+    )
     assert [trial.loss for trial in finder.tried] == losses

@@ -19,12 +19,24 @@ def of(computing, sum_s=0.0, compressed_s=1.0, agreed=0.0, mixed=0.0, votes=0.0)
 
 def test_the_slowest_rank_sets_the_time_and_a_round_amortises_its_exchange():
     steps = of([2.0, 2.0, 2.0], sum_s=8.0, compressed_s=3.0, agreed=16.0, mixed=4.0)
-    assert steps == {"sync": 10, "sync --compress int8": 5, "local:8": 4, "diloco:32": 2.5, "gossip:exp": 6}
+    assert steps == {
+        "sync": 10,
+        "sync --compress int8": 5,
+        "local:8": 4,
+        "diloco:32": 2.5,
+        "gossip:exp": 6,
+    }
 
 
 def test_synchronous_steps_include_the_all_reduce_of_losses():
     steps = of([2.0, 2.0], sum_s=8.0, compressed_s=3.0, agreed=16.0, mixed=4.0, votes=1.0)
-    assert steps == {"sync": 11, "sync --compress int8": 6, "local:8": 4, "diloco:32": 2.5, "gossip:exp": 6}
+    assert steps == {
+        "sync": 11,
+        "sync --compress int8": 6,
+        "local:8": 4,
+        "diloco:32": 2.5,
+        "gossip:exp": 6,
+    }
 
 
 def test_balanced_batches_take_the_time_of_the_mean_speed():
@@ -35,8 +47,14 @@ def test_balanced_batches_take_the_time_of_the_mean_speed():
     "steps, words",
     [
         (of([1.0, 1.0], sum_s=0.1, agreed=0.1), "--strategy sync; local steps would be 1.10x"),
-        (of([1.0, 1.0], sum_s=9.0, compressed_s=0.2, agreed=9.0), "--strategy sync --compress int8; local steps"),
-        (of([1.0, 1.0], sum_s=9.0, compressed_s=4.0, agreed=8.0), "--strategy diloco:32: 4.0x as fast as sync --compress int8"),
+        (
+            of([1.0, 1.0], sum_s=9.0, compressed_s=0.2, agreed=9.0),
+            "--strategy sync --compress int8; local steps",
+        ),
+        (
+            of([1.0, 1.0], sum_s=9.0, compressed_s=4.0, agreed=8.0),
+            "--strategy diloco:32: 4.0x as fast as sync --compress int8",
+        ),
         (of([1.0, 4.0]), "--strategy sync --balance auto; "),
     ],
 )
@@ -45,9 +63,15 @@ def test_local_steps_are_advised_only_where_they_are_much_faster(steps, words):
 
 
 def test_predictions_are_only_for_f32_and_data_parallelism():
-    for flags, words in (("--dtype f64", "leave --dtype f64 out"), ("--zero 1", "leave --mesh and --zero out")):
+    for flags, words in (
+        ("--dtype f64", "leave --dtype f64 out"),
+        ("--zero 1", "leave --mesh and --zero out"),
+    ):
         chosen = parser.parse(flags.split())
         with pytest.raises(UsageError, match=words):
             threads.run(
-                1, lambda comm, chosen=chosen: strategy_speed.table(planned.plan_of(chosen, sources.digits()), None, comm)
+                1,
+                lambda comm, chosen=chosen: strategy_speed.table(
+                    planned.plan_of(chosen, sources.digits()), None, comm
+                ),
             )

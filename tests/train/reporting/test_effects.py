@@ -61,7 +61,10 @@ ROWS = {
             ("test error", "mean absolute 12.35, root mean square 2,346   (in the unit of price)"),
         ],
     ),
-    "text": ({"bits_per_byte": 2.34567, "unit": "tokens"}, [("test loss", "0.7654   (2.3457 bits per byte)")]),
+    "text": (
+        {"bits_per_byte": 2.34567, "unit": "tokens"},
+        [("test loss", "0.7654   (2.3457 bits per byte)")],
+    ),
     "best": (
         {"best": {"metric": "validation_loss", "value": 0.54321, "step": 1234}},
         [("best epoch", "validation loss 0.5432, after step 1,234")],
@@ -70,7 +73,10 @@ ROWS = {
         {"recoveries": [{"lost": [1, 2], "seconds": 0.5}, {"lost": [3], "seconds": 0.25}]},
         [("failures", "3 ranks failed; the others continued after 0.50 s at most")],
     ),
-    "shares": ({"shares": [5, 9, 6]}, [("shares", "a rank takes 5 to 9 of 20 parts of a batch, by its speed")]),
+    "shares": (
+        {"shares": [5, 9, 6]},
+        [("shares", "a rank takes 5 to 9 of 20 parts of a batch, by its speed")],
+    ),
     "waiting": (
         {"waiting": {"late_rank": 3, "cost_s": 0.25, "share": 0.125}},
         [("waiting", "ranks waited 250 ms (12% of the steps' time) for rank 3")],
@@ -84,8 +90,19 @@ ROWS = {
         ],
     ),
     "compression": (
-        {"compression": {"name": "int8", "buckets": [COMPRESSED | {"elements": 1000, "error": 0.25}]} | COMPRESSED},
-        [("compression", "int8: a rank sends 1,000 bytes a step instead of 4,000 (4.0x), coding 0.50 ms")],
+        {
+            "compression": {
+                "name": "int8",
+                "buckets": [COMPRESSED | {"elements": 1000, "error": 0.25}],
+            }
+            | COMPRESSED
+        },
+        [
+            (
+                "compression",
+                "int8: a rank sends 1,000 bytes a step instead of 4,000 (4.0x), coding 0.50 ms",
+            )
+        ],
     ),
 }
 
@@ -115,19 +132,33 @@ def test_the_summary_is_that_of_the_steps(ended):
     sizes = [400, 400, 400, rows - 1200] * 2
     assert [record["step"] for record in steps] == [*range(1, 9)]
     assert [record["epoch"] for record in steps] == [1] * 4 + [2] * 4
-    assert [record["samples_per_s"] * record["step_ms"] / 1e3 for record in steps] == pytest.approx(sizes)
+    assert [record["samples_per_s"] * record["step_ms"] / 1e3 for record in steps] == pytest.approx(
+        sizes
+    )
     seconds = [record["step_ms"] / 1e3 for record in steps]
-    assert reported["samples_per_s"] == pytest.approx(sum(sizes[1:]) / sum(seconds[1:]))  # the first one loads kernels
-    assert reported["step_ms"] == pytest.approx(statistics.median(record["step_ms"] for record in steps))
-    assert reported["comm_ms"] == pytest.approx(statistics.median(record["comm_ms"] for record in steps))
+    # the first one loads kernels
+    assert reported["samples_per_s"] == pytest.approx(sum(sizes[1:]) / sum(seconds[1:]))
+    assert reported["step_ms"] == pytest.approx(
+        statistics.median(record["step_ms"] for record in steps)
+    )
+    assert reported["comm_ms"] == pytest.approx(
+        statistics.median(record["comm_ms"] for record in steps)
+    )
     for epoch, record in enumerate(epochs):
         part = slice(4 * epoch, 4 * epoch + 4)
-        assert record["loss"] == pytest.approx(np.average([record["loss"] for record in steps[part]], weights=sizes[part]))
+        assert record["loss"] == pytest.approx(
+            np.average([record["loss"] for record in steps[part]], weights=sizes[part])
+        )
         assert reported["epoch_losses"][epoch] == record["loss"]
-    assert (reported["test_loss"], reported["test_accuracy"]) == (epochs[1]["test_loss"], epochs[1]["test_accuracy"])
+    assert (reported["test_loss"], reported["test_accuracy"]) == (
+        epochs[1]["test_loss"],
+        epochs[1]["test_accuracy"],
+    )
     assert (reported["parameters"], reported["ranks"], reported["steps"]) == (650, 2, 8)
     assert sum(record["support"] for record in reported["classes"]) == tests
-    assert reported["weight_norm"] == pytest.approx(np.sqrt(sum((array**2).sum() for array in run.parameters.values())), rel=1e-5)
+    assert reported["weight_norm"] == pytest.approx(
+        np.sqrt(sum((array**2).sum() for array in run.parameters.values())), rel=1e-5
+    )
 
 
 def test_the_picture_has_the_losses_of_steps_and_epochs(ended, tmp_path, monkeypatch):
@@ -138,7 +169,13 @@ def test_the_picture_has_the_losses_of_steps_and_epochs(ended, tmp_path, monkeyp
     drawn = []
     with monkeypatch.context() as patched:
         patched.setattr(pyplot, "close", drawn.append)
-        curve.plot(Path(run.options.run_dir, "metrics.jsonl"), run.history, tmp_path / "loss.png", "title", "nats a sample")
+        curve.plot(
+            Path(run.options.run_dir, "metrics.jsonl"),
+            run.history,
+            tmp_path / "loss.png",
+            "title",
+            "nats a sample",
+        )
     above, below = drawn[0].axes
     curves = {line.get_label(): (line.get_xdata(), line.get_ydata()) for line in above.lines}
     expected = {
@@ -146,7 +183,12 @@ def test_the_picture_has_the_losses_of_steps_and_epochs(ended, tmp_path, monkeyp
         "mean of epoch": ([2, 6], [record["loss"] for record in epochs]),
         "test": ([4, 8], [record["test_loss"] for record in epochs]),
     }
-    assert {name: [*map(list, both)] for name, both in curves.items()} == {name: [*both] for name, both in expected.items()}
-    assert (above.get_ylabel(), below.get_ylabel()) == ("loss (nats a sample)", "test accuracy (fraction)")
+    assert {name: [*map(list, both)] for name, both in curves.items()} == {
+        name: [*both] for name, both in expected.items()
+    }
+    assert (above.get_ylabel(), below.get_ylabel()) == (
+        "loss (nats a sample)",
+        "test accuracy (fraction)",
+    )
     assert [*below.lines[0].get_ydata()] == [record["test_accuracy"] for record in epochs]
     pyplot.close("all")

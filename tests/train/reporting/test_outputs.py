@@ -1,4 +1,6 @@
-"""Outputs that cannot be written are refused before the first step, even if only the run's end opens them."""
+"""Outputs that cannot be written are refused before the first step, even if only the run's end
+opens them.
+"""
 
 import os
 
@@ -39,29 +41,63 @@ def file(path):
 
 
 PLACES = {
-    "trace is a folder": (["--trace-file", "x"], "x", folder, "x is a folder, but must be a file to write"),
+    "trace is a folder": (
+        ["--trace-file", "x"],
+        "x",
+        folder,
+        "x is a folder, but must be a file to write",
+    ),
     "trace is a FIFO": (["--trace-file", "x"], "x", fifo, "x is not a regular file"),
     "trace below a file": (["--trace-file", "x/t.json"], "x", file, "x"),
     "trace in a circle of links": (["--trace-file", "x"], "x", circle, "x"),
     "trace of a long name": (["--trace-file", "x" * 300], "y", file, "File name too long"),
     "trace where nothing can be": (["--trace-file", "/proc/t.json"], "y", file, "/proc/t.json"),
-    "picture of the trace is a folder": (["--plot", "--trace-file", "x.json"], "x.png", folder, "x.png is a folder"),
+    "picture of the trace is a folder": (
+        ["--plot", "--trace-file", "x.json"],
+        "x.png",
+        folder,
+        "x.png is a folder",
+    ),
     "picture of the loss is a folder": (["--plot"], "run/loss.png", folder, "loss.png is a folder"),
     "metrics are a folder": (["--metrics-file", "x"], "x", folder, "x is a folder"),
     "metrics are a FIFO": (["--metrics-file", "x"], "x", fifo, "x is not a regular file"),
-    "metrics are a device": (["--metrics-file", "/dev/zero"], "y", file, "/dev/zero is not a regular file"),
+    "metrics are a device": (
+        ["--metrics-file", "/dev/zero"],
+        "y",
+        file,
+        "/dev/zero is not a regular file",
+    ),
     "summary is a folder": ([], "run/summary.json", folder, "summary.json is a folder"),
     "run is a file": ([], "run", file, "run is a file, but a folder is needed"),
     "run below a file": (["--run-dir", "x/run"], "x", file, "x"),
-    "checkpoints are a file": (["--checkpoint-dir", "x"], "x", file, "x is a file, but a folder is needed"),
+    "checkpoints are a file": (
+        ["--checkpoint-dir", "x"],
+        "x",
+        file,
+        "x is a file, but a folder is needed",
+    ),
     "checkpoints in the run are a file": ([], "run/checkpoints", file, "checkpoints is a file"),
-    "one file for two": (["--metrics-file", "x", "--trace-file", "./x"], "y", file, "two of the run's files would be"),
-    "metrics are the summary": (["--metrics-file", "run/summary.json"], "y", file, "summary.json; give --metrics-file"),
+    "one file for two": (
+        ["--metrics-file", "x", "--trace-file", "./x"],
+        "y",
+        file,
+        "two of the run's files would be",
+    ),
+    "metrics are the summary": (
+        ["--metrics-file", "run/summary.json"],
+        "y",
+        file,
+        "summary.json; give --metrics-file",
+    ),
 }
 
 
 def contents(root):
-    return {path: path.read_bytes() if path.is_file() else None for path in root.rglob("*") if path.name != ".lock"}
+    return {
+        path: path.read_bytes() if path.is_file() else None
+        for path in root.rglob("*")
+        if path.name != ".lock"
+    }
 
 
 @pytest.mark.parametrize("case", PLACES)
@@ -84,14 +120,18 @@ def test_unwritable_outputs_are_refused_before_the_first_step(tmp_path, monkeypa
     assert len(set(messages)) == 1
     assert words in messages[0]
     assert "\n" not in messages[0]
-    assert {path: content for path, content in contents(tmp_path).items() if content is not None} == before
+    assert {
+        path: content for path, content in contents(tmp_path).items() if content is not None
+    } == before
 
 
 def test_a_trial_leaves_files_links_and_other_runs_as_they_are(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "m.jsonl").write_text("old\n")
     (tmp_path / "link").symlink_to("target.json")
-    require_writable(parser.parse(["--run-dir", "run", "--metrics-file", "m.jsonl", "--trace-file", "link"]))
+    require_writable(
+        parser.parse(["--run-dir", "run", "--metrics-file", "m.jsonl", "--trace-file", "link"])
+    )
     assert (tmp_path / "m.jsonl").read_text() == "old\n"
     assert (tmp_path / "link").is_symlink()
     assert not (tmp_path / "target.json").exists()

@@ -42,7 +42,11 @@ def test_a_checkpoint_names_options_and_parents(tmp_path):
 
 def test_the_codes_commit_and_its_changes(tmp_path, monkeypatch):
     def git(*arguments):
-        subprocess.run(["git", "-c", "user.name=a", "-c", "user.email=a@b", *arguments], check=True, capture_output=True)
+        subprocess.run(
+            ["git", "-c", "user.name=a", "-c", "user.email=a@b", *arguments],
+            check=True,
+            capture_output=True,
+        )
 
     def code():
         provenance.surroundings.cache_clear()

@@ -42,10 +42,27 @@ def late(monkeypatch):
 
 @pytest.mark.parametrize("flags", ["", "--mesh dp=3", "--zero 1"])
 def test_a_late_rank_is_named_with_its_cost(tmp_path, late, flags):
-    chosen = parser.parse(["--run-dir", str(tmp_path), "--steps", str(STEPS), "--hidden", "16", "--batch", "60", *flags.split()])
+    chosen = parser.parse(
+        [
+            "--run-dir",
+            str(tmp_path),
+            "--steps",
+            str(STEPS),
+            "--hidden",
+            "16",
+            "--batch",
+            "60",
+            *flags.split(),
+        ]
+    )
     summary = threads.run(3, lambda comm: fit(chosen, comm))[0]["waiting"]
     lost_s = LATE_S * (STEPS - 1)  # the first step does not count
-    assert summary == {"waited_s": [lost_s, 0.0, lost_s], "late_rank": 1, "cost_s": lost_s, "share": LATE_S / STEP_S}
+    assert summary == {
+        "waited_s": [lost_s, 0.0, lost_s],
+        "late_rank": 1,
+        "cost_s": lost_s,
+        "share": LATE_S / STEP_S,
+    }
     assert stragglers.row({"waiting": summary})[0][1].endswith("for rank 1")
 
 
@@ -60,7 +77,9 @@ class Clock:
 
 
 class Comm:
-    """A rank and what others say to `gather_object`; it has waited in the world and in one communicator split from it."""
+    """A rank and what others say to `gather_object`; it has waited in the world and in one
+    communicator split from it.
+    """
 
     def __init__(self, *others):
         self.others = others
@@ -79,7 +98,9 @@ def clock(monkeypatch):
 
 
 def make_steps(comm, clock, *steps):
-    """Counted steps, each (seconds, waited in the world, waited in the other communicator), with a second between them."""
+    """Counted steps, each (seconds, waited in the world, waited in the other communicator), with a
+    second between them.
+    """
     counting = stragglers.WaitTimer(comm)
     for seconds, *waited in steps:
         with counting.timing_step():
@@ -107,7 +128,9 @@ FOURTH = (1.0, 0.125, 0.0)
         ([FIRST, SECOND, THIRD, FOURTH], 1.875, 6.0),
     ],
 )
-def test_every_step_but_the_first_is_counted_and_nothing_between_them(clock, steps, waited_s, spent_s):
+def test_every_step_but_the_first_is_counted_and_nothing_between_them(
+    clock, steps, waited_s, spent_s
+):
     counting = make_steps(Comm(), clock, *steps)
     assert (counting.waited_s, counting.spent_s, counting.steps) == (waited_s, spent_s, len(steps))
 
@@ -123,16 +146,26 @@ def test_a_step_that_failed_is_not_counted(clock):
 
 
 def test_the_share_is_of_the_slowest_ranks_time(clock):
-    """Three ranks waited 0.75, 0.25 and 1.75 s: the others 1 s more on average than rank 1, in up to 4 s of steps."""
+    """Three ranks waited 0.75, 0.25 and 1.75 s: the others 1 s more on average than rank 1, in up
+    to 4 s of steps.
+    """
     counting = make_steps(Comm((0.25, 4.0), (1.75, 3.0)), clock, FIRST, SECOND)
     counting.settle()
-    assert counting.summary == {"waited_s": [0.75, 0.25, 1.75], "late_rank": 1, "cost_s": 1.0, "share": 0.25}
+    assert counting.summary == {
+        "waited_s": [0.75, 0.25, 1.75],
+        "late_rank": 1,
+        "cost_s": 1.0,
+        "share": 0.25,
+    }
     two = make_steps(Comm((1.0, 2.5)), clock, FIRST, SECOND)
     two.settle()
     assert two.summary == {"waited_s": [0.75, 1.0], "late_rank": 0, "cost_s": 0.25, "share": 0.1}
 
 
-@pytest.mark.parametrize("others, steps", [([], [FIRST, SECOND]), ([(0.0, 0.0)], [FIRST]), ([(1.0, 0.0)], [FIRST, SECOND])])
+@pytest.mark.parametrize(
+    "others, steps",
+    [([], [FIRST, SECOND]), ([(0.0, 0.0)], [FIRST]), ([(1.0, 0.0)], [FIRST, SECOND])],
+)
 def test_one_rank_or_one_step_leaves_nothing_to_say(clock, others, steps):
     counting = make_steps(Comm(*others), clock, *steps)
     counting.settle()
@@ -151,9 +184,13 @@ def test_ranks_that_wait_alike_cost_nothing_and_the_lowest_is_named():
     assert (tied["late_rank"], tied["cost_s"], tied["share"]) == (1, 1.5, 0.15)
 
 
-@pytest.mark.parametrize("share, shown", [(0.0, False), (0.049, False), (0.05, True), (0.051, True), (1.0, True)])
+@pytest.mark.parametrize(
+    "share, shown", [(0.0, False), (0.049, False), (0.05, True), (0.051, True), (1.0, True)]
+)
 def test_a_cost_is_shown_from_a_twentieth_of_the_time_on(share, shown):
-    rows = stragglers.row({"waiting": {"waited_s": [1.0, 0.0], "late_rank": 1, "cost_s": 1.0, "share": share}})
+    rows = stragglers.row(
+        {"waiting": {"waited_s": [1.0, 0.0], "late_rank": 1, "cost_s": 1.0, "share": share}}
+    )
     assert bool(rows) == shown
 
 

@@ -1,4 +1,6 @@
-"""`--compress auto` takes the codec predicted to be fastest, says why, and keeps it; layers can have their own codec."""
+"""`--compress auto` takes the codec predicted to be fastest, says why, and keeps it; layers can
+have their own codec.
+"""
 
 import re
 
@@ -27,7 +29,8 @@ def set_link(monkeypatch):
     def pretend(byte_s):
         curves = dict.fromkeys(KINDS, TimeCurve((0, 1000), (0.0, 1000 * byte_s)))
         monkeypatch.setattr(
-            "hpcai.reduce.advice.measure_link", lambda comm, largest, algorithm: LinkModel(curves, 0.0, byte_s, 0.0)
+            "hpcai.reduce.advice.measure_link",
+            lambda comm, largest, algorithm: LinkModel(curves, 0.0, byte_s, 0.0),
         )
 
     return pretend
@@ -68,7 +71,10 @@ def test_a_warmup_does_not_hide_what_compression_takes(tmp_path, set_link):
 
 
 def test_one_rank_has_nothing_to_compress(tmp_path):
-    assert train(1, options(tmp_path, "--compress", "auto", "--steps", "3"))["options"]["compress"] == "none"
+    assert (
+        train(1, options(tmp_path, "--compress", "auto", "--steps", "3"))["options"]["compress"]
+        == "none"
+    )
 
 
 def test_the_table_has_a_row_for_every_choice(tmp_path):
@@ -86,8 +92,21 @@ def test_the_table_has_a_row_for_every_choice(tmp_path):
 
 def test_time_hidden_by_overlap_counts(tmp_path, set_link, monkeypatch, capsys):
     """A wire that backward hides wholly costs its last bucket only, and to compress costs the core."""
-    flags = ["--compress", "auto", "--steps", "2", "--hidden", "64,64", "--compress-smallest", "1", "--bucket-bytes", "2000"]
-    monkeypatch.setattr("hpcai.train.setup.auto_compress.computing_s", lambda *arguments, **named: 1e9)
+    flags = [
+        "--compress",
+        "auto",
+        "--steps",
+        "2",
+        "--hidden",
+        "64,64",
+        "--compress-smallest",
+        "1",
+        "--bucket-bytes",
+        "2000",
+    ]
+    monkeypatch.setattr(
+        "hpcai.train.setup.auto_compress.computing_s", lambda *arguments, **named: 1e9
+    )
     monkeypatch.setattr("hpcai.reduce.advice.measure_overlap", lambda comm, nbytes: 1.0)
     set_link(1e-7)
     tables = []
@@ -99,12 +118,19 @@ def test_time_hidden_by_overlap_counts(tmp_path, set_link, monkeypatch, capsys):
 
 
 def test_layers_can_have_their_own_choice(tmp_path):
-    flags = ["--compress", "int8", "--compress-layers", "linear1.bias=bf16,linear1.*=none,linear3.*=topk:0.5"]
+    flags = [
+        "--compress",
+        "int8",
+        "--compress-layers",
+        "linear1.bias=bf16,linear1.*=none,linear3.*=topk:0.5",
+    ]
     flags += ["--compress-smallest", "1", "--hidden", "16,16"]
     chosen = options(tmp_path, *flags)
 
     def program(comm):
-        return new_replica(chosen, broadcast_dataset(comm, lambda: sources.load("digits", None, None, ())), comm)
+        return new_replica(
+            chosen, broadcast_dataset(comm, lambda: sources.load("digits", None, None, ())), comm
+        )
 
     replica = threads.run(2, program)[0]
     assert [reducer.name for reducer in find_state(replica.state, CompressionState).reducers] == [
@@ -124,14 +150,37 @@ def test_layers_can_have_their_own_choice(tmp_path):
 
 
 def test_without_error_feedback_there_are_no_residuals(tmp_path):
-    summary = train(2, options(tmp_path, "--compress", "sign", "--no-error-feedback", "--compress-smallest", "1", "--steps", "5"))
+    summary = train(
+        2,
+        options(
+            tmp_path,
+            "--compress",
+            "sign",
+            "--no-error-feedback",
+            "--compress-smallest",
+            "1",
+            "--steps",
+            "5",
+        ),
+    )
     assert summary["compression"]["name"] == "sign"
     assert summary["compression"]["buckets"][0]["error"] is None
     assert "memories" not in final(tmp_path)
 
 
 def test_a_run_reports_bytes_coding_and_error_for_each_bucket(tmp_path, capsys):
-    flags = ["--compress", "int8", "--compress-smallest", "100", "--bucket-bytes", "2000", "--hidden", "32,16", "--steps", "5"]
+    flags = [
+        "--compress",
+        "int8",
+        "--compress-smallest",
+        "100",
+        "--bucket-bytes",
+        "2000",
+        "--hidden",
+        "32,16",
+        "--steps",
+        "5",
+    ]
     report = train(2, options(tmp_path, *flags))["compression"]
     assert len(report["buckets"]) > 1
     for bucket in report["buckets"]:

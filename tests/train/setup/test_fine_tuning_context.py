@@ -1,4 +1,6 @@
-"""The default context of fine-tuning follows the size of the data, and the model keeps its positions."""
+"""The default context of fine-tuning follows the size of the data, and the model keeps its
+positions.
+"""
 
 import json
 
@@ -24,7 +26,9 @@ def base(request, tmp_path_factory):
 
 
 def conversations(*lengths):
-    return "".join(json.dumps({"prompt": "q", "completion": "a" * length}) + "\n" for length in lengths)
+    return "".join(
+        json.dumps({"prompt": "q", "completion": "a" * length}) + "\n" for length in lengths
+    )
 
 
 @pytest.mark.parametrize(
@@ -42,10 +46,16 @@ def conversations(*lengths):
 )
 def test_small_data_get_shorter_windows(tmp_path, base, kind, content, given, context):
     (tmp_path / "data.txt").write_text(content)
-    options = base | given | {"data": f"{kind}:{tmp_path}/data.txt", "batch": 2, "run_dir": tmp_path / "run"}
+    options = (
+        base
+        | given
+        | {"data": f"{kind}:{tmp_path}/data.txt", "batch": 2, "run_dir": tmp_path / "run"}
+    )
     assert hpcai.fit(**options, steps=1).options.context == context
     assert Engine(restore(str(tmp_path / "run"))).context == 512
-    resumed = hpcai.run_threads(2, lambda comm: hpcai.fit(**options, steps=2, resume="auto", comm=comm))[0]
+    resumed = hpcai.run_threads(
+        2, lambda comm: hpcai.fit(**options, steps=2, resume="auto", comm=comm)
+    )[0]
     assert (resumed.options.context, resumed.summary["steps"]) == (context, 2)
 
 

@@ -38,7 +38,11 @@ def refusal(ranks, *flags):
 @pytest.mark.parametrize(
     "ranks, flags, words",
     [
-        (1, "--hidden 16777216,16777216", "281,476,251,779,088 parameters do not fit into memory: 1 rank needs at least 6,755,"),
+        (
+            1,
+            "--hidden 16777216,16777216",
+            "281,476,251,779,088 parameters do not fit into memory: 1 rank needs at least 6,755,",
+        ),
         (2, "--hidden 1000000,1000000 --optimizer sgd", "2 ranks need at least"),
         (4, "--hidden 1000000,1000000 --zero 3", "4 ranks need at least"),
         (4, "--hidden 1000000,1000000 --mesh pp=2 --micro-batches 4", "4 ranks need at least"),
@@ -59,13 +63,25 @@ def test_a_model_that_is_too_large_is_refused_at_once_in_one_line(tmp_path, rank
 @pytest.mark.slow
 @pytest.mark.parametrize("mesh", ["", "tp=2", "pp=2", "tp=2,pp=2"])
 def test_a_language_model_on_any_mesh(tmp_path, text, mesh):
-    flags = [*text, "--layers", "1000", "--width", "1048576", "--micro-batches", "2", "--run-dir", tmp_path / "run"]
+    flags = [
+        *text,
+        "--layers",
+        "1000",
+        "--width",
+        "1048576",
+        "--micro-batches",
+        "2",
+        "--run-dir",
+        tmp_path / "run",
+    ]
     message = refusal(4, *flags, "--mesh", mesh)
     assert "a --mesh with more tp or pp" in message
 
 
 def test_the_prediction_matches_the_buffers_of_a_rank(tmp_path, text):
-    """On one or more ranks, with and without shards; one pipeline stage may have more than its part."""
+    """On one or more ranks, with and without shards; one pipeline stage may have more than its
+    part.
+    """
     for ranks, mesh in ((1, ""), (4, ""), (2, "tp=2")):
         for flags in (
             "",
@@ -75,19 +91,27 @@ def test_the_prediction_matches_the_buffers_of_a_rank(tmp_path, text):
             "--dtype f64",
             "--dtype bf16 --zero 2",
         ):
-            chosen = parser.parse([*text, "--layers", "2", "--width", "64", "--mesh", mesh, *flags.split()])
+            chosen = parser.parse(
+                [*text, "--layers", "2", "--width", "64", "--mesh", mesh, *flags.split()]
+            )
             axes = sizes(mesh, ranks)
 
             def program(comm, chosen=chosen, axes=axes):
-                dataset = broadcast_dataset(comm, lambda: sources.load(chosen.data, None, None, (), chosen.context))
+                dataset = broadcast_dataset(
+                    comm, lambda: sources.load(chosen.data, None, None, (), chosen.context)
+                )
                 replica = new_replica(chosen, dataset, comm)
                 kept = memory_bytes(replica.buffers)
-                computed = 0 if replica.buffers.computed is None else replica.buffers.computed.nbytes
+                computed = (
+                    0 if replica.buffers.computed is None else replica.buffers.computed.nbytes
+                )
                 plan = planned.plan_of(chosen, dataset, comm.size)
                 elements, _, states = memory_check._parameters(plan, dataset)
                 initial = elements / (axes.tp * axes.pp) * 4 if chosen.zero == 3 else 0
                 predicted = memory_check.needed(plan, elements, 0, axes, states) - initial
-                return predicted, kept["parameters"] + kept["gradients"] + kept["optimizer"] + computed
+                return predicted, kept["parameters"] + kept["gradients"] + kept[
+                    "optimizer"
+                ] + computed
 
             for predicted, kept in threads.run(ranks, program):
                 assert predicted == pytest.approx(kept, rel=0.1), (ranks, mesh, flags)
@@ -105,9 +129,16 @@ def test_ranks_of_a_pool_are_counted_together(tmp_path, monkeypatch):
         """threads.run gives ranks no place of their own: they take turns."""
         turn = iter(range(100))
         monkeypatch.setattr(
-            memory_check, "pools", lambda: [memory_check.MemoryPool("node n", f"n{next(turn) * nodes // 4}", 3 * rank_bytes)]
+            memory_check,
+            "pools",
+            lambda: [
+                memory_check.MemoryPool("node n", f"n{next(turn) * nodes // 4}", 3 * rank_bytes)
+            ],
         )
-        return threads.run(4, lambda comm: memory_check.require(plan, broadcast_dataset(comm, sources.digits), comm))
+        return threads.run(
+            4,
+            lambda comm: memory_check.require(plan, broadcast_dataset(comm, sources.digits), comm),
+        )
 
     where(2)
     with pytest.raises(UsageError, match="4 ranks need at least"):
@@ -115,7 +146,16 @@ def test_ranks_of_a_pool_are_counted_together(tmp_path, monkeypatch):
 
 
 def test_a_process_has_its_own_limit():
-    check = "from hpcai.train.setup import memory_check; print(min(pool.free for pool in memory_check.pools() if 'ulimit' in pool.name))"
+    check = (
+        "from hpcai.train.setup import memory_check; print(min(pool.free for pool in "
+        "memory_check.pools() if 'ulimit' in pool.name))"
+    )
     command = ["bash", "-c", f'ulimit -v 8000000; exec "{sys.executable}" -c "{check}"']
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, env=os.environ | {"OMP_NUM_THREADS": "1"})
+    done = subprocess.run(
+        command,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        env=os.environ | {"OMP_NUM_THREADS": "1"},
+    )
     assert 0 < int(done.stdout) < 8_000_000 * 1024, done.stderr

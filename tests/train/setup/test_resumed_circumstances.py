@@ -1,4 +1,6 @@
-"""A fine-tuning run resumes from its checkpoint alone: on other ranks, on another day, in another folder, without --weights."""
+"""A fine-tuning run resumes from its checkpoint alone: on other ranks, on another day, in another
+folder, without --weights.
+"""
 
 import json
 import os
@@ -21,7 +23,10 @@ from hpcai.train.setup import data
 pytest.importorskip("jinja2")
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
-TURNS = "{% for m in messages %}{{ m.role[0] }}:{{ m.content }}{{ eos_token }}{% endfor %}{{ 'a:' if add_generation_prompt }}"
+TURNS = (
+    "{% for m in messages %}{{ m.role[0] }}:{{ m.content }}{{ eos_token }}{% endfor %}{{ 'a:' if "
+    "add_generation_prompt }}"
+)
 DATED = "{{ strftime_now('%d %b') }}" + TURNS
 
 
@@ -39,14 +44,23 @@ def options(trained, tmp_path):
     """The options of a run whose model has two templates, which write the date."""
     base = shutil.copytree(trained, tmp_path / "base")
     (base / "additional_chat_templates").mkdir()
-    (base / "additional_chat_templates" / "tool_use.jinja").write_text("{{ tools[0].name }}" + DATED)
+    (base / "additional_chat_templates" / "tool_use.jinja").write_text(
+        "{{ tools[0].name }}" + DATED
+    )
     (base / chat.TEMPLATE_FILE).write_text(DATED)
     (base / chat.CONFIG_FILE).write_text('{"eos_token": "$"}')
     prompt = [{"role": role, "content": "q"} for role in ("user", "assistant", "user")]
-    lines = ({"prompt": prompt, "completion": str(i), "tools": [{"name": "t"}] * (i % 2)} for i in range(20))
+    lines = (
+        {"prompt": prompt, "completion": str(i), "tools": [{"name": "t"}] * (i % 2)}
+        for i in range(20)
+    )
     (tmp_path / "chat.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
     fixed = {"dtype": "f64", "lr_schedule": "constant", "resume": "auto"}
-    return fixed | {"data": f"chat:{tmp_path}/chat.jsonl", "weights": str(base), "run_dir": tmp_path / "run"}
+    return fixed | {
+        "data": f"chat:{tmp_path}/chat.jsonl",
+        "weights": str(base),
+        "run_dir": tmp_path / "run",
+    }
 
 
 def fit(options, steps, ranks=1):
@@ -64,11 +78,15 @@ def set_day(monkeypatch, days):
 
 def assert_same_model(run, expected):
     for name, array in weights.read(str(expected)).arrays.items():
-        np.testing.assert_allclose(weights.read(str(run)).arrays[name], array, rtol=0, atol=1e-9, err_msg=name)
+        np.testing.assert_allclose(
+            weights.read(str(run)).arrays[name], array, rtol=0, atol=1e-9, err_msg=name
+        )
 
 
 @pytest.mark.parametrize("more", [{"lora_rank": 2}, {}, {"micro_batches": 2}], ids=str)
-def test_a_run_continues_on_more_ranks_a_month_later_in_another_folder(options, more, tmp_path, monkeypatch):
+def test_a_run_continues_on_more_ranks_a_month_later_in_another_folder(
+    options, more, tmp_path, monkeypatch
+):
     monkeypatch.chdir(tmp_path)
     options |= more | {"weights": "./base"}
     fit(options | {"run_dir": tmp_path / "whole"}, 3)
@@ -93,7 +111,11 @@ def test_a_run_of_an_earlier_version_continues_as_it_read_its_data(options, tmp_
         set_day(earlier, -12)
         earlier.setattr(data, "_Reading", lambda time: reading(time, as_released=True))
         earlier.setattr(data, "TEMPLATE_TIME", "unknown")
-        earlier.setattr(identity, "data_of", lambda replica: {k: v for k, v in replica.contents.items() if k != "unknown"})
+        earlier.setattr(
+            identity,
+            "data_of",
+            lambda replica: {k: v for k, v in replica.contents.items() if k != "unknown"},
+        )
         fit(options | {"run_dir": tmp_path / "whole"}, 3)
         fit(options, 1)
     checkpoint = finding.newest(str(tmp_path / "run"))
@@ -104,13 +126,17 @@ def test_a_run_of_an_earlier_version_continues_as_it_read_its_data(options, tmp_
     fit(options, 3)
     assert_same_model(tmp_path / "run", tmp_path / "whole")
 
-    (tmp_path / "chat.jsonl").write_text((tmp_path / "chat.jsonl").read_text().replace('"q"', '"r"'))
+    (tmp_path / "chat.jsonl").write_text(
+        (tmp_path / "chat.jsonl").read_text().replace('"q"', '"r"')
+    )
     with pytest.raises(CheckpointError, match="was made with other data"):
         fit(options, 4)
 
 
 def test_a_run_keeps_the_commit_of_its_base_model(monkeypatch):
-    monkeypatch.setattr(inherited, "_resumed_meta", lambda options: {"base": ["owner/model@0123", "owner/model"]})
+    monkeypatch.setattr(
+        inherited, "_resumed_meta", lambda options: {"base": ["owner/model@0123", "owner/model"]}
+    )
     options = Options(lora_rank=2, weights="owner/other")
     assert inherited._resumed_base(options, "owner/model") == "owner/model@0123"
     assert inherited._resumed_base(options, "owner/other") == "owner/other"
@@ -123,8 +149,20 @@ def test_a_run_resumed_by_its_path_keeps_its_tokenizer(tmp_path):
     (tmp_path / "tokens" / "tokenizer.json").write_bytes(bytes_tokenizer())
     (tmp_path / "tokens" / chat.CONFIG_FILE).write_text('{"tokenizer_class": "GPT2Tokenizer"}')
     (tmp_path / "a.txt").write_text("abc<|endoftext|>" * 200)
-    options = {"data": f"text:{tmp_path}/a.txt", "model": "llama", "layers": 1, "width": 8, "heads": 2, "context": 8, "batch": 2}
-    first = options | {"tokenizer": tmp_path / "tokens", "run_dir": tmp_path / "first", "resume": "auto"}
+    options = {
+        "data": f"text:{tmp_path}/a.txt",
+        "model": "llama",
+        "layers": 1,
+        "width": 8,
+        "heads": 2,
+        "context": 8,
+        "batch": 2,
+    }
+    first = options | {
+        "tokenizer": tmp_path / "tokens",
+        "run_dir": tmp_path / "first",
+        "resume": "auto",
+    }
     assert fit(first, 1).data.contents["training tokens"] == 180 * 4
     fit(first, 2)
     shutil.rmtree(tmp_path / "tokens")

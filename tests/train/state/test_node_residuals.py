@@ -1,4 +1,6 @@
-"""Training with compression by node: one residual for each node in checkpoints, whose total outlives any change of layout."""
+"""Training with compression by node: one residual for each node in checkpoints, whose total
+outlives any change of layout.
+"""
 
 import json
 import shutil
@@ -87,7 +89,9 @@ def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, hosts, choic
         assert array.tobytes() == cut[name].tobytes(), name
 
 
-def test_a_checkpoint_has_one_residual_for_each_node_and_the_summary_counts_a_node_s_bytes(tmp_path, capsys):
+def test_a_checkpoint_has_one_residual_for_each_node_and_the_summary_counts_a_node_s_bytes(
+    tmp_path, capsys
+):
     summary = train("aaabb", options(tmp_path, *FLAGS, "--compress", "int8", "--steps", "2"))
     checkpoint = finding.newest(str(tmp_path / "run"))
     n = checkpoint.layouts[0].size
@@ -96,7 +100,9 @@ def test_a_checkpoint_has_one_residual_for_each_node_and_the_summary_counts_a_no
     assert [checkpoint.whole(f"residual.{node}", 0).size for node in (0, 1)] == [n, n]
     report = summary["compression"]
     assert (report["sender"], report["plain_bytes"]) == ("node", 4 * n)
-    assert report["sent_bytes"] == bytes_between_nodes(NodeLayout("aaabb"), "int8", n) < 0.27 * 4 * n
+    assert (
+        report["sent_bytes"] == bytes_between_nodes(NodeLayout("aaabb"), "int8", n) < 0.27 * 4 * n
+    )
     assert 0 < report["buckets"][0]["error"] < 0.03
     assert f"a node sends {report['sent_bytes']:,.0f} bytes a step" in capsys.readouterr().out
 
@@ -110,7 +116,9 @@ FLAGS_OF_RANKS = "--model softmax --optimizer sgd --compress int4 --compress-sma
 def test_a_manifest_of_format_4_that_lacks_a_node_s_residual_or_a_part_of_it_is_refused():
     fields = json.loads((OF_RANKS / "manifest.json").read_text())
     renumbered = json.loads(json.dumps(fields).replace("residual.2", "residual.3"))
-    with pytest.raises(SchemaError, match=r"residual\.3 of layout 0, which has residuals of 3 nodes"):
+    with pytest.raises(
+        SchemaError, match=r"residual\.3 of layout 0, which has residuals of 3 nodes"
+    ):
         rank_shards.check(renumbered)
     run = next(run for run in fields["shards"][-1]["runs"] if run[0] == "residual.2")
     run[1:3] = [run[1] + 8, run[2] + 8]
@@ -120,7 +128,9 @@ def test_a_manifest_of_format_4_that_lacks_a_node_s_residual_or_a_part_of_it_is_
 
 @pytest.mark.parametrize("hosts", ["aabbcc", "abab", "aaa"])
 def test_a_checkpoint_of_format_4_keeps_its_residuals(tmp_path, hosts):
-    chosen = parser.parse([*FLAGS_OF_RANKS.split(), "--resume", str(OF_RANKS), "--run-dir", str(tmp_path / "run")])
+    chosen = parser.parse(
+        [*FLAGS_OF_RANKS.split(), "--resume", str(OF_RANKS), "--run-dir", str(tmp_path / "run")]
+    )
     before = format.read(OF_RANKS)[1].arrays
     after = saved_again(hosts, chosen, 2, tmp_path / "again")
     assert total(before).any()
@@ -130,16 +140,30 @@ def test_a_checkpoint_of_format_4_keeps_its_residuals(tmp_path, hosts):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("before, choice", [("aabb", "int4"), ("aabbcc", "int4"), ("aaaa", "int4"), ("aabbc", MIXED)])
+@pytest.mark.parametrize(
+    "before, choice", [("aabb", "int4"), ("aabbcc", "int4"), ("aaaa", "int4"), ("aabbc", MIXED)]
+)
 def test_another_layout_or_codec_keeps_the_total_residual(tmp_path, before, choice):
     train(before, options(tmp_path, *FLAGS, "--compress", *choice.split(), "--steps", "3"))
     expected = total(final(tmp_path))
     assert np.abs(expected).max() > 1e-3
     others = [(hosts, choice) for hosts in ("a", "aaaa", "abab", "aaab", "abcabca", "abcdd")]
-    others += [("aabb", MIXED), ("aabb", "powersgd:2"), ("aabbcc", "topk:0.1"), ("aaaabbcc", "int8 --mesh pp=2")]
+    others += [
+        ("aabb", MIXED),
+        ("aabb", "powersgd:2"),
+        ("aabbcc", "topk:0.1"),
+        ("aaaabbcc", "int8 --mesh pp=2"),
+    ]
     for i, (hosts, after) in enumerate(others):
-        chosen = options(tmp_path, *FLAGS, "--compress", *after.split(), "--steps", "3", "--resume", "auto")
-        np.testing.assert_allclose(total(saved_again(hosts, chosen, 3, tmp_path / str(i))), expected, atol=1e-7, err_msg=hosts)
+        chosen = options(
+            tmp_path, *FLAGS, "--compress", *after.split(), "--steps", "3", "--resume", "auto"
+        )
+        np.testing.assert_allclose(
+            total(saved_again(hosts, chosen, 3, tmp_path / str(i))),
+            expected,
+            atol=1e-7,
+            err_msg=hosts,
+        )
 
 
 @pytest.mark.slow
@@ -150,7 +174,9 @@ def test_tensor_parallel_ranks_have_residuals_of_their_own_that_another_mesh_kee
     train("aaaabbbb", options(tmp_path, *flags, "--mesh", "tp=2"))
     before = final(tmp_path)
     assert before["memories"].any()
-    same = saved_again("aaaabbbb", options(tmp_path, *flags, "--mesh", "tp=2"), 2, tmp_path / "same")
+    same = saved_again(
+        "aaaabbbb", options(tmp_path, *flags, "--mesh", "tp=2"), 2, tmp_path / "same"
+    )
     assert same["memories"].tobytes() == before["memories"].tobytes()
     other = saved_again("aabbc", options(tmp_path, *flags), 2, tmp_path / "other")
     np.testing.assert_allclose(total(other), total(before), atol=1e-8)
@@ -163,7 +189,9 @@ def test_a_released_checkpoint_keeps_its_total_residual(tmp_path, hosts):
     chosen = parser.parse([*flags.split(), "--resume", "auto", "--run-dir", str(tmp_path / "run")])
     expected = total(final(tmp_path))
     assert expected.any()
-    np.testing.assert_allclose(total(saved_again(hosts, chosen, 2, tmp_path / "again")), expected, atol=1e-9)
+    np.testing.assert_allclose(
+        total(saved_again(hosts, chosen, 2, tmp_path / "again")), expected, atol=1e-9
+    )
 
 
 @pytest.mark.parametrize("choice", ["int4", MIXED])
@@ -178,16 +206,27 @@ def test_a_released_checkpoint_keeps_its_total_residual(tmp_path, hosts):
         ("aabbab", range(4), range(6)),
     ],
 )
-def test_a_recovery_keeps_the_total_residual_of_the_survivors(tmp_path, choice, hosts, before, after):
+def test_a_recovery_keeps_the_total_residual_of_the_survivors(
+    tmp_path, choice, hosts, before, after
+):
     chosen = options(tmp_path, *FLAGS, "--compress", *choice.split())
 
     def program(comm):
         dataset = load(chosen, comm)
-        at_first, then = (comm.split(0 if comm.rank in ranks else None) for ranks in (before, after))
+        at_first, then = (
+            comm.split(0 if comm.rank in ranks else None) for ranks in (before, after)
+        )
         old = None if at_first is None else new_replica(chosen, dataset, at_first)
         share = slice(10 * comm.rank, 10 * comm.rank + 10)
         for step in range(0 if old is None else 2):
-            train_step(old, dataset.x_train[share].astype("f4"), dataset.y_train[share], 10 * len(before), step, 0.1)
+            train_step(
+                old,
+                dataset.x_train[share].astype("f4"),
+                dataset.y_train[share],
+                10 * len(before),
+                step,
+                0.1,
+            )
         if then is None:
             return None
         fresh = new_replica(chosen, dataset, then)

@@ -1,4 +1,6 @@
-"""Checkpoints of a GPU's arrays: what is copied, that the GPU goes on meanwhile, and what becomes of copies that do not end."""
+"""Checkpoints of a GPU's arrays: what is copied, that the GPU goes on meanwhile, and what becomes
+of copies that do not end.
+"""
 
 import subprocess
 import sys
@@ -36,7 +38,9 @@ def xp():
 
 @pytest.mark.parametrize("case", CHANGED)
 def test_a_step_beside_the_copies_changes_nothing_of_the_checkpoint(tmp_path, xp, case):
-    """The copies begin when the step has been given to the GPU, as far as it does not wait for them."""
+    """The copies begin when the step has been given to the GPU, as far as it does not wait for
+    them.
+    """
     chosen = options(tmp_path, "--hidden", "16", "--device", "cuda", *CHANGED[case].split())
 
     def program(comm):
@@ -52,15 +56,23 @@ def test_a_step_beside_the_copies_changes_nothing_of_the_checkpoint(tmp_path, xp
         xp.cuda.machine.queue_of(replica.snapshot._stream.ptr).give(begin.is_set)
         with device.copies() as recorded:
             saver.save(planned.replica_state(chosen, replica, Progress(2)), 2)
-        copied = [(transfer.way, transfer.nbytes) for transfer in recorded if transfer.thread == threading.get_ident()]
-        assert sorted(copied) == sorted(("to host", run.values.nbytes) for run in arrays.runs(replica))
+        copied = [
+            (transfer.way, transfer.nbytes)
+            for transfer in recorded
+            if transfer.thread == threading.get_ident()
+        ]
+        assert sorted(copied) == sorted(
+            ("to host", run.values.nbytes) for run in arrays.runs(replica)
+        )
         threading.Timer(0.3, begin.set).start()
         train_step(replica, x, y, 16, 1, 0.1)
         saver.close()
         return replica.params.get()
 
     after = threads.run(2, program)
-    (_, first), (_, second) = (format.read(tmp_path / "there" / naming.name_of(step)) for step in (1, 2))
+    (_, first), (_, second) = (
+        format.read(tmp_path / "there" / naming.name_of(step)) for step in (1, 2)
+    )
     assert first.arrays.keys() == second.arrays.keys()
     for name, array in first.arrays.items():
         np.testing.assert_array_equal(second.arrays[name], array, err_msg=name)
@@ -92,11 +104,28 @@ def test_memory_that_cannot_be_pinned_works_too(xp, monkeypatch, fault):
 
 @pytest.mark.slow
 def test_copies_that_do_not_end_end_the_run_with_a_line(tmp_path):
-    command = [sys.executable, "-m", "hpcai.train", "--run-dir", tmp_path / "run", "--hidden", "16", "--device", "cuda"]
+    command = [
+        sys.executable,
+        "-m",
+        "hpcai.train",
+        "--run-dir",
+        tmp_path / "run",
+        "--hidden",
+        "16",
+        "--device",
+        "cuda",
+    ]
     more = {"PYTHONPATH": device.STANDIN, "STANDIN_FAULTS": "copy_lost", "HPCAI_TIMEOUT_S": "2"}
     command += ["--checkpoint-steps", "2", "--steps", "9"]
-    how = {"capture_output": True, "text": True, "timeout": 200, "preexec_fn": end_with_this_process}
+    how = {
+        "capture_output": True,
+        "text": True,
+        "timeout": 200,
+        "preexec_fn": end_with_this_process,
+    }
     done = subprocess.run(command, env=environment(**more), **how)
     assert done.returncode == 1
     # The update of step 3 is late too, but only waits for the copies.
-    assert done.stderr.startswith("StallError: the GPU of rank 0 did not end the copies for a checkpoint within 2 s"), done.stderr
+    assert done.stderr.startswith(
+        "StallError: the GPU of rank 0 did not end the copies for a checkpoint within 2 s"
+    ), done.stderr

@@ -1,4 +1,6 @@
-"""After ranks are lost, the survivors' residuals keep their weight in the mean gradient, on any number of ranks."""
+"""After ranks are lost, the survivors' residuals keep their weight in the mean gradient, on any
+number of ranks.
+"""
 
 import numpy as np
 import pytest
@@ -19,16 +21,33 @@ def part_of_the_mean(replica):
     """Return this rank's residual in units of the mean gradient."""
     flat = np.zeros(replica.params.size)
     comm = replica.mesh.dp
-    for bucket, reducer in zip(replica.buckets, find_state(replica.state, CompressionState).reducers, strict=True):
+    for bucket, reducer in zip(
+        replica.buckets, find_state(replica.state, CompressionState).reducers, strict=True
+    ):
         for part in reducer.parts:
-            flat[bucket][part.where] = total_residual(ErrorFeedbackState(part.residual, part.state), comm) / comm.size
+            flat[bucket][part.where] = (
+                total_residual(ErrorFeedbackState(part.residual, part.state), comm) / comm.size
+            )
     return flat
 
 
 @pytest.mark.parametrize("compress", CODECS)
 @pytest.mark.parametrize("before, live, after", [(3, 2, 2), (4, 1, 1), (3, 2, 5), (3, 3, 3)])
-def test_residuals_keep_their_weight_on_another_number_of_ranks(tmp_path, compress, before, live, after):
-    flags = ["--hidden", "24", "--batch", "64", "--checkpoint-steps", "0", "--compress", compress, "--compress-smallest", "1"]
+def test_residuals_keep_their_weight_on_another_number_of_ranks(
+    tmp_path, compress, before, live, after
+):
+    flags = [
+        "--hidden",
+        "24",
+        "--batch",
+        "64",
+        "--checkpoint-steps",
+        "0",
+        "--compress",
+        compress,
+        "--compress-smallest",
+        "1",
+    ]
     chosen = options(tmp_path, *flags)
 
     def program(comm):
@@ -37,7 +56,14 @@ def test_residuals_keep_their_weight_on_another_number_of_ranks(tmp_path, compre
         replica = new_replica(chosen, dataset, at_first) if at_first is not None else None
         share = slice(10 * comm.rank, 10 * comm.rank + 10)
         for at in range(5 if replica is not None else 0):
-            train_step(replica, dataset.x_train[share].astype("f4"), dataset.y_train[share], 10 * before, at, 0.1)
+            train_step(
+                replica,
+                dataset.x_train[share].astype("f4"),
+                dataset.y_train[share],
+                10 * before,
+                at,
+                0.1,
+            )
         if then is None:
             return None
         fresh = new_replica(chosen, dataset, then)

@@ -1,4 +1,6 @@
-"""Untrained state without PyTorch: constants under --guard, statistics under --robust, and state that hpcai cannot reach."""
+"""Untrained state without PyTorch: constants under --guard, statistics under --robust, and state
+that hpcai cannot reach.
+"""
 
 from types import SimpleNamespace
 
@@ -27,7 +29,9 @@ def flip_before_step_3(monkeypatch, rank, name):
     def patched(run):
         if run.progress.step == 2:
             if run.comm.rank == rank:
-                array = next(array for key, array in run.replica.untrained.constants.items() if name in key)
+                array = next(
+                    array for key, array in run.replica.untrained.constants.items() if name in key
+                )
                 array.reshape(-1).view(np.uint8)[0] ^= 1
             run.comm.barrier()
         original(run)
@@ -47,13 +51,28 @@ def test_a_flipped_bit_in_the_teacher_names_its_rank(tmp_path, monkeypatch, rank
 def test_a_rank_with_damaged_class_weights_is_dropped_once(monkeypatch):
     flip_before_step_3(monkeypatch, 2, "class weights")
     summary = train(3, class_weights="balanced", guard_action="drop").summary
-    assert [(record["action"], record["ranks"]) for record in summary["guard"]["corruptions"]] == [("dropped", [2])]
+    assert [(record["action"], record["ranks"]) for record in summary["guard"]["corruptions"]] == [
+        ("dropped", [2])
+    ]
 
 
 def test_a_flipped_bit_in_the_base_model_names_the_ranks_that_share_it(tmp_path, monkeypatch):
-    (tmp_path / "text").write_bytes(bytes(np.random.default_rng(0).integers(97, 105, 2000, np.uint8)))
+    (tmp_path / "text").write_bytes(
+        bytes(np.random.default_rng(0).integers(97, 105, 2000, np.uint8))
+    )
     text = {"data": f"text:{tmp_path / 'text'}", "hidden": None, "batch": 6}
-    train(1, model="gpt", layers=1, width=16, heads=2, context=8, guard=False, steps=1, run_dir=str(tmp_path / "base"), **text)
+    train(
+        1,
+        model="gpt",
+        layers=1,
+        width=16,
+        heads=2,
+        context=8,
+        guard=False,
+        steps=1,
+        run_dir=str(tmp_path / "base"),
+        **text,
+    )
     lora = text | {"model": None, "weights": str(tmp_path / "base"), "lora_rank": 2, "steps": 5}
     assert train(3, **lora).summary["guard"]["corruptions"] == []
     flip_before_step_3(monkeypatch, 1, "frozen")
@@ -101,15 +120,28 @@ def spoil_rank_1(monkeypatch, change):
     monkeypatch.setattr(guard, "batch_of", spoiled)
 
 
-ROBUST = {"robust": "median", "guard": False, "optimizer": "sgd", "lr": 0.3, "steps": 40, "batch": 96}
+ROBUST = {
+    "robust": "median",
+    "guard": False,
+    "optimizer": "sgd",
+    "lr": 0.3,
+    "steps": 40,
+    "batch": 96,
+}
 
 
-@pytest.mark.parametrize("factor, guarded", [(1e4, False), (np.nan, False), (np.inf, False), (1e4, True)])
+@pytest.mark.parametrize(
+    "factor, guarded", [(1e4, False), (np.nan, False), (np.inf, False), (1e4, True)]
+)
 def test_a_wrong_rank_does_not_decide_the_ranges_of_int8(monkeypatch, factor, guarded):
     spoil_rank_1(monkeypatch, lambda x, target: (x * np.float32(factor), target))
     options = ROBUST | {"guard": guarded, "guard_every": 1}
     expected = train(3, **options).summary["test_loss"]
-    assert train(3, quantize="int8", **options).summary["test_loss"] < 1.03 * expected < np.log(16) - 0.5
+    assert (
+        train(3, quantize="int8", **options).summary["test_loss"]
+        < 1.03 * expected
+        < np.log(16) - 0.5
+    )
 
 
 def test_a_wrong_rank_does_not_decide_the_divisor_of_a_weighted_loss(monkeypatch):
@@ -133,13 +165,18 @@ def test_a_wrong_weight_of_targets_does_not_end_the_run(monkeypatch, wrong):
     x = np.random.default_rng(0).normal(size=(960, 2)).astype(np.float32)
     spoil_rank_1(monkeypatch, lambda x, target: (x, np.full_like(target, 77)))
     model = hpcai.nn.external({"w": np.zeros((2, 1))}, half_square, weight=weight)
-    assert train(3, model=model, hidden=None, data=(x, x[:, 0]), **ROBUST).summary["test_loss"] < 1e-3
+    assert (
+        train(3, model=model, hidden=None, data=(x, x[:, 0]), **ROBUST).summary["test_loss"] < 1e-3
+    )
 
 
 @pytest.mark.parametrize(
     "flags, expected",
     [
-        ("--robust median --model logistic --data svmlight:rows", "drops the gradient of a feature"),
+        (
+            "--robust median --model logistic --data svmlight:rows",
+            "drops the gradient of a feature",
+        ),
         ("--robust trimmed:1 --model gpt --data text:file", "drops the gradient of a token"),
         ("--robust clip --model logistic --data svmlight:rows", None),
         ("--robust median", None),
@@ -149,7 +186,9 @@ def test_a_wrong_weight_of_targets_does_not_end_the_run(monkeypatch, wrong):
 )
 def test_a_run_says_what_its_rule_harms_or_does_not_protect(flags, expected):
     lines = remarks.at_start(parser.parse(flags.split()), Sizes(3, 1, 1), 999, 9, 99, True)
-    assert [expected in line for line in lines if "--robust" in line] == ([True] if expected else [])
+    assert [expected in line for line in lines if "--robust" in line] == (
+        [True] if expected else []
+    )
 
 
 def external_with(matrix, **keywords):
@@ -161,8 +200,12 @@ def external_with(matrix, **keywords):
 
 
 def layers_with(matrix):
-    project = Layer("project", {}, lambda p, cache, x: x @ matrix, lambda p, cache, dy: dy @ matrix.T)
-    return hpcai.nn.sequential("own", project, hpcai.nn.linear("out", 16, 16), loss=hpcai.nn.softmax_cross_entropy())
+    project = Layer(
+        "project", {}, lambda p, cache, x: x @ matrix, lambda p, cache, dy: dy @ matrix.T
+    )
+    return hpcai.nn.sequential(
+        "own", project, hpcai.nn.linear("out", 16, 16), loss=hpcai.nn.softmax_cross_entropy()
+    )
 
 
 def fit_with(tmp_path, build, seeds, **options):
@@ -170,14 +213,18 @@ def fit_with(tmp_path, build, seeds, **options):
 
     def program(comm):
         model = build(np.random.default_rng(seeds[comm.rank]).standard_normal((16, 16), np.float32))
-        return hpcai.fit(model, (x, x.argmax(1)), comm, steps=1, batch=12, run_dir=str(tmp_path), **options).summary["steps"]
+        return hpcai.fit(
+            model, (x, x.argmax(1)), comm, steps=1, batch=12, run_dir=str(tmp_path), **options
+        ).summary["steps"]
 
     return hpcai.run_threads(len(seeds), program)
 
 
 @pytest.mark.parametrize("build", [external_with, layers_with])
 def test_hidden_state_that_differs_between_ranks_is_refused(tmp_path, build):
-    with pytest.raises(UsageError, match=r"expected the same model on all ranks, got the loss \S+ on rank 2"):
+    with pytest.raises(
+        UsageError, match=r"expected the same model on all ranks, got the loss \S+ on rank 2"
+    ):
         fit_with(tmp_path, build, [0, 0, 1])
     with pytest.raises(UsageError, match="expected the same model"):
         fit_with(tmp_path, build, [0, 1, 2], robust="median")
@@ -186,7 +233,10 @@ def test_hidden_state_that_differs_between_ranks_is_refused(tmp_path, build):
 
 
 def test_the_loss_of_a_batch_may_depend_on_the_rank(tmp_path):
-    assert fit_with(tmp_path, lambda matrix: external_with(matrix, reduction="batch"), [0, 1]) == [1, 1]
+    assert fit_with(tmp_path, lambda matrix: external_with(matrix, reduction="batch"), [0, 1]) == [
+        1,
+        1,
+    ]
 
 
 def test_a_bundle_that_is_cut_short_is_refused():
@@ -195,7 +245,9 @@ def test_a_bundle_that_is_cut_short_is_refused():
 
 
 def state_of(values, comm, **rules):
-    """Return the untrained state of a model that keeps it in a dict, and whose writes leave no mark."""
+    """Return the untrained state of a model that keeps it in a dict, and whose writes leave no
+    mark.
+    """
     access = StateAccess(
         names=lambda: list(values),
         read=lambda names: {name: values[name] for name in names},
@@ -243,10 +295,16 @@ def test_a_private_run_saves_no_value_that_the_model_writes(capsys):
 
 
 def test_values_that_only_the_model_or_only_the_checkpoint_has_are_named(tmp_path, capsys):
-    stored = weights.read(hpcai.fit("softmax", "digits", steps=1, run_dir=tmp_path / "run").checkpoint)
-    path = weights.write(stored._replace(untrained={"both": np.ones(2), "old": np.ones(2)}), tmp_path / "copy")
+    stored = weights.read(
+        hpcai.fit("softmax", "digits", steps=1, run_dir=tmp_path / "run").checkpoint
+    )
+    path = weights.write(
+        stored._replace(untrained={"both": np.ones(2), "old": np.ones(2)}), tmp_path / "copy"
+    )
     values = {"both": np.zeros(2), "new": np.zeros(2)}
-    (taken,) = hpcai.run_threads(1, lambda comm: state_of(values, comm).read(finding.newest(path), resumes=True))
+    (taken,) = hpcai.run_threads(
+        1, lambda comm: state_of(values, comm).read(finding.newest(path), resumes=True)
+    )
     assert {name: array.tolist() for name, array in taken.items()} == {"both": [1, 1]}
     warnings = capsys.readouterr().err
     assert "has no fitting values of new; the model keeps those of rank 0" in warnings

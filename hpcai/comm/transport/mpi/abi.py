@@ -1,7 +1,8 @@
-"""The binary interface of the MPI library that mpi4py has loaded, so that kernels built without mpi.h can call it.
+"""The binary interface of the MPI library that mpi4py has loaded, so that kernels built without
+mpi.h can call it.
 
-A handle is an int in MPICH's ABI, which Intel MPI, Cray MPICH and MVAPICH share. It is a pointer in Open MPI's ABI and in the
-standard ABI of MPI 5.
+A handle is an int in MPICH's ABI, which Intel MPI, Cray MPICH and MVAPICH share. It is a pointer in
+Open MPI's ABI and in the standard ABI of MPI 5.
 """
 
 from __future__ import annotations
@@ -32,8 +33,16 @@ def functions(MPI: Any) -> list[int] | None:
         return None
     if not handle_bytes(MPI) == MPI._sizeof(MPI.Request) == MPI._sizeof(MPI.Datatype):
         return None
-    # As the dynamic linker does for mpi4py: a profiler or a host program comes first, then the module's own libraries.
+    # As the dynamic linker does for mpi4py: a profiler or a host program comes first, then the
+    # module's own libraries.
     scopes = ctypes.CDLL(None), ctypes.CDLL(MPI.__file__)
-    found = [next((getattr(scope, name) for scope in scopes if hasattr(scope, name)), None) for name in NAMES]
-    addresses = [ctypes.cast(function, ctypes.c_void_p).value or 0 for function in found if function is not None]
+    found = [
+        next((getattr(scope, name) for scope in scopes if hasattr(scope, name)), None)
+        for name in NAMES
+    ]
+    addresses = [
+        ctypes.cast(function, ctypes.c_void_p).value or 0
+        for function in found
+        if function is not None
+    ]
     return addresses if len(addresses) == len(NAMES) else None

@@ -1,8 +1,10 @@
-"""Freeing the MPI communicators that a program has dropped. MPI allows some 2,000 at a time, and all ranks must free one
-together.
+"""Freeing the MPI communicators that a program has dropped.
 
-Python collects an object at a different time on each rank. So ranks record their dropped communicators and count these records
-when they make the next communicator. A communicator is freed then if all its ranks have dropped it.
+MPI allows some 2,000 at a time, and all ranks must free one together.
+
+Python collects an object at a different time on each rank. So ranks record their dropped
+communicators and count these records when they make the next communicator. A communicator is freed
+then if all its ranks have dropped it.
 """
 
 from __future__ import annotations
@@ -25,9 +27,12 @@ class Name(NamedTuple):
 
 
 def digest_of(ranks: Sequence[int], tag: int = -1) -> int:
-    """Return a hash of a communicator's world ranks, a compact list. Hashes of integers are equal on all ranks.
+    """Return a hash of a communicator's world ranks, a compact list.
 
-    tag: a group's tag, since several threads may make their groups in a different order on each rank.
+    Hashes of integers are equal on all ranks.
+
+    tag: a group's tag, since several threads may make their groups in a different order on each
+    rank.
     """
     if isinstance(ranks, range):
         return hash((tag, -2, ranks[0], ranks[-1], len(ranks)))
@@ -35,14 +40,20 @@ def digest_of(ranks: Sequence[int], tag: int = -1) -> int:
 
 
 class DroppedCommunicators:
-    """Counts the communicators that this process has made, and records which of them it has dropped."""
+    """Counts the communicators that this process has made, and records which of them it has
+    dropped.
+    """
 
     def __init__(self) -> None:
         self._counts: Counter[int] = Counter()
         self._dropped: dict[Name, Callable[[], object]] = {}
 
-    def watch(self, owner: object, digest: int, size: int, free: Callable[[], object]) -> weakref.finalize:
-        """Have all `size` ranks of a communicator call `free` once all have dropped `owner`, which `free` must not keep alive."""
+    def watch(
+        self, owner: object, digest: int, size: int, free: Callable[[], object]
+    ) -> weakref.finalize:
+        """Have all `size` ranks of a communicator call `free` once all have dropped `owner`, which
+        `free` must not keep alive.
+        """
         self._counts[digest] += 1
         name = Name(digest, size, self._counts[digest])
         finalizer = weakref.finalize(owner, self._dropped.__setitem__, name, free)
@@ -50,10 +61,14 @@ class DroppedCommunicators:
         return finalizer
 
     def free(self, transport: Voters) -> None:
-        """Free each communicator whose ranks all belong to this transport and have all dropped it. Collective."""
+        """Free each communicator whose ranks all belong to this transport and have all dropped it.
+
+        Collective.
+        """
         dropped_by = transport.allreduce_object(Counter(list(self._dropped)), operator.add)
         for name in sorted(name for name, count in dropped_by.items() if count == name.size):
-            if (free := self._dropped.pop(name, None)) is not None:  # None: of other ranks, or another thread has freed it
+            if (free := self._dropped.pop(name, None)) is not None:
+                # None: of other ranks, or another thread has freed it
                 free()
 
     def free_all(self) -> None:

@@ -1,4 +1,6 @@
-"""The MPI objects that programs hand to hpcai: communicators of other libraries and languages, and mpi4py's operations."""
+"""The MPI objects that programs hand to hpcai: communicators of other libraries and languages, and
+mpi4py's operations.
+"""
 
 from __future__ import annotations
 
@@ -11,35 +13,54 @@ import numpy as np
 from hpcai.comm.transport.mpi import library
 from hpcai.errors import LaunchError, UsageError
 
-EXPECTED = "a communicator of mpi4py or petsc4py, a Fortran handle (int) or a C handle (ctypes.c_void_p)"
+EXPECTED = (
+    "a communicator of mpi4py or petsc4py, a Fortran handle (int) or a C handle (ctypes.c_void_p)"
+)
 
-OPERATIONS = {name.upper(): name for name in ("sum", "prod", "max", "min", "band", "bor", "bxor", "land", "lor", "lxor")}
+OPERATIONS = {
+    name.upper(): name
+    for name in ("sum", "prod", "max", "min", "band", "bor", "bxor", "land", "lor", "lxor")
+}
 LOGICAL_OPERATIONS = {"LOR": "max", "LAND": "min"}
-"""The names of mpi4py's operations in hpcai: for all arrays, and in their place for arrays of bool."""
+"""The names of mpi4py's operations in hpcai: for all arrays, and in their place for arrays of bool.
+"""
 
 
 def operation(op: Any, x: Any) -> str | None:
-    """Return hpcai's name of an mpi4py operation on `x`; None for other values, and for operations that hpcai lacks."""
+    """Return hpcai's name of an mpi4py operation on `x`; None for other values, and for operations
+    that hpcai lacks.
+    """
     MPI = sys.modules.get("mpi4py.MPI")
     if MPI is None or not isinstance(op, MPI.Op):
         return None
-    names = OPERATIONS | LOGICAL_OPERATIONS if getattr(x, "dtype", None) == np.dtype(bool) else OPERATIONS
+    names = (
+        OPERATIONS | LOGICAL_OPERATIONS
+        if getattr(x, "dtype", None) == np.dtype(bool)
+        else OPERATIONS
+    )
     return next((name for constant, name in names.items() if op == getattr(MPI, constant)), None)
 
 
 def is_communicator(value: Any) -> bool:
-    """Return whether the value has the type of an MPI communicator or of a handle, without starting MPI."""
+    """Return whether the value has the type of an MPI communicator or of a handle, without starting
+    MPI.
+    """
     MPI = sys.modules.get("mpi4py.MPI")
     if isinstance(value, np.ndarray):  # f2py passes a scalar as an array without dimensions
         return value.ndim == 0 and value.dtype.kind == "i"
-    is_handle = isinstance(value, (int, np.integer, ctypes.c_int, ctypes.c_void_p)) and not isinstance(value, bool)
-    return is_handle or hasattr(value, "tompi4py") or (MPI is not None and isinstance(value, MPI.Comm))
+    is_handle = isinstance(
+        value, (int, np.integer, ctypes.c_int, ctypes.c_void_p)
+    ) and not isinstance(value, bool)
+    return (
+        is_handle or hasattr(value, "tompi4py") or (MPI is not None and isinstance(value, MPI.Comm))
+    )
 
 
 def intracommunicator(value: Any) -> Any:
     """Return the mpi4py communicator for a value that `is_communicator`.
 
-    Raises: UsageError for MPI_COMM_NULL, an invalid handle or an intercommunicator; LaunchError after MPI_Finalize.
+    Raises: UsageError for MPI_COMM_NULL, an invalid handle or an intercommunicator; LaunchError
+        after MPI_Finalize.
     """
     MPI = library.load()
     if MPI.Is_finalized():
@@ -48,15 +69,18 @@ def intracommunicator(value: Any) -> Any:
         comm = _converted(MPI, value)
         if comm == MPI.COMM_NULL:
             raise UsageError(
-                "expected a communicator of which this rank is a member, got MPI_COMM_NULL: it was freed, or a split left this "
-                "rank out. Only the members call hpcai"
+                "expected a communicator of which this rank is a member, got MPI_COMM_NULL: it "
+                "was freed, or a split left this rank out. Only the members call hpcai"
             )
         if comm.Is_inter():
-            raise UsageError("expected an intracommunicator, got an intercommunicator; pass comm.Merge() for both its groups")
+            raise UsageError(
+                "expected an intracommunicator, got an intercommunicator; pass comm.Merge() for "
+                "both its groups"
+            )
     except (MPI.Exception, OverflowError):
         raise UsageError(
-            f"expected {EXPECTED}, got {value!r}, which is no communicator in {library.name()}; for a C handle in an int, pass "
-            "ctypes.c_void_p(handle)"
+            f"expected {EXPECTED}, got {value!r}, which is no communicator in {library.name()}; "
+            "for a C handle in an int, pass ctypes.c_void_p(handle)"
         ) from None
     return comm
 
@@ -69,4 +93,5 @@ def _converted(MPI: Any, value: Any) -> Any:
     if isinstance(value, ctypes.c_void_p):
         return MPI.Comm.fromhandle(value.value or 0)
     number = value.value if isinstance(value, ctypes.c_int) else int(value)
-    return MPI.Comm.f2py(number - (1 << 32) if 1 << 31 <= number < 1 << 32 else number)  # MPICH's handles, read as unsigned
+    # MPICH's handles, read as unsigned
+    return MPI.Comm.f2py(number - (1 << 32) if 1 << 31 <= number < 1 << 32 else number)

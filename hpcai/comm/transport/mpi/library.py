@@ -16,7 +16,9 @@ from hpcai.comm.launch.launcher import launch
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.errors import LaunchError
 
-FINALIZED = "MPI has ended in this process and cannot start again: call hpcai.init() before MPI.Finalize()"
+FINALIZED = (
+    "MPI has ended in this process and cannot start again: call hpcai.init() before MPI.Finalize()"
+)
 
 
 def name() -> str:
@@ -36,8 +38,8 @@ def load() -> Any:
 
     Raises: LaunchError if MPI cannot be loaded, or has already ended.
     """
-    # Open MPI's one-sided component over UCX prints errors on machines without its devices; hpcai does not use it. Programs that
-    # share a window must have the same components.
+    # Open MPI's one-sided component over UCX prints errors on machines without its devices; hpcai
+    # does not use it. Programs that share a window must have the same components.
     if os.environ.get("OMPI_NUM_APP_CTX", "1") == "1":
         os.environ.setdefault("OMPI_MCA_osc", "^ucx")
     ulfm.prepare()
@@ -47,11 +49,12 @@ def load() -> Any:
         with pmi.short_lines():
             import mpi4py
 
-            finalizes = "mpi4py.MPI" not in sys.modules and mpi4py.rc.finalize is None  # else the importer has decided
+            # else the importer has decided
+            finalizes = "mpi4py.MPI" not in sys.modules and mpi4py.rc.finalize is None
             if finalizes:
                 mpi4py.rc.finalize = False
-            # Look before MPI starts: a host in C or Fortran may have started it, and MPICH without PMIx aborts the process if it
-            # starts under a launcher for PMIx.
+            # Look before MPI starts: a host in C or Fortran may have started it, and MPICH without
+            # PMIx aborts the process if it starts under a launcher for PMIx.
             starts_later = finalizes and _is_default(mpi4py.rc)
             if starts_later:
                 mpi4py.rc.initialize = False
@@ -81,34 +84,51 @@ def _start(MPI: Any) -> None:
     if problem := mismatch.missing_gtl(_name(MPI)):
         _refuse(problem)
     vendor, version = MPI.get_vendor()
-    if vendor == "Open MPI" and version >= (5,) and launch().size > 1 and "PMIX_NAMESPACE" not in os.environ:
+    if (
+        vendor == "Open MPI"
+        and version >= (5,)
+        and launch().size > 1
+        and "PMIX_NAMESPACE" not in os.environ
+    ):
         refuse_launcher(MPI, "each process is rank 0 of 1, since this start does not speak PMIx")
     with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "suspicious MPI execution environment")  # job.py says so once, if it is true
+        # job.py says so once, if it is true
+        warnings.filterwarnings("ignore", "suspicious MPI execution environment")
         MPI.Init_thread()
 
 
 def _is_default(rc: Any) -> bool:
     """Return whether mpi4py starts MPI as this module does, by the program's settings of mpi4py."""
-    overridden = any(f"MPI4PY_RC_{name}" in os.environ for name in ("INITIALIZE", "THREADS", "THREAD_LEVEL"))
+    overridden = any(
+        f"MPI4PY_RC_{name}" in os.environ for name in ("INITIALIZE", "THREADS", "THREAD_LEVEL")
+    )
     return bool(rc.initialize and rc.threads and rc.thread_level == "multiple") and not overridden
 
 
 def _require_pmix(MPI: Any) -> None:
-    """Raise LaunchError if the launcher speaks PMIx and the library does not. Cray's MPI does not tell whether it does."""
+    """Raise LaunchError if the launcher speaks PMIx and the library does not.
+
+    Cray's MPI does not tell whether it does.
+    """
     about = MPI.Get_library_version()
-    aborts = launch().size > 1 or MPI.Get_version() >= (5, 0)  # earlier versions start as a single rank
+    # earlier versions start as a single rank
+    aborts = launch().size > 1 or MPI.Get_version() >= (5, 0)
     if "MPICH" in about and "CRAY" not in about and "pmix" not in about.lower() and aborts:
         refuse_launcher(MPI, "it does not speak PMIx, as this launcher does")
 
 
 def refuse_launcher(MPI: Any, why: str) -> NoReturn:
-    """Raise LaunchError on rank 0, naming the launcher to use, and end the other processes. why: the present launcher's fault."""
+    """Raise LaunchError on rank 0, naming the launcher to use, and end the other processes.
+
+    why: the present launcher's fault.
+    """
     _refuse(mismatch.wrong_launcher(launch(), _name(MPI), why))
 
 
 def _refuse(message: str) -> NoReturn:
-    """Raise LaunchError in one of the processes that all have this problem, and end the others in silence."""
+    """Raise LaunchError in one of the processes that all have this problem, and end the others in
+    silence.
+    """
     launched = launch()
     if mismatch.speaks(launched):
         raise LaunchError(message)
@@ -117,13 +137,20 @@ def _refuse(message: str) -> NoReturn:
 
 
 def _end_by(pid: int) -> None:
-    """Have MPI_Finalize called when the process `pid` ends, unless it might wait there for failed ranks. mpi4py would call it in
-    forked children too.
+    """Have MPI_Finalize called when the process `pid` ends, unless it might wait there for failed
+    ranks.
+
+    mpi4py would call it in forked children too.
     """
 
     def finalize() -> None:
         MPI = load()
-        if os.getpid() == pid and not ulfm.enabled() and MPI.Is_initialized() and not MPI.Is_finalized():
+        if (
+            os.getpid() == pid
+            and not ulfm.enabled()
+            and MPI.Is_initialized()
+            and not MPI.Is_finalized()
+        ):
             MPI.Finalize()
 
     atexit.register(finalize)

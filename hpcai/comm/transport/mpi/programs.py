@@ -1,7 +1,9 @@
-"""Finds the ranks of this process's program, without the help of other programs wherever the launcher allows it.
+"""Finds the ranks of this process's program, without the help of other programs wherever the
+launcher allows it.
 
-No message goes to a rank of another program, which might take it for one of its own. If the launcher does not show the programs
-on this node, ranks learn them through MPI's name service (MPI_Publish_name), which the launcher runs.
+No message goes to a rank of another program, which might take it for one of its own. If the
+launcher does not show the programs on this node, ranks learn them through MPI's name service
+(MPI_Publish_name), which the launcher runs.
 """
 
 from __future__ import annotations
@@ -31,16 +33,23 @@ FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.005, 0.5
 def visible(MPI: Any) -> list[Program] | None:
     """Return the job's programs if this process can tell them without other ranks; else None."""
     world = MPI.COMM_WORLD
-    if MPI.Comm.Get_parent():  # the launcher's command line, variables and names are those of the parent's job
+    if MPI.Comm.Get_parent():
+        # the launcher's command line, variables and names are those of the parent's job
         return programs.of_sizes([world.size])
     found = programs.launched(world.size)
-    if found is None and (world.size == 1 or launch().name == "srun" or world.Get_attr(MPI.APPNUM) is None):
-        return programs.of_sizes([world.size])  # srun --multi-prog numbers no programs: only their names tell them apart
+    if found is None and (
+        world.size == 1 or launch().name == "srun" or world.Get_attr(MPI.APPNUM) is None
+    ):
+        # srun --multi-prog numbers no programs: only their names tell them apart
+        return programs.of_sizes([world.size])
     return found
 
 
 def find(MPI: Any) -> list[Program]:
-    """Return the job's programs. If they are not `visible`, wait until a rank that sees them, or else all ranks, have called."""
+    """Return the job's programs.
+
+    If they are not `visible`, wait until a rank that sees them, or else all ranks, have called.
+    """
     world = MPI.COMM_WORLD
     found = visible(MPI)
     if found is not None:
@@ -51,7 +60,11 @@ def find(MPI: Any) -> list[Program]:
     numbers = list[str]()
     pause_s = FIRST_PAUSE_S
     while (sizes := _look_up(MPI, SIZES_KEY)) is None:
-        while world.rank == 0 and len(numbers) < world.size and (number := _look_up(MPI, NUMBER_KEY.format(len(numbers)))):
+        while (
+            world.rank == 0
+            and len(numbers) < world.size
+            and (number := _look_up(MPI, NUMBER_KEY.format(len(numbers))))
+        ):
             numbers.append(number)
         if len(numbers) == world.size:
             _publish_sizes(MPI, [len(list(ranks)) for _, ranks in itertools.groupby(numbers)])
@@ -67,9 +80,17 @@ def communicator_of(MPI: Any, program: Program) -> Any:
     members = everyone.Incl(program.ranks)
     try:
         vendor, version = MPI.get_vendor()
-        if vendor == "Open MPI" and version >= (5,) and launch().name.startswith("Open MPI") and not ulfm.enabled():
-            # Its MPI_Comm_create_group sends messages that a pending receive of the program with MPI_ANY_TAG would take.
-            return MPI.Intracomm.Create_from_group(members, f"hpcai-{os.environ.get('PMIX_NAMESPACE')}-{program.ranks[0]}")
+        if (
+            vendor == "Open MPI"
+            and version >= (5,)
+            and launch().name.startswith("Open MPI")
+            and not ulfm.enabled()
+        ):
+            # Its MPI_Comm_create_group sends messages that a pending receive of the program with
+            # MPI_ANY_TAG would take.
+            return MPI.Intracomm.Create_from_group(
+                members, f"hpcai-{os.environ.get('PMIX_NAMESPACE')}-{program.ranks[0]}"
+            )
         return MPI.COMM_WORLD.Create_group(members, TAG)
     finally:
         members.Free()
@@ -77,7 +98,10 @@ def communicator_of(MPI: Any, program: Program) -> Any:
 
 
 def gather_names(comm: Any, name: str) -> list[str]:
-    """Return the name that each rank gives. It is no pickle, since a job that encrypts unpickles only authenticated bytes."""
+    """Return the name that each rank gives.
+
+    It is no pickle, since a job that encrypts unpickles only authenticated bytes.
+    """
     raw = name.encode(errors="surrogatepass")
     lengths = array("i", [0] * comm.size)
     comm.Allgather(array("i", [len(raw)]), lengths)
@@ -88,8 +112,14 @@ def gather_names(comm: Any, name: str) -> list[str]:
 
 
 def _publish_sizes(MPI: Any, sizes: list[int]) -> None:
-    """Publish the sizes as runs, such as "1x2,40x8", since a published text has 255 characters at most."""
-    _publish(MPI, SIZES_KEY, ",".join(f"{len(list(run))}x{size}" for size, run in itertools.groupby(sizes)))
+    """Publish the sizes as runs, such as "1x2,40x8", since a published text has 255 characters at
+    most.
+    """
+    _publish(
+        MPI,
+        SIZES_KEY,
+        ",".join(f"{len(list(run))}x{size}" for size, run in itertools.groupby(sizes)),
+    )
 
 
 def _publish(MPI: Any, key: str, text: str) -> None:

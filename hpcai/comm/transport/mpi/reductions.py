@@ -1,6 +1,9 @@
-"""Reductions by a library. Floats go as integers of the same order, so that max and min propagate NaN and order signed zeros.
+"""Reductions by a library.
 
-The bits of positive floats, read as integers, have the order of the floats; the bits of negative floats have the reverse order.
+Floats go as integers of the same order, so that max and min propagate NaN and order signed zeros.
+
+The bits of positive floats, read as integers, have the order of the floats; the bits of negative
+floats have the reverse order.
 """
 
 from __future__ import annotations
@@ -14,12 +17,14 @@ from hpcai.core.xp import Array, accumulation_dtype, namespace
 
 
 def reduce_by(reduce: Callable[[Array], object], x: Array, op: str, ranks: int) -> None:
-    """Reduce `x` in place by `reduce`, a library's in-place reduction, after converting the values for it.
+    """Reduce `x` in place by `reduce`, a library's in-place reduction, after converting the values
+    for it.
 
-    16-bit values go as f32 and are rounded once. For "max" and "min", floats go as integers of the same order: libraries leave
-    the result for NaN and signed zeros undefined, and ranks got different results. For "mean" the library sums.
-    Complex numbers are summed as pairs of real numbers. Short and unsigned integers go as i32 or i64, since libraries have
-    saturated their sums or compared them as signed.
+    16-bit values go as f32 and are rounded once. For "max" and "min", floats go as integers of the
+    same order: libraries leave the result for NaN and signed zeros undefined, and ranks got
+    different results. For "mean" the library sums. Complex numbers are summed as pairs of real
+    numbers. Short and unsigned integers go as i32 or i64, since libraries have saturated their sums
+    or compared them as signed.
     """
     if x.dtype.kind == "c":
         reduce_by(reduce, x.view(x.real.dtype), op, ranks)
@@ -29,7 +34,8 @@ def reduce_by(reduce: Callable[[Array], object], x: Array, op: str, ranks: int) 
         x[...] = longer
         return
     if x.dtype.kind == "u":
-        flipped = x.dtype.type((op in ("max", "min")) << (8 * x.itemsize - 1))  # gives signed integers of the same order
+        # gives signed integers of the same order
+        flipped = x.dtype.type((op in ("max", "min")) << (8 * x.itemsize - 1))
         x ^= flipped
         reduce(x.view(f"i{x.itemsize}"))
         x ^= flipped
@@ -50,7 +56,8 @@ def reduce_by(reduce: Callable[[Array], object], x: Array, op: str, ranks: int) 
 
 
 def of_floats(x: Array, op: str) -> Array:
-    """Return integers whose "max" or "min" corresponds to that of `x` (f32 or f64); NaN wins against all other values.
+    """Return integers whose "max" or "min" corresponds to that of `x` (f32 or f64); NaN wins
+    against all other values.
 
     >>> of_floats(np.array([0.0, -0.0, 1e-45, -np.inf], np.float32), "max").tolist()
     [0, -1, 1, -2139095041]

@@ -1,4 +1,6 @@
-"""Waiting for MPI requests: with a timeout, and without taking the core from ranks or threads that share it."""
+"""Waiting for MPI requests: with a timeout, and without taking the core from ranks or threads that
+share it.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +21,17 @@ from hpcai.comm.watchdog import stacks, timeouts
 from hpcai.errors import RankFailed
 
 POLLS, YIELD_S, NAP_S, OVERLAP_NAP_S = 200, 0.001, 0.0001, 0.0004
-"""A wait polls POLLS times, then yields the core between polls for YIELD_S, then sleeps NAP_S between polls. While another thread
-computes, it sleeps up to OVERLAP_NAP_S.
+"""A wait polls POLLS times, then yields the core between polls for YIELD_S, then sleeps NAP_S
+between polls.
+
+While another thread computes, it sleeps up to OVERLAP_NAP_S.
 """
 
 AGREEMENT = "a collective"
-"""The name of a wait in `agree`. It ends when all ranks have arrived, so its time measures late ranks, not transfer."""
+"""The name of a wait in `agree`.
+
+It ends when all ranks have arrived, so its time measures late ranks, not transfer.
+"""
 
 
 _abandoned_buffers: list[object] = []
@@ -32,17 +39,24 @@ _abandoned_buffers: list[object] = []
 
 
 def progress_in_background(pending: Pending) -> None:
-    """Have a thread move this message while the program computes; else a long message moves only in calls of MPI.
+    """Have a thread move this message while the program computes; else a long message moves only in
+    calls of MPI.
 
     Does nothing unless MPI serves several threads at once.
     """
-    if isinstance(pending, MpiRequest) and pending.transport.MPI.Query_thread() >= pending.transport.MPI.THREAD_MULTIPLE:
+    if (
+        isinstance(pending, MpiRequest)
+        and pending.transport.MPI.Query_thread() >= pending.transport.MPI.THREAD_MULTIPLE
+    ):
         _mover(pending.transport.MPI).put(pending.request)
 
 
 @functools.cache
 def _mover(MPI: Any) -> queue.SimpleQueue[Any]:
-    """Start the thread that moves messages, until the program ends. Returns the queue of its requests."""
+    """Start the thread that moves messages, until the program ends.
+
+    Returns the queue of its requests.
+    """
     requests = queue.SimpleQueue[Any]()
     ending = threading.Event()
 
@@ -71,7 +85,9 @@ class RequestTransport(Transport, Protocol):
 
     @property
     def advice(self) -> str:
-        """The end of an error message if the other ranks continued without this transport; else empty."""
+        """The end of an error message if the other ranks continued without this transport; else
+        empty.
+        """
 
     def keep(self, request: Any, key: tuple[Any, ...]) -> None:
         """Keep a completed persistent request for the next message like it."""
@@ -83,16 +99,21 @@ class RequestTransport(Transport, Protocol):
 class MpiRequest:
     """An MPI request with a timeout, whose wait leaves the core to ranks and threads that share it.
 
-    x: the memory whose address MPI has. It is kept until the request completes, since the caller may drop it, and for ever if an
-    error ends the wait, since MPI may still write to it. A signal handler may raise at any time, so make this object before MPI
-    gets the address.
+    x: the memory whose address MPI has. It is kept until the request completes, since the caller
+    may drop it, and for ever if an error ends the wait, since MPI may still write to it. A signal
+    handler may raise at any time, so make this object before MPI gets the address.
     """
 
     _x: object = None  # for a request whose construction is interrupted
     peer: int | None = None  # the other rank of a message without a key, for reports of stalls
 
     def __init__(
-        self, request: Any, transport: RequestTransport, activity: str, key: tuple[Any, ...] | None = None, x: object = None
+        self,
+        request: Any,
+        transport: RequestTransport,
+        activity: str,
+        key: tuple[Any, ...] | None = None,
+        x: object = None,
     ):
         self.request = request
         self.transport = transport
@@ -106,7 +127,10 @@ class MpiRequest:
             _abandoned_buffers.append(self._x)
 
     def done(self) -> bool:
-        """Return whether the request is complete. MPI_Test is called until it has returned True once."""
+        """Return whether the request is complete.
+
+        MPI_Test is called until it has returned True once.
+        """
         if self.complete:
             return True
         try:
@@ -116,7 +140,8 @@ class MpiRequest:
             if not ulfm.is_failure(self.transport.MPI, error):
                 raise
             raise RankFailed(
-                f"another rank failed while rank {self.transport.rank} waited in {self.activity}{self.transport.advice}"
+                f"another rank failed while rank {self.transport.rank} waited in "
+                f"{self.activity}{self.transport.advice}"
             ) from None
         self.complete = True
         self._x = None
@@ -125,7 +150,9 @@ class MpiRequest:
         return True
 
     def _poll(self) -> bool:
-        """Return `done()`, after starting to receive arrays whose headers have arrived, since their senders may wait for that."""
+        """Return `done()`, after starting to receive arrays whose headers have arrived, since their
+        senders may wait for that.
+        """
         if self.transport.expected:
             start_expected(self.transport.expected)
         return self.done()

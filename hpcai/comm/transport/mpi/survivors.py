@@ -1,12 +1,16 @@
-"""A transport among the surviving ranks, on an MPI communicator in which other ranks may have failed.
+"""A transport among the surviving ranks, on an MPI communicator in which other ranks may have
+failed.
 
-If a rank fails while a communicator that includes it is being made, Open MPI (5.0.11) crashes on all other ranks: it cancels the
-collectives of the failed rank's communicators, and the new communicator has none yet. Ranks often fail within moments of each
-other, so a recovery makes no communicator. `prepare` makes them in advance; each recovery takes the next, and the ranks agree on
-it which ranks survive. Groups of the survivors share that communicator and separate their messages by tags.
+If a rank fails while a communicator that includes it is being made, Open MPI (5.0.11) crashes on
+all other ranks: it cancels the collectives of the failed rank's communicators, and the new
+communicator has none yet. Ranks often fail within moments of each other, so a recovery makes no
+communicator. `prepare` makes them in advance; each recovery takes the next, and the ranks agree on
+it which ranks survive. Groups of the survivors share that communicator and separate their messages
+by tags.
 
-Only votes need a communicator of their own, namely the votes of the training ranks while there are spare ranks. The training
-ranks are the first survivors. So `prepare` also makes a communicator of the first N ranks, for each N at which spares may begin.
+Only votes need a communicator of their own, namely the votes of the training ranks while there are
+spare ranks. The training ranks are the first survivors. So `prepare` also makes a communicator of
+the first N ranks, for each N at which spares may begin.
 """
 
 from __future__ import annotations
@@ -26,14 +30,17 @@ from hpcai.comm.transport.tls.route import Route
 from hpcai.core.xp import Array
 
 MOST_RECOVERIES = 8
-"""The number of recoveries whose communicators are made in advance. Later recoveries let MPI make theirs."""
+"""The number of recoveries whose communicators are made in advance.
+
+Later recoveries let MPI make theirs.
+"""
 
 VOTES = 31
 """The number of ranks whose survival one MPIX_Comm_agree decides, one bit each."""
 
 TAG_BITS, GROUPS = 17, 1 << 16
-"""The number of low tag bits that a transport uses, below the bits of its number; the first tag by which the members of a group
-agree on that number.
+"""The number of low tag bits that a transport uses, below the bits of its number; the first tag by
+which the members of a group agree on that number.
 """
 
 
@@ -49,7 +56,10 @@ class SurvivorTransport(MpiTransport):
         number: int = 0,
         route: Route | None = None,
     ):
-        """members: its ranks in the communicator. number: must differ from that of every transport with a rank in common."""
+        """members: its ranks in the communicator.
+
+        number: must differ from that of every transport with a rank in common.
+        """
         super().__init__(comm, family, ranks or range(len(members)), route)
         self.members = members
         self.first_tag = number << TAG_BITS
@@ -58,7 +68,9 @@ class SurvivorTransport(MpiTransport):
         self.size = len(members)
 
     def split(self, color: int | None, key: int) -> SurvivorTransport | None:
-        """Split by messages, in which the ranks also find a transport number that none of them has used."""
+        """Split by messages, in which the ranks also find a transport number that none of them has
+        used.
+        """
         members = splitting.find_split(self, color, key).members
         self.family.numbers = 1 + self.allreduce_object(self.family.numbers, max)
         return None if color is None else self._part(members, self.family.numbers)
@@ -78,12 +90,16 @@ class SurvivorTransport(MpiTransport):
         return subgroup
 
     def _voters(self, comm_ranks: list[int]) -> Any:
-        """Return a communicator whose survivors are exactly these ranks; None if there is none, as for most groups, which never
-        vote.
+        """Return a communicator whose survivors are exactly these ranks; None if there is none, as
+        for most groups, which never vote.
         """
         if comm_ranks == self.members:
             return self.voters
-        voters = self.first.get(self.members[len(comm_ranks)]) if comm_ranks == self.members[: len(comm_ranks)] else None
+        voters = (
+            self.first.get(self.members[len(comm_ranks)])
+            if comm_ranks == self.members[: len(comm_ranks)]
+            else None
+        )
         if voters is not None:
             voters.Ack_failed()
         return voters
@@ -107,32 +123,53 @@ class SurvivorTransport(MpiTransport):
 
 
 def prepare(transport: Transport, training: int) -> None:
-    """Make the communicators for recoveries. Collective over all ranks, before any fails. training: how many ranks train."""
+    """Make the communicators for recoveries.
+
+    Collective over all ranks, before any fails. training: how many ranks train.
+    """
     if not isinstance(transport, MpiTransport) or isinstance(transport, SurvivorTransport):
         return
-    transport.reserves += [transport.comm.Dup() for _ in range(len(transport.reserves), min(transport.size - 1, MOST_RECOVERIES))]
+    transport.reserves += [
+        transport.comm.Dup()
+        for _ in range(len(transport.reserves), min(transport.size - 1, MOST_RECOVERIES))
+    ]
     for count in sorted(set(range(training, transport.size)) - set(transport.first)):
-        transport.first[count] = transport.comm.Split(0 if transport.rank < count else transport.MPI.UNDEFINED)
+        transport.first[count] = transport.comm.Split(
+            0 if transport.rank < count else transport.MPI.UNDEFINED
+        )
 
 
 def shrink(transport: Transport) -> Transport:
-    """Return a transport among the surviving ranks of `transport`, in their old order. All survivors call it, after `revoke`."""
+    """Return a transport among the surviving ranks of `transport`, in their old order.
+
+    All survivors call it, after `revoke`.
+    """
     if not isinstance(transport, MpiTransport) or not transport.reserves:
         return transport.shrink()
     comm, *remaining = transport.reserves
-    survivors = SurvivorTransport(comm, surviving_ranks(comm), route=transport.route_among(range(comm.size), "reserve"))
+    survivors = SurvivorTransport(
+        comm, surviving_ranks(comm), route=transport.route_among(range(comm.size), "reserve")
+    )
     survivors.reserves = remaining
     survivors.first = transport.first
     return survivors
 
 
 def surviving_ranks(comm: Any) -> list[int]:
-    """Return the surviving ranks of a communicator, the same list on all of them. Collective over the survivors."""
+    """Return the surviving ranks of a communicator, the same list on all of them.
+
+    Collective over the survivors.
+    """
     while True:
         comm.Ack_failed()
         failed = comm.Get_failed().Translate_ranks(None, comm.Get_group())
-        with contextlib.suppress(library.load().Exception):  # raised on all ranks if any had not acknowledged a failure
-            return [rank for start in range(0, comm.size, VOTES) for rank in _agreed(comm, start, failed)]
+        # raised on all ranks if any had not acknowledged a failure
+        with contextlib.suppress(library.load().Exception):
+            return [
+                rank
+                for start in range(0, comm.size, VOTES)
+                for rank in _agreed(comm, start, failed)
+            ]
 
 
 def _agreed(comm: Any, start: int, failed: Sequence[int]) -> list[int]:

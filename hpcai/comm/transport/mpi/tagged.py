@@ -1,4 +1,6 @@
-"""Messages with tags, also from any rank, as programs of MPI and PyTorch send them: without headers, by MPI or by TLS."""
+"""Messages with tags, also from any rank, as programs of MPI and PyTorch send them: without
+headers, by MPI or by TLS.
+"""
 
 from __future__ import annotations
 
@@ -23,12 +25,23 @@ TO_ALL = -1
 
 
 class Tagged:
-    """A message in flight, in pieces that MPI can carry. After it has arrived, `source` is the sender."""
+    """A message in flight, in pieces that MPI can carry.
+
+    After it has arrived, `source` is the sender.
+    """
 
     def __init__(
-        self, transport: MpiTransport, pieces: Sequence[_Piece | _TlsPiece], length: int, source: int | None, min_length: int
+        self,
+        transport: MpiTransport,
+        pieces: Sequence[_Piece | _TlsPiece],
+        length: int,
+        source: int | None,
+        min_length: int,
     ):
-        """length: the bytes of the array. min_length: the bytes of the shortest message that is no error."""
+        """length: the bytes of the array.
+
+        min_length: the bytes of the shortest message that is no error.
+        """
         self._transport = transport
         self._pieces = pieces
         self._length = length
@@ -49,14 +62,19 @@ class Tagged:
         return self._ended
 
     def wait(self) -> None:
-        """Wait until the message has ended. Raises: RankMismatch (it has a wrong length); StallError at the timeout."""
+        """Wait until the message has ended.
+
+        Raises: RankMismatch (it has a wrong length); StallError at the timeout.
+        """
         for piece in self._pieces:
             piece.request.wait()
         if not self._ended:
             self._end()
 
     def cancel(self) -> bool:
-        """Withdraw a receive that no message has matched yet, and return whether it has ended thereby."""
+        """Withdraw a receive that no message has matched yet, and return whether it has ended
+        thereby.
+        """
         cancelled = [piece.cancel() for piece in self._pieces]
         if all(cancelled):
             self._ended = True
@@ -68,9 +86,13 @@ class Tagged:
         self._transport.under_way[0] -= 1
         nbytes = sum(piece.transferred_bytes() for piece in self._pieces)
         if nbytes < self._min_length:
-            rank, source = (self._transport.ranks[local_rank] for local_rank in (self._transport.rank, self.source))
+            rank, source = (
+                self._transport.ranks[local_rank]
+                for local_rank in (self._transport.rank, self.source)
+            )
             raise RankMismatch(
-                f"rank {rank} receives {counted(self._length, 'byte')} from rank {source}, which sent {counted(nbytes, 'byte')}"
+                f"rank {rank} receives {counted(self._length, 'byte')} from rank {source}, which "
+                f"sent {counted(nbytes, 'byte')}"
             )
 
 
@@ -83,17 +105,24 @@ class _Piece:
         self._receives = receives
         self.status = transport.MPI.Status()
         self.request = MpiRequest(self, transport, "a receive" if receives else "a send", None, x)
-        self._mpi_request = (transport.comm.Irecv if receives else transport.comm.Isend)([x, transport.MPI.BYTE], peer, tag)
+        self._mpi_request = (transport.comm.Irecv if receives else transport.comm.Isend)(
+            [x, transport.MPI.BYTE], peer, tag
+        )
 
     def Test(self) -> bool:
-        """Call MPI_Test and keep the status. MpiRequest calls this method as if the piece were mpi4py's request."""
+        """Call MPI_Test and keep the status.
+
+        MpiRequest calls this method as if the piece were mpi4py's request.
+        """
         try:
             return self._mpi_request.Test(self.status)
         except self._transport.MPI.Exception as error:
             if error.Get_error_class() != self._transport.MPI.ERR_TRUNCATE:
                 raise
             rank = self._transport.ranks[self._transport.rank]
-            raise RankMismatch(f"rank {rank} receives {counted(self._nbytes, 'byte')}, but a longer message came") from None
+            raise RankMismatch(
+                f"rank {rank} receives {counted(self._nbytes, 'byte')}, but a longer message came"
+            ) from None
 
     def cancel(self) -> bool:
         """Withdraw the receive by MPI_Cancel, and return whether that has succeeded."""
@@ -131,31 +160,50 @@ class _TlsPiece:
         return self.request.source
 
 
-def _piece(transport: MpiTransport, x: Array, peer: int | None, tag: int, receives: bool) -> _Piece | _TlsPiece:
+def _piece(
+    transport: MpiTransport, x: Array, peer: int | None, tag: int, receives: bool
+) -> _Piece | _TlsPiece:
     if transport.route is not None:
-        return _TlsPiece(TlsRequest(transport, x, peer, tag, "a receive" if receives else "a send", receives))
-    piece = _Piece(transport, x, transport.MPI.ANY_SOURCE if peer is None else transport.members[peer], tag, receives)
+        return _TlsPiece(
+            TlsRequest(transport, x, peer, tag, "a receive" if receives else "a send", receives)
+        )
+    piece = _Piece(
+        transport,
+        x,
+        transport.MPI.ANY_SOURCE if peer is None else transport.members[peer],
+        tag,
+        receives,
+    )
     piece.request.peer = peer
     return piece
 
 
 def send(transport: MpiTransport, x: Array, to: int, tag: int) -> Tagged:
-    """Start to send the bytes of a contiguous array, not to be changed before `wait()`. Raises: UsageError (no such tag)."""
+    """Start to send the bytes of a contiguous array, not to be changed before `wait()`.
+
+    Raises: UsageError (no such tag).
+    """
     number = _number(transport, tag)
     pieces = [_piece(transport, part, to, number, receives=False) for part in _cut(x)]
     return Tagged(transport, pieces, x.nbytes, transport.rank, x.nbytes)
 
 
-def receive(transport: MpiTransport, x: Array, source: int | None, tag: int, exact: bool = True) -> Tagged:
+def receive(
+    transport: MpiTransport, x: Array, source: int | None, tag: int, exact: bool = True
+) -> Tagged:
     """Start to receive into a contiguous array from rank `source`, or from any.
 
-    exact: if False, a shorter message fills the start of the array, unless the array needs several pieces.
+    exact: if False, a shorter message fills the start of the array, unless the array needs several
+    pieces.
     Raises: UsageError (no such tag; too long).
     """
     number = _number(transport, tag)
     parts = _cut(x)
     if source is None and len(parts) > 1:
-        raise UsageError(f"a message from any rank has 2**30 bytes at most, got {x.nbytes}: name the source, or send slices")
+        raise UsageError(
+            f"a message from any rank has 2**30 bytes at most, got {x.nbytes}: name the source, "
+            "or send slices"
+        )
     pieces = [_piece(transport, part, source, number, receives=True) for part in parts]
     return Tagged(transport, pieces, x.nbytes, source, x.nbytes if exact or len(parts) > 1 else 0)
 

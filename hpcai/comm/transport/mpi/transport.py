@@ -1,7 +1,8 @@
 """The transport over MPI.
 
-In a job that encrypts, a transport has a route (transport/tls), which carries all its messages, exchanges and agreements. MPI
-then only makes communicators, reports failed ranks and counts the survivors' votes.
+In a job that encrypts, a transport has a route (transport/tls), which carries all its messages,
+exchanges and agreements. MPI then only makes communicators, reports failed ranks and counts the
+survivors' votes.
 """
 
 from __future__ import annotations
@@ -34,13 +35,17 @@ from hpcai.core.xp import Array
 from hpcai.errors import HpcaiError, LaunchError, RankFailed
 
 MESSAGE_BYTES = 1 << 30
-"""Bytes of the longest library call: longer arrays are cut into pieces, since Open MPI rejects counts from 2**31 on."""
+"""Bytes of the longest library call: longer arrays are cut into pieces, since Open MPI rejects
+counts from 2**31 on.
+"""
 
 INLINE_BYTES = tree.INLINE_BYTES
 EXCHANGE_TAG = tree.LANE
 
 IDLE_REQUESTS = 1024
-"""How many persistent requests are kept, each for the next message between the same buffer and peer."""
+"""How many persistent requests are kept, each for the next message between the same buffer and
+peer.
+"""
 
 ALARM_TAG = 32000
 """The tag of the messages that find the missing ranks."""
@@ -56,7 +61,9 @@ AGREEING_TAG = 31997
 
 
 def first_transport(comm: Any) -> MpiTransport:
-    """Return the transport on a new communicator of the launcher's ranks, after they have agreed whether to encrypt."""
+    """Return the transport on a new communicator of the launcher's ranks, after they have agreed
+    whether to encrypt.
+    """
     require_same_choice(comm)
     return MpiTransport(comm)
 
@@ -64,14 +71,25 @@ def first_transport(comm: Any) -> MpiTransport:
 class MpiTransport:
     """A transport on an mpi4py communicator, which it owns.
 
-    members: its ranks in the communicator. first_tag, last_tag: the range of its tags (None: up to the library's last tag).
-    voters: the communicator for votes. reserves, first: the communicators for recoveries. See survivors.py.
+    members: its ranks in the communicator. first_tag, last_tag: the range of its tags (None: up to
+    the library's last tag).
+    voters: the communicator for votes. reserves, first: the communicators for recoveries. See
+    survivors.py.
     """
 
-    def __init__(self, comm: Any, family: Family | None = None, ranks: Sequence[int] = (), route: Route | None = None):
-        """family: shared with the transport from which this one was split. ranks: the world rank of each rank.
+    def __init__(
+        self,
+        comm: Any,
+        family: Family | None = None,
+        ranks: Sequence[int] = (),
+        route: Route | None = None,
+    ):
+        """family: shared with the transport from which this one was split.
 
-        route: of the communicator's ranks. If the job encrypts and there is none, the ranks make one, collectively.
+        ranks: the world rank of each rank.
+
+        route: of the communicator's ranks. If the job encrypts and there is none, the ranks make
+        one, collectively.
         """
         self.comm = comm
         comm.Set_errhandler(library.load().ERRORS_RETURN)  # errors become exceptions
@@ -106,12 +124,15 @@ class MpiTransport:
             with self.failing("the exchange of addresses"):
                 return meet(self.comm)
         except HpcaiError as error:
-            if ulfm.enabled() and not error.everywhere:  # other ranks may have their routes, and wait for this rank
+            if ulfm.enabled() and not error.everywhere:
+                # other ranks may have their routes, and wait for this rank
                 self.comm.Revoke()
             raise
 
     def route_among(self, members: Sequence[int], purpose: object) -> Route | None:
-        """Return a new route of these ranks of the MPI communicator; None if the job does not encrypt."""
+        """Return a new route of these ranks of the MPI communicator; None if the job does not
+        encrypt.
+        """
         return None if self.route is None else self.route.among(members, purpose)
 
     def send(self, x: Array, to: int, lane: int = 0) -> Any:
@@ -126,15 +147,26 @@ class MpiTransport:
             return self._start(self.comm.Recv_init, x, source, lane, "a receive")
         return self._message(x, source, lane, "a receive", receives=True)
 
-    def _message(self, x: Array, peer: int, lane: int, activity: str, receives: bool) -> MpiRequest | TlsRequest:
+    def _message(
+        self, x: Array, peer: int, lane: int, activity: str, receives: bool
+    ) -> MpiRequest | TlsRequest:
         if self.route is not None:
             return TlsRequest(self, x, peer, self.first_tag + lane, activity, receives)
-        return self._start(self.comm.Recv_init if receives else self.comm.Send_init, x, peer, lane, activity)
+        return self._start(
+            self.comm.Recv_init if receives else self.comm.Send_init, x, peer, lane, activity
+        )
 
-    def _start(self, init: Callable[..., Any], x: Array, peer: int, lane: int, activity: str) -> MpiRequest:
-        """Start a new or an idle request. Gradients stay at the same addresses, so most requests can be started again."""
+    def _start(
+        self, init: Callable[..., Any], x: Array, peer: int, lane: int, activity: str
+    ) -> MpiRequest:
+        """Start a new or an idle request.
+
+        Gradients stay at the same addresses, so most requests can be started again.
+        """
         # numpy takes a microsecond to build the interface, which only stand-ins for GPU memory need
-        address = self.MPI.Get_address(x) if type(x) is np.ndarray else x.__array_interface__["data"][0]
+        address = (
+            self.MPI.Get_address(x) if type(x) is np.ndarray else x.__array_interface__["data"][0]
+        )
         key = (activity, address, x.nbytes, peer, lane)
         request = self.idle.pop(key, None)
         try:
@@ -144,7 +176,8 @@ class MpiTransport:
             pending = MpiRequest(request, self, activity, key, x)
             request.Start()
         except self.MPI.Exception:
-            with self.failing(activity):  # entered only now, since that takes longer than the message
+            # entered only now, since that takes longer than the message
+            with self.failing(activity):
                 raise
         self.under_way[0] += 1
         return pending
@@ -157,15 +190,21 @@ class MpiTransport:
         except self.MPI.Exception as error:
             if not ulfm.is_failure(self.MPI, error):
                 raise
-            raise RankFailed(f"another rank failed while rank {self.rank} waited in {activity}{self.advice}") from None
+            raise RankFailed(
+                f"another rank failed while rank {self.rank} waited in {activity}{self.advice}"
+            ) from None
 
     @property
     def advice(self) -> str:
-        """The end of an error message if the other ranks continued without this transport; else empty."""
+        """The end of an error message if the other ranks continued without this transport; else
+        empty.
+        """
         return ulfm.GIVEN_UP if self.family.given_up else ""
 
     def keep(self, request: Any, key: tuple[Any, ...]) -> None:
-        """Keep a completed persistent request for the next message like it; beyond IDLE_REQUESTS the oldest one is freed."""
+        """Keep a completed persistent request for the next message like it; beyond IDLE_REQUESTS
+        the oldest one is freed.
+        """
         self.under_way[0] -= 1
         self.idle[key] = request
         if len(self.idle) > IDLE_REQUESTS:
@@ -173,9 +212,11 @@ class MpiTransport:
 
     def progress(self) -> None:
         """Move the messages in flight: MPI does so in each of its calls, such as MPI_Iprobe."""
-        if self.MPI.Is_finalized():  # by the program; ranks that share memory can still wait for each other
+        if self.MPI.Is_finalized():
+            # by the program; ranks that share memory can still wait for each other
             return
-        with contextlib.suppress(self.MPI.Exception, RankFailed):  # the message's own wait raises it
+        # the message's own wait raises it
+        with contextlib.suppress(self.MPI.Exception, RankFailed):
             if self.route is not None:
                 self.route.network.poll()
             start_expected(self.expected)
@@ -205,8 +246,12 @@ class MpiTransport:
         step = 1
         out[...] = x
         while step < self.size:
-            sent = self._message(out, (self.rank + step) % self.size, AGREEING_TAG, AGREEMENT, receives=False)
-            self._message(received, (self.rank - step) % self.size, AGREEING_TAG, AGREEMENT, receives=True).wait()
+            sent = self._message(
+                out, (self.rank + step) % self.size, AGREEING_TAG, AGREEMENT, receives=False
+            )
+            self._message(
+                received, (self.rank - step) % self.size, AGREEING_TAG, AGREEMENT, receives=True
+            ).wait()
             sent.wait()
             np.maximum(out, received, out=out)
             step *= 2
@@ -214,7 +259,8 @@ class MpiTransport:
     def missing(self) -> list[int]:
         """Return the ranks that do not wait, after a timeout at which the watchdog got no answers.
 
-        This rank announces to all ranks that it waits, and listens for ALARM_S for the same announcement from others.
+        This rank announces to all ranks that it waits, and listens for ALARM_S for the same
+        announcement from others.
         """
         token = bytearray(1)
         status = self.MPI.Status()
@@ -234,7 +280,8 @@ class MpiTransport:
     def exchange(self, value: Any) -> list[Any]:
         """Gather the pickled values by MPI_Iallgatherv.
 
-        If a rank fails in a collective of the library, the others may get garbage without an error; then messages serve.
+        If a rank fails in a collective of the library, the others may get garbage without an error;
+        then messages serve.
         """
         if ulfm.enabled() or self.route is not None:
             return tree.allgather_object(self, value)
@@ -243,10 +290,14 @@ class MpiTransport:
         self._run_collective(self.comm.Iallgather, np.array([raw.size]), lengths)
         gathered = np.empty(int(lengths.sum()), np.uint8)
         self._run_collective(self.comm.Iallgatherv, raw, [gathered, lengths.tolist()])
-        return [pickle.loads(part.tobytes()) for part in np.split(gathered, np.cumsum(lengths)[:-1])]
+        return [
+            pickle.loads(part.tobytes()) for part in np.split(gathered, np.cumsum(lengths)[:-1])
+        ]
 
     def _run_collective(self, start: Callable[..., Any], sent: Array, received: Any) -> None:
-        """Run a non-blocking collective of the library and wait with a timeout, which the blocking form lacks."""
+        """Run a non-blocking collective of the library and wait with a timeout, which the blocking
+        form lacks.
+        """
         kept = [sent, received]
         pending = MpiRequest(None, self, "an exchange", x=kept)
         with self.failing("an exchange"):
@@ -258,7 +309,10 @@ class MpiTransport:
     allreduce_object = tree.allreduce_object
 
     def split(self, color: int | None, key: int) -> MpiTransport | None:
-        """Split by MPI_Comm_split. If ranks may fail, check the resulting group against the ranks' colors and keys."""
+        """Split by MPI_Comm_split.
+
+        If ranks may fail, check the resulting group against the ranks' colors and keys.
+        """
         if ulfm.enabled():
             return self._split_after_exchange(color, key)
         if self._was_split:  # equal on all ranks
@@ -271,14 +325,23 @@ class MpiTransport:
 
     def _child(self, new_comm: Any, members: Sequence[int], purpose: object) -> MpiTransport:
         """Return a transport on a new communicator of these ranks."""
-        child = MpiTransport(new_comm, self.family, rank_lists.take(self.ranks, members), self.route_among(members, purpose))
+        child = MpiTransport(
+            new_comm,
+            self.family,
+            rank_lists.take(self.ranks, members),
+            self.route_among(members, purpose),
+        )
         child._node = self._node
         return child
 
     def _watched(self, child: MpiTransport, tag: int = -1) -> MpiTransport:
-        """Have the child's communicator freed when all its ranks have dropped the child, and return the child."""
+        """Have the child's communicator freed when all its ranks have dropped the child, and return
+        the child.
+        """
         free = partial(_free, child.comm, child.idle)
-        child.dropping = self.family.dropped.watch(child, freeing.digest_of(child.ranks, tag), child.size, free)
+        child.dropping = self.family.dropped.watch(
+            child, freeing.digest_of(child.ranks, tag), child.size, free
+        )
         return child
 
     def _split_after_exchange(self, color: int | None, key: int) -> MpiTransport | None:
@@ -287,12 +350,16 @@ class MpiTransport:
         with self.failing("a split"):
             if largest > 1:
                 new_comm = self.comm.Split(self.MPI.UNDEFINED if color is None else color, key)
-            else:  # groups of one rank, made locally: Split would wait for ever if another rank failed, revoked or not
+            else:
+                # groups of one rank, made locally: Split would wait for ever if another rank
+                # failed, revoked or not
                 new_comm = None if color is None else self.comm.Create_group(group)
         if color is None:
             return None
         if self.MPI.Group.Compare(new_comm.Get_group(), group) != self.MPI.IDENT:
-            raise RankFailed(f"another rank failed in a split, which came out wrong on rank {self.rank}")
+            raise RankFailed(
+                f"another rank failed in a split, which came out wrong on rank {self.rank}"
+            )
         return self._child(new_comm, members, "split")
 
     def among(self, members: Sequence[int], tag: int) -> MpiTransport:
@@ -305,14 +372,19 @@ class MpiTransport:
         return transport
 
     def free(self) -> None:
-        """Free the communicator, of which MPI allows some 2,000 at a time. Collective; do not use the transport afterwards."""
+        """Free the communicator, of which MPI allows some 2,000 at a time.
+
+        Collective; do not use the transport afterwards.
+        """
         if self.dropping is not None:
             self.dropping.detach()
         self.family.transports.discard(self)
         _free(self.comm, self.idle)
 
     def freeing_family(self) -> Callable[[], None]:
-        """Return a function that frees this first transport of a family and its splits, and keeps none of them alive."""
+        """Return a function that frees this first transport of a family and its splits, and keeps
+        none of them alive.
+        """
         dropped = self.family.dropped
         free = partial(_free, self.comm, self.idle)
 
@@ -323,7 +395,10 @@ class MpiTransport:
         return free_family
 
     def duplicate(self) -> Any:
-        """Return a new mpi4py communicator of these ranks, for the program's own messages. Collective."""
+        """Return a new mpi4py communicator of these ranks, for the program's own messages.
+
+        Collective.
+        """
         with self.failing("a split"):
             return self.comm.Dup()
 
@@ -332,7 +407,10 @@ class MpiTransport:
         _free_all(self.idle)
 
     def node_color(self) -> int:
-        """Return a number for this rank's node, negative for a simulated one. A first transport's first call is collective."""
+        """Return a number for this rank's node, negative for a simulated one.
+
+        A first transport's first call is collective.
+        """
         if self._node is None:  # on every rank, since only some may simulate nodes
             self._node = self._find_node()
         pretended = pretended_node(self.MPI.COMM_WORLD.rank)
@@ -341,7 +419,8 @@ class MpiTransport:
     def _find_node(self) -> int:
         """Return the lowest rank that shares memory with this one, as MPI says.
 
-        If ranks may fail, or nobody authenticates MPI's answer, return a hash of the machine's identifier instead.
+        If ranks may fail, or nobody authenticates MPI's answer, return a hash of the machine's
+        identifier instead.
         """
         if ulfm.enabled() or self.route is not None:
             return int.from_bytes(hashlib.sha256(boot_id().encode()).digest()[:7], "little")
@@ -358,10 +437,14 @@ class MpiTransport:
 
     def on_failure(self, release: Callable[[], None]) -> None:
         """Register `release`, a method that `revoke` calls for as long as its object lives."""
-        self.family.releases = [method for method in self.family.releases if method() is not None] + [weakref.WeakMethod(release)]
+        self.family.releases = [
+            method for method in self.family.releases if method() is not None
+        ] + [weakref.WeakMethod(release)]
 
     def revoke(self) -> None:
-        """End all waits of all ranks, now and later, on this transport and the transports of its family, with RankFailed."""
+        """End all waits of all ranks, now and later, on this transport and the transports of its
+        family, with RankFailed.
+        """
         self.family.given_up = True
         for method in self.family.releases:
             if (release := method()) is not None:
@@ -373,7 +456,10 @@ class MpiTransport:
                 transport.route.close()
 
     def shrink(self) -> MpiTransport:
-        """Return a transport among the surviving ranks, in their old order. All survivors call it, after `revoke`."""
+        """Return a transport among the surviving ranks, in their old order.
+
+        All survivors call it, after `revoke`.
+        """
         shrunk = self.comm.Shrink()
         if self.route is None:
             return MpiTransport(shrunk)
@@ -381,24 +467,31 @@ class MpiTransport:
         return MpiTransport(shrunk, route=self.route_among(members, "shrink"))
 
     def grow(self, count: int, command: Sequence[str]) -> MpiTransport:
-        """Start ranks by MPI_Comm_spawn and MPI_Intercomm_merge; the new ranks call `job.merge_with_parents`.
+        """Start ranks by MPI_Comm_spawn and MPI_Intercomm_merge; the new ranks call
+        `job.merge_with_parents`.
 
         Raises: LaunchError if they cannot start.
         """
         command = identity.passed_on(command)
         try:
-            intercomm = self.comm.Spawn(command[0], list(command[1:]), maxprocs=count, info=self._init_returns(), root=0)
+            intercomm = self.comm.Spawn(
+                command[0], list(command[1:]), maxprocs=count, info=self._init_returns(), root=0
+            )
             return MpiTransport(intercomm.Merge(high=False))
         except (self.MPI.Exception, HpcaiError) as error:
             raise LaunchError(f"{counted(count, 'rank')} could not be started: {error}") from None
 
     def _init_returns(self) -> Any:
-        """Have new ranks raise an error if their start fails: by default they abort, and mpirun ends with the error's number."""
+        """Have new ranks raise an error if their start fails: by default they abort, and mpirun
+        ends with the error's number.
+        """
         return self.MPI.Info.Create({"mpi_initial_errhandler": "mpi_errors_return"})
 
     def connect_all(self) -> None:
-        """Exchange an empty message with every other rank. Open MPI asks its launcher for a peer's address before the first
-        message to it, and waits for ever if the peer has failed by then, as in Revoke, which sends to all ranks.
+        """Exchange an empty message with every other rank.
+
+        Open MPI asks its launcher for a peer's address before the first message to it, and waits
+        for ever if the peer has failed by then, as in Revoke, which sends to all ranks.
         """
         nothing = bytearray()
         tag = self.first_tag + CONNECTING_TAG
@@ -410,12 +503,16 @@ class MpiTransport:
                 request.Wait()
 
     def why_not_elastic(self, growing: bool) -> str:
-        """Return why ranks cannot survive failures, or (`growing`) why new ranks cannot be started; empty if they can."""
+        """Return why ranks cannot survive failures, or (`growing`) why new ranks cannot be started;
+        empty if they can.
+        """
         return ulfm.why_not(library.name(), growing)
 
     def all_agree(self, fine: bool) -> bool:
-        """Vote by MPIX_Comm_agree: return whether `fine` is True on all survivors and no rank has failed. It works after
-        `revoke`.
+        """Vote by MPIX_Comm_agree: return whether `fine` is True on all survivors and no rank has
+        failed.
+
+        It works after `revoke`.
         """
         try:
             return bool(self.voters.Agree(int(fine)))
@@ -423,15 +520,21 @@ class MpiTransport:
             return False
 
     def serves_threads(self) -> bool:
-        """Return whether MPI_Query_thread gives at least MPI_THREAD_SERIALIZED, or MPI_THREAD_MULTIPLE beside a host's calls."""
-        return self.MPI.Query_thread() >= (self.MPI.THREAD_MULTIPLE if self.family.has_host else self.MPI.THREAD_SERIALIZED)
+        """Return whether MPI_Query_thread gives at least MPI_THREAD_SERIALIZED, or
+        MPI_THREAD_MULTIPLE beside a host's calls.
+        """
+        return self.MPI.Query_thread() >= (
+            self.MPI.THREAD_MULTIPLE if self.family.has_host else self.MPI.THREAD_SERIALIZED
+        )
 
     def describe(self) -> str:
         """Return the MPI library's name and version, and whether messages are encrypted."""
         return library.name() + " with TLS 1.3" * (self.route is not None)
 
     def library_allreduce(self, x: Array, op: str) -> None:
-        """Run the library's own MPI_Allreduce, in place, in pieces of at most 2**30 bytes (see reductions.py)."""
+        """Run the library's own MPI_Allreduce, in place, in pieces of at most 2**30 bytes (see
+        reductions.py).
+        """
         assert self.route is None  # checks.py has refused the call
         mpi_op = getattr(self.MPI, "SUM" if op == "mean" else op.upper())
         step = MESSAGE_BYTES // max(4, x.itemsize)
@@ -459,8 +562,10 @@ def _free_all(idle: dict[Any, Any]) -> None:
 class Family:
     """The state that a transport shares with the transports split from it.
 
-    releases: the methods to call at `revoke`. numbers: the highest transport number in use (see survivors.py).
-    dropped: the communicators that the program has dropped. has_host: whether the program calls MPI itself.
+    releases: the methods to call at `revoke`. numbers: the highest transport number in use (see
+    survivors.py).
+    dropped: the communicators that the program has dropped. has_host: whether the program calls MPI
+    itself.
     """
 
     def __init__(self) -> None:
@@ -474,7 +579,9 @@ class Family:
         self.has_host = False
 
     def serve_host(self) -> None:
-        """Have all waits make MPI progress from now on: another rank may need a message of the host before it can arrive."""
+        """Have all waits make MPI progress from now on: another rank may need a message of the host
+        before it can arrive.
+        """
         if not self.has_host:
             self.has_host = True
             self.under_way[0] += 1

@@ -1,6 +1,8 @@
-"""ULFM, MPI's extension for surviving a rank failure: whether it is enabled, and the settings that Open MPI needs for it.
+"""ULFM, MPI's extension for surviving a rank failure: whether it is enabled, and the settings that
+Open MPI needs for it.
 
-All settings are made in the environment before MPI starts, so that users need no option but `mpirun --with-ft ulfm`.
+All settings are made in the environment before MPI starts, so that users need no option but `mpirun
+--with-ft ulfm`.
 """
 
 from __future__ import annotations
@@ -17,19 +19,27 @@ from hpcai.comm.launch import host
 from hpcai.errors import RanksLost
 
 ENABLED, COLLECTIVES, TRANSPORTS = "OMPI_MCA_mpi_ft_enable", "OMPI_MCA_coll", "OMPI_MCA_btl"
-"""Environment variables: the flag that mpirun --with-ft ulfm sets; Open MPI's choice of collective and of transport components.
+"""Environment variables: the flag that mpirun --with-ft ulfm sets; Open MPI's choice of collective
+and of transport components.
 """
 
 PR_SET_PDEATHSIG = 1
 """The operation of the system call prctl that sets the signal for the parent's end (Linux)."""
 
 LAST_RANK_POLLS = 30
-"""How often, at intervals of 0.01 s, a rank that ends the job checks whether it is the last survivor."""
+"""How often, at intervals of 0.01 s, a rank that ends the job checks whether it is the last
+survivor.
+"""
 
 RECOVERABLE = "state_base_recoverable"
-"""The launcher's parameter without which the end of a rank that was started later counts as a failure of the job."""
+"""The launcher's parameter without which the end of a rank that was started later counts as a
+failure of the job.
+"""
 
-GIVEN_UP = "; the ranks that are left went on without this communicator: take Trained.comm, or hpcai.init()"
+GIVEN_UP = (
+    "; the ranks that are left went on without this communicator: take Trained.comm, or "
+    "hpcai.init()"
+)
 """The end of the error of a call on a communicator that has lost ranks."""
 
 
@@ -41,9 +51,10 @@ def enabled() -> bool:
 def prepare() -> None:
     """Configure Open MPI for ULFM, if that is enabled. Call it before MPI starts.
 
-    It excludes coll/han, which gives wrong sums without an error after a failure (open-mpi/ompi#11794), and btl/sm, which, unlike
-    a TCP connection, does not break when a rank ends. Ranks that share memory reduce arrays without either component. It also
-    makes this rank end with its launcher.
+    It excludes coll/han, which gives wrong sums without an error after a failure
+    (open-mpi/ompi#11794), and btl/sm, which, unlike a TCP connection, does not break when a rank
+    ends. Ranks that share memory reduce arrays without either component. It also makes this rank
+    end with its launcher.
     """
     chosen = os.environ.get(COLLECTIVES, "")
     if enabled() and not _without_han(chosen) and (not chosen or chosen.startswith("^")):
@@ -56,8 +67,8 @@ def prepare() -> None:
 def _end_with_launcher() -> None:
     """Have the kernel kill this process when its parent, the launcher, ends.
 
-    Otherwise the kernel would then resume a frozen rank. That rank would take the other ranks' end for a failure, and continue on
-    its own in the files of the restarted run.
+    Otherwise the kernel would then resume a frozen rank. That rank would take the other ranks' end
+    for a failure, and continue on its own in the files of the restarted run.
     """
     parent = os.getppid()
     libc = ctypes.CDLL(None)
@@ -68,12 +79,20 @@ def _end_with_launcher() -> None:
 
 
 def why_not(library: str, growing: bool = False) -> str:
-    """Return why this library and launcher cannot survive a rank failure, or (`growing`) cannot start new ranks; else empty."""
+    """Return why this library and launcher cannot survive a rank failure, or (`growing`) cannot
+    start new ranks; else empty.
+    """
     if "Open MPI" not in library:
-        return f"{library} cannot go on without a failed rank; use Open MPI 5, or go on from checkpoints with --resume auto"
+        return (
+            f"{library} cannot go on without a failed rank; use Open MPI 5, or go on from "
+            "checkpoints with --resume auto"
+        )
     if not enabled() or (growing and not _launcher_has(RECOVERABLE)):
         option = f" --prtemca {RECOVERABLE} 1" * growing
-        return f"the launcher would end all ranks when one fails; start with mpirun --with-ft ulfm{option}"
+        return (
+            "the launcher would end all ranks when one fails; start with mpirun --with-ft "
+            f"ulfm{option}"
+        )
     if not _without_han(os.environ.get(COLLECTIVES, "")):
         return "Open MPI's coll/han gives wrong sums after a failure; leave it out of --mca coll"
     return ""
@@ -82,20 +101,30 @@ def why_not(library: str, growing: bool = False) -> str:
 def is_failure(MPI: Any, error: Any) -> bool:
     """Return whether an MPI error reports a rank failure.
 
-    Under ULFM, errors of no particular class count too, since Open MPI's collectives sometimes end with such an error.
+    Under ULFM, errors of no particular class count too, since Open MPI's collectives sometimes end
+    with such an error.
     """
     unclassed = (MPI.ERR_OTHER, MPI.ERR_INTERN, MPI.ERR_UNKNOWN) if enabled() else ()
-    return error.Get_error_class() in (MPI.ERR_PROC_FAILED, MPI.ERR_PROC_FAILED_PENDING, MPI.ERR_REVOKED, *unclassed)
+    return error.Get_error_class() in (
+        MPI.ERR_PROC_FAILED,
+        MPI.ERR_PROC_FAILED_PENDING,
+        MPI.ERR_REVOKED,
+        *unclassed,
+    )
 
 
 def _launcher_has(name: str) -> bool:
-    """Return False if the launcher runs on this host and lacks the parameter `name`, which it does not pass on to ranks."""
+    """Return False if the launcher runs on this host and lacks the parameter `name`, which it does
+    not pass on to ranks.
+    """
     folder = Path(f"/proc/{os.getppid()}")
     if not host.name(os.getppid()).startswith(("prterun", "mpirun", "mpiexec")):
         return True
     try:
         arguments = (folder / "cmdline").read_text().split("\0")
-        return name in arguments or f"PRTE_MCA_{name}=1" in (folder / "environ").read_text().split("\0")
+        return name in arguments or f"PRTE_MCA_{name}=1" in (folder / "environ").read_text().split(
+            "\0"
+        )
     except OSError:
         return True
 
@@ -106,7 +135,10 @@ def _without_han(chosen: str) -> bool:
 
 
 def is_last(transport: Any) -> bool:
-    """Return whether all other ranks of the communicator have failed. MPI notices that only after a moment of progress."""
+    """Return whether all other ranks of the communicator have failed.
+
+    MPI notices that only after a moment of progress.
+    """
     for _ in range(LAST_RANK_POLLS):
         with contextlib.suppress(transport.MPI.Exception):
             transport.comm.Iprobe()

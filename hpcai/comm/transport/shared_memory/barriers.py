@@ -1,9 +1,10 @@
 """How the ranks of a node meet: at one flat barrier, or in groups with a leader each.
 
-At a flat barrier each of P ranks reads a cache line of every other rank. With groups only the leaders do, and the other ranks
-read one line of their leader, which is near: fewer lines cross between caches, for one more hop. Likewise every rank may fold a
-short array whole, or fold one part for all ranks and pass one more barrier. All plans give the same bytes. The faster plan
-depends on the processor, so `python -m hpcai.doctor --tune` measures it.
+At a flat barrier each of P ranks reads a cache line of every other rank. With groups only the
+leaders do, and the other ranks read one line of their leader, which is near: fewer lines cross
+between caches, for one more hop. Likewise every rank may fold a short array whole, or fold one part
+for all ranks and pass one more barrier. All plans give the same bytes. The faster plan depends on
+the processor, so `python -m hpcai.doctor --tune` measures it.
 """
 
 from __future__ import annotations
@@ -21,15 +22,18 @@ FILE = "barrier"
 """The name of the cache file with the plans."""
 
 MOST_FLAT, SHORT_BYTES = 32, 8192
-"""Untuned, up to this many ranks meet at a flat barrier, and fold arrays up to this size whole (kernels/cpu/node)."""
+"""Untuned, up to this many ranks meet at a flat barrier, and fold arrays up to this size whole
+(kernels/cpu/node).
+"""
 
 NO_LEADER = -1
 """The leader of every rank at a flat barrier."""
 
 
 class BarrierPlan(NamedTuple):
-    """groups: "flat", a leader for each "cache" or "numa" node, or "one" leader. unshared_bytes: the size up to which every rank
-    folds the whole array of an all-reduce.
+    """groups: "flat", a leader for each "cache" or "numa" node, or "one" leader.
+
+    unshared_bytes: the size up to which every rank folds the whole array of an all-reduce.
     """
 
     groups: str
@@ -50,7 +54,9 @@ def plan(ranks: int) -> tuple[BarrierPlan, str]:
 
 
 def leaders(groups: str, locations: Sequence[Location]) -> list[int]:
-    """Return each rank's leader: the lowest rank of its group. If a rank's group is unknown, the untuned groups apply.
+    """Return each rank's leader: the lowest rank of its group.
+
+    If a rank's group is unknown, the untuned groups apply.
 
     >>> leaders("cache", [Location(cache, 0) for cache in (0, 8, 0, 8, 16)])
     [0, 1, 0, 1, 4]
@@ -64,7 +70,10 @@ def leaders(groups: str, locations: Sequence[Location]) -> list[int]:
 
 
 def save(tuned: BarrierPlan, ranks: int) -> str:
-    """Add or replace the plan of this machine in the cache; returns the file's path. Raises: OSError."""
+    """Add or replace the plan of this machine in the cache; returns the file's path.
+
+    Raises: OSError.
+    """
     return str(tuning_cache.write(FILE, {staging.key(ranks): tuned._asdict()}))
 
 

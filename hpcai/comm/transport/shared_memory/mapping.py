@@ -1,9 +1,10 @@
 """Memory that the processes of a node share: a file in memory that all of them map.
 
-The file has no name, so that a crash never leaves it behind: rank 0 makes it by memfd_create, and the others open it through
-rank 0's descriptor in /proc. Such a file takes no room in /dev/shm, which containers keep small and which MPI needs itself.
-Ranks that do not see rank 0 in /proc, as in containers of their own, open a file in /dev/shm by a name, which is removed once
-all have opened the file.
+The file has no name, so that a crash never leaves it behind: rank 0 makes it by memfd_create, and
+the others open it through rank 0's descriptor in /proc. Such a file takes no room in /dev/shm,
+which containers keep small and which MPI needs itself. Ranks that do not see rank 0 in /proc, as in
+containers of their own, open a file in /dev/shm by a name, which is removed once all have opened
+the file.
 """
 
 from __future__ import annotations
@@ -30,7 +31,9 @@ from hpcai.core.xp import Array
 FOLDER = "/dev/shm"
 
 UNCHECKED_BYTES = 16 << 20
-"""A longer file is made only if the machine has the memory: unlike a full /dev/shm, a lack of it ends processes."""
+"""A longer file is made only if the machine has the memory: unlike a full /dev/shm, a lack of it
+ends processes.
+"""
 
 _warned: set[str] = set()
 """The advice that this process has given."""
@@ -46,7 +49,8 @@ class Obstacle(NamedTuple):
 def shared(transport: Transport, bytes_per_rank: int) -> Array | None:
     """Return size * bytes_per_rank zeroed bytes that all ranks of `transport` address. Collective.
 
-    Each rank reserves its own part, so that it lies near the rank, and a lack of memory shows now, not as a bus error later.
+    Each rank reserves its own part, so that it lies near the rank, and a lack of memory shows now,
+    not as a bus error later.
 
     Returns: None on all ranks if that fails; then rank 0 warns, once for each cause.
     """
@@ -69,7 +73,9 @@ def shared(transport: Transport, bytes_per_rank: int) -> Array | None:
 
 
 def warn(what: str, obstacle: Obstacle) -> None:
-    """Say that ranks of this node fall back to private memory, unless this process has given the same advice before."""
+    """Say that ranks of this node fall back to private memory, unless this process has given the
+    same advice before.
+    """
     if obstacle.advice not in _warned:
         _warned.add(obstacle.advice)
         log.notice(
@@ -84,16 +90,26 @@ def _lack_of_memory(transport: Transport, nbytes: int) -> Obstacle | None:
     available = transport.broadcast_object(free_memory.machine() if transport.rank == 0 else None)
     if available is None or nbytes <= available:
         return None
-    return Obstacle(f"only {in_bytes(available)} of memory is free", "ask for more memory, or start fewer ranks on a node")
+    return Obstacle(
+        f"only {in_bytes(available)} of memory is free",
+        "ask for more memory, or start fewer ranks on a node",
+    )
 
 
-def _reserved(transport: Transport, handle: int, bytes_per_rank: int) -> tuple[Array | None, Obstacle | None]:
-    """Reserve this rank's part, and map the file. Return the memory, and the lowest rank's obstacle. Collective."""
+def _reserved(
+    transport: Transport, handle: int, bytes_per_rank: int
+) -> tuple[Array | None, Obstacle | None]:
+    """Reserve this rank's part, and map the file.
+
+    Return the memory, and the lowest rank's obstacle. Collective.
+    """
     memory = None
     obstacle = None
     if handle < 0:
         advice = f"let the ranks of a node share /proc or a writable {FOLDER}, and check ulimit -n"
-        obstacle = Obstacle(f"rank {transport.ranks[transport.rank]} cannot open their common file", advice)
+        obstacle = Obstacle(
+            f"rank {transport.ranks[transport.rank]} cannot open their common file", advice
+        )
     else:
         try:
             os.ftruncate(handle, transport.size * bytes_per_rank)
@@ -108,9 +124,18 @@ def _obstacle_of(error: OSError, handle: int) -> Obstacle:
     room = os.fstatvfs(handle)
     if error.errno == errno.ENOSPC and room.f_blocks:
         reason = f"{FOLDER} has {in_bytes(room.f_blocks * room.f_frsize)} in all"
-        return Obstacle(reason, f"enlarge it, as by docker run --shm-size or mount -o remount,size=50% {FOLDER}")
-    limits = {errno.EMFILE: "ulimit -n", errno.EFBIG: "ulimit -f", errno.ENOMEM: "ulimit -v and the job's memory"}
-    return Obstacle(error.strerror or str(error), f"check {limits.get(error.errno or 0, 'the limits of the job, by ulimit -a')}")
+        return Obstacle(
+            reason, f"enlarge it, as by docker run --shm-size or mount -o remount,size=50% {FOLDER}"
+        )
+    limits = {
+        errno.EMFILE: "ulimit -n",
+        errno.EFBIG: "ulimit -f",
+        errno.ENOMEM: "ulimit -v and the job's memory",
+    }
+    return Obstacle(
+        error.strerror or str(error),
+        f"check {limits.get(error.errno or 0, 'the limits of the job, by ulimit -a')}",
+    )
 
 
 class _Mapping(mmap.mmap):
@@ -120,7 +145,9 @@ class _Mapping(mmap.mmap):
 
 
 def descriptor(memory: Array) -> int:
-    """Return the file descriptor that Python keeps open as long as this result of `shared` lives; -1 for other memory."""
+    """Return the file descriptor that Python keeps open as long as this result of `shared` lives;
+    -1 for other memory.
+    """
     mapped = getattr(memory.base, "obj", None)
     if isinstance(mapped, _Mapping) and os.path.isdir("/proc/self/fd"):
         for handle in map(int, reversed(os.listdir("/proc/self/fd"))):
@@ -139,11 +166,16 @@ def _mapped(transport: Transport, handle: int, bytes_per_rank: int) -> Array:
 
 
 def open_without_name(transport: Any) -> int:
-    """Return a descriptor of the same new file in FOLDER on all ranks, or -1 on ranks that cannot open it. Collective.
+    """Return a descriptor of the same new file in FOLDER on all ranks, or -1 on ranks that cannot
+    open it.
+
+    Collective.
 
     transport: anything with `rank` and `exchange`, which is called once.
     """
-    return _through_proc(transport.rank, _file_in_folder, lambda value: transport.exchange(value)[0])
+    return _through_proc(
+        transport.rank, _file_in_folder, lambda value: transport.exchange(value)[0]
+    )
 
 
 def _in_memory(transport: Transport) -> int:
@@ -158,7 +190,8 @@ def _file_in_folder() -> int:
 def _file_in_memory() -> int:
     try:
         handle = os.memfd_create("hpcai")
-    except (AttributeError, OSError):  # Python was built for an older system, or a sandbox forbids the call
+    except (AttributeError, OSError):
+        # Python was built for an older system, or a sandbox forbids the call
         return _file_in_folder()
     with contextlib.suppress(OSError):
         os.fchmod(handle, 0o600)
@@ -166,18 +199,28 @@ def _file_in_memory() -> int:
 
 
 def _through_proc(rank: int, create: Callable[[], int], broadcast: Callable[[Any], Any]) -> int:
-    """Have rank 0 create a file, and the other ranks open its descriptor. Return the descriptor, or -1."""
+    """Have rank 0 create a file, and the other ranks open its descriptor.
+
+    Return the descriptor, or -1.
+    """
     handle = _tried(create) if rank == 0 else -1
     try:
-        machine, pid, root_handle, *file = broadcast((boot_id(), os.getpid(), handle, *_file(handle)))
+        machine, pid, root_handle, *file = broadcast(
+            (boot_id(), os.getpid(), handle, *_file(handle))
+        )
     except BaseException:
         if handle >= 0:
             os.close(handle)
         raise
     if rank == 0 or root_handle < 0:
         return handle
-    own_handle = _tried(lambda: os.open(f"/proc/{pid}/fd/{root_handle}", os.O_RDWR)) if machine == boot_id() else -1
-    if own_handle >= 0 and _file(own_handle) != tuple(file):  # another process's file: rank 0 has a different /proc
+    own_handle = (
+        _tried(lambda: os.open(f"/proc/{pid}/fd/{root_handle}", os.O_RDWR))
+        if machine == boot_id()
+        else -1
+    )
+    if own_handle >= 0 and _file(own_handle) != tuple(file):
+        # another process's file: rank 0 has a different /proc
         os.close(own_handle)
         return -1
     return own_handle

@@ -1,10 +1,11 @@
 """Ranks of one node communicate through memory, without messages.
 
-Each rank folds its own chunk straight from all ranks' arrays and writes the result to all of them, between two barriers
-(kernels/cpu/node/). *Symmetric* arrays (`Communicator.symmetric_empty`) are in shared memory and are reduced in place. Other
-arrays are read and written in place by the kernel's cross-memory attach; if a site forbids that (or HPCAI_REACH=0), they
-are copied through small segments in shared memory. Values are always folded in the order of the ranks, so arrays of either kind
-and any length give the same bytes.
+Each rank folds its own chunk straight from all ranks' arrays and writes the result to all of them,
+between two barriers (kernels/cpu/node/). *Symmetric* arrays (`Communicator.symmetric_empty`) are in
+shared memory and are reduced in place. Other arrays are read and written in place by the kernel's
+cross-memory attach; if a site forbids that (or HPCAI_REACH=0), they are copied through small
+segments in shared memory. Values are always folded in the order of the ranks, so arrays of either
+kind and any length give the same bytes.
 """
 
 from __future__ import annotations
@@ -40,10 +41,24 @@ MOST_RANKS = 2048
 """The limit of ranks on a node: a segment has 64 bytes for each other rank."""
 
 IDLE_ROUNDS = 32
-"""The rounds of MPI progress that a long wait makes every 50 ms, for requests that the program may have started itself."""
+"""The rounds of MPI progress that a long wait makes every 50 ms, for requests that the program may
+have started itself.
+"""
 
-STATUSES = ("DONE", "MISMATCH", "STALLED", "NOT_HERE", "UNREACHED", "ABANDONED", "INTERRUPTED", "NESTED", "LINK_FAILED")
-DONE, MISMATCH, STALLED, NOT_HERE, UNREACHED, ABANDONED, INTERRUPTED, NESTED, LINK_FAILED = range(len(STATUSES))
+STATUSES = (
+    "DONE",
+    "MISMATCH",
+    "STALLED",
+    "NOT_HERE",
+    "UNREACHED",
+    "ABANDONED",
+    "INTERRUPTED",
+    "NESTED",
+    "LINK_FAILED",
+)
+DONE, MISMATCH, STALLED, NOT_HERE, UNREACHED, ABANDONED, INTERRUPTED, NESTED, LINK_FAILED = range(
+    len(STATUSES)
+)
 """How a native call ended (kernels/cpu/node/work.hpp)."""
 
 
@@ -51,17 +66,28 @@ class Node:
     """The shared memory of a communicator whose ranks are all on one node."""
 
     def __init__(self, transport: Transport, slots: Array):
-        """slots: shared memory with one slot per rank, for its barrier flags, its call's key and its segments."""
+        """slots: shared memory with one slot per rank, for its barrier flags, its call's key and
+        its segments.
+        """
         self.transport = transport
         self.slots = slots
         self.given_up = False
         crowded = max(launch().local_size, transport.size) > host.node_cores()
-        self.native = native.node(transport.rank, transport.size, slots, timeouts.timeout_s(), crowded)
-        this = weakref.proxy(self)  # in a cycle, a dropped communicator would keep its memory until the collector runs
-        self.pool = BlockPool(transport, partial(Node._allocate, this), partial(Node._give_back, this))
+        self.native = native.node(
+            transport.rank, transport.size, slots, timeouts.timeout_s(), crowded
+        )
+        # in a cycle, a dropped communicator would keep its memory until the collector runs
+        this = weakref.proxy(self)
+        self.pool = BlockPool(
+            transport, partial(Node._allocate, this), partial(Node._give_back, this)
+        )
         self.blocks = self.pool.blocks
         transport.on_failure(self.revoke)
-        tuned = (staging.limits(transport.size), barriers.plan(transport.size)) if transport.rank == 0 else None
+        tuned = (
+            (staging.limits(transport.size), barriers.plan(transport.size))
+            if transport.rank == 0
+            else None
+        )
         (limits, self.staged_by), (plan, self.planned_by) = transport.broadcast_object(tuned)
         own_setting = (host.boot_id(), host.namespace()), os.environ.get("HPCAI_REACH") != "0"
         settings = votes.distinct(transport, own_setting)  # also a barrier for the slots
@@ -72,13 +98,17 @@ class Node:
             same_pid_space and self.native.watch(),
             self.native.register_membarrier(),
         )
-        self.reaches, self.notices_ends, has_membarrier = map(all, zip(*votes.distinct(transport, abilities), strict=True))
+        self.reaches, self.notices_ends, has_membarrier = map(
+            all, zip(*votes.distinct(transport, abilities), strict=True)
+        )
         if may_attach and same_pid_space and not self.reaches and grant_attach_rights(transport):
             self.reaches = votes.all_true(transport, self.native.probe_attach())
         self.native.use_membarrier(has_membarrier)
         self.native.attaches = self.reaches
         counter = 0 if transport.under_way is None else transport.under_way.buffer_info()[0]
-        self.native.serve_python(threading.main_thread().ident, transport.under_way, counter, _progress_of(transport))
+        self.native.serve_python(
+            threading.main_thread().ident, transport.under_way, counter, _progress_of(transport)
+        )
         self.stage(limits)
         self.follow(plan)
 
@@ -99,14 +129,17 @@ class Node:
     @property
     def staged(self) -> staging.Limits:
         """For each collective, the size up to which ordinary arrays pass through shared segments."""
-        return staging.Limits(*self.native.staged_bytes[1:])  # the first of the native kinds moves no array
+        # the first of the native kinds moves no array
+        return staging.Limits(*self.native.staged_bytes[1:])
 
     def stage(self, limits: staging.Limits) -> None:
         """Set the staging limits, which must be equal on all ranks."""
         self.native.staged_bytes = [0, *limits]
 
     def empty(self, shape: int | Sequence[int], dtype: Any) -> Array | None:
-        """Return a symmetric array, or None if shared memory has run out. Collective: every rank makes the same array.
+        """Return a symmetric array, or None if shared memory has run out.
+
+        Collective: every rank makes the same array.
 
         Its memory returns to a pool when every rank has dropped the array and all its views.
         """
@@ -119,14 +152,20 @@ class Node:
         return flat[: count * dtype.itemsize].view(dtype).reshape(shape)
 
     def addresses(self, x: Array) -> list[int] | None:
-        """Return the address of each rank's part of the symmetric array (or slice) `x` in this process; None if `x` is not
-        symmetric.
+        """Return the address of each rank's part of the symmetric array (or slice) `x` in this
+        process; None if `x` is not symmetric.
         """
         location = self._locate(x)
-        return None if location is None else [location[0].memory.ctypes.data + start for start in location[1]]
+        return (
+            None
+            if location is None
+            else [location[0].memory.ctypes.data + start for start in location[1]]
+        )
 
     def parts(self, x: Array) -> list[Array] | None:
-        """Return each rank's part of the symmetric array (or contiguous slice) `x` as arrays; None if `x` is not symmetric."""
+        """Return each rank's part of the symmetric array (or contiguous slice) `x` as arrays; None
+        if `x` is not symmetric.
+        """
         location = self._locate(x)
         if location is None:
             return None
@@ -150,26 +189,31 @@ class Node:
         if status == UNREACHED:
             self.raise_if_unreached(call_name)
             raise HpcaiError(
-                f"{call_name}: the kernel denied access to another rank's memory during the call, so the array is undefined on "
-                "all ranks; set HPCAI_REACH=0 and start again"
+                f"{call_name}: the kernel denied access to another rank's memory during the call, "
+                "so the array is undefined on all ranks; set HPCAI_REACH=0 and start again"
             )
         self.raise_if_lost(call_name, list(range(self.transport.size)))
         first, reason = self.native.first_to_leave()
         raise (RankFailed if timeouts.policy.is_rank_failure else StallError)(
-            f"rank {self.transport.ranks[self.transport.rank]} cannot finish {call_name}: "
-            f"rank {self.transport.ranks[first]} has stopped waiting, "
-            f"since {'a signal handler raised an exception there' if reason == INTERRUPTED else 'its time limit passed'}"
+            f"rank {self.transport.ranks[self.transport.rank]} cannot finish {call_name}: rank "
+            f"{self.transport.ranks[first]} has stopped waiting, since "
+            f"{'a signal handler raised an exception there' if reason == INTERRUPTED else 'its time limit passed'}"
         )
 
     def raise_stall(self, call_name: str) -> None:
-        """Raise StallError, which names the ranks that have not arrived, or RankFailed if one of them has ended."""
+        """Raise StallError, which names the ranks that have not arrived, or RankFailed if one of
+        them has ended.
+        """
         self.raise_if_lost(call_name, self.native.missing())
         raise timeouts.stall_error(self.transport, call_name, self.native.missing)
 
     def raise_if_unreached(self, call_name: str) -> None:
-        """After a failed access to another rank's memory: raise RankFailed if the access failed because its process ended."""
+        """After a failed access to another rank's memory: raise RankFailed if the access failed
+        because its process ended.
+        """
         deadline = time.monotonic() + ENDING_S
-        while time.monotonic() < deadline:  # a process's memory vanishes shortly before the process ends
+        while time.monotonic() < deadline:
+            # a process's memory vanishes shortly before the process ends
             self.raise_if_lost(call_name, list(range(self.transport.size)))
             time.sleep(0.001)
 
@@ -179,11 +223,16 @@ class Node:
         self.native.revoke()
 
     def raise_if_lost(self, call_name: str, missing: list[int]) -> None:
-        """Raise RankFailed if the process of one of these ranks has ended, or if another rank has reported a rank failure."""
+        """Raise RankFailed if the process of one of these ranks has ended, or if another rank has
+        reported a rank failure.
+        """
         ended = [rank for rank in self.native.ended() if rank in missing]
         if ended or self.native.revoked:
             cause = f"rank {ended[0]} ended" if ended else "another rank failed"
-            raise RankFailed(f"{cause} while rank {self.transport.rank} waited in {call_name}{ulfm.GIVEN_UP * self.given_up}")
+            raise RankFailed(
+                f"{cause} while rank {self.transport.rank} waited in "
+                f"{call_name}{ulfm.GIVEN_UP * self.given_up}"
+            )
 
     def _allocate(self, number: int, stride: int) -> _SharedBlock | None:
         memory = self.transport.shared(stride)
@@ -200,7 +249,8 @@ class Node:
 def _progress_of(transport: Transport) -> Callable[[], None]:
     """Return `transport.progress`, without keeping the transport alive.
 
-    Without messages of hpcai in flight it is called seldom, so it repeats: a long message of the program needs many rounds.
+    Without messages of hpcai in flight it is called seldom, so it repeats: a long message of the
+    program needs many rounds.
     """
     method = weakref.WeakMethod(transport.progress)
     under_way = transport.under_way
@@ -221,10 +271,14 @@ class _SharedBlock(NamedTuple):
 
 
 class _ArrayOwner:
-    """Kept alive by a symmetric array and all its views; when it is collected, this rank has dropped the block."""
+    """Kept alive by a symmetric array and all its views; when it is collected, this rank has
+    dropped the block.
+    """
 
     def __init__(self, node: Node, number: int, block: _SharedBlock):
-        own_part = block.memory[node.transport.rank * block.stride : (node.transport.rank + 1) * block.stride]
+        own_part = block.memory[
+            node.transport.rank * block.stride : (node.transport.rank + 1) * block.stride
+        ]
         self.memory = block.memory
         self.__array_interface__ = own_part.__array_interface__
         node.pool.drop_with(self, number)
@@ -241,9 +295,12 @@ class _Part:
 def attach(transport: Transport) -> Node | None:
     """Return the Node of this transport's ranks, which are on one node. Collective.
 
-    Returns: None for one rank, for more than MOST_RANKS, without shared memory, without the kernels, and if HPCAI_NODE=0.
+    Returns: None for one rank, for more than MOST_RANKS, without shared memory, without the
+        kernels, and if HPCAI_NODE=0.
     """
-    if transport.size == 1 or not votes.all_true(transport, native.is_native() and os.environ.get("HPCAI_NODE") != "0"):
+    if transport.size == 1 or not votes.all_true(
+        transport, native.is_native() and os.environ.get("HPCAI_NODE") != "0"
+    ):
         return None
     if transport.size > MOST_RANKS:
         if transport.rank == 0:
@@ -259,16 +316,21 @@ _allowed_ancestors: set[int] = set()
 
 
 def grant_attach_rights(transport: Transport) -> bool:
-    """Let the ranks of `transport` attach to each other under Linux's Yama module; return whether all could. Collective.
+    """Let the ranks of `transport` attach to each other under Linux's Yama module; return whether
+    all could.
 
-    By default Yama lets only ancestors attach to a process. A process can name one other process, which may then attach with all
-    its descendants. Ranks name their nearest common ancestor, usually the launcher's daemon, so the user's processes outside the
-    job get no access.
+    Collective.
+
+    By default Yama lets only ancestors attach to a process. A process can name one other process,
+    which may then attach with all its descendants. Ranks name their nearest common ancestor,
+    usually the launcher's daemon, so the user's processes outside the job get no access.
     """
     own_lineage = host.ancestors(os.getpid())
     of_all = transport.allreduce_object(set(own_lineage), set.intersection)
     common = [pid for pid in own_lineage if pid in of_all]
     _allowed_ancestors.update(common[:1])
     # A new name replaces the earlier one, so the most distant ancestor serves all communicators.
-    granted = bool(common) and native.kernels().allow_attach([pid for pid in own_lineage if pid in _allowed_ancestors][-1])
+    granted = bool(common) and native.kernels().allow_attach(
+        [pid for pid in own_lineage if pid in _allowed_ancestors][-1]
+    )
     return votes.all_true(transport, granted)

@@ -1,4 +1,6 @@
-"""A pool of memory blocks that the ranks of a node allocate together, and reuse when all ranks have dropped them."""
+"""A pool of memory blocks that the ranks of a node allocate together, and reuse when all ranks have
+dropped them.
+"""
 
 from __future__ import annotations
 
@@ -30,10 +32,14 @@ class BlockPool(Generic[B]):
     """The blocks of one communicator, by their numbers, which are the same on all ranks."""
 
     def __init__(
-        self, transport: Transport, allocate: Callable[[int, int], B | None], give_back: Callable[[Sequence[int]], None]
+        self,
+        transport: Transport,
+        allocate: Callable[[int, int], B | None],
+        give_back: Callable[[Sequence[int]], None],
     ):
-        """allocate(number, stride): returns a new block, or None on all ranks. give_back(numbers): is called before blocks are
-        removed from the pool. Both are collective.
+        """allocate(number, stride): returns a new block, or None on all ranks.
+
+        give_back(numbers): is called before blocks are removed from the pool. Both are collective.
         """
         self._transport = transport
         self._new = allocate
@@ -43,7 +49,11 @@ class BlockPool(Generic[B]):
         self.allocations = 0
 
     def take(self, nbytes: int) -> tuple[int, B] | None:
-        """Return the number and a block with at least `nbytes` bytes per rank; None if memory has run out. Collective."""
+        """Return the number and a block with at least `nbytes` bytes per rank; None if memory has
+        run out.
+
+        Collective.
+        """
         stride = max(1, -(-nbytes // PAGE)) * PAGE
         number = self._reused(stride)
         if number is None:
@@ -59,11 +69,18 @@ class BlockPool(Generic[B]):
         weakref.finalize(owner, self.dropped.add, number)
 
     def _reused(self, stride: int) -> int | None:
-        """Return the number of a fitting block that all ranks have dropped, or None. Free the unused blocks beyond POOL_BYTES."""
+        """Return the number of a fitting block that all ranks have dropped, or None.
+
+        Free the unused blocks beyond POOL_BYTES.
+        """
         if not self.blocks:
             return None
         free = self._transport.allreduce_object(frozenset(self.dropped), frozenset.intersection)
-        fits = sorted((self.blocks[i].stride, i) for i in free if stride <= self.blocks[i].stride <= 2 * stride)
+        fits = sorted(
+            (self.blocks[i].stride, i)
+            for i in free
+            if stride <= self.blocks[i].stride <= 2 * stride
+        )
         chosen = fits[0][1] if fits else None
         pooled = 0
         surplus = []

@@ -1,8 +1,9 @@
-"""The limits up to which ordinary arrays of a node's ranks pass through shared segments, instead of by cross-memory attach.
+"""The limits up to which ordinary arrays of a node's ranks pass through shared segments, instead of
+by cross-memory attach.
 
-A copy through a segment that stays in the cache needs no system call; cross-memory attach moves each element once. Which is
-faster depends on the collective, the size and the processor. `python -m hpcai.doctor --tune` measures the limits; until then the
-defaults for the processor's vendor apply.
+A copy through a segment that stays in the cache needs no system call; cross-memory attach moves
+each element once. Which is faster depends on the collective, the size and the processor. `python -m
+hpcai.doctor --tune` measures the limits; until then the defaults for the processor's vendor apply.
 """
 
 from __future__ import annotations
@@ -29,21 +30,51 @@ class Limits(NamedTuple):
 
 
 FEW = 3
-"""Up to this many ranks a vendor's first set of limits applies. The second set was measured with 4 ranks on 2 cores."""
+"""Up to this many ranks a vendor's first set of limits applies.
+
+The second set was measured with 4 ranks on 2 cores.
+"""
 
 VENDOR_LIMITS = {
     "AuthenticAMD": (
-        Limits(allreduce=8 << 20, reduce_scatter=8 << 20, allgather=2 << 20, broadcast=2 << 20, alltoall=8 << 20),
-        Limits(allreduce=8 << 20, reduce_scatter=8 << 20, allgather=4 << 20, broadcast=512 << 10, alltoall=256 << 10),
+        Limits(
+            allreduce=8 << 20,
+            reduce_scatter=8 << 20,
+            allgather=2 << 20,
+            broadcast=2 << 20,
+            alltoall=8 << 20,
+        ),
+        Limits(
+            allreduce=8 << 20,
+            reduce_scatter=8 << 20,
+            allgather=4 << 20,
+            broadcast=512 << 10,
+            alltoall=256 << 10,
+        ),
     ),
     "GenuineIntel": (
-        Limits(allreduce=256 << 10, reduce_scatter=256 << 10, allgather=256 << 10, broadcast=32 << 10, alltoall=128 << 10),
-        Limits(allreduce=128 << 10, reduce_scatter=256 << 10, allgather=256 << 10, broadcast=32 << 10, alltoall=128 << 10),
+        Limits(
+            allreduce=256 << 10,
+            reduce_scatter=256 << 10,
+            allgather=256 << 10,
+            broadcast=32 << 10,
+            alltoall=128 << 10,
+        ),
+        Limits(
+            allreduce=128 << 10,
+            reduce_scatter=256 << 10,
+            allgather=256 << 10,
+            broadcast=32 << 10,
+            alltoall=128 << 10,
+        ),
     ),
 }
 """The untuned limits of each vendor, for few ranks and for more."""
 
-DEFAULT_LIMITS = (Limits(1 << 20, 1 << 20, 256 << 10, 128 << 10, 512 << 10), VENDOR_LIMITS["GenuineIntel"][1])
+DEFAULT_LIMITS = (
+    Limits(1 << 20, 1 << 20, 256 << 10, 128 << 10, 512 << 10),
+    VENDOR_LIMITS["GenuineIntel"][1],
+)
 
 
 def key(ranks: int) -> str:
@@ -66,7 +97,8 @@ def uniform_limits(nbytes: int) -> Limits:
 
 
 def best_limit(sizes: Sequence[int], staged: Sequence[float], reached: Sequence[float]) -> int:
-    """Return the limit with the least sum of relative times, from the seconds of both ways at each size.
+    """Return the limit with the least sum of relative times, from the seconds of both ways at each
+    size.
 
     >>> best_limit([1, 2, 4], staged=[1.0, 3.0, 8.0], reached=[2.0, 3.1, 6.0])
     2
@@ -74,15 +106,22 @@ def best_limit(sizes: Sequence[int], staged: Sequence[float], reached: Sequence[
     costs = []
     for count in range(len(sizes) + 1):
         times = [*staged[:count], *reached[count:]]
-        costs.append(sum(time / min(pair) for time, *pair in zip(times, staged, reached, strict=True)))
+        costs.append(
+            sum(time / min(pair) for time, *pair in zip(times, staged, reached, strict=True))
+        )
     chosen = costs.index(min(costs))
     return sizes[chosen - 1] if chosen else 0
 
 
 def save(tuned: Limits, ranks: int) -> str:
-    """Add or replace the limits of this machine in the cache; returns the file's path. Raises: OSError."""
+    """Add or replace the limits of this machine in the cache; returns the file's path.
+
+    Raises: OSError.
+    """
     entries = _read() | {key(ranks): tuned}
-    return str(tuning_cache.write(FILE, {name: limits._asdict() for name, limits in entries.items()}))
+    return str(
+        tuning_cache.write(FILE, {name: limits._asdict() for name, limits in entries.items()})
+    )
 
 
 def _read() -> dict[str, Limits]:

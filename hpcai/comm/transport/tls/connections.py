@@ -1,11 +1,14 @@
-"""The TLS connections between two processes. Each carries messages one way, and its sender dials it at the first message.
+"""The TLS connections between two processes.
 
-OpenSSL does the handshake, and refuses every record that was changed, cut, replayed or reordered. Within TLS a message is a
-header and its bytes. The receiver answers with numbers: WELCOME once it has accepted the sender's certificate, and a long
-message's number once a receive has taken that message. A long send completes only then, which bounds the receiver's memory.
+Each carries messages one way, and its sender dials it at the first message.
 
-A connection that has carried a message is never replaced, since messages could get lost unnoticed. The exception is an orderly
-renewal, which limits the bytes under one key. No call here blocks.
+OpenSSL does the handshake, and refuses every record that was changed, cut, replayed or reordered.
+Within TLS a message is a header and its bytes. The receiver answers with numbers: WELCOME once it
+has accepted the sender's certificate, and a long message's number once a receive has taken that
+message. A long send completes only then, which bounds the receiver's memory.
+
+A connection that has carried a message is never replaced, since messages could get lost unnoticed.
+The exception is an orderly renewal, which limits the bytes under one key. No call here blocks.
 """
 
 from __future__ import annotations
@@ -29,21 +32,28 @@ HEADER, ANSWER = struct.Struct("<16sqqq"), struct.Struct("<q")
 """A message's context, tag, length and number; a receiver's answer."""
 
 WELCOME, RENEW = -1, -2
-"""The first answer on a connection; the number of the last header on a connection, and the answer to that header."""
+"""The first answer on a connection; the number of the last header on a connection, and the answer
+to that header.
+"""
 
 EAGER_BYTES = 64 << 10
 """A message up to this length is complete when it is sent."""
 
 RECORD_BYTES, TURN_BYTES = 16 << 10, 256 << 10
-"""The payload of a TLS record; the bytes that a connection moves before other connections have their turn."""
+"""The payload of a TLS record; the bytes that a connection moves before other connections have
+their turn.
+"""
 
 RENEWAL_BYTES, MESSAGE_OVERHEAD = 1 << 37, 1 << 10
-"""A connection is renewed after this many bytes, counting each message longer by MESSAGE_OVERHEAD. RFC 8446, section 5.5, allows
-AES-GCM 2**24.5 full records under one key, which is 2**38.5 bytes.
+"""A connection is renewed after this many bytes, counting each message longer by MESSAGE_OVERHEAD.
+
+RFC 8446, section 5.5, allows AES-GCM 2**24.5 full records under one key, which is 2**38.5 bytes.
 """
 
 CONNECT_S, ROUNDS, KEPT_ALIVE_S = 2.5, 3, 60
-"""The timeout of a connect; how often each address is tried; the idle time before keep-alive packets, for firewalls."""
+"""The timeout of a connect; how often each address is tried; the idle time before keep-alive
+packets, for firewalls.
+"""
 
 BLOCKED = (ssl.SSLWantReadError, ssl.SSLWantWriteError)
 ENDED = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError)
@@ -92,14 +102,18 @@ class TlsConnection:
         try:
             tls.do_handshake()
         except BLOCKED as blocked:
-            self.owner.watch(self, select.EPOLLIN if isinstance(blocked, ssl.SSLWantReadError) else select.EPOLLOUT)
+            self.owner.watch(
+                self,
+                select.EPOLLIN if isinstance(blocked, ssl.SSLWantReadError) else select.EPOLLOUT,
+            )
             return False
         return True
 
     def _fail(self, error: OSError) -> None:
         """Report the error of a connection that has carried messages."""
         if isinstance(error, ssl.SSLError) and not isinstance(error, ENDED):
-            self.owner.watch(self, 0)  # the socket stays open, so that the peer gets OpenSSL's alert and not a reset
+            # the socket stays open, so that the peer gets OpenSSL's alert and not a reset
+            self.owner.watch(self, 0)
             self.owner.refuse(self.peer, error)
         else:
             self.close()
@@ -109,7 +123,8 @@ class TlsConnection:
 class Outgoing(TlsConnection):
     """The connection that carries this process's messages to a peer.
 
-    queue: the sends that have not begun. pieces: the unsent bytes of `sending`. unanswered: long sends by their numbers.
+    queue: the sends that have not begun. pieces: the unsent bytes of `sending`. unanswered: long
+    sends by their numbers.
     """
 
     def __init__(self, owner: ConnectionOwner, peer: str, addresses: Sequence[tuple[str, int]]):
@@ -146,14 +161,21 @@ class Outgoing(TlsConnection):
             except OSError as error:
                 self.close()
                 if error.errno in (errno.EMFILE, errno.ENFILE):
-                    self.owner.lose(self.peer, "encryption needs two open files for each peer; raise the limit with ulimit -n")
+                    self.owner.lose(
+                        self.peer,
+                        "encryption needs two open files for each peer; raise the limit with "
+                        "ulimit -n",
+                    )
                     return
                 problem = self._at_address(error)
                 continue
             self.deadline = time.monotonic() + CONNECT_S
             self.owner.watch(self, select.EPOLLOUT)
             return
-        self.owner.lose(self.peer, f"there is no connection ({problem}); ranks must reach each other's TCP ports")
+        self.owner.lose(
+            self.peer,
+            f"there is no connection ({problem}); ranks must reach each other's TCP ports",
+        )
 
     def _at_address(self, error: OSError) -> str:
         return f"{self.address[0]}:{self.address[1]}: {_reason(error)}"
@@ -170,11 +192,21 @@ class Outgoing(TlsConnection):
             self.advance(select.EPOLLOUT)
 
     def cancel(self, context: bytes) -> None:
-        """Stop reading the arrays of a context's sends. A message that has begun is completed from a copy."""
+        """Stop reading the arrays of a context's sends.
+
+        A message that has begun is completed from a copy.
+        """
         self.queue = deque(parcel for parcel in self.queue if parcel.label[0] != context)
-        self.unanswered = {number: parcel for number, parcel in self.unanswered.items() if parcel.label[0] != context}
+        self.unanswered = {
+            number: parcel
+            for number, parcel in self.unanswered.items()
+            if parcel.label[0] != context
+        }
         if self.sending is not None and self.sending.label[0] == context:
-            self.sending, self.pieces = None, deque(memoryview(bytes(piece)) for piece in self.pieces)
+            self.sending, self.pieces = (
+                None,
+                deque(memoryview(bytes(piece)) for piece in self.pieces),
+            )
 
     def advance(self, events: int) -> None:
         """Continue to connect, or read answers and write messages."""
@@ -186,7 +218,9 @@ class Outgoing(TlsConnection):
             if events != select.EPOLLOUT or not self.welcomed:
                 self._read_answers(tls)
             if self.socket is tls:  # else the connection was renewed
-                self.owner.watch(self, select.EPOLLIN | select.EPOLLOUT * (self.welcomed and self._write(tls)))
+                self.owner.watch(
+                    self, select.EPOLLIN | select.EPOLLOUT * (self.welcomed and self._write(tls))
+                )
         except OSError as error:
             if self.welcomed:
                 self._fail(error)
@@ -200,7 +234,9 @@ class Outgoing(TlsConnection):
             if code := self.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
                 raise OSError(code, os.strerror(code))
             self.owner.watch(self, 0)
-            self.socket = self.owner.own.client.wrap_socket(self.socket, do_handshake_on_connect=False)
+            self.socket = self.owner.own.client.wrap_socket(
+                self.socket, do_handshake_on_connect=False
+            )
             self.deadline = 0.0
         if not self._shake_hands(self.socket):
             return False
@@ -220,7 +256,9 @@ class Outgoing(TlsConnection):
                         self._begin()
                         return
                     self.welcomed = True
-                    if (parcel := self.unanswered.pop(number, None)) is not None and parcel is not self.sending:
+                    if (
+                        parcel := self.unanswered.pop(number, None)
+                    ) is not None and parcel is not self.sending:
                         parcel.finish()
             _raise_closed()
 
@@ -231,7 +269,8 @@ class Outgoing(TlsConnection):
             if budget <= 0:
                 return True
             try:
-                count = _write_corked(tls, self.pieces[0][:TURN_BYTES])  # after BLOCKED, OpenSSL needs the same bytes again
+                # after BLOCKED, OpenSSL needs the same bytes again
+                count = _write_corked(tls, self.pieces[0][:TURN_BYTES])
             except BLOCKED:
                 return True
             budget -= count
@@ -259,23 +298,33 @@ class Outgoing(TlsConnection):
             self.number = self.sending_number = self.number + 1
             self.unanswered[self.number] = parcel
         inline = RECORD_BYTES - HEADER.size
-        self.pieces.append(memoryview(HEADER.pack(*parcel.label, parcel.nbytes, self.sending_number) + parcel.memory[:inline]))
+        self.pieces.append(
+            memoryview(
+                HEADER.pack(*parcel.label, parcel.nbytes, self.sending_number)
+                + parcel.memory[:inline]
+            )
+        )
         if parcel.nbytes > inline:
             self.pieces.append(parcel.memory[inline:])
         return True
 
 
 class Incoming(TlsConnection):
-    """A connection that another process has dialed. `peer` is empty until that process has proved its name.
+    """A connection that another process has dialed.
 
-    unsent: the answers that this connection has begun to write. carries: whether its end may have cost a message.
+    `peer` is empty until that process has proved its name.
+
+    unsent: the answers that this connection has begun to write. carries: whether its end may have
+    cost a message.
     """
 
     def __init__(self, owner: ConnectionOwner, accepted: socket.socket):
         """Raises: OSError."""
         super().__init__(owner)
         _configure(accepted)
-        self.socket = owner.own.server.wrap_socket(accepted, server_side=True, do_handshake_on_connect=False)
+        self.socket = owner.own.server.wrap_socket(
+            accepted, server_side=True, do_handshake_on_connect=False
+        )
         self.header = memoryview(bytearray(HEADER.size))
         self.filled = 0
         self.unsent = ANSWER.pack(WELCOME)
@@ -296,7 +345,9 @@ class Incoming(TlsConnection):
                 self._read(tls)
             self.owner.watch(self, select.EPOLLIN | select.EPOLLOUT * self._answer(tls))
         except OSError as error:
-            if self.carries or (self.peer and isinstance(error, ssl.SSLError) and not isinstance(error, ENDED)):
+            if self.carries or (
+                self.peer and isinstance(error, ssl.SSLError) and not isinstance(error, ENDED)
+            ):
                 self._fail(error)
             else:  # a stranger, a renewal, or a peer that dials again
                 self.close()
@@ -307,19 +358,26 @@ class Incoming(TlsConnection):
             self.message.divert()
 
     def _read(self, tls: ssl.SSLSocket) -> None:
-        """Read about TURN_BYTES, and all that OpenSSL has decrypted, since the socket reports no event for those bytes."""
+        """Read about TURN_BYTES, and all that OpenSSL has decrypted, since the socket reports no
+        event for those bytes.
+        """
         budget = TURN_BYTES
         read = cast("Callable[[int, memoryview], int]", tls.read)
         with contextlib.suppress(*BLOCKED):
             while budget > 0 or tls.pending():
                 if self.message is None:
-                    self._after_header(read(HEADER.size - self.filled, self.header[self.filled :]) or _raise_closed())
+                    self._after_header(
+                        read(HEADER.size - self.filled, self.header[self.filled :])
+                        or _raise_closed()
+                    )
                     budget -= RECORD_BYTES
                 if (message := self.message) is not None:
                     begin, memory, nbytes = message.filled, message.memory, message.nbytes
                     stop = min(nbytes, begin + max(budget, 1))
                     while (at := message.filled) < stop:  # a record at a time
-                        message.filled += read(min(RECORD_BYTES, nbytes - at), memory[at:]) or _raise_closed()
+                        message.filled += (
+                            read(min(RECORD_BYTES, nbytes - at), memory[at:]) or _raise_closed()
+                        )
                     budget -= at - begin
                     if message.finish_if_whole():
                         self.message = None
@@ -339,7 +397,10 @@ class Incoming(TlsConnection):
         self.owner.matcher.announce(self.message)
 
     def _answer(self, tls: ssl.SSLSocket) -> bool:
-        """Write answers, and return whether some are left. During a renewal new answers wait for the next connection."""
+        """Write answers, and return whether some are left.
+
+        During a renewal new answers wait for the next connection.
+        """
         if self.carries and self.peer in self.owner.answers:
             self.unsent += self.owner.answers.pop(self.peer)
         if self.unsent:
@@ -356,7 +417,10 @@ def _configure(connection: socket.socket) -> None:
 
 
 def _write_corked(tls: ssl.SSLSocket, piece: memoryview) -> int:
-    """Write a piece, and return the count. OpenSSL writes record by record; the cork lets TCP send them in large packets."""
+    """Write a piece, and return the count.
+
+    OpenSSL writes record by record; the cork lets TCP send them in large packets.
+    """
     if len(piece) <= RECORD_BYTES:
         return tls.write(piece)
     tls.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)

@@ -1,4 +1,6 @@
-"""Pairs arriving messages with receives, by MPI's rules: in order for each sender, communicator and tag."""
+"""Pairs arriving messages with receives, by MPI's rules: in order for each sender, communicator and
+tag.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +19,10 @@ NOTHING = memoryview(bytearray())
 class Parcel:
     """A send or a receive.
 
-    memory: its bytes, until it is complete. peer: the other process's name; None while a receive takes any sender.
-    nbytes: the message's length. If it exceeds a receive's memory, the receive completes without the bytes.
+    memory: its bytes, until it is complete. peer: the other process's name; None while a receive
+    takes any sender.
+    nbytes: the message's length. If it exceeds a receive's memory, the receive completes without
+    the bytes.
     """
 
     __slots__ = ("complete", "label", "memory", "nbytes", "peer")
@@ -39,7 +43,8 @@ class Parcel:
 class InboundMessage:
     """A message whose header has arrived.
 
-    number: by which the sender wants to hear that a receive has taken the message; 0: it does not. filled: the bytes so far.
+    number: by which the sender wants to hear that a receive has taken the message; 0: it does not.
+    filled: the bytes so far.
     """
 
     __slots__ = ("filled", "label", "memory", "nbytes", "number", "peer", "receive")
@@ -71,7 +76,8 @@ T = TypeVar("T", Parcel, InboundMessage)
 class Matcher:
     """The receives that wait for messages, and the messages that wait for receives.
 
-    acknowledge(peer, number): tells a sender that its message has a receive. closed: the contexts whose messages are dropped.
+    acknowledge(peer, number): tells a sender that its message has a receive. closed: the contexts
+    whose messages are dropped.
     """
 
     def __init__(self, acknowledge: Callable[[str, int], None]):
@@ -89,7 +95,9 @@ class Matcher:
             message.finish_if_whole()
 
     def announce(self, message: InboundMessage) -> None:
-        """Give a message the memory for its bytes: that of the first receive that takes it, else its own."""
+        """Give a message the memory for its bytes: that of the first receive that takes it, else
+        its own.
+        """
         if (receive := _take(self.posted, message.label, message.peer)) is not None:
             self._pair(message, receive)
             return

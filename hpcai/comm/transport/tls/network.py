@@ -1,7 +1,9 @@
-"""A process's end of an encrypted job: its listener and its connections, which all its communicators share.
+"""A process's end of an encrypted job: its listener and its connections, which all its
+communicators share.
 
-A thread that waits for a message moves the bytes itself. While no thread waits, a background thread does, so that peers can
-connect and messages move during a computation. Connections belong to processes, so they outlast a renumbering of the ranks.
+A thread that waits for a message moves the bytes itself. While no thread waits, a background thread
+does, so that peers can connect and messages move during a computation. Connections belong to
+processes, so they outlast a renumbering of the ranks.
 """
 
 from __future__ import annotations
@@ -23,19 +25,30 @@ from hpcai.core.text import one_line
 from hpcai.errors import HpcaiError, IntegrityError, UsageError
 
 STRANGERS = 256
-"""The most connections whose peers have not proved their names yet. A further one replaces the oldest, whose peer dials again."""
+"""The most connections whose peers have not proved their names yet.
+
+A further one replaces the oldest, whose peer dials again.
+"""
 
 HANDOVER_S, IDLE_S = 0.002, 0.1
-"""The background thread rests this long after another thread has moved bytes; the longest time that it sleeps."""
+"""The background thread rests this long after another thread has moved bytes; the longest time that
+it sleeps.
+"""
 
 FLUSH_S = 5.0
 """How long an ending process tries to send its remaining messages."""
 
-CLOSED = (UsageError, "a message in a forked child, or after the end of the program, which has no encrypted connections")
+CLOSED = (
+    UsageError,
+    "a message in a forked child, or after the end of the program, which has no encrypted "
+    "connections",
+)
 
 
 class PeerAddress(NamedTuple):
-    """A process of the job: its description for error messages, and the IPv4 addresses and ports at which to try it."""
+    """A process of the job: its description for error messages, and the IPv4 addresses and ports at
+    which to try it.
+    """
 
     description: str
     endpoints: Sequence[tuple[str, int]]
@@ -44,8 +57,10 @@ class PeerAddress(NamedTuple):
 class TlsNetwork:
     """The connections of one process.
 
-    peers: the known processes by name. lost: for each peer whose connection has ended, the time and the reason.
-    failure: the class and text of the error that every later request raises. moved: counts events, as a sign of progress.
+    peers: the known processes by name. lost: for each peer whose connection has ended, the time and
+    the reason.
+    failure: the class and text of the error that every later request raises. moved: counts events,
+    as a sign of progress.
     """
 
     def __init__(self, own: identity.Identity, listener: socket.socket):
@@ -71,7 +86,9 @@ class TlsNetwork:
         self._closed = False
         listener.setblocking(False)
         self._poller.register(listener, select.EPOLLIN)
-        self._thread = threading.Thread(target=self._serve, daemon=True, name="hpcai watch connections")
+        self._thread = threading.Thread(
+            target=self._serve, daemon=True, name="hpcai watch connections"
+        )
         self._thread.start()
 
     # For requests.
@@ -95,7 +112,10 @@ class TlsNetwork:
         self._polled_at = time.monotonic()
 
     def cancel(self, context: bytes) -> None:
-        """End the messages of a context for good. Afterwards their arrays are neither read nor written."""
+        """End the messages of a context for good.
+
+        Afterwards their arrays are neither read nor written.
+        """
 
         def cancel_all() -> None:
             self.matcher.close(context)
@@ -108,10 +128,17 @@ class TlsNetwork:
 
     def describe(self, peer: str) -> str:
         """Return a process's description for an error message."""
-        return self.peers[peer].description if peer in self.peers else "a process that is no rank of this job"
+        return (
+            self.peers[peer].description
+            if peer in self.peers
+            else "a process that is no rank of this job"
+        )
 
     def end(self) -> None:
-        """Send the remaining messages, and end the background thread. The kernel closes the sockets when the process ends."""
+        """Send the remaining messages, and end the background thread.
+
+        The kernel closes the sockets when the process ends.
+        """
         deadline = time.monotonic() + FLUSH_S
         while self.failure is None and time.monotonic() < deadline and self._has_unsent():
             self.poll(HANDOVER_S)
@@ -122,9 +149,15 @@ class TlsNetwork:
             self._thread.join(1.0)
 
     def abandon(self) -> None:
-        """Close this process's descriptors, as a forked child must: it would otherwise hide its parent's end from the peers."""
+        """Close this process's descriptors, as a forked child must: it would otherwise hide its
+        parent's end from the peers.
+        """
         self._closed, self.failure = True, self.failure or CLOSED
-        for connection in [*self._watched.values(), *self.outgoing.values(), *self.incoming.values()]:
+        for connection in [
+            *self._watched.values(),
+            *self.outgoing.values(),
+            *self.incoming.values(),
+        ]:
             if connection.socket is not None:
                 connection.socket.close()
         self.listener.close()
@@ -157,17 +190,23 @@ class TlsNetwork:
         reason = (error.reason or "no reason").lower().replace("_", " ")
         self.failure = self.failure or (
             IntegrityError,
-            f"a message between {self.describe(self.own.name)} and {self.describe(peer)} was refused: it was changed, cut, "
-            f"replayed or reordered on its way (TLS: {reason}); check the network between these hosts",
+            f"a message between {self.describe(self.own.name)} and {self.describe(peer)} was "
+            f"refused: it was changed, cut, replayed or reordered on its way (TLS: {reason}); "
+            "check the network between these hosts",
         )
 
     # The work.
 
     def _locked(self, work: Callable[..., None], *arguments: object) -> None:
-        """Call `work` with the lock. An exception, as from a signal handler, may leave a stream half-way, so it is final."""
+        """Call `work` with the lock.
+
+        An exception, as from a signal handler, may leave a stream half-way, so it is final.
+        """
         with self._lock:
             if self._inside:
-                raise UsageError("a message was started or awaited within another one, as from a signal handler")
+                raise UsageError(
+                    "a message was started or awaited within another one, as from a signal handler"
+                )
             if self.failure is not None:
                 return
             try:
@@ -178,7 +217,10 @@ class TlsNetwork:
                         connection.advance(select.EPOLLOUT)
             except BaseException as error:
                 cause = f"{type(error).__name__}: {one_line(error)}"
-                self.failure = HpcaiError, f"the encrypted connections of this rank were interrupted half-way ({cause})"
+                self.failure = (
+                    HpcaiError,
+                    f"the encrypted connections of this rank were interrupted half-way ({cause})",
+                )
                 raise
             finally:
                 self._inside = False
@@ -186,7 +228,9 @@ class TlsNetwork:
     def _send(self, parcel: Parcel) -> None:
         assert parcel.peer is not None
         if parcel.peer not in self.outgoing:
-            self.outgoing[parcel.peer] = Outgoing(self, parcel.peer, self.peers[parcel.peer].endpoints)
+            self.outgoing[parcel.peer] = Outgoing(
+                self, parcel.peer, self.peers[parcel.peer].endpoints
+            )
         self.outgoing[parcel.peer].send(parcel)
 
     def _acknowledge(self, peer: str, number: int) -> None:
@@ -194,10 +238,15 @@ class TlsNetwork:
         self._to_answer.add(peer)
 
     def _has_unsent(self) -> bool:
-        return any((link.queue or link.pieces) and link.events for link in list(self.outgoing.values()))
+        return any(
+            (link.queue or link.pieces) and link.events for link in list(self.outgoing.values())
+        )
 
     def _advance(self) -> None:
-        ready = [(self._watched.get(descriptor), events) for descriptor, events in self._poller.poll(0, 64)]
+        ready = [
+            (self._watched.get(descriptor), events)
+            for descriptor, events in self._poller.poll(0, 64)
+        ]
         for connection, events in ready:
             if connection is None:
                 self._accept()
@@ -210,7 +259,9 @@ class TlsNetwork:
                 outgoing.expire(now)
 
     def _accept(self) -> None:
-        self._strangers = [stranger for stranger in self._strangers if not stranger.peer and stranger.events]
+        self._strangers = [
+            stranger for stranger in self._strangers if not stranger.peer and stranger.events
+        ]
         if len(self._strangers) >= STRANGERS:
             self._strangers.pop(0).close()
         try:
@@ -220,7 +271,10 @@ class TlsNetwork:
             if error.errno in (errno.EMFILE, errno.ENFILE) and self._strangers:
                 self._strangers.pop(0).close()
             elif error.errno in (errno.EMFILE, errno.ENFILE):
-                self.failure = HpcaiError, "encryption needs two open files for each peer; raise the limit with ulimit -n"
+                self.failure = (
+                    HpcaiError,
+                    "encryption needs two open files for each peer; raise the limit with ulimit -n",
+                )
 
     def _serve(self) -> None:
         with contextlib.suppress(Exception):  # `failure` has the error

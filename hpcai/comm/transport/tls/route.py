@@ -1,8 +1,10 @@
-"""Routes: the processes behind the ranks of an encrypted communicator, and the requests for messages between them.
+"""Routes: the processes behind the ranks of an encrypted communicator, and the requests for
+messages between them.
 
-The first route needs MPI once, for the processes' names and addresses. Each record is signed with the job's key. The hash of all
-records is the route's context, which every message carries, so ranks that were shown different records exchange nothing. The
-routes of splits, groups and survivors derive from the first route without a message.
+The first route needs MPI once, for the processes' names and addresses. Each record is signed with
+the job's key. The hash of all records is the route's context, which every message carries, so ranks
+that were shown different records exchange nothing. The routes of splits, groups and survivors
+derive from the first route without a message.
 """
 
 from __future__ import annotations
@@ -31,17 +33,28 @@ from hpcai.comm.transport.tls.network import STRANGERS, PeerAddress, TlsNetwork
 from hpcai.comm.watchdog import stacks, timeouts
 from hpcai.core.text import counted, printable
 from hpcai.core.xp import Array
-from hpcai.errors import HpcaiError, IntegrityError, LaunchError, RankFailed, RankMismatch, UsageError
+from hpcai.errors import (
+    HpcaiError,
+    IntegrityError,
+    LaunchError,
+    RankFailed,
+    RankMismatch,
+    UsageError,
+)
 
 RECORD_BYTES, ADDRESSES, BACKLOG = 2048, 16, 4096
 """The length of a process's record; the most addresses in it; the listener's backlog."""
 
 SPIN_S, SLEEP_S = 0.0002, 0.001
-"""A wait polls for SPIN_S after the last progress. Then it sleeps until bytes can move, SLEEP_S at a time."""
+"""A wait polls for SPIN_S after the last progress.
+
+Then it sleeps until bytes can move, SLEEP_S at a time.
+"""
 
 ENDING_S, CONFIRMATION_S = 1.0, 20.0
-"""After a connection has ended: how long to wait for the job's abort, since the peer may have reported the reason; and how long,
-if ranks survive failures, for MPI to confirm that the peer has failed.
+"""After a connection has ended: how long to wait for the job's abort, since the peer may have
+reported the reason; and how long, if ranks survive failures, for MPI to confirm that the peer has
+failed.
 """
 
 PROBING_TAG = 31996
@@ -49,7 +62,9 @@ PROBING_TAG = 31996
 
 
 class Route:
-    """The names of the processes of an MPI communicator, in rank order, and the context that marks its messages."""
+    """The names of the processes of an MPI communicator, in rank order, and the context that marks
+    its messages.
+    """
 
     def __init__(self, network: TlsNetwork, names: Sequence[str], context: bytes):
         self.network = network
@@ -61,12 +76,21 @@ class Route:
         """Return a new route of these ranks. They all call it, equally often for each purpose."""
         key = _hash(self.context, repr((purpose, list(members))).encode())
         self._derived[key] += 1
-        return Route(self.network, [self.names[rank] for rank in members], _hash(key, b"%d" % self._derived[key]))
+        return Route(
+            self.network,
+            [self.names[rank] for rank in members],
+            _hash(key, b"%d" % self._derived[key]),
+        )
 
     def require_position(self, rank: int, size: int) -> None:
-        """Raise IntegrityError unless MPI, whose messages nobody authenticates, gives this process its place in the route."""
+        """Raise IntegrityError unless MPI, whose messages nobody authenticates, gives this process
+        its place in the route.
+        """
         if size != len(self.names) or self.names[rank] != self.network.own.name:
-            raise IntegrityError(f"MPI made {self.network.describe(self.network.own.name)} a member of another group than agreed")
+            raise IntegrityError(
+                f"MPI made {self.network.describe(self.network.own.name)} a member of another "
+                "group than agreed"
+            )
 
     def close(self) -> None:
         """End all requests of this route with RankFailed, now and later."""
@@ -74,10 +98,18 @@ class Route:
 
 
 class TlsRequest:
-    """A send or receive over a route. watchdog/stacks.py reads `transport`, `activity` and `key` of a wait."""
+    """A send or receive over a route.
 
-    def __init__(self, transport: Any, x: Array, peer: int | None, tag: int, activity: str, receives: bool):
-        """transport: an MpiTransport with a route. peer: a rank of the transport; None receives from any rank."""
+    watchdog/stacks.py reads `transport`, `activity` and `key` of a wait.
+    """
+
+    def __init__(
+        self, transport: Any, x: Array, peer: int | None, tag: int, activity: str, receives: bool
+    ):
+        """transport: an MpiTransport with a route.
+
+        peer: a rank of the transport; None receives from any rank.
+        """
         self.transport = transport
         self.activity = activity
         self._ended = False
@@ -105,14 +137,18 @@ class TlsRequest:
         return self.transport.members.index(self._route.names.index(self._parcel.peer))
 
     def done(self) -> bool:
-        """Move the bytes that can move without waiting, and return whether the request is complete. Raises: as `wait`."""
+        """Move the bytes that can move without waiting, and return whether the request is complete.
+
+        Raises: as `wait`.
+        """
         return self._advance(0.0)
 
     @stacks.waits
     def wait(self) -> None:
         """Move bytes until the request is complete.
 
-        Raises: IntegrityError; RankFailed; RankMismatch (the message is too long); StallError if no byte moves until the timeout.
+        Raises: IntegrityError; RankFailed; RankMismatch (the message is too long); StallError if no
+            byte moves until the timeout.
         """
         if self._advance(0.0):
             return
@@ -120,7 +156,9 @@ class TlsRequest:
         moved = self._network.moved
         with timeouts.TimedWait(transport, for_late=self.activity == AGREEMENT) as wait:
             waited = 0.0
-            while not self._advance(0.0 if waited < SPIN_S and not background.computing else SLEEP_S):
+            while not self._advance(
+                0.0 if waited < SPIN_S and not background.computing else SLEEP_S
+            ):
                 if transport.expected:
                     start_expected(transport.expected)
                 if self._network.moved == moved and waited < SPIN_S:
@@ -132,11 +170,17 @@ class TlsRequest:
                     raise timeouts.stall_error(transport, self.activity, transport.missing)
 
     def _is_moving(self) -> bool:
-        """Return whether a connection with the peer is within a message. Other traffic must not keep a stalled wait alive."""
+        """Return whether a connection with the peer is within a message.
+
+        Other traffic must not keep a stalled wait alive.
+        """
         peer = self._parcel.peer or ""
         incoming = self._network.incoming.get(peer)
         outgoing = self._network.outgoing.get(peer)
-        return bool((incoming is not None and incoming.message) or (outgoing is not None and outgoing.pieces))
+        return bool(
+            (incoming is not None and incoming.message)
+            or (outgoing is not None and outgoing.pieces)
+        )
 
     def _advance(self, wait_s: float) -> bool:
         if self._ended:
@@ -150,7 +194,10 @@ class TlsRequest:
         self._ended = True
         self.transport.under_way[0] -= 1
         if self._parcel.nbytes > self._nbytes:
-            raise RankMismatch(f"rank {self._rank} receives {counted(self._nbytes, 'byte')}, but a longer message came")
+            raise RankMismatch(
+                f"rank {self._rank} receives {counted(self._nbytes, 'byte')}, but a longer "
+                "message came"
+            )
         return True
 
     @property
@@ -162,10 +209,15 @@ class TlsRequest:
             kind, text = self._network.failure
             raise kind(text)
         if self._route.context in self._network.matcher.closed:
-            raise RankFailed(f"another rank failed while rank {self._rank} waited in {self.activity}{self.transport.advice}")
+            raise RankFailed(
+                f"another rank failed while rank {self._rank} waited in "
+                f"{self.activity}{self.transport.advice}"
+            )
 
     def _watch_peer(self) -> None:
-        """Let MPI move a host's messages and report failed ranks, and raise if the peer's connection has ended."""
+        """Let MPI move a host's messages and report failed ranks, and raise if the peer's
+        connection has ended.
+        """
         transport = self.transport
         survives = ulfm.enabled()
         if (survives or transport.family.has_host) and not transport.MPI.Is_finalized():
@@ -175,15 +227,22 @@ class TlsRequest:
             return
         since, reason = self._network.lost[peer]
         if time.monotonic() - since > (CONFIRMATION_S if survives else ENDING_S):
-            text = f"rank {self._rank} waited in {self.activity} for {self._network.describe(peer)}, but {reason}"
-            # If MPI knows of no failure, a recovery would keep the peer and meet the same connection again.
+            text = (
+                f"rank {self._rank} waited in {self.activity} for {self._network.describe(peer)}, "
+                f"but {reason}"
+            )
+            # If MPI knows of no failure, a recovery would keep the peer and meet the same
+            # connection again.
             raise IntegrityError(text) if survives else RankFailed(text)
 
 
 def require_same_choice(comm: Any) -> None:
-    """Settle whether this process encrypts, before the first message on an mpi4py communicator. Collective.
+    """Settle whether this process encrypts, before the first message on an mpi4py communicator.
 
-    Rank 0 first makes the job's key if that is needed. Raises: UsageError on all ranks if only some ranks encrypt.
+    Collective.
+
+    Rank 0 first makes the job's key if that is needed.
+    Raises: UsageError on all ranks if only some ranks encrypt.
     """
     identity.ask(identity.encrypts())
     identity.choice.plain, choices = not identity.choice.asked, bytearray(comm.size)
@@ -192,8 +251,15 @@ def require_same_choice(comm: Any) -> None:
     comm.Allgather(bytes([identity.choice.asked]), choices)
     if len(set(choices)) > 1:
         others = checks.name_ranks([rank for rank, encrypts in enumerate(choices) if not encrypts])
-        advice = "give --encrypt to all ranks, or pass the variable on, as by Open MPI's mpirun -x HPCAI_ENCRYPT"
-        raise _on_all_ranks(UsageError(f"expected encryption on all ranks or on none, got none on {others}; {advice}"))
+        advice = (
+            "give --encrypt to all ranks, or pass the variable on, as by Open MPI's mpirun -x "
+            "HPCAI_ENCRYPT"
+        )
+        raise _on_all_ranks(
+            UsageError(
+                f"expected encryption on all ranks or on none, got none on {others}; {advice}"
+            )
+        )
 
 
 def meet(comm: Any) -> Route:
@@ -204,11 +270,18 @@ def meet(comm: Any) -> Route:
     try:
         network = _network()
         process = host.this_process(network.port)
-        fields = [network.own.name, secrets.token_hex(16), *process[:-1], process.addresses[:ADDRESSES]]
+        fields = [
+            network.own.name,
+            secrets.token_hex(16),
+            *process[:-1],
+            process.addresses[:ADDRESSES],
+        ]
         text = json.dumps(fields).encode().ljust(RECORD_BYTES - keyed.DIGEST_BYTES)
         record = keyed.digest(network.own.address_key, text) + text
     except HpcaiError as error:
-        record = (bytes(keyed.DIGEST_BYTES) + str(error).encode(errors="replace")).ljust(RECORD_BYTES)[:RECORD_BYTES]
+        record = (bytes(keyed.DIGEST_BYTES) + str(error).encode(errors="replace")).ljust(
+            RECORD_BYTES
+        )[:RECORD_BYTES]
     table = bytearray(RECORD_BYTES * comm.size)
     comm.Allgather(record, table)
     records = [bytes(table[at : at + RECORD_BYTES]) for at in range(0, len(table), RECORD_BYTES)]
@@ -220,28 +293,36 @@ def meet(comm: Any) -> Route:
         description = f"rank {rank} (process {remote.pid} on {printable(remote.host)})"
         network.peers.setdefault(name, PeerAddress(description, _endpoints(remote, process)))
         names.append(name)
-    descriptors.make_room(2 * len(network.peers) + STRANGERS)  # a connection is made when a peer is first addressed
+    # a connection is made when a peer is first addressed
+    descriptors.make_room(2 * len(network.peers) + STRANGERS)
     return Route(network, names, _hash(*records))
 
 
 def _require_signed(records: Sequence[bytes], own_record: bytes, own_rank: int) -> None:
-    """Raise UsageError if a rank has sent an error instead of its record, or a record that this rank's key has not signed."""
+    """Raise UsageError if a rank has sent an error instead of its record, or a record that this
+    rank's key has not signed.
+    """
     if records[own_rank] != own_record:
         raise IntegrityError(f"the address of rank {own_rank} was changed on its way through MPI")
     for rank, record in enumerate(records):
         if not any(record[: keyed.DIGEST_BYTES]):
             problem = printable(record[keyed.DIGEST_BYTES :].decode(errors="replace").strip())
-            raise _on_all_ranks(UsageError(f"rank {rank}: {problem}" if len(set(records)) > 1 else problem))
+            raise _on_all_ranks(
+                UsageError(f"rank {rank}: {problem}" if len(set(records)) > 1 else problem)
+            )
     key = identity.own().address_key
     if others := [
         rank
         for rank, record in enumerate(records)
-        if not hmac.compare_digest(record[: keyed.DIGEST_BYTES], keyed.digest(key, record[keyed.DIGEST_BYTES :]))
+        if not hmac.compare_digest(
+            record[: keyed.DIGEST_BYTES], keyed.digest(key, record[keyed.DIGEST_BYTES :])
+        )
     ]:
         raise _on_all_ranks(
             UsageError(
-                f"expected the job's key of rank {own_rank} ({identity.key_file()}) on all ranks, got another key on "
-                f"{checks.name_ranks(others)}, or their addresses were changed on the way; copy the file to all hosts"
+                f"expected the job's key of rank {own_rank} ({identity.key_file()}) on all ranks, "
+                f"got another key on {checks.name_ranks(others)}, or their addresses were changed "
+                "on the way; copy the file to all hosts"
             )
         )
 
@@ -265,10 +346,17 @@ def _network() -> TlsNetwork:
 
 
 def _endpoints(remote: host.Process, local: host.Process) -> list[tuple[str, int]]:
-    """Return where to try a process. Addresses that this host has too, such as bridges of containers, would lead back here."""
+    """Return where to try a process.
+
+    Addresses that this host has too, such as bridges of containers, would lead back here.
+    """
     if remote.boot == local.boot and remote.addresses == local.addresses[:ADDRESSES]:
         return [("127.0.0.1", remote.port)]
-    return [(address, remote.port) for address in remote.seen_from(local) if address not in (*local.addresses, "127.0.0.1")]
+    return [
+        (address, remote.port)
+        for address in remote.seen_from(local)
+        if address not in (*local.addresses, "127.0.0.1")
+    ]
 
 
 def _hash(*parts: bytes) -> bytes:

@@ -10,7 +10,14 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from hpcai.data.loading import lazy_arrow as pa
-from hpcai.data.loading.columns import FileColumn, has_gaps, of_schema, of_type, require_valid, with_gaps
+from hpcai.data.loading.columns import (
+    FileColumn,
+    has_gaps,
+    of_schema,
+    of_type,
+    require_valid,
+    with_gaps,
+)
 from hpcai.data.loading.formats.format import BLOCK_BYTES, FileFormat, FileShard, ReadOptions
 from hpcai.data.loading.storage import DataFile, RangeFile, Storage
 
@@ -18,7 +25,9 @@ MIN_PART_BYTES = 4 << 20
 """A large block is decoded in parts of 1/64 of a rank's memory, or of this size if that is more."""
 
 CHUNK_BYTES = 800
-"""About the memory of a parsed footer for each column of each row group, beside names and statistics."""
+"""About the memory of a parsed footer for each column of each row group, beside names and
+statistics.
+"""
 
 LEVEL_BYTES = 8
 """About the memory that decoding takes for each value of a nested column, beside the value."""
@@ -30,16 +39,21 @@ PROBED_ROWS = 16
 """The rows of a first part, where a footer does not tell their size."""
 
 _SHORT = 64
-"""Texts that take fewer bytes a cell in a file may be indices into a dictionary of long ones, so their size is checked first."""
+"""Texts that take fewer bytes a cell in a file may be indices into a dictionary of long ones, so
+their size is checked first.
+"""
 
 
 def _expanded_size(table: Any) -> int:
     """Return the bytes of the texts that a table's dictionaries stand for."""
     chunks = (chunk for column in table.columns for chunk in getattr(column, "chunks", [column]))
     return sum(
-        pa.compute.sum(pa.compute.binary_length(chunk.dictionary).take(chunk.indices), min_count=0).as_py()
+        pa.compute.sum(
+            pa.compute.binary_length(chunk.dictionary).take(chunk.indices), min_count=0
+        ).as_py()
         for chunk in chunks
-        if isinstance(chunk, pa.DictionaryArray) and of_type("", chunk.type).kind in ("text", "bytes")
+        if isinstance(chunk, pa.DictionaryArray)
+        and of_type("", chunk.type).kind in ("text", "bytes")
     )
 
 
@@ -58,20 +72,32 @@ def _in_parts(batch: Any, max_bytes: int) -> Iterator[Any]:
 
 def _needing_gaps(columns: Sequence[FileColumn], options: ReadOptions) -> list[FileColumn]:
     """Return the columns to read whose type depends on whether values are missing."""
-    return [column for column in columns if options.wants(column.name) and with_gaps(column) != column]
+    return [
+        column for column in columns if options.wants(column.name) and with_gaps(column) != column
+    ]
 
 
 def _marked(columns: tuple[FileColumn, ...], incomplete: set[str]) -> tuple[FileColumn, ...]:
-    return tuple(with_gaps(column) if column.name in incomplete else column for column in columns) if incomplete else columns
+    return (
+        tuple(with_gaps(column) if column.name in incomplete else column for column in columns)
+        if incomplete
+        else columns
+    )
 
 
 def open_parquet(source: Any, **options: Any) -> pa.parquet.ParquetFile:
-    """Return a Parquet file that verifies the checksums of its pages. options: those of ParquetFile."""
-    return pa.parquet.ParquetFile(source, pre_buffer=False, page_checksum_verification=True, **options)
+    """Return a Parquet file that verifies the checksums of its pages.
+
+    options: those of ParquetFile.
+    """
+    return pa.parquet.ParquetFile(
+        source, pre_buffer=False, page_checksum_verification=True, **options
+    )
 
 
 def open_ipc(source: Any, fields: Sequence[int] = ()) -> tuple[pa.Schema, Iterator[pa.RecordBatch]]:
-    """Return the schema and the batches of a seekable file in Arrow's file format or its stream format.
+    """Return the schema and the batches of a seekable file in Arrow's file format or its stream
+    format.
 
     fields: the numbers of the columns to read; by default all.
     """
@@ -83,7 +109,10 @@ def open_ipc(source: Any, fields: Sequence[int] = ()) -> tuple[pa.Schema, Iterat
 
 
 class _FooterCache:
-    """The latest parsed footers, so as not to read one for each row group. It holds `max_bytes` and one more footer."""
+    """The latest parsed footers, so as not to read one for each row group.
+
+    It holds `max_bytes` and one more footer.
+    """
 
     def __init__(self, storage: Storage, max_bytes: int):
         self._storage = storage
@@ -112,7 +141,10 @@ class _FooterCache:
 
 
 def _footer_bytes(footer: pa.parquet.FileMetaData) -> int:
-    return int(CHUNK_BYTES * (footer.num_columns + 1) * (footer.num_row_groups + 1) + footer.serialized_size)
+    return int(
+        CHUNK_BYTES * (footer.num_columns + 1) * (footer.num_row_groups + 1)
+        + footer.serialized_size
+    )
 
 
 def _open(storage: Storage, file: DataFile) -> Any:
@@ -145,8 +177,13 @@ class Parquet(FileFormat):
         sizes = [group.num_rows * width + _cell_bytes(group, leaves) for group in groups]
         return FileShard(shard.files, columns, [group.num_rows for group in groups], sizes)
 
-    def _incomplete(self, file: DataFile, footer: pa.parquet.FileMetaData, leaves: dict[int, FileColumn]) -> set[str]:
-        """Return the names of the columns that lack values. Only chunks without statistics are read."""
+    def _incomplete(
+        self, file: DataFile, footer: pa.parquet.FileMetaData, leaves: dict[int, FileColumn]
+    ) -> set[str]:
+        """Return the names of the columns that lack values.
+
+        Only chunks without statistics are read.
+        """
         if not leaves:
             return set()
         schema = _schema(footer)
@@ -162,31 +199,52 @@ class Parquet(FileFormat):
                 elif statistics.null_count:
                     names.add(leaves[leaf].name)
             if unknown and group.num_rows:
-                names.update(self._find_gaps(file, footer, block, {leaf: leaves[leaf] for leaf in unknown}))
+                names.update(
+                    self._find_gaps(file, footer, block, {leaf: leaves[leaf] for leaf in unknown})
+                )
         return names
 
-    def _find_gaps(self, file: DataFile, footer: Any, block: int, leaves: dict[int, FileColumn]) -> Iterator[str]:
+    def _find_gaps(
+        self, file: DataFile, footer: Any, block: int, leaves: dict[int, FileColumn]
+    ) -> Iterator[str]:
         with _open(self.storage, file) as source:
             reader = open_parquet(source, metadata=footer, buffer_size=BLOCK_BYTES).reader
             try:
                 for leaf, column in leaves.items():
-                    batches = reader.iter_batches(max(1, BLOCK_BYTES // max(column.width, 1)), [block], [leaf], use_threads=False)
+                    batches = reader.iter_batches(
+                        max(1, BLOCK_BYTES // max(column.width, 1)),
+                        [block],
+                        [leaf],
+                        use_threads=False,
+                    )
                     if any(has_gaps(batch[0]) for batch in batches):
                         yield column.name
             except (pa.ArrowException, OSError) as error:
-                if getattr(error, "errno", None):  # damage is left to the read, where it costs only this block
+                if getattr(error, "errno", None):
+                    # damage is left to the read, where it costs only this block
                     raise
 
     def _columns(self, footer: pa.parquet.FileMetaData) -> tuple[FileColumn, ...]:
-        """Return a file's columns. Converting a schema costs more than reading a footer, so the latest result is kept."""
+        """Return a file's columns.
+
+        Converting a schema costs more than reading a footer, so the latest result is kept.
+        """
         last = self._last
-        if last is not None and last[0].metadata == footer.metadata and _schema(last[0]).equals(_schema(footer)):
+        if (
+            last is not None
+            and last[0].metadata == footer.metadata
+            and _schema(last[0]).equals(_schema(footer))
+        ):
             return last[1]
         columns = of_schema(_schema(footer).to_arrow_schema())
-        self._last = (footer, columns) if _footer_bytes(footer) <= _part_bytes(self.options) else None
+        self._last = (
+            (footer, columns) if _footer_bytes(footer) <= _part_bytes(self.options) else None
+        )
         return columns
 
-    def read_parts(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> Iterator[dict[str, Any]]:
+    def read_parts(
+        self, shard: FileShard, block: int, columns: Sequence[FileColumn]
+    ) -> Iterator[dict[str, Any]]:
         """See FileFormat."""
         footer = self._footers.get(shard.files[0])
         group = footer.row_group(block)
@@ -205,30 +263,49 @@ class Parquet(FileFormat):
                 else:
                     hidden += _hidden_bytes(chunk, column)
         may_grow = hidden > max_bytes
-        if size > max_bytes:  # parts don't help with very many columns, since each keeps a page and a dictionary in memory
-            pages = sum(min(group.column(leaf).total_uncompressed_size, BLOCK_BYTES) for leaf in leaves)
+        if size > max_bytes:
+            # parts don't help with very many columns, since each keeps a page and a dictionary in
+            # memory
+            pages = sum(
+                min(group.column(leaf).total_uncompressed_size, BLOCK_BYTES) for leaf in leaves
+            )
             self.require_small(shard, block, min(size, pages - 8 * MIN_PART_BYTES))
 
         with _open(self.storage, shard.files[0]) as source:
             if isinstance(source, RangeFile) and size <= max_bytes:
                 _fetch_together(source, [group.column(leaf) for leaf in leaves])
             buffer_size = max(max_bytes // len(leaves), 1 << 16) if size > max_bytes else 0
-            reader = open_parquet(source, metadata=footer, read_dictionary=repeating, buffer_size=buffer_size).reader
+            reader = open_parquet(
+                source, metadata=footer, read_dictionary=repeating, buffer_size=buffer_size
+            ).reader
             if cost <= max_bytes and not may_grow:
-                batches = iter([reader.read_row_group(block, column_indices=[*leaves], use_threads=False)])
+                batches = iter(
+                    [reader.read_row_group(block, column_indices=[*leaves], use_threads=False)]
+                )
             else:
                 max_rows = max(1, group.num_rows * max_bytes // cost)
-                batches = _batches(reader, block, [*leaves], PROBED_ROWS if may_grow else max_rows, max_rows, max_bytes)
+                batches = _batches(
+                    reader,
+                    block,
+                    [*leaves],
+                    PROBED_ROWS if may_grow else max_rows,
+                    max_rows,
+                    max_bytes,
+                )
             for batch in batches:
                 for part in _in_parts(batch, max_bytes) if repeating else [batch]:
                     yield dict(zip(part.schema.names, part.columns, strict=True))
 
 
-def _batches(reader: Any, block: int, leaves: list[int], first_rows: int, max_rows: int, max_bytes: int) -> Iterator[Any]:
+def _batches(
+    reader: Any, block: int, leaves: list[int], first_rows: int, max_rows: int, max_bytes: int
+) -> Iterator[Any]:
     """Yield a row group in batches, each as long as the size of the rows before it allows."""
     for batch in reader.iter_batches(min(first_rows, max_rows), [block], leaves, use_threads=False):
         fitting = len(batch) * max_bytes // max(batch.get_total_buffer_size(), 1)
-        reader.set_batch_size(max(min(PROBED_ROWS, max_rows), min(fitting, max_rows, 64 * len(batch))))
+        reader.set_batch_size(
+            max(min(PROBED_ROWS, max_rows), min(fitting, max_rows, 64 * len(batch)))
+        )
         yield batch
 
 
@@ -248,7 +325,11 @@ def _cell_bytes(group: Any, leaves: dict[int, FileColumn]) -> int:
         if column.kind not in ("numbers", "nullable"):
             chunk = group.column(i)
             has_numbers = column.dtype is not None
-            size += chunk.num_values * column.dtype.itemsize if has_numbers else chunk.total_uncompressed_size
+            size += (
+                chunk.num_values * column.dtype.itemsize
+                if has_numbers
+                else chunk.total_uncompressed_size
+            )
     return size
 
 
@@ -262,28 +343,46 @@ def _decoding_bytes(chunk: Any, column: FileColumn) -> int:
 def _is_repeating(chunk: Any, column: FileColumn) -> bool:
     """Return whether a column chunk is read as a dictionary; see _SHORT."""
     is_flat = column.kind in ("text", "bytes") and chunk.physical_type == "BYTE_ARRAY"
-    return bool(is_flat and chunk.has_dictionary_page and chunk.total_uncompressed_size < _SHORT * chunk.num_values)
+    return bool(
+        is_flat
+        and chunk.has_dictionary_page
+        and chunk.total_uncompressed_size < _SHORT * chunk.num_values
+    )
 
 
 def _hidden_bytes(chunk: Any, column: FileColumn) -> int:
-    """Return the most that a column chunk can grow to if its cells refer to a dictionary or to their neighbors; else 0."""
+    """Return the most that a column chunk can grow to if its cells refer to a dictionary or to
+    their neighbors; else 0.
+    """
     if column.dtype is not None or not chunk.physical_type.endswith("BYTE_ARRAY"):
         return 0
     if chunk.has_dictionary_page:
-        data_bytes = chunk.total_compressed_size - (chunk.data_page_offset - chunk.dictionary_page_offset)
-        refers = data_bytes < _SHORT * chunk.num_values  # else the writer has given up on its dictionary
+        data_bytes = chunk.total_compressed_size - (
+            chunk.data_page_offset - chunk.dictionary_page_offset
+        )
+        # else the writer has given up on its dictionary
+        refers = data_bytes < _SHORT * chunk.num_values
     else:
-        refers = not {"DELTA_BYTE_ARRAY", "PLAIN_DICTIONARY", "RLE_DICTIONARY"}.isdisjoint(chunk.encodings)
+        refers = not {"DELTA_BYTE_ARRAY", "PLAIN_DICTIONARY", "RLE_DICTIONARY"}.isdisjoint(
+            chunk.encodings
+        )
     return int(chunk.num_values * chunk.total_uncompressed_size) if refers else 0
 
 
 def _schema(footer: pa.parquet.FileMetaData) -> pa.parquet.ParquetSchema:
-    """Return a footer's schema. `footer.schema` would make a reference cycle, which keeps the footer until a collection."""
+    """Return a footer's schema.
+
+    `footer.schema` would make a reference cycle, which keeps the footer until a collection.
+    """
     return pa.parquet.ParquetSchema(footer)
 
 
-def _leaves(footer: pa.parquet.FileMetaData, columns: Sequence[FileColumn]) -> dict[int, FileColumn]:
-    """Return the file's flat columns that belong to these columns: by the number of each, the column that it belongs to."""
+def _leaves(
+    footer: pa.parquet.FileMetaData, columns: Sequence[FileColumn]
+) -> dict[int, FileColumn]:
+    """Return the file's flat columns that belong to these columns: by the number of each, the
+    column that it belongs to.
+    """
     if not columns:
         return {}
     by_name = {column.name: column for column in columns}
@@ -302,10 +401,11 @@ def _leaves(footer: pa.parquet.FileMetaData, columns: Sequence[FileColumn]) -> d
 
 
 class ArrowFiles(FileFormat):
-    """Arrow's file format (Feather 2), and its stream format, in which Hugging Face's `datasets` saves.
+    """Arrow's file format (Feather 2), and its stream format, in which Hugging Face's `datasets`
+    saves.
 
-    The layout of a stream is the offset of each record batch. A stream with dictionaries is one block, since a batch needs those
-    before it.
+    The layout of a stream is the offset of each record batch. A stream with dictionaries is one
+    block, since a batch needs those before it.
     """
 
     name = "Arrow"
@@ -313,23 +413,35 @@ class ArrowFiles(FileFormat):
     compresses_cells = True
 
     def _source(self, file: DataFile) -> pa.NativeFile:
-        return pa.PythonFile(RangeFile(self.storage, file, 1 << 16), "r") if file.is_remote else pa.OSFile(file.path)
+        return (
+            pa.PythonFile(RangeFile(self.storage, file, 1 << 16), "r")
+            if file.is_remote
+            else pa.OSFile(file.path)
+        )
 
     def scan(self, shard: FileShard) -> FileShard:
         """See FileFormat."""
         rows = []
         sizes = []
         pages = _mapped(shard.files[0])
-        with pa.BufferReader(pa.py_buffer(pages)) if pages else self._source(shard.files[0]) as source:
+        with (
+            pa.BufferReader(pa.py_buffer(pages))
+            if pages
+            else self._source(shard.files[0]) as source
+        ):
             is_file = _is_ipc_file(source)
             schema, _ = open_ipc(source)
             columns = of_schema(schema)
-            _, batches = open_ipc(source, [i for i, name in enumerate(schema.names) if self.options.wants(name)])
+            _, batches = open_ipc(
+                source, [i for i, name in enumerate(schema.names) if self.options.wants(name)]
+            )
             offsets = [source.tell()]
             doubtful = _needing_gaps(columns, self.options)
             incomplete: set[str] = set()
             for batch in batches:
-                incomplete.update(column.name for column in doubtful if has_gaps(batch[column.name]))
+                incomplete.update(
+                    column.name for column in doubtful if has_gaps(batch[column.name])
+                )
                 rows.append(batch.num_rows)
                 sizes.append(batch.nbytes)
                 offsets.append(source.tell())
@@ -340,7 +452,9 @@ class ArrowFiles(FileFormat):
             return FileShard(shard.files, columns, [sum(rows)], [sum(sizes)], ())
         return FileShard(shard.files, columns, rows, sizes, None if is_file else offsets)
 
-    def read_parts(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> Iterator[dict[str, Any]]:
+    def read_parts(
+        self, shard: FileShard, block: int, columns: Sequence[FileColumn]
+    ) -> Iterator[dict[str, Any]]:
         """See FileFormat."""
         names = [column.name for column in columns]
         for stored in self._batches(shard, block, set(names)):
@@ -357,16 +471,23 @@ class ArrowFiles(FileFormat):
     def _batches(self, shard: FileShard, block: int, names: set[str]) -> Iterator[pa.RecordBatch]:
         """Yield the record batches of a block, with at least these columns."""
         (file,) = shard.files
-        is_local_subset = len(names) < len(shard.columns) and not file.is_remote  # each column would be a request
+        # each column would be a request
+        is_local_subset = len(names) < len(shard.columns) and not file.is_remote
         with self._source(file) as source:
-            fields = [i for i, name in enumerate(open_ipc(source)[0].names) if name in names] if is_local_subset else []
+            fields = (
+                [i for i, name in enumerate(open_ipc(source)[0].names) if name in names]
+                if is_local_subset
+                else []
+            )
             if shard.layout is None:
                 yield pa.ipc.open_file(source, options=_ipc_options(fields)).get_batch(block)
             elif not shard.layout:
                 yield from open_ipc(source, fields)[1]
             else:
                 schema, _ = open_ipc(source)
-                yield pa.ipc.read_record_batch(pa.py_buffer(self.storage.read(file, *shard.layout[block : block + 2])), schema)
+                yield pa.ipc.read_record_batch(
+                    pa.py_buffer(self.storage.read(file, *shard.layout[block : block + 2])), schema
+                )
 
 
 def _mapped(file: DataFile) -> mmap.mmap | None:

@@ -1,4 +1,7 @@
-"""Folders of images or sounds, a file for each sample. If the files lie in subfolders, each subfolder is a class."""
+"""Folders of images or sounds, a file for each sample.
+
+If the files lie in subfolders, each subfolder is a class.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,10 @@ _NO_CLASS = re.compile(
 
 
 class ImageFolder(FileFormat):
-    """Each file is a block, so a shuffle of blocks is one of samples. The layout is the class of each file of the shard."""
+    """Each file is a block, so a shuffle of blocks is one of samples.
+
+    The layout is the class of each file of the shard.
+    """
 
     name = "images"
     splits_by_folder = True
@@ -36,26 +42,40 @@ class ImageFolder(FileFormat):
     kind: Kind = "image"
 
     def shards(self, files: list[DataFile], listed: list[DataFile]) -> list[FileShard]:
-        """See FileFormat. Classes are numbered over all splits. Raises: DataError if only some files have a class."""
+        """See FileFormat. Classes are numbered over all splits.
+
+        Raises: DataError if only some files have a class.
+        """
         folders = [_class_of(file) for file in files]
         columns = [FileColumn(self.kind, self.kind), FileColumn("file", "text")]
         labels: list[int] = []
         if any(folders) and self.options.wants("label"):
             if not all(folders):
                 raise DataError(
-                    f"{files[folders.index('')].path}: expected each file in the folder of its class, as the others are; "
-                    "move the file, or leave out the column 'label'"
+                    f"{files[folders.index('')].path}: expected each file in the folder of its "
+                    "class, as the others are; move the file, or leave out the column 'label'"
                 )
             names = {*folders, *(_class_of(file) for file in listed if file.split)} - {""}
-            classes = sorted(sorted(names), key=int) if all(name.isdecimal() for name in names) else sorted(names)
+            classes = (
+                sorted(sorted(names), key=int)
+                if all(name.isdecimal() for name in names)
+                else sorted(names)
+            )
             numbers = {name: number for number, name in enumerate(classes)}
             labels = [numbers[folder] for folder in folders]
-            columns.append(FileColumn("label", "numbers", np.dtype(np.int64), classes=tuple(classes)))
+            columns.append(
+                FileColumn("label", "numbers", np.dtype(np.int64), classes=tuple(classes))
+            )
         holds_content = self.options.wants(self.kind)
         sizes = [file.size * holds_content + len(file.name) + 32 for file in files]
         rows = [1] * len(files)
-        parts = (slice(start, start + FILES_PER_SHARD) for start in range(0, len(files), FILES_PER_SHARD))
-        return [FileShard(tuple(files[part]), tuple(columns), rows[part], sizes[part], labels[part]) for part in parts]
+        parts = (
+            slice(start, start + FILES_PER_SHARD) for start in range(0, len(files), FILES_PER_SHARD)
+        )
+        return [
+            FileShard(tuple(files[part]), tuple(columns), rows[part], sizes[part], labels[part])
+            for part in parts
+        ]
 
     def scan(self, shard: FileShard) -> FileShard:
         """Return the shard, which the listing has described."""
@@ -89,7 +109,9 @@ def _class_of(file: DataFile) -> str:
 
 
 def _tree(files: list[DataFile]) -> dict[str, dict[str, set[str]]]:
-    """Return for each split its top folders, each with its subfolders. "" stands for the files of no folder."""
+    """Return for each split its top folders, each with its subfolders. "" stands for the files of
+    no folder.
+    """
     tree: dict[str, dict[str, set[str]]] = collections.defaultdict(dict)
     for split, folder in sorted({(file.split, file.inner.rpartition("/")[0]) for file in files}):
         top, *below = folder.split("/")
@@ -98,7 +120,9 @@ def _tree(files: list[DataFile]) -> dict[str, dict[str, set[str]]]:
 
 
 def at_class_level(files: list[DataFile]) -> list[DataFile]:
-    """Return the files with inner names that lack the folders which only wrap a split, as train/images/ does."""
+    """Return the files with inner names that lack the folders which only wrap a split, as
+    train/images/ does.
+    """
     while True:
         tree = _tree(files)
         classes = {top for tops in tree.values() if len(tops) > 1 for top in tops}
@@ -110,7 +134,12 @@ def at_class_level(files: list[DataFile]) -> list[DataFile]:
         }
         if not wrappers:
             return files
-        files = [file._replace(inner=file.inner.partition("/")[2]) if _class_of(file) in wrappers else file for file in files]
+        files = [
+            file._replace(inner=file.inner.partition("/")[2])
+            if _class_of(file) in wrappers
+            else file
+            for file in files
+        ]
 
 
 def class_warnings(files: list[DataFile], split: str) -> Iterator[str]:
@@ -118,7 +147,9 @@ def class_warnings(files: list[DataFile], split: str) -> Iterator[str]:
     tree = _tree(files)
     tops = tree[split]
     training = tree.get("train", tops).keys() - {""}
-    counts = collections.Counter(name for top, subfolders in tops.items() for name in {top, *subfolders})
+    counts = collections.Counter(
+        name for top, subfolders in tops.items() for name in {top, *subfolders}
+    )
     repeated = sorted(name for name, count in counts.items() if count > 1)
     if "" in tops:
         return
@@ -130,4 +161,6 @@ def class_warnings(files: list[DataFile], split: str) -> Iterator[str]:
         doubt = "the training split has none of them"
     else:
         return
-    yield printable(f"took the folders {name_list([*tops])} as classes, but {doubt}; expected SPLIT/CLASS/FILE")
+    yield printable(
+        f"took the folders {name_list([*tops])} as classes, but {doubt}; expected SPLIT/CLASS/FILE"
+    )

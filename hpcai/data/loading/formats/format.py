@@ -1,5 +1,7 @@
-"""The protocol of a file format. A *shard* is a file, or files that belong together. A *block* is a part of a shard that is read
-at once, such as a row group.
+"""The protocol of a file format.
+
+A *shard* is a file, or files that belong together. A *block* is a part of a shard that is read at
+once, such as a row group.
 """
 
 from __future__ import annotations
@@ -14,9 +16,20 @@ from hpcai.data.loading.storage import DataFile, RangeFile, Storage
 from hpcai.errors import DataError
 
 BLOCK_BYTES = 2 << 20
-"""The size of a block where the format leaves the choice. Smaller blocks shuffle better, and larger ones read faster."""
+"""The size of a block where the format leaves the choice.
 
-CODECS = {".gz": "gzip", ".tgz": "gzip", ".zst": "zstd", ".zstd": "zstd", ".bz2": "bz2", ".lz4": "lz4", ".br": "brotli"}
+Smaller blocks shuffle better, and larger ones read faster.
+"""
+
+CODECS = {
+    ".gz": "gzip",
+    ".tgz": "gzip",
+    ".zst": "zstd",
+    ".zstd": "zstd",
+    ".bz2": "bz2",
+    ".lz4": "lz4",
+    ".br": "brotli",
+}
 
 
 class ReadOptions(NamedTuple):
@@ -43,7 +56,9 @@ class ReadOptions(NamedTuple):
 
 
 class FileShard(NamedTuple):
-    """A shard. rows, sizes: the samples and the bytes in memory of each block; layout: the format's own notes.
+    """A shard.
+
+    rows, sizes: the samples and the bytes in memory of each block; layout: the format's own notes.
 
     skipped: for each sample that the scan has left out, the reason.
     """
@@ -59,13 +74,15 @@ class FileShard(NamedTuple):
 class FileFormat:
     """Reads the files of one format, on several threads at once.
 
-    `scan` and `read` raise HpcaiError for a mistake of the user or a failure of storage. Any other error means a broken file.
+    `scan` and `read` raise HpcaiError for a mistake of the user or a failure of storage. Any other
+    error means a broken file.
     """
 
     name = ""
     suffixes: tuple[str, ...] = ()
     splits_by_folder = False
-    """Whether only a top folder marks a split, since other names are those of classes and samples."""
+    """Whether only a top folder marks a split, since other names are those of classes and samples.
+    """
     skips_unwanted = False
     """Whether shards lack the columns that are not to be read."""
     compresses_cells = False
@@ -84,7 +101,10 @@ class FileFormat:
         return type(self), (self.storage, self.options)  # without what a format keeps of the files
 
     def shards(self, files: list[DataFile], listed: list[DataFile]) -> list[FileShard]:
-        """Return the shards of these files, which are not yet scanned. listed: the source's files of any format and split."""
+        """Return the shards of these files, which are not yet scanned.
+
+        listed: the source's files of any format and split.
+        """
         return [FileShard((file,)) for file in files]
 
     def scan(self, shard: FileShard) -> FileShard:
@@ -95,17 +115,22 @@ class FileFormat:
         """Return a block's values by column, as `columns.held` takes them."""
         raise NotImplementedError
 
-    def read_parts(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> Iterator[dict[str, Any]]:
+    def read_parts(
+        self, shard: FileShard, block: int, columns: Sequence[FileColumn]
+    ) -> Iterator[dict[str, Any]]:
         """Yield a block's values in consecutive parts. A format implements either this or `read`."""
         yield self.read(shard, block, columns)
 
     def common(self, first: FileColumn, second: FileColumn) -> FileColumn | None:
-        """Return the column for two columns of which neither holds the other's values; None if the format allows none."""
+        """Return the column for two columns of which neither holds the other's values; None if the
+        format allows none.
+        """
         return None
 
     def with_gaps(self, column: FileColumn) -> FileColumn | None:
         """Return the column if some shards lack it; None if the format does not allow that."""
-        is_index = column.name.startswith("__index_level_")  # pandas writes its index only where that is no range
+        # pandas writes its index only where that is no range
+        is_index = column.name.startswith("__index_level_")
         return with_gaps(column) if is_index else None
 
     def describe(self, shard: FileShard, block: int, row: int | None = None) -> str:
@@ -114,7 +139,11 @@ class FileFormat:
         name = " and ".join(file.path for file in shard.files)
         if row is not None:
             return f"{name}, sample {first + row:,}"
-        return name if len(shard.rows) == 1 else f"{name}, samples {first:,} to {first + shard.rows[block] - 1:,}"
+        return (
+            name
+            if len(shard.rows) == 1
+            else f"{name}, samples {first:,} to {first + shard.rows[block] - 1:,}"
+        )
 
     def open(self, file: DataFile, least: int = BLOCK_BYTES) -> Any:
         """Return a file for reading and seeking. least: the fewest bytes of a request to a URL."""
@@ -124,24 +153,30 @@ class FileFormat:
         """Raise DataError if a block of `size` bytes is too large to read at once."""
         if size > self.options.block_limit:
             raise DataError(
-                f"{self.describe(shard, block)}: expected at most {in_bytes(self.options.block_limit)}, half of a rank's memory, "
-                f"in a part that is read at once, got {in_bytes(size)}; allow more memory, or read fewer columns"
+                f"{self.describe(shard, block)}: expected at most "
+                f"{in_bytes(self.options.block_limit)}, half of a rank's memory, in a part that "
+                f"is read at once, got {in_bytes(size)}; allow more memory, or read fewer columns"
             )
 
     def unpacked(self, file: DataFile) -> bytes:
-        """Return all bytes of a compressed file. Raises: DataError if they are more than a block may have."""
+        """Return all bytes of a compressed file.
+
+        Raises: DataError if they are more than a block may have.
+        """
         limit = self.options.block_limit
         pieces = []
         size = 0
         if file.size <= limit:
-            with pa.CompressedInputStream(pa.BufferReader(self.storage.read(file)), codec_of(file)) as stream:
+            with pa.CompressedInputStream(
+                pa.BufferReader(self.storage.read(file)), codec_of(file)
+            ) as stream:
                 while size <= limit and (piece := stream.read(BLOCK_BYTES)):
                     pieces.append(piece)
                     size += len(piece)
         if max(size, file.size) > limit:
             raise DataError(
-                f"{file.path}: expected at most {in_bytes(limit)} in a compressed file, which is read at once, got more; "
-                "unpack the file, or allow more memory"
+                f"{file.path}: expected at most {in_bytes(limit)} in a compressed file, which is "
+                "read at once, got more; unpack the file, or allow more memory"
             )
         return b"".join(pieces)
 

@@ -1,4 +1,7 @@
-"""JSON lines: an object on each line. The files state neither counts nor types, so a scan parses all lines."""
+"""JSON lines: an object on each line.
+
+The files state neither counts nor types, so a scan parses all lines.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,13 @@ from typing import Any
 from hpcai.core.text import in_bytes, one_line
 from hpcai.data.loading import lazy_arrow as pa
 from hpcai.data.loading.columns import FileColumn, common, is_list, of_type, with_gaps
-from hpcai.data.loading.formats.format import BLOCK_BYTES, FileFormat, FileShard, codec_of, compressed
+from hpcai.data.loading.formats.format import (
+    BLOCK_BYTES,
+    FileFormat,
+    FileShard,
+    codec_of,
+    compressed,
+)
 from hpcai.data.loading.storage import DataFile, RangeFile
 
 MAX_SKIPPED = 1000
@@ -27,7 +36,10 @@ _OBJECT_BYTES = 16
 
 
 class JsonLines(FileFormat):
-    """The layout is the offset of each block and the number of its first line. A compressed file is one block."""
+    """The layout is the offset of each block and the number of its first line.
+
+    A compressed file is one block.
+    """
 
     name = "JSON lines"
     suffixes = (*compressed(".jsonl", ".ndjson"), *compressed(".json")[1:])
@@ -53,7 +65,10 @@ class JsonLines(FileFormat):
             starts.append((offset + len(content), line + content.count(b"\n")))
             if len(skipped) > MAX_SKIPPED and len(skipped) > sum(rows):
                 raise ValueError(f"{skipped[0]}; most other lines are broken too")
-        complete = tuple(column if filled[name] == sum(rows) else with_gaps(column) for name, column in columns.items())
+        complete = tuple(
+            column if filled[name] == sum(rows) else with_gaps(column)
+            for name, column in columns.items()
+        )
         if codec_of(shard.files[0]):
             return FileShard(shard.files, complete, [sum(rows)], [sum(sizes)], None, skipped)
         return FileShard(shard.files, complete, rows, sizes, starts, skipped)
@@ -61,7 +76,9 @@ class JsonLines(FileFormat):
     def _pieces(self, file: DataFile) -> Iterator[bytes]:
         """Yield the file in pieces of whole lines."""
         with RangeFile(self.storage, file, BLOCK_BYTES) as source:
-            stream = pa.CompressedInputStream(source, codec) if (codec := codec_of(file)) else source
+            stream = (
+                pa.CompressedInputStream(source, codec) if (codec := codec_of(file)) else source
+            )
             rest = b""
             following = stream.read(BLOCK_BYTES)
             while piece := following:
@@ -71,7 +88,10 @@ class JsonLines(FileFormat):
                     yield rest + piece[:end]
                 rest = piece[end:] if end else rest + piece
                 if len(rest) > (limit := min(self.options.block_limit, 1 << 28)):
-                    raise ValueError(f"expected an object on each line, got a line of more than {in_bytes(limit)}")
+                    raise ValueError(
+                        "expected an object on each line, got a line of more than "
+                        f"{in_bytes(limit)}"
+                    )
 
     def common(self, first: FileColumn, second: FileColumn) -> FileColumn:
         """Return a column of objects, since JSON allows any value in each line."""
@@ -81,7 +101,9 @@ class JsonLines(FileFormat):
         """See FileFormat."""
         return with_gaps(column)
 
-    def read_parts(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> Iterator[dict[str, Any]]:
+    def read_parts(
+        self, shard: FileShard, block: int, columns: Sequence[FileColumn]
+    ) -> Iterator[dict[str, Any]]:
         """See FileFormat."""
         (file,) = shard.files
         if not columns:
@@ -96,12 +118,22 @@ class JsonLines(FileFormat):
             yield _values(self.storage.read(file, start, stop), line, columns, bool(shard.skipped))
 
 
-def _values(content: bytes, first_line: int, columns: Sequence[FileColumn], skips: bool) -> dict[str, Any]:
-    """Return the values of these lines by column. skips: whether the scan has left out lines of the file."""
-    if not skips and all(column.kind in ("text", "numbers", "nullable", "list") for column in columns):
+def _values(
+    content: bytes, first_line: int, columns: Sequence[FileColumn], skips: bool
+) -> dict[str, Any]:
+    """Return the values of these lines by column.
+
+    skips: whether the scan has left out lines of the file.
+    """
+    if not skips and all(
+        column.kind in ("text", "numbers", "nullable", "list") for column in columns
+    ):
         schema = pa.schema([(column.name, _arrow_type(column)) for column in columns])
         with contextlib.suppress(ValueError):  # Python's parser names the line, and takes more
-            table = _parsed(content, pa.json.ParseOptions(explicit_schema=schema, unexpected_field_behavior="ignore"))
+            table = _parsed(
+                content,
+                pa.json.ParseOptions(explicit_schema=schema, unexpected_field_behavior="ignore"),
+            )
             return {column.name: table[column.name] for column in columns}
     objects = parse_lines(content, first_line, [] if skips else None)
     return {column.name: [row.get(column.name) for row in objects] for column in columns}
@@ -110,7 +142,11 @@ def _values(content: bytes, first_line: int, columns: Sequence[FileColumn], skip
 def _arrow_type(column: FileColumn) -> pa.DataType:
     if column.kind == "text":
         return pa.large_string()
-    return pa.list_(pa.from_numpy_dtype(column.dtype)) if column.kind == "list" else pa.from_numpy_dtype(column.dtype)
+    return (
+        pa.list_(pa.from_numpy_dtype(column.dtype))
+        if column.kind == "list"
+        else pa.from_numpy_dtype(column.dtype)
+    )
 
 
 def _parsed(content: bytes, options: Any = None) -> pa.Table:
@@ -122,13 +158,22 @@ def _parsed(content: bytes, options: Any = None) -> pa.Table:
     return table
 
 
-def _types(content: bytes, first_line: int, skipped: list[str] | None) -> tuple[int, list[tuple[FileColumn, int]]]:
-    """Return the number of objects in these lines, and each column with its number of values. Raises: ValueError."""
+def _types(
+    content: bytes, first_line: int, skipped: list[str] | None
+) -> tuple[int, list[tuple[FileColumn, int]]]:
+    """Return the number of objects in these lines, and each column with its number of values.
+
+    Raises: ValueError.
+    """
     with contextlib.suppress(pa.ArrowException, ValueError):
         table = _parsed(content)
         columns = zip(table.schema.names, table.columns, strict=True)
-        found = [(_column(name, values), len(table) - values.null_count) for name, values in columns]
-        is_rounded = any(column.has_large_integers and column.dtype.kind == "f" for column, _ in found)
+        found = [
+            (_column(name, values), len(table) - values.null_count) for name, values in columns
+        ]
+        is_rounded = any(
+            column.has_large_integers and column.dtype.kind == "f" for column, _ in found
+        )
         has_null_line = all(count < len(table) for _, count in found) and b"\nnull" in content
         if not is_rounded and not has_null_line:
             return len(table), found
@@ -148,14 +193,18 @@ def _column_of_cells(name: str, cells: list[Any]) -> FileColumn:
     if types == {str} and leaves is cells:
         return FileColumn(name, "text")
     if types == {bool} or types <= {int, float}:
-        with contextlib.suppress(pa.ArrowException, OverflowError):  # for integers that it would round
+        # for integers that it would round
+        with contextlib.suppress(pa.ArrowException, OverflowError):
             column = _column(name, pa.array(cells))
             return column._replace(has_large_integers=False) if float in types else column
     return FileColumn(name, "object")
 
 
 def _column(name: str, values: Any) -> FileColumn:
-    """Return the column for values whose type Arrow has inferred. Arrow takes some texts for times; they stay texts."""
+    """Return the column for values whose type Arrow has inferred.
+
+    Arrow takes some texts for times; they stay texts.
+    """
     column = of_type(name, values.type)
     while is_list(values.type):
         values = pa.compute.list_flatten(values)
@@ -170,14 +219,20 @@ def _column(name: str, values: Any) -> FileColumn:
 
 
 def parse_lines(content: bytes, first_line: int, skipped: list[str] | None) -> list[dict[str, Any]]:
-    """Return the objects of these lines. For a line with anything else add a reason to `skipped`, or raise ValueError."""
+    """Return the objects of these lines.
+
+    For a line with anything else add a reason to `skipped`, or raise ValueError.
+    """
     objects = []
     for number, line in enumerate(content.split(b"\n"), first_line):
         try:
             objects += _objects(line)
         except (ValueError, RecursionError) as error:
             problem = error.msg if isinstance(error, json.JSONDecodeError) else one_line(error)
-            reason = f"line {number:,}: expected a JSON object{', ' if problem.startswith('got ') else ': '}{problem}"
+            reason = (
+                f"line {number:,}: expected a JSON "
+                f"object{', ' if problem.startswith('got ') else ': '}{problem}"
+            )
             if skipped is None:
                 raise ValueError(reason) from None
             skipped.append(reason)
@@ -185,7 +240,10 @@ def parse_lines(content: bytes, first_line: int, skipped: list[str] | None) -> l
 
 
 def _objects(line: bytes) -> list[dict[str, Any]]:
-    """Return a line's objects. Where files were joined there may be several, which Arrow's parser takes too."""
+    """Return a line's objects.
+
+    Where files were joined there may be several, which Arrow's parser takes too.
+    """
     text = line.removeprefix(codecs.BOM_UTF8).strip().decode()
     objects = []
     start = 0

@@ -1,7 +1,7 @@
 """Mosaic's MDS: an index.json that describes the shards beside it.
 
-A shard has its number of samples, and the offset of each sample and of the end, all u32. A sample has the sizes of its cells of
-no fixed size, u32, and then its cells.
+A shard has its number of samples, and the offset of each sample and of the end, all u32. A sample
+has the sizes of its cells of no fixed size, u32, and then its cells.
 """
 
 from __future__ import annotations
@@ -20,24 +20,48 @@ import xxhash
 
 from hpcai.data.loading import media
 from hpcai.data.loading.columns import BrokenCell, FileColumn, Kind, decoded
-from hpcai.data.loading.formats.format import BLOCK_BYTES, FileFormat, FileShard, codec_of, compressed, even_blocks
+from hpcai.data.loading.formats.format import (
+    BLOCK_BYTES,
+    FileFormat,
+    FileShard,
+    codec_of,
+    compressed,
+    even_blocks,
+)
 from hpcai.data.loading.storage import DataFile, require_within
 from hpcai.errors import DataError
 
 INDEX = "index.json"
 
-_DTYPES = {8: "u1", 9: "i1", 16: "u2", 17: "i2", 18: "f2", 32: "u4", 33: "i4", 34: "f4", 64: "u8", 65: "i8", 66: "f8"}
+_DTYPES = {
+    8: "u1",
+    9: "i1",
+    16: "u2",
+    17: "i2",
+    18: "f2",
+    32: "u4",
+    33: "i4",
+    34: "f4",
+    64: "u8",
+    65: "i8",
+    66: "f8",
+}
 """The dtypes of arrays, by the byte that marks them."""
 
 _SCALARS = {np.dtype(code).name for code in _DTYPES.values()}
 
 _KINDS: dict[str, Kind] = {"str": "text", "jpeg": "image", "png": "image"}
 _KINDS |= dict.fromkeys(("json", "pil", "ndarray", "str_int", "str_float"), "object")
-"""Cells of other encodings stay bytes. Among them are pickles, since reading a pickle runs its code."""
+"""Cells of other encodings stay bytes.
+
+Among them are pickles, since reading a pickle runs its code.
+"""
 
 
 class Mds(FileFormat):
-    """A scan reads nothing beyond the index. The layout is the shard's entry there; a compressed shard is one block.
+    """A scan reads nothing beyond the index.
+
+    The layout is the shard's entry there; a compressed shard is one block.
 
     A shard's hash is checked when the shard is read as one block, and by `verify`.
     """
@@ -46,17 +70,28 @@ class Mds(FileFormat):
     suffixes = compressed(".mds")
 
     def shards(self, files: list[DataFile], listed: list[DataFile]) -> list[FileShard]:
-        """See FileFormat. Shards keep the order of the nearest index, which the listing has checked. Raises: DataError."""
+        """See FileFormat.
+
+        Shards keep the order of the nearest index, which the listing has checked.
+        Raises: DataError.
+        """
         entries: dict[str, tuple[int, Any]] = {}
         indexes = [file for file in listed if file.name.rpartition("/")[2] == INDEX]
         folders = dict.fromkeys(file.name.rpartition("/")[0] for file in files)
         for index in sorted(indexes, key=lambda file: len(file.name)):
             for position, entry in enumerate(json.loads(self.storage.read(index))["shards"]):
-                entries |= {index.name.removesuffix(INDEX) + name: (position, entry) for name in names_of(entry)}
+                entries |= {
+                    index.name.removesuffix(INDEX) + name: (position, entry)
+                    for name in names_of(entry)
+                }
         if stray := next((file for file in files if file.name not in entries), None):
-            raise DataError(f"{stray.path}: expected {INDEX} beside the MDS shards; name the whole folder")
+            raise DataError(
+                f"{stray.path}: expected {INDEX} beside the MDS shards; name the whole folder"
+            )
         order = {folder: position for position, folder in enumerate(folders)}
-        files = sorted(files, key=lambda file: (order[file.name.rpartition("/")[0]], entries[file.name][0]))
+        files = sorted(
+            files, key=lambda file: (order[file.name.rpartition("/")[0]], entries[file.name][0])
+        )
         return [FileShard((file,), layout=entries[file.name][1]) for file in files]
 
     def scan(self, shard: FileShard) -> FileShard:
@@ -65,17 +100,28 @@ class Mds(FileFormat):
         count = entry["samples"]
         size = entry["raw_data"]["bytes"]
         if file.size != (expected := entry["zip_data"]["bytes"] if codec_of(file) else size):
-            raise ValueError(f"expected {expected:,} bytes, as {INDEX} says, got {f'{file.size:,}' if file.size else 'none'}")
+            raise ValueError(
+                f"expected {expected:,} bytes, as {INDEX} says, got "
+                f"{f'{file.size:,}' if file.size else 'none'}"
+            )
         if not 0 <= count <= size // 4:
             raise ValueError(f"expected fewer samples in {size:,} bytes, got {count:,}")
         rows = [count] if codec_of(file) else even_blocks(count, size / max(count, 1))
         columns = tuple(map(_column, entry["column_names"], entry["column_encodings"]))
-        layout = {key: entry[key] for key in ("column_names", "column_encodings", "column_sizes", "samples")}
+        layout = {
+            key: entry[key]
+            for key in ("column_names", "column_encodings", "column_sizes", "samples")
+        }
         layout["hashes"] = entry["raw_data"].get("hashes") or {}
         if self.options.verify and len(rows) > 1:
-            pieces = (self.storage.read(file, start, min(start + BLOCK_BYTES, size)) for start in range(0, size, BLOCK_BYTES))
+            pieces = (
+                self.storage.read(file, start, min(start + BLOCK_BYTES, size))
+                for start in range(0, size, BLOCK_BYTES)
+            )
             _require_hash(pieces, layout["hashes"])
-        return FileShard(shard.files, columns, rows, [size * part // max(count, 1) for part in rows], layout)
+        return FileShard(
+            shard.files, columns, rows, [size * part // max(count, 1) for part in rows], layout
+        )
 
     def read(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> dict[str, Any]:
         """See FileFormat."""
@@ -97,7 +143,10 @@ class Mds(FileFormat):
         fixed = entry["column_sizes"]
         head = struct.Struct(f"<{sum(not size for size in fixed)}I")
         split = functools.partial(_cells, head, fixed)
-        samples = [decoded(split, content[start - offsets[0] : stop - offsets[0]]) for start, stop in pairwise(offsets)]
+        samples = [
+            decoded(split, content[start - offsets[0] : stop - offsets[0]])
+            for start, stop in pairwise(offsets)
+        ]
         values = {}
         for column in columns:
             i = entry["column_names"].index(column.name)
@@ -107,10 +156,17 @@ class Mds(FileFormat):
 
     def _values(self, encoding: str, cells: list[Any]) -> Any:
         column = _column("", encoding)
-        decode: Any = {"str": bytes.decode, "json": json.loads, "str_int": int, "str_float": float}.get(encoding, bytes)
+        decode: Any = {
+            "str": bytes.decode,
+            "json": json.loads,
+            "str_int": int,
+            "str_float": float,
+        }.get(encoding, bytes)
         if column.kind == "numbers":
             if BrokenCell not in map(type, cells):
-                return np.frombuffer(b"".join(cells), column.dtype).reshape(len(cells), *column.shape)
+                return np.frombuffer(b"".join(cells), column.dtype).reshape(
+                    len(cells), *column.shape
+                )
             decode = functools.partial(np.ndarray, column.shape, column.dtype)
         elif encoding == "pil":
             media.require("image", encoding)
@@ -121,7 +177,12 @@ class Mds(FileFormat):
 
     def _image(self, cell: bytes) -> Any:
         width, height, length = struct.unpack_from("<3I", cell)
-        return media.raw_image((width, height), cell[12 : 12 + length].decode(), cell[12 + length :], self.options.image_mode)
+        return media.raw_image(
+            (width, height),
+            cell[12 : 12 + length].decode(),
+            cell[12 + length :],
+            self.options.image_mode,
+        )
 
 
 def names_of(entry: Any) -> list[str]:
@@ -131,14 +192,23 @@ def names_of(entry: Any) -> list[str]:
 
 def _require_hash(pieces: Iterable[bytes], hashes: dict[str, str]) -> None:
     """Raise ValueError unless the pieces have the fastest of these hashes."""
-    name = max(hashes.keys() & {*hashlib.algorithms_guaranteed, *xxhash.algorithms_available}, default=None)  # xxh sorts last
+    # xxh sorts last
+    name = max(
+        hashes.keys() & {*hashlib.algorithms_guaranteed, *xxhash.algorithms_available}, default=None
+    )
     if name is None:
         return
-    state = getattr(xxhash, name)() if name.startswith("xxh") else hashlib.new(name, usedforsecurity=False)
+    state = (
+        getattr(xxhash, name)()
+        if name.startswith("xxh")
+        else hashlib.new(name, usedforsecurity=False)
+    )
     for piece in pieces:
         state.update(piece)
     if state.hexdigest() != hashes[name]:
-        raise ValueError(f"expected the {name} {hashes[name]}, as {INDEX} says, got {state.hexdigest()}")
+        raise ValueError(
+            f"expected the {name} {hashes[name]}, as {INDEX} says, got {state.hexdigest()}"
+        )
 
 
 def _cells(head: struct.Struct, fixed_sizes: list[int | None], sample: bytes) -> list[bytes]:
@@ -160,7 +230,9 @@ def _column(name: str, encoding: str) -> FileColumn:
     if kind == "int" or kind in _SCALARS:
         return FileColumn(name, "numbers", np.dtype("int64" if kind == "int" else kind))
     if kind == "ndarray" and len(details) == 2 and details[0] in _SCALARS:
-        return FileColumn(name, "numbers", np.dtype(details[0]), tuple(map(int, details[1].split(","))))
+        return FileColumn(
+            name, "numbers", np.dtype(details[0]), tuple(map(int, details[1].split(",")))
+        )
     return FileColumn(name, _KINDS.get(kind, "bytes"))
 
 

@@ -1,5 +1,7 @@
-"""Arrays in .npy files, and tokens in .npy or plain .bin files. Blocks are read by their offsets: unlike the pages of a memory
-map, they do not add up in the memory of the process.
+"""Arrays in .npy files, and tokens in .npy or plain .bin files.
+
+Blocks are read by their offsets: unlike the pages of a memory map, they do not add up in the memory
+of the process.
 """
 
 from __future__ import annotations
@@ -24,10 +26,16 @@ TOKENS = "tokens"
 
 _HEADER_BYTES = 1024
 _MAGIC = {20240520: "<u2", 20240801: "<u4"}
-"""The dtype of a token file of llm.c, by the first i32 of its header. The third is the number of tokens."""
+"""The dtype of a token file of llm.c, by the first i32 of its header.
+
+The third is the number of tokens.
+"""
 
 _NUMBER = re.compile(r"(?:^|[-_.])\d+(?:-of-\d+)?$|\d{3,}$")
-"""The number of a shard at the end of a name. A short number needs a separator, as x1 and x2 may be columns."""
+"""The number of a shard at the end of a name.
+
+A short number needs a separator, as x1 and x2 may be columns.
+"""
 
 _MAX_GAP_BYTES = 1 << 16
 """Ranges of a file that are nearer to each other are read in one request."""
@@ -43,8 +51,10 @@ class NpyHeader(NamedTuple):
 
 
 class Npy(FileFormat):
-    """A file is a column with a row for each sample, named as the file is: x-001.npy and y-001.npy are the columns x and y of one
-    shard. The layout is the header of each file.
+    """A file is a column with a row for each sample, named as the file is: x-001.npy and y-001.npy
+    are the columns x and y of one shard.
+
+    The layout is the header of each file.
     """
 
     name = "npy"
@@ -57,8 +67,12 @@ class Npy(FileFormat):
         groups: dict[tuple[Any, ...], list[DataFile]] = {}
         for file in files:
             if self.options.wants(_parts(file)[0]):
-                groups.setdefault((file.name.rpartition("/")[0], file.split, _parts(file)[1]), []).append(file)
-        return [FileShard(tuple(group)) for group in groups.values()] or super().shards(files, listed)
+                groups.setdefault(
+                    (file.name.rpartition("/")[0], file.split, _parts(file)[1]), []
+                ).append(file)
+        return [FileShard(tuple(group)) for group in groups.values()] or super().shards(
+            files, listed
+        )
 
     def scan(self, shard: FileShard) -> FileShard:
         """See FileFormat."""
@@ -66,9 +80,13 @@ class Npy(FileFormat):
         counts = [header.shape[0] for header in headers]
         if len(set(counts)) > 1 or len({_parts(file)[0] for file in shard.files}) < len(counts):
             files = ", ".join(
-                f"{file.path} with {counted(count, 'row')}" for file, count in zip(shard.files, counts, strict=True)
+                f"{file.path} with {counted(count, 'row')}"
+                for file, count in zip(shard.files, counts, strict=True)
             )
-            raise DataError(f"expected the columns of one set of samples, got {files}; name the files, or the columns")
+            raise DataError(
+                f"expected the columns of one set of samples, got {files}; name the files, or the "
+                "columns"
+            )
         columns = tuple(
             FileColumn(_parts(file)[0], "numbers", header.dtype.newbyteorder("="), header.shape[1:])
             for file, header in zip(shard.files, headers, strict=True)
@@ -78,18 +96,30 @@ class Npy(FileFormat):
         return FileShard(shard.files, columns, rows, [count * width for count in rows], headers)
 
     def header(self, file: DataFile) -> NpyHeader:
-        """Return a file's header. Raises: DataError, and ValueError if the file has another size than that states."""
+        """Return a file's header.
+
+        Raises: DataError, and ValueError if the file has another size than that states.
+        """
         with self.open(file, 4096) as source:
             version = npy_format.read_magic(source)
-            read = npy_format.read_array_header_1_0 if version == (1, 0) else npy_format.read_array_header_2_0
+            read = (
+                npy_format.read_array_header_1_0
+                if version == (1, 0)
+                else npy_format.read_array_header_2_0
+            )
             shape, is_fortran, dtype = read(source)
             offset = source.tell()
         if dtype.hasobject or not shape:
             actual = "Python objects" if dtype.hasobject else "a single number"
-            raise DataError(f"{file.path}: expected rows of numbers, got {actual}; save an array with a numeric dtype")
+            raise DataError(
+                f"{file.path}: expected rows of numbers, got {actual}; save an array with a "
+                "numeric dtype"
+            )
         if file.size != (expected := offset + math.prod(shape) * dtype.itemsize):
             advice = "; save one array in each file" if file.size > expected else ""
-            raise ValueError(f"expected {expected:,} bytes for the shape {shape}, got {file.size:,}{advice}")
+            raise ValueError(
+                f"expected {expected:,} bytes for the shape {shape}, got {file.size:,}{advice}"
+            )
         return NpyHeader(shape, dtype, offset, is_fortran)
 
     def read(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> dict[str, Any]:
@@ -102,16 +132,23 @@ class Npy(FileFormat):
         }
 
     def _rows(self, file: DataFile, header: NpyHeader, first: int, count: int) -> Any:
-        """Return `count` rows. In Fortran order they have a strip of the file for each value of a row."""
+        """Return `count` rows.
+
+        In Fortran order they have a strip of the file for each value of a row.
+        """
         total, *shape = header.shape
         width = math.prod(shape)
         itemsize = header.dtype.itemsize
 
         def content(start: int, length: int) -> bytes:
-            return self.storage.read(file, header.offset + start * itemsize, header.offset + (start + length) * itemsize)
+            return self.storage.read(
+                file, header.offset + start * itemsize, header.offset + (start + length) * itemsize
+            )
 
         if not header.is_fortran:
-            return np.frombuffer(content(first * width, count * width), header.dtype).reshape(count, *shape)
+            return np.frombuffer(content(first * width, count * width), header.dtype).reshape(
+                count, *shape
+            )
         stride = total * itemsize
         step = max(1, BLOCK_BYTES // stride) if (total - count) * itemsize <= _MAX_GAP_BYTES else 1
         strips = np.empty((width, count), header.dtype)
@@ -130,11 +167,16 @@ def _parts(file: DataFile) -> tuple[str, str]:
     """
     stem = file.inner.rpartition("/")[2].rpartition(".")[0].strip("-_.")
     number = _NUMBER.search(stem)
-    return stem[: number.start() if number else None].strip("-_.") or "x", number[0].strip("-_.") if number else ""
+    return stem[: number.start() if number else None].strip("-_.") or "x", number[0].strip(
+        "-_."
+    ) if number else ""
 
 
 class TokenFiles(Npy):
-    """Each file is a row of tokens. A sample has context + 1 tokens, and begins at the last token of the one before."""
+    """Each file is a row of tokens.
+
+    A sample has context + 1 tokens, and begins at the last token of the one before.
+    """
 
     name = "tokens"
     suffixes = (".npy", ".bin")
@@ -147,36 +189,52 @@ class TokenFiles(Npy):
         """See FileFormat."""
         (file,), context = shard.files, self.options.context
         if context is None:
-            raise UsageError(f"{file.path}: expected the number of tokens in a sample, as in context=1024")
-        shape, dtype, offset, _ = self.header(file) if file.name.lower().endswith(".npy") else self._plain_header(file)
+            raise UsageError(
+                f"{file.path}: expected the number of tokens in a sample, as in context=1024"
+            )
+        shape, dtype, offset, _ = (
+            self.header(file) if file.name.lower().endswith(".npy") else self._plain_header(file)
+        )
         if len(shape) != 1 or dtype.kind not in "ui":
-            raise DataError(f"{file.path}: expected one row of integers as tokens, got {dtype} of shape {shape}")
+            raise DataError(
+                f"{file.path}: expected one row of integers as tokens, got {dtype} of shape {shape}"
+            )
         column = FileColumn(TOKENS, "numbers", dtype.newbyteorder("="), (context + 1,))
         rows = even_blocks(max(shape[0] - 1, 0) // context, column.width)
-        return FileShard(shard.files, (column,), rows, [count * column.width for count in rows], (dtype, offset))
+        return FileShard(
+            shard.files, (column,), rows, [count * column.width for count in rows], (dtype, offset)
+        )
 
     def _plain_header(self, file: DataFile) -> NpyHeader:
-        magic, _, count = struct.unpack("<3i", self.storage.read(file, 0, 12)) if file.size >= _HEADER_BYTES else (0, 0, 0)
+        magic, _, count = (
+            struct.unpack("<3i", self.storage.read(file, 0, 12))
+            if file.size >= _HEADER_BYTES
+            else (0, 0, 0)
+        )
         if magic in _MAGIC:
             dtype = np.dtype(_MAGIC[magic])
             offset = _HEADER_BYTES
         elif self.options.token_dtype is None:
             raise UsageError(
-                f"{file.path} does not say how wide its tokens are; expected token_dtype, as in token_dtype='uint16'"
+                f"{file.path} does not say how wide its tokens are; expected token_dtype, as in "
+                "token_dtype='uint16'"
             )
         else:
             dtype = np.dtype(self.options.token_dtype)
             offset = 0
             count = -(-file.size // dtype.itemsize)
-            first = np.frombuffer(self.storage.read(file, 0, min(file.size, 4096) // 16 * 16), dtype)
+            first = np.frombuffer(
+                self.storage.read(file, 0, min(file.size, 4096) // 16 * 16), dtype
+            )
             if len(first) >= 64 and first[::2].any() and not first[1::2].any():
                 raise DataError(
-                    f"{file.path}: expected tokens of {dtype}, but every second one is 0, so they seem wider; "
-                    "give another token_dtype, or save them as .npy"
+                    f"{file.path}: expected tokens of {dtype}, but every second one is 0, so they "
+                    "seem wider; give another token_dtype, or save them as .npy"
                 )
         if file.size != offset + count * dtype.itemsize:
             raise ValueError(
-                f"expected {offset + count * dtype.itemsize:,} bytes for {count:,} tokens of {dtype}, got {file.size:,}"
+                f"expected {offset + count * dtype.itemsize:,} bytes for {count:,} tokens of "
+                f"{dtype}, got {file.size:,}"
             )
         return NpyHeader((count,), dtype, offset)
 
@@ -184,5 +242,11 @@ class TokenFiles(Npy):
         """See FileFormat."""
         (dtype, offset), context = shard.layout, shard.columns[0].shape[0] - 1
         start = offset + block * shard.rows[0] * context * dtype.itemsize
-        content = self.storage.read(shard.files[0], start, start + (shard.rows[block] * context + 1) * dtype.itemsize)
-        return {TOKENS: sliding_window_view(np.frombuffer(content, dtype), context + 1)[::context].copy()}
+        content = self.storage.read(
+            shard.files[0], start, start + (shard.rows[block] * context + 1) * dtype.itemsize
+        )
+        return {
+            TOKENS: sliding_window_view(np.frombuffer(content, dtype), context + 1)[
+                ::context
+            ].copy()
+        }

@@ -1,4 +1,6 @@
-"""The table of formats, and the choice among them by the names of files, or else by their first bytes."""
+"""The table of formats, and the choice among them by the names of files, or else by their first
+bytes.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +18,22 @@ from hpcai.data.loading.formats.webdataset import WebDataset
 from hpcai.data.loading.storage import DataFile, Storage
 from hpcai.errors import DataError
 
-FORMATS: tuple[type[FileFormat], ...] = (Parquet, ArrowFiles, JsonLines, WebDataset, Mds, ImageFolder, SoundFolder, Npy)
+FORMATS: tuple[type[FileFormat], ...] = (
+    Parquet,
+    ArrowFiles,
+    JsonLines,
+    WebDataset,
+    Mds,
+    ImageFolder,
+    SoundFolder,
+    Npy,
+)
 
 _PEEK_BYTES = 1 << 16
 
-_MAYBE_PARQUET = re.compile(r"(^|/)[^._/][^./]*$|\.parq$|\.parquet\.(gzip|gz|snappy|zstd?|lz4|br|brotli)$", re.IGNORECASE)
+_MAYBE_PARQUET = re.compile(
+    r"(^|/)[^._/][^./]*$|\.parq$|\.parquet\.(gzip|gz|snappy|zstd?|lz4|br|brotli)$", re.IGNORECASE
+)
 _NOTE = re.compile(
     r"_[^.]*|(readme|licen[cs]e|notice|copying|citation|makefile|\w+sums)(\.\w+)?"
     r"|.*\.(md|rst|pdf|html|ya?ml|toml|ini|cfg|py|pyc|ipynb|sh|log|lock|crc|md5|sha\d+|idx)|thumbs\.db"
@@ -32,7 +45,9 @@ _SIDECARS = (".txt", ".json", ".csv", ".xml", ".db")
 
 
 def is_note(file: DataFile, form: type[FileFormat]) -> bool:
-    """Return whether a file's name is that of documentation or metadata beside files of this format."""
+    """Return whether a file's name is that of documentation or metadata beside files of this
+    format.
+    """
     if form.splits_by_folder and file.name.lower().endswith(_SIDECARS):
         return True
     return bool(_NOTE.fullmatch(file.name.rpartition("/")[2]))
@@ -50,27 +65,57 @@ def choose(
 
     formats = (TokenFiles,) if options.context else FORMATS
     found = {form: files for form in formats if (files := ending_in(form.suffixes))}
-    if not options.context and found.keys() <= {Parquet} and (files := _by_content(Parquet, listed, storage)):
+    if (
+        not options.context
+        and found.keys() <= {Parquet}
+        and (files := _by_content(Parquet, listed, storage))
+    ):
         found[Parquet] = files
     elif found.keys() == {JsonLines}:
         found[JsonLines] = _by_content(JsonLines, listed, storage)
-    if not found and not options.context:  # files of these kinds often lie beside those of another format
-        lines = [file for file in ending_in((".json",)) if not is_note(file, JsonLines) or _has_lines(file, storage)]
-        found = {form: files for form, files in ((TokenFiles, ending_in((".bin",))), (JsonLines, lines)) if files}
+    if not found and not options.context:
+        # files of these kinds often lie beside those of another format
+        lines = [
+            file
+            for file in ending_in((".json",))
+            if not is_note(file, JsonLines) or _has_lines(file, storage)
+        ]
+        found = {
+            form: files
+            for form, files in ((TokenFiles, ending_in((".bin",))), (JsonLines, lines))
+            if files
+        }
     if len(found) > 1:
         kinds = " and ".join(
-            f"{counted(len(files), 'file')} of {form.name} (as {files[0].name})" for form, files in found.items()
+            f"{counted(len(files), 'file')} of {form.name} (as {files[0].name})"
+            for form, files in found.items()
         )
-        raise DataError(f"{source}: expected files of one format, got {kinds}; choose by a pattern, as in FOLDER/**/*.parquet")
+        raise DataError(
+            f"{source}: expected files of one format, got {kinds}; choose by a pattern, as in "
+            "FOLDER/**/*.parquet"
+        )
     if not found:
-        expected = "tokens in .npy or .bin files" if options.context else ", ".join(form.name for form in formats)
-        advice = "; for CSV tables give --data csv:PATH, with a file or a folder" if ending_in((".csv", ".tsv")) else ""
-        raise DataError(f"{source}: expected {expected}, got {name_list([file.name for file in listed]) or 'no files'}{advice}")
+        expected = (
+            "tokens in .npy or .bin files"
+            if options.context
+            else ", ".join(form.name for form in formats)
+        )
+        advice = (
+            "; for CSV tables give --data csv:PATH, with a file or a folder"
+            if ending_in((".csv", ".tsv"))
+            else ""
+        )
+        raise DataError(
+            f"{source}: expected {expected}, got "
+            f"{name_list([file.name for file in listed]) or 'no files'}{advice}"
+        )
     return found.popitem()
 
 
 def _by_content(form: type[FileFormat], listed: list[DataFile], storage: Storage) -> list[DataFile]:
-    """Return the files of Parquet or of JSON lines, with those that have another usual ending, such as none or .json."""
+    """Return the files of Parquet or of JSON lines, with those that have another usual ending, such
+    as none or .json.
+    """
     peeked: dict[str, bool] = {}
 
     def belongs(file: DataFile) -> bool:
@@ -78,7 +123,10 @@ def _by_content(form: type[FileFormat], listed: list[DataFile], storage: Storage
             return True
         series = re.sub(r"[0-9a-f]*\d[0-9a-f]*", "0", file.name)  # one file of a series is opened
         if series not in peeked and form is Parquet:
-            peeked[series] = bool(_MAYBE_PARQUET.search(file.name)) and storage.read(file, 0, min(file.size, 4)) == b"PAR1"
+            peeked[series] = (
+                bool(_MAYBE_PARQUET.search(file.name))
+                and storage.read(file, 0, min(file.size, 4)) == b"PAR1"
+            )
         elif series not in peeked:
             peeked[series] = file.name.lower().endswith(".json") and _has_lines(file, storage)
         return peeked[series]

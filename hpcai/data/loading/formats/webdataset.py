@@ -1,4 +1,7 @@
-"""WebDataset: tar files in which neighbors such as 17.jpg and 17.cls are one sample. Each extension is a column."""
+"""WebDataset: tar files in which neighbors such as 17.jpg and 17.cls are one sample.
+
+Each extension is a column.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,13 @@ from hpcai.core.text import printable
 from hpcai.data.loading import lazy_arrow as pa
 from hpcai.data.loading import media
 from hpcai.data.loading.columns import BrokenCell, FileColumn, decoded, of_npy
-from hpcai.data.loading.formats.format import BLOCK_BYTES, FileFormat, FileShard, codec_of, compressed
+from hpcai.data.loading.formats.format import (
+    BLOCK_BYTES,
+    FileFormat,
+    FileShard,
+    codec_of,
+    compressed,
+)
 from hpcai.data.loading.storage import DataFile
 from hpcai.errors import DataError
 
@@ -35,7 +44,9 @@ _OBJECTS: dict[str, Any] = {".json": json.loads, ".npy": of_npy}
 
 
 class TarSample(NamedTuple):
-    """contents: by extension the bytes or a BrokenCell, of the members that were read; sizes: of all; end: in the archive."""
+    """contents: by extension the bytes or a BrokenCell, of the members that were read; sizes: of
+    all; end: in the archive.
+    """
 
     key: str
     contents: dict[str, Any]
@@ -44,7 +55,10 @@ class TarSample(NamedTuple):
 
 
 class WebDataset(FileFormat):
-    """A scan reads every header. The layout is the offset of each block; a compressed file is one block."""
+    """A scan reads every header.
+
+    The layout is the offset of each block; a compressed file is one block.
+    """
 
     name = "WebDataset"
     suffixes = (*compressed(".tar"), ".tgz")
@@ -69,8 +83,8 @@ class WebDataset(FileFormat):
                     offsets.append(end)
                 if sample.key in keys:
                     raise DataError(
-                        f"{file.path}: expected the files of a sample next to each other, got those of {printable(sample.key)} "
-                        "apart; pack them with tar --sort=name"
+                        f"{file.path}: expected the files of a sample next to each other, got "
+                        f"those of {printable(sample.key)} apart; pack them with tar --sort=name"
                     )
                 keys.add(sample.key)
                 names.update(sample.sizes)
@@ -79,7 +93,9 @@ class WebDataset(FileFormat):
                     counts = integers if isinstance(number, int) and abs(number) < 2**63 else others
                     counts[name] += 1
                 rows[-1] += 1
-                sizes[-1] += len(sample.key) + sum(size + 16 for name, size in sample.sizes.items() if self.options.wants(name))
+                sizes[-1] += len(sample.key) + sum(
+                    size + 16 for name, size in sample.sizes.items() if self.options.wants(name)
+                )
                 end = sample.end
         columns = tuple(_column(name, integers[name], others[name]) for name in names)
         return FileShard(shard.files, columns, rows, sizes, [*offsets, end])
@@ -96,11 +112,17 @@ class WebDataset(FileFormat):
         """Return the column, unless it has numbers, which cannot be missing."""
         return None if column.kind == "numbers" else column
 
-    def read_parts(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> Iterator[dict[str, Any]]:
+    def read_parts(
+        self, shard: FileShard, block: int, columns: Sequence[FileColumn]
+    ) -> Iterator[dict[str, Any]]:
         """See FileFormat."""
         (file,) = shard.files
         names = {column.name for column in columns}
-        source = self._open(file) if codec_of(file) else io.BytesIO(self.storage.read(file, *shard.layout[block : block + 2]))
+        source = (
+            self._open(file)
+            if codec_of(file)
+            else io.BytesIO(self.storage.read(file, *shard.layout[block : block + 2]))
+        )
         part: list[TarSample] = []
         with source:
             for sample in _samples(source, names.__contains__, is_whole=False):
@@ -112,7 +134,9 @@ class WebDataset(FileFormat):
 
 
 class _Unpacking(io.RawIOBase):
-    """A compressed file's content for tarfile, which seeks forward, and back only into the latest header."""
+    """A compressed file's content for tarfile, which seeks forward, and back only into the latest
+    header.
+    """
 
     def __init__(self, source: Any, codec: str):
         self._stream = pa.CompressedInputStream(source, codec)
@@ -121,7 +145,9 @@ class _Unpacking(io.RawIOBase):
         self._position = 0
 
     def read(self, size: int = -1) -> bytes:
-        while self._start + len(self._held) < self._position + size and (piece := self._stream.read(BLOCK_BYTES)):
+        while self._start + len(self._held) < self._position + size and (
+            piece := self._stream.read(BLOCK_BYTES)
+        ):
             passed = min(len(self._held), max(0, self._position - self._start - tarfile.RECORDSIZE))
             del self._held[:passed]
             self._start += passed
@@ -140,7 +166,11 @@ class _Unpacking(io.RawIOBase):
 
 
 def _samples(source: Any, reads: Callable[[str], bool], is_whole: bool) -> Iterator[TarSample]:
-    """Yield the samples. reads: whether to read an extension's content; is_whole: whether the source has the archive's end."""
+    """Yield the samples.
+
+    reads: whether to read an extension's content; is_whole: whether the source has the archive's
+    end.
+    """
     key = ""
     contents: dict[str, Any] = {}
     sizes: dict[str, int] = {}
@@ -158,16 +188,24 @@ def _samples(source: Any, reads: Callable[[str], bool], is_whole: bool) -> Itera
             key = match[1]
             name = match[2].lower()
             if not member.isreg() or member.issparse():
-                contents[name] = BrokenCell(f"expected a plain file at {member.name}, got a link or a sparse file")
+                contents[name] = BrokenCell(
+                    f"expected a plain file at {member.name}, got a link or a sparse file"
+                )
             elif name in sizes:
                 contents[name] = BrokenCell(f"expected each file once, got {member.name} twice")
             elif reads(name):
                 contents[name] = source.read(member.size)
             sizes[name] = member.size
             end = archive.offset
-        source.seek(archive.offset)  # tarfile takes a damaged header for the end, and so the end of the first of two archives
-        if (rest := source.read(_MAX_PADDING)).count(0) < len(rest) or (is_whole and len(rest) < 512):
-            raise ValueError(f"expected a header or the archive's end at byte {archive.offset:,}; the file is cut or damaged")
+        # tarfile takes a damaged header for the end, and so the end of the first of two archives
+        source.seek(archive.offset)
+        if (rest := source.read(_MAX_PADDING)).count(0) < len(rest) or (
+            is_whole and len(rest) < 512
+        ):
+            raise ValueError(
+                f"expected a header or the archive's end at byte {archive.offset:,}; the file is "
+                "cut or damaged"
+            )
     if sizes:
         yield TarSample(key, contents, sizes, end)
 
@@ -177,11 +215,19 @@ def _suffix(name: str) -> str:
 
 
 def _column(name: str, integers: int, others: int) -> FileColumn:
-    """Return the column of an extension. integers, others: how many of its members hold an integer, and how many do not."""
+    """Return the column of an extension.
+
+    integers, others: how many of its members hold an integer, and how many do not.
+    """
     suffix = _suffix(name)
     if suffix in _INTEGERS:
-        has_names = others > (0 if suffix == ".class" else integers)  # a few others among integers are broken samples
-        return FileColumn(name, "text") if has_names else FileColumn(name, "numbers", np.dtype(np.int64))
+        # a few others among integers are broken samples
+        has_names = others > (0 if suffix == ".class" else integers)
+        return (
+            FileColumn(name, "text")
+            if has_names
+            else FileColumn(name, "numbers", np.dtype(np.int64))
+        )
     if suffix in media.IMAGE_SUFFIXES + media.SOUND_SUFFIXES:
         return FileColumn(name, "image" if suffix in media.IMAGE_SUFFIXES else "sound")
     is_text = name == KEY or suffix in (".txt", ".text", ".transcript")
@@ -190,13 +236,21 @@ def _column(name: str, integers: int, others: int) -> FileColumn:
 
 def _values(columns: Sequence[FileColumn], samples: list[TarSample]) -> dict[str, Any]:
     keys = {KEY: [sample.key for sample in samples]}
-    return keys | {column.name: [_cell(column, sample) for sample in samples] for column in columns if column.name != KEY}
+    return keys | {
+        column.name: [_cell(column, sample) for sample in samples]
+        for column in columns
+        if column.name != KEY
+    }
 
 
 def _cell(column: FileColumn, sample: TarSample) -> Any:
     content = sample.contents.get(column.name)
     if content is None:
-        return BrokenCell(f"expected a file {sample.key}.{column.name}") if column.kind == "numbers" else None
+        return (
+            BrokenCell(f"expected a file {sample.key}.{column.name}")
+            if column.kind == "numbers"
+            else None
+        )
     if column.kind == "object":
         return decoded(_OBJECTS[_suffix(column.name)], content)
     if column.kind == "numbers":

@@ -1,6 +1,8 @@
-"""Horovod's elastic training: when ranks fail, the training function continues on the surviving ranks.
+"""Horovod's elastic training: when ranks fail, the training function continues on the surviving
+ranks.
 
-This needs Open MPI's `mpirun --with-ft ulfm`. Elsewhere the function runs too, but a failed rank ends the job.
+This needs Open MPI's `mpirun --with-ft ulfm`. Elsewhere the function runs too, but a failed rank
+ends the job.
 """
 
 from __future__ import annotations
@@ -22,7 +24,10 @@ from hpcai.torch.horovod.elastic.state import TorchState as TorchState
 
 
 class HostsUpdatedInterrupt(RuntimeError):
-    """Makes an elastic function start again with its present state. hpcai adds no ranks, so only programs raise it."""
+    """Makes an elastic function start again with its present state.
+
+    hpcai adds no ranks, so only programs raise it.
+    """
 
     def __init__(self, skip_sync: bool = False):
         """skip_sync: whether the ranks keep their own state, instead of taking rank 0's."""
@@ -33,8 +38,9 @@ class HostsUpdatedInterrupt(RuntimeError):
 def run(train: Callable[..., Any]) -> Callable[..., Any]:
     """Make a function elastic. Its first argument is a TorchState, which starts equal on all ranks.
 
-    When a rank fails, the survivors restore the last commit, call the state's reset callbacks, take rank 0's state, and call the
-    function again. Process sets are removed then. All ranks return together.
+    When a rank fails, the survivors restore the last commit, call the state's reset callbacks, take
+    rank 0's state, and call the function again. Process sets are removed then. All ranks return
+    together.
 
     Raises: RankFailed if MPI ends all ranks when one fails; the function's own errors.
     """
@@ -65,17 +71,20 @@ def run(train: Callable[..., Any]) -> Callable[..., Any]:
 
 def _failure_ends_job(world: Communicator) -> bool:
     """Return whether the job ends when a rank fails. If so, rank 0 prints a warning."""
-    ends = guest.has(world) or bool(world.transport.why_not_elastic(False)) or not world.notices_ends
+    ends = (
+        guest.has(world) or bool(world.transport.why_not_elastic(False)) or not world.notices_ends
+    )
     if ends and world.rank == 0 and world.size > 1:
         log.notice(
-            "hvd.elastic.run: the job ends if a rank fails, and is to be started again from a checkpoint; "
-            "to go on without that rank use Open MPI 5 and mpirun --with-ft ulfm"
+            "hvd.elastic.run: the job ends if a rank fails, and is to be started again from a "
+            "checkpoint; to go on without that rank use Open MPI 5 and mpirun --with-ft ulfm"
         )
     return ends
 
 
 def _run_with_recovery(state: TorchState, train: Callable[[], Any]) -> Any:
-    failures: list[RankFailed] = []  # their frames keep arrays alive into which messages may still arrive
+    # their frames keep arrays alive into which messages may still arrive
+    failures: list[RankFailed] = []
     job.init().transport.connect_all()
     while True:
         try:
@@ -107,4 +116,6 @@ def _continue_on_survivors(failures: list[RankFailed]) -> None:
         while run_and_agree(membership.world, restart, failures) is None:
             membership.shrink()
     if process_sets.rank() == 0:
-        log.notice(f"{before - process_sets.size()} of {counted(before, 'rank')} failed; the others go on")
+        log.notice(
+            f"{before - process_sets.size()} of {counted(before, 'rank')} failed; the others go on"
+        )

@@ -12,13 +12,18 @@ from hpcai.torch.horovod.states import allgather_object
 
 
 class ElasticSampler(torch.utils.data.Sampler[int]):
-    """This rank's part of the epoch's remaining samples. All ranks get equally many, so some samples may occur twice.
+    """This rank's part of the epoch's remaining samples.
 
-    A program reports finished samples with `record_batch`, and calls `set_epoch` at the end of an epoch, not at its start.
+    All ranks get equally many, so some samples may occur twice.
+
+    A program reports finished samples with `record_batch`, and calls `set_epoch` at the end of an
+    epoch, not at its start.
     """
 
     def __init__(self, dataset: Sized, shuffle: bool = True, seed: int = 0):
-        """shuffle, seed: determine the order, which differs between epochs and is equal on all ranks."""
+        """shuffle, seed: determine the order, which differs between epochs and is equal on all
+        ranks.
+        """
         self.dataset = dataset
         self.shuffle = shuffle
         self.seed = seed
@@ -33,14 +38,18 @@ class ElasticSampler(torch.utils.data.Sampler[int]):
     def reset(self) -> None:
         """Divide the remaining samples among the current ranks."""
         self.rank, self.num_replicas = process_sets.rank(), process_sets.size()
-        self.remaining_indices = [i for i in range(len(self.dataset)) if i not in self.processed_indices]
+        self.remaining_indices = [
+            i for i in range(len(self.dataset)) if i not in self.processed_indices
+        ]
         self.num_samples = -(-len(self.remaining_indices) // self.num_replicas)
         self.total_size = self.num_samples * self.num_replicas
         order = list(self.remaining_indices)
         if self.shuffle:
             source = torch.Generator().manual_seed(self.seed + self.epoch)
             order = [order[i] for i in torch.randperm(len(order), generator=source).tolist()]
-        self.indices = [order[i % len(order)] for i in range(self.rank, self.total_size, self.num_replicas)]
+        self.indices = [
+            order[i % len(order)] for i in range(self.rank, self.total_size, self.num_replicas)
+        ]
 
     def record_batch(self, batch_idx: int, batch_size: int) -> None:
         """Mark the samples of a batch as processed."""
@@ -55,7 +64,10 @@ class ElasticSampler(torch.utils.data.Sampler[int]):
         return self.indices[batch_idx * batch_size : (batch_idx + 1) * batch_size]
 
     def gather(self) -> None:
-        """Add the samples that other ranks have processed. The next `reset` divides the remaining samples. Collective."""
+        """Add the samples that other ranks have processed.
+
+        The next `reset` divides the remaining samples. Collective.
+        """
         self.processed_indices = set().union(*allgather_object(self.processed_indices))
 
     def state_dict(self) -> dict[str, Any]:

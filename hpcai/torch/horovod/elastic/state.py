@@ -1,4 +1,6 @@
-"""The state of an elastic training: modules, optimizers and other objects, copied in memory at each commit."""
+"""The state of an elastic training: modules, optimizers and other objects, copied in memory at each
+commit.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,8 @@ from hpcai.torch.horovod.states import broadcast_object, broadcast_parameters
 class TorchState:
     """The state of a training, whose parts are its attributes: `state.epoch += 1`.
 
-    Parts with `state_dict` and `load_state_dict`, such as models, optimizers, schedulers and samplers, are restored in place.
+    Parts with `state_dict` and `load_state_dict`, such as models, optimizers, schedulers and
+    samplers, are restored in place.
     """
 
     def __init__(self, model: Any = None, optimizer: Any = None, **kwargs: Any):
@@ -27,7 +30,9 @@ class TorchState:
         self._committed = self._copy_parts()
 
     def register_reset_callbacks(self, callbacks: Iterable[Callable[[], Any]]) -> None:
-        """Register functions to call after the number of ranks has changed, for example to set the learning rate."""
+        """Register functions to call after the number of ranks has changed, for example to set the
+        learning rate.
+        """
         self._reset_callbacks += callbacks
 
     def on_reset(self) -> None:
@@ -36,7 +41,10 @@ class TorchState:
             callback()
 
     def commit(self) -> None:
-        """Save all parts as they are now. Collective. Cost: a copy of all parts; you need not commit in every step."""
+        """Save all parts as they are now. Collective.
+
+        Cost: a copy of all parts; you need not commit in every step.
+        """
         self.save()
 
     def check_host_updates(self) -> None:
@@ -66,7 +74,10 @@ class TorchState:
     def _copy_parts(self) -> dict[str, Any]:
         """Return a copy of each part, or of its `state_dict`."""
         parts = {name: getattr(self, name) for name in self._names}
-        return {name: copy.deepcopy(part.state_dict() if _has_state_dict(part) else part) for name, part in parts.items()}
+        return {
+            name: copy.deepcopy(part.state_dict() if _has_state_dict(part) else part)
+            for name, part in parts.items()
+        }
 
     def _load(self, parts: dict[str, Any]) -> None:
         for name, part in parts.items():

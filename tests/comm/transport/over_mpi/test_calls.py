@@ -102,7 +102,9 @@ def beginning(rank=0, size=2):
 
         return begin
 
-    return MpiTransport(Comm(rank, size, Send_init=init("send"), Recv_init=init("receive"))), requests_made
+    return MpiTransport(
+        Comm(rank, size, Send_init=init("send"), Recv_init=init("receive"))
+    ), requests_made
 
 
 def test_a_message_with_the_same_buffer_and_peer_reuses_its_request():
@@ -128,7 +130,10 @@ def test_a_message_with_the_same_buffer_and_peer_reuses_its_request():
         assert len(requests_made) == before + 1
     assert requests_made[-1][:2] == ("receive", ([(address, 48), "byte"], 1, 2))
     assert requests_made[-2][1][2] == 0
-    assert (transport.send(x, 1).activity, transport.receive(x, 1).activity) == ("a send", "a receive")
+    assert (transport.send(x, 1).activity, transport.receive(x, 1).activity) == (
+        "a send",
+        "a receive",
+    )
     assert [request[1][2] for request in requests_made[-2:]] == [2, 0]
     assert (transport.waiting_since, transport.waited_s) == (0, 0)
 
@@ -194,12 +199,20 @@ def test_rank_failures_are_distinguished_from_other_errors():
 
             transport = MpiTransport(Comm(1, 2, Irecv=lambda *_: None, **{name: raises}))
             assert transport.comm.handler == "errors return"
-            with pytest.raises(RankFailed if failed else Failure, match="rank 1 waited in" if failed else "from MPI"):
+            with pytest.raises(
+                RankFailed if failed else Failure,
+                match="rank 1 waited in" if failed else "from MPI",
+            ):
                 call(transport)
 
 
 def test_keys_are_compared_by_their_largest_and_their_smallest(monkeypatch):
-    for theirs, same in (([5, -7, 2**61], True), ([5, -7, 2**61 - 1], False), ([6, -7, 2**61], False), ([5, -8, 2**61], False)):
+    for theirs, same in (
+        ([5, -7, 2**61], True),
+        ([5, -7, 2**61 - 1], False),
+        ([6, -7, 2**61], False),
+        ([5, -8, 2**61], False),
+    ):
 
         def reduce(sent, seen, op, theirs=theirs):
             other = np.array([*theirs, *(-element for element in theirs)])
@@ -213,7 +226,9 @@ def test_keys_are_compared_by_their_largest_and_their_smallest(monkeypatch):
 
 def test_messages_carry_an_exchange_where_ranks_may_fail(monkeypatch):
     monkeypatch.setenv(ulfm.ENABLED, "1")
-    monkeypatch.setattr(mpi_transport.tree, "allgather_object", lambda self, value: ["messages", value])
+    monkeypatch.setattr(
+        mpi_transport.tree, "allgather_object", lambda self, value: ["messages", value]
+    )
     assert MpiTransport(Comm()).exchange(3) == ["messages", 3]
 
 
@@ -252,7 +267,12 @@ def with_others(monkeypatch, entries):
         if combine is not rank_lists.merged:
             return own
         values = [
-            {} if color is None else {("ranks", color): rank_lists.single(rank), ("keys", color): rank_lists.single(key)}
+            {}
+            if color is None
+            else {
+                ("ranks", color): rank_lists.single(rank),
+                ("keys", color): rank_lists.single(key),
+            }
             for rank, (color, key) in enumerate(entries)
         ]
         values[self.rank] = own
@@ -284,7 +304,10 @@ def test_a_split_numbers_ranks_as_the_world_does(monkeypatch):
 ENTRIES = [(1, 0), (None, 0), (1, -5), (2, 0)]
 
 
-@pytest.mark.parametrize("rank, members, ranks", [(0, [2, 0], [12, 10]), (2, [2, 0], [12, 10]), (1, None, None), (3, [3], [13])])
+@pytest.mark.parametrize(
+    "rank, members, ranks",
+    [(0, [2, 0], [12, 10]), (2, [2, 0], [12, 10]), (1, None, None), (3, [3], [13])],
+)
 def test_under_ulfm_a_split_is_checked_against_colors_and_keys(monkeypatch, rank, members, ranks):
     monkeypatch.setenv(ulfm.ENABLED, "1")
     with_others(monkeypatch, ENTRIES)
@@ -294,7 +317,13 @@ def test_under_ulfm_a_split_is_checked_against_colors_and_keys(monkeypatch, rank
         calls.append((color, key))
         return Comm(0, 2, Get_group=lambda: members)
 
-    comm = Comm(rank, 4, Get_group=lambda: SimpleNamespace(Incl=lambda those: those), Split=split, Create_group=None)
+    comm = Comm(
+        rank,
+        4,
+        Get_group=lambda: SimpleNamespace(Incl=lambda those: those),
+        Split=split,
+        Create_group=None,
+    )
     transport = MpiTransport(comm, ranks=[10, 11, 12, 13])
     color, key = ENTRIES[rank]
     part = transport.split(color, key)
@@ -313,7 +342,11 @@ def test_under_ulfm_groups_of_one_rank_are_made_without_waiting(monkeypatch):
     with_others(monkeypatch, entries)
     new_comm = Comm(0, 1, Get_group=lambda: [2])
     comm = Comm(
-        2, 3, Get_group=lambda: SimpleNamespace(Incl=lambda those: those), Split=None, Create_group=lambda group: new_comm
+        2,
+        3,
+        Get_group=lambda: SimpleNamespace(Incl=lambda those: those),
+        Split=None,
+        Create_group=lambda group: new_comm,
     )
     transport = MpiTransport(comm)
     assert transport.split(1, 0).comm is new_comm
@@ -362,7 +395,9 @@ def test_after_a_timeout_ranks_that_announce_no_wait_are_missing(monkeypatch, he
         return True
 
     probe_status.Get_source = lambda: probe_status.source
-    monkeypatch.setattr(mpi_transport, "time", SimpleNamespace(monotonic=lambda: clock.s, sleep=sleep))
+    monkeypatch.setattr(
+        mpi_transport, "time", SimpleNamespace(monotonic=lambda: clock.s, sleep=sleep)
+    )
     monkeypatch.setattr(FAKE, "Status", lambda: probe_status, raising=False)
     comm = Comm(2, 3, Isend=lambda kind, rank, tag: sent.append((kind, rank, tag)), Iprobe=probe)
     comm.Recv = lambda kind, source, tag: received.append((source, tag))
@@ -426,11 +461,26 @@ def test_connect_all_sends_to_every_other_rank():
         return call
 
     MpiTransport(Comm(1, 3, Irecv=begin("receive"), Isend=begin("send"))).connect_all()
-    assert calls == [(kind, 0, rank, mpi_transport.CONNECTING_TAG) for kind in ("receive", "send") for rank in (0, 2)]
+    assert calls == [
+        (kind, 0, rank, mpi_transport.CONNECTING_TAG)
+        for kind in ("receive", "send")
+        for rank in (0, 2)
+    ]
     assert len(waited) == 4
-    assert len({mpi_transport.CONNECTING_TAG, mpi_transport.EXCHANGE_TAG, mpi_transport.ALARM_TAG, *range(LANES)}) == 3 + LANES
     assert (
-        max(mpi_transport.CONNECTING_TAG, mpi_transport.EXCHANGE_TAG, mpi_transport.ALARM_TAG) < 2**15
+        len(
+            {
+                mpi_transport.CONNECTING_TAG,
+                mpi_transport.EXCHANGE_TAG,
+                mpi_transport.ALARM_TAG,
+                *range(LANES),
+            }
+        )
+        == 3 + LANES
+    )
+    assert (
+        max(mpi_transport.CONNECTING_TAG, mpi_transport.EXCHANGE_TAG, mpi_transport.ALARM_TAG)
+        < 2**15
     )  # the largest tag that every MPI has
 
 
@@ -443,7 +493,9 @@ def test_a_vote_that_fails_is_a_vote_against():
 def test_the_librarys_name_and_capabilities(monkeypatch):
     transport = MpiTransport(Comm())
     assert transport.describe() == library.name() == "Open MPI v5.0.11"
-    monkeypatch.setattr(FAKE, "Get_library_version", lambda: "MPICH Version:      5.0.2\nMPICH Release date: x\n")
+    monkeypatch.setattr(
+        FAKE, "Get_library_version", lambda: "MPICH Version:      5.0.2\nMPICH Release date: x\n"
+    )
     assert library.name() == "MPICH 5.0.2"
     for level, serves in ((1, False), (2, True), (3, True)):
         monkeypatch.setattr(FAKE, "Query_thread", lambda level=level: level, raising=False)
@@ -460,9 +512,12 @@ LOAD = library.load
 
 
 @pytest.mark.parametrize(
-    "loaded, finalize, ours", [(False, None, True), (True, None, False), (False, False, False), (False, True, False)]
+    "loaded, finalize, ours",
+    [(False, None, True), (True, None, False), (False, False, False), (False, True, False)],
 )
-def test_hpcai_finalizes_mpi_unless_the_program_imported_mpi4py_first(monkeypatch, loaded, finalize, ours):
+def test_hpcai_finalizes_mpi_unless_the_program_imported_mpi4py_first(
+    monkeypatch, loaded, finalize, ours
+):
     registered = []
     finalized = []
     state = SimpleNamespace(up=not ours, down=False)
@@ -514,7 +569,10 @@ def test_where_mpi_cannot_be_loaded_it_is_an_error_of_the_start(monkeypatch):
     assert library.os.environ["OMPI_MCA_osc"] == "^ucx"
 
 
-@pytest.mark.parametrize("name, op", [("f4", "sum"), ("f2", "mean"), ("f2", "max"), ("f8", "min"), ("i4", "max"), ("i8", "mean")])
+@pytest.mark.parametrize(
+    "name, op",
+    [("f4", "sum"), ("f2", "mean"), ("f2", "max"), ("f8", "min"), ("i4", "max"), ("i8", "mean")],
+)
 def test_the_librarys_allreduce_gets_pieces_of_numbers_that_it_can_reduce(monkeypatch, name, op):
     """Of two ranks with the same values."""
     assert mpi_transport.MESSAGE_BYTES == 1 << 30
@@ -535,6 +593,8 @@ def test_the_librarys_allreduce_gets_pieces_of_numbers_that_it_can_reduce(monkey
     transport.library_allreduce(x, op)
     assert (x == expected).all()
     wide = {"f2": 4}.get(name, x.dtype.itemsize)
-    assert {kind for kind, _, _ in sent} == ({"i"} if op in ("max", "min") or name[0] == "i" else {"f"})
+    assert {kind for kind, _, _ in sent} == (
+        {"i"} if op in ("max", "min") or name[0] == "i" else {"f"}
+    )
     assert [nbytes for _, nbytes, _ in sent] == [64] * (33 * wide // 64) + [33 * wide % 64]
     assert {mpi_op for _, _, mpi_op in sent} == {"sum" if op == "mean" else op}

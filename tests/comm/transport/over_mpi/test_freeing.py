@@ -19,12 +19,20 @@ def test_a_communicator_is_freed_when_all_its_ranks_have_dropped_it():
     def program(comm):
         dropped = DroppedCommunicators()
         freed = []
-        transports = {name: Transport([0, 1, 2]) for name in "abc"} | ({"pair": Transport([0, 2])} if comm.rank != 1 else {})
+        transports = {name: Transport([0, 1, 2]) for name in "abc"} | (
+            {"pair": Transport([0, 2])} if comm.rank != 1 else {}
+        )
         for name, transport in transports.items():
             watch(dropped, transport, lambda name=name: freed.append(name))
         del transport
         freed_by_then = []
-        for name, ranks in (("b", [0, 1]), ("a", [0, 1, 2]), ("pair", [0, 2]), ("b", [2]), ("c", [])):
+        for name, ranks in (
+            ("b", [0, 1]),
+            ("a", [0, 1, 2]),
+            ("pair", [0, 2]),
+            ("b", [2]),
+            ("c", []),
+        ):
             if comm.rank in ranks:
                 del transports[name]
             dropped.free(comm.transport)

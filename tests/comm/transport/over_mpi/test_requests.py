@@ -87,12 +87,20 @@ def test_a_longer_wait_yields_for_a_millisecond_and_then_sleeps(did):
 
 
 @pytest.mark.parametrize("spare", [False, True])
-def test_during_computation_a_wait_sleeps_increasingly_unless_there_is_a_spare_core(did, monkeypatch, spare):
+def test_during_computation_a_wait_sleeps_increasingly_unless_there_is_a_spare_core(
+    did, monkeypatch, spare
+):
     monkeypatch.setattr(requests.background, "computing", True)
     monkeypatch.setattr(requests.host, "has_spare_core", lambda: spare)
     late = Late(POLLS + 8 if spare else 8)
     MpiRequest(late, Transport(), "a send").wait()
-    naps = [OVERLAP_NAP_S / 16, OVERLAP_NAP_S / 8, OVERLAP_NAP_S / 4, OVERLAP_NAP_S / 2, *[OVERLAP_NAP_S] * 3]
+    naps = [
+        OVERLAP_NAP_S / 16,
+        OVERLAP_NAP_S / 8,
+        OVERLAP_NAP_S / 4,
+        OVERLAP_NAP_S / 2,
+        *[OVERLAP_NAP_S] * 3,
+    ]
     assert did == (["yield"] * 4 + [NAP_S] * 4 if spare else naps)
     assert OVERLAP_NAP_S == 0.0004
 
@@ -160,5 +168,7 @@ def test_rank_failures_are_distinguished_from_other_errors(monkeypatch, failed):
         raise Failure("from MPI")
 
     monkeypatch.setattr(ulfm, "is_failure", lambda MPI, error: failed)
-    with pytest.raises(RankFailed if failed else Failure, match="rank 3 waited in a send" if failed else "from MPI"):
+    with pytest.raises(
+        RankFailed if failed else Failure, match="rank 3 waited in a send" if failed else "from MPI"
+    ):
         MpiRequest(SimpleNamespace(Test=Test), Transport(), "a send").done()

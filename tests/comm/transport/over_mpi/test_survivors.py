@@ -25,12 +25,18 @@ def test_groups_share_a_communicator_and_keep_their_messages_apart(comm, monkeyp
         first = transport.split(0, 0)
         again = transport.among([0, 1], 7) if transport.rank < 2 else None
         turned = transport.split(0, -transport.rank)
-        assert [turned.rank, turned.ranks[0]] == [transport.size - 1 - transport.rank, transport.size - 1]
+        assert [turned.rank, turned.ranks[0]] == [
+            transport.size - 1 - transport.rank,
+            transport.size - 1,
+        ]
         for each, other in ((first, 2), (again, 1)):
             if each is not None and transport.rank in (0, other):
                 came = np.zeros(1)
                 peer = other - transport.rank
-                sent = [group.send(np.array([number]), peer) for number, group in ((1.0, transport), (2.0, each))]
+                sent = [
+                    group.send(np.array([number]), peer)
+                    for number, group in ((1.0, transport), (2.0, each))
+                ]
                 for number, group in ((2.0, each), (1.0, transport)):
                     group.receive(came, peer).wait()
                     assert came[0] == number
@@ -45,15 +51,17 @@ def test_groups_share_a_communicator_and_keep_their_messages_apart(comm, monkeyp
             assert (coming.source, set(came)) == (transport.size - 2 + transport.rank, {5.0})
         group = Communicator(transport)
         for algorithm in ("auto", "ring", "mpi"):
-            assert group.allreduce(np.full(5, comm.rank + 1.0), "mean", algorithm=algorithm)[0] == pytest.approx(
-                1 + np.mean(members)
-            )
+            assert group.allreduce(np.full(5, comm.rank + 1.0), "mean", algorithm=algorithm)[
+                0
+            ] == pytest.approx(1 + np.mean(members))
         group.leave()
     comm.barrier()
 
 
 class Many(Comm):
-    """A communicator of 40 ranks, of which 3 and 35 are known here to have failed, and 5 to another rank."""
+    """A communicator of 40 ranks, of which 3 and 35 are known here to have failed, and 5 to another
+    rank.
+    """
 
     def __init__(self, **more):
         super().__init__(0, 40, **more)
@@ -97,11 +105,19 @@ def test_a_recovery_makes_no_communicator(fake):
 
     transport = MpiTransport(Comm(0, 40, Dup=Many, Split=split))
     survivors.prepare(transport, 38)
-    assert [len(transport.reserves), sorted(transport.first), splits] == [survivors.MOST_RECOVERIES, [38, 39], [0, 0]]
+    assert [len(transport.reserves), sorted(transport.first), splits] == [
+        survivors.MOST_RECOVERIES,
+        [38, 39],
+        [0, 0],
+    ]
     survivors.prepare(transport, 38)
     assert len(splits) == 2
     shrunk = survivors.shrink(transport)
-    assert (shrunk.comm, shrunk.size, len(shrunk.reserves)) == (transport.reserves[0], 37, survivors.MOST_RECOVERIES - 1)
+    assert (shrunk.comm, shrunk.size, len(shrunk.reserves)) == (
+        transport.reserves[0],
+        37,
+        survivors.MOST_RECOVERIES - 1,
+    )
     training = shrunk._part(range(35), 1)
     single = shrunk._part([0], 2)
     assert [training.voters, single.voters] == [transport.first[38], None]

@@ -13,13 +13,19 @@ def test_messages_are_received_by_tag_and_from_any_rank(comm):
     if comm.rank == 0:
         first = np.zeros(100000)
         second = np.zeros(2)
-        others = [tagged.receive(comm.transport, second, 1, 7), tagged.receive(comm.transport, first, None, 3)]
+        others = [
+            tagged.receive(comm.transport, second, 1, 7),
+            tagged.receive(comm.transport, first, None, 3),
+        ]
         for message in others:
             message.wait()
             assert message.done()
         assert (set(first), set(second), others[1].source) == ({3.0}, {7.0}, 1)
     elif comm.rank == 1:
-        for message in [tagged.send(comm.transport, np.full(n, float(tag)), 0, tag) for n, tag in ((100000, 3), (2, 7))]:
+        for message in [
+            tagged.send(comm.transport, np.full(n, float(tag)), 0, tag)
+            for n, tag in ((100000, 3), (2, 7))
+        ]:
             message.wait()
     comm.barrier()
     assert comm.transport.under_way[0] == comm.transport.family.has_host
@@ -27,7 +33,9 @@ def test_messages_are_received_by_tag_and_from_any_rank(comm):
 
 def test_a_shorter_message_and_a_strange_tag_are_errors(comm):
     if comm.rank == 0:
-        with pytest.raises(RankMismatch, match="receives 80 bytes from rank 1, which sent 16 bytes"):
+        with pytest.raises(
+            RankMismatch, match="receives 80 bytes from rank 1, which sent 16 bytes"
+        ):
             tagged.receive(comm.transport, np.zeros(10), 1, 0).wait()
     elif comm.rank == 1:
         tagged.send(comm.transport, np.zeros(2), 0, 0).wait()
@@ -37,7 +45,9 @@ def test_a_shorter_message_and_a_strange_tag_are_errors(comm):
 
 
 def test_groups_and_splits_have_tags_too(comm):
-    """MPI promises the largest tag as an attribute of MPI_COMM_WORLD alone; Open MPI has it nowhere else."""
+    """MPI promises the largest tag as an attribute of MPI_COMM_WORLD alone; Open MPI has it nowhere
+    else.
+    """
     for group in (comm.split(0), comm.group(range(comm.size))):
         if group.rank == 0:
             tagged.send(group.transport, np.ones(2), 1, 7).wait()

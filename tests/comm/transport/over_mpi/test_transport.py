@@ -41,7 +41,9 @@ def test_library_calls_are_cut_below_2_to_the_31(comm, monkeypatch):
     monkeypatch.setattr(mpi_transport, "MESSAGE_BYTES", 64)
     for name in ("f16", "f64"):
         parts = shares(comm.size, 101, name)
-        assert_reduced(comm.allreduce(parts[comm.rank].copy(), "mean", algorithm="mpi"), parts, "mean", name)
+        assert_reduced(
+            comm.allreduce(parts[comm.rank].copy(), "mean", algorithm="mpi"), parts, "mean", name
+        )
 
 
 def test_reduce_scatter_allgather_broadcast(comm):
@@ -114,7 +116,9 @@ def test_more_than_2_to_the_31_elements(comm):
     ranks = sum(range(comm.size))
     assert float(x[-1]) == ranks
     assert float(x[2**31 - 1]) == 2 * ranks
-    assert (x[: 2**31 - 1].view(np.uint16) == np.array(comm.size, DTYPES["bf16"]).view(np.uint16)).all()
+    assert (
+        x[: 2**31 - 1].view(np.uint16) == np.array(comm.size, DTYPES["bf16"]).view(np.uint16)
+    ).all()
 
 
 @pytest.mark.mpi

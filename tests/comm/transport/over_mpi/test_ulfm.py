@@ -20,7 +20,9 @@ def alone(monkeypatch):
     return ended
 
 
-@pytest.mark.parametrize("setting, enabled", [(None, False), ("", False), ("0", False), ("1", True), ("11", False)])
+@pytest.mark.parametrize(
+    "setting, enabled", [(None, False), ("", False), ("0", False), ("1", True), ("11", False)]
+)
 def test_the_launchers_variable_enables_ulfm(monkeypatch, setting, enabled):
     if setting is not None:
         monkeypatch.setenv(ulfm.ENABLED, setting)
@@ -40,13 +42,18 @@ def test_the_launchers_variable_enables_ulfm(monkeypatch, setting, enabled):
     ],
 )
 @pytest.mark.parametrize("transports", [None, "self,sm,tcp"])
-def test_han_and_sm_are_left_out_unless_the_user_chose(monkeypatch, alone, chosen, expected, transports):
+def test_han_and_sm_are_left_out_unless_the_user_chose(
+    monkeypatch, alone, chosen, expected, transports
+):
     if chosen is not None:
         monkeypatch.setenv(ulfm.COLLECTIVES, chosen)
     if transports is not None:
         monkeypatch.setenv(ulfm.TRANSPORTS, transports)
     ulfm.prepare()
-    assert (ulfm.os.environ.get(ulfm.COLLECTIVES), ulfm.os.environ.get(ulfm.TRANSPORTS)) == (chosen, transports)
+    assert (ulfm.os.environ.get(ulfm.COLLECTIVES), ulfm.os.environ.get(ulfm.TRANSPORTS)) == (
+        chosen,
+        transports,
+    )
     assert alone == []
     monkeypatch.setenv(ulfm.ENABLED, "1")
     ulfm.prepare()
@@ -87,7 +94,9 @@ def test_reasons_why_ranks_cannot_survive_failures(monkeypatch):
         ("mpirun", None, [], True),
     ],
 )
-def test_a_local_launchers_parameters_are_read_from_proc(monkeypatch, tmp_path, launcher, arguments, environ, says):
+def test_a_local_launchers_parameters_are_read_from_proc(
+    monkeypatch, tmp_path, launcher, arguments, environ, says
+):
     """One on another node cannot be looked at."""
     if arguments is not None:
         (tmp_path / "cmdline").write_text("\0".join([launcher, *arguments, ""]))
@@ -99,8 +108,18 @@ def test_a_local_launchers_parameters_are_read_from_proc(monkeypatch, tmp_path, 
 
 
 @pytest.mark.parametrize("enabled, counts", [("1", {1, 2, 3, 4, 5, 6}), ("0", {1, 2, 3})])
-def test_errors_without_a_class_are_failures_only_where_ranks_may_fail(monkeypatch, enabled, counts):
-    names = ["PROC_FAILED", "PROC_FAILED_PENDING", "REVOKED", "OTHER", "INTERN", "UNKNOWN", "TRUNCATE"]
+def test_errors_without_a_class_are_failures_only_where_ranks_may_fail(
+    monkeypatch, enabled, counts
+):
+    names = [
+        "PROC_FAILED",
+        "PROC_FAILED_PENDING",
+        "REVOKED",
+        "OTHER",
+        "INTERN",
+        "UNKNOWN",
+        "TRUNCATE",
+    ]
     classes = SimpleNamespace(**{f"ERR_{name}": number for number, name in enumerate(names, 1)})
     monkeypatch.setenv(ulfm.ENABLED, enabled)
     for number in range(1, 8):
@@ -117,7 +136,9 @@ def test_the_kernel_ends_a_rank_with_its_launcher(monkeypatch, parents, ended):
     calls = []
     codes = []
     left = iter(parents)
-    monkeypatch.setattr(ulfm.ctypes, "CDLL", lambda name: SimpleNamespace(prctl=lambda *words: calls.append(words)))
+    monkeypatch.setattr(
+        ulfm.ctypes, "CDLL", lambda name: SimpleNamespace(prctl=lambda *words: calls.append(words))
+    )
     monkeypatch.setattr(ulfm.os, "getppid", lambda: next(left))
     monkeypatch.setattr(ulfm.os, "_exit", codes.append)
     END_WITH_LAUNCHER()

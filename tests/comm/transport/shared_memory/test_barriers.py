@@ -24,7 +24,9 @@ def here(tmp_path, monkeypatch):
     local = threading.local()
     monkeypatch.setenv("HPCAI_CACHE", str(tmp_path))
     monkeypatch.delenv("HPCAI_BARRIER", raising=False)
-    monkeypatch.setattr(topology, "location", lambda: getattr(local, "location", Location(None, None)))
+    monkeypatch.setattr(
+        topology, "location", lambda: getattr(local, "location", Location(None, None))
+    )
     return local
 
 
@@ -34,7 +36,11 @@ def results(comm, symmetric):
     arrays = []
     for n in (1, 8, 9, 129, 2048, 2049, 40_001):
         symmetric[:n] = x = rng.standard_normal(n, np.float32)
-        arrays += [comm.allreduce(x.copy(), "mean"), comm.allreduce(symmetric[:n]).copy(), comm.reduce_scatter(x.copy())]
+        arrays += [
+            comm.allreduce(x.copy(), "mean"),
+            comm.allreduce(symmetric[:n]).copy(),
+            comm.reduce_scatter(x.copy()),
+        ]
         arrays += [comm.allgather(x.copy()), comm.broadcast(x, comm.size - 1)]
     arrays.append(comm.alltoall(rng.standard_normal((comm.size, 3), np.float32)))
     with pytest.raises(RankMismatch):
@@ -57,7 +63,9 @@ def test_all_plans_give_the_same_bytes(size, here):
             leaders.append(comm._memory.native.leader)
         return leaders
 
-    assert threads.run(size, program) == [[-1, rank % 3, rank % 3 // 2 * 2, 0] for rank in range(size)]
+    assert threads.run(size, program) == [
+        [-1, rank % 3, rank % 3 // 2 * 2, 0] for rank in range(size)
+    ]
 
 
 @pytest.mark.parametrize("late", [2, 3])
@@ -79,7 +87,11 @@ def test_every_group_names_a_late_leader_or_member(late, here):
 
 def test_ranks_that_are_not_bound_keep_the_untuned_barrier():
     assert barriers.leaders("cache", [Location(0, 0), Location(None, 0)]) == [-1, -1]
-    assert barriers.leaders("numa", [Location(None, 1), Location(None, 0), Location(None, 1)]) == [0, 1, 0]
+    assert barriers.leaders("numa", [Location(None, 1), Location(None, 0), Location(None, 1)]) == [
+        0,
+        1,
+        0,
+    ]
     assert barriers.leaders("numa", [Location(None, None)] * 33) == [0] * 33
 
 
@@ -88,14 +100,23 @@ def test_the_untuned_plan_is_that_of_the_kernels(size):
     memory = threads.run(1, lambda comm: comm.transport.shared(size * native.slot_bytes()))[0]
     kernels = native.node(1, size, memory, 1.0, True)
     plan = barriers.untuned(size)
-    assert (kernels.leader, kernels.unshared_bytes) == (barriers.leaders(plan.groups, [None] * size)[1], plan.unshared_bytes)
+    assert (kernels.leader, kernels.unshared_bytes) == (
+        barriers.leaders(plan.groups, [None] * size)[1],
+        plan.unshared_bytes,
+    )
     with pytest.raises(ValueError, match="expected a rank"):
         kernels.leader = size
 
 
-def test_a_tuned_plan_holds_for_its_number_of_ranks_and_the_variable_overrides_its_groups(monkeypatch):
+def test_a_tuned_plan_holds_for_its_number_of_ranks_and_the_variable_overrides_its_groups(
+    monkeypatch,
+):
     def program(comm):
-        return comm._memory.native.leader, comm._memory.native.unshared_bytes, comm._memory.planned_by
+        return (
+            comm._memory.native.leader,
+            comm._memory.native.unshared_bytes,
+            comm._memory.planned_by,
+        )
 
     barriers.save(BarrierPlan("one", 256), 5)
     assert threads.run(5, program) == [(0, 256, "tuned")] * 5
@@ -104,9 +125,13 @@ def test_a_tuned_plan_holds_for_its_number_of_ranks_and_the_variable_overrides_i
     assert threads.run(5, program) == [(-1, 256, "$HPCAI_BARRIER")] * 5
 
 
-@pytest.mark.parametrize("groups, nbytes", [("tree", 0), ([], 0), ("one", -1), ("one", 8193), ("one", "8"), ("one", 1.5)])
+@pytest.mark.parametrize(
+    "groups, nbytes", [("tree", 0), ([], 0), ("one", -1), ("one", 8193), ("one", "8"), ("one", 1.5)]
+)
 def test_a_damaged_plan_is_ignored(groups, nbytes):
-    tuning_cache.cache_file(barriers.FILE).write_text(json.dumps({staging.key(8): {"groups": groups, "unshared_bytes": nbytes}}))
+    tuning_cache.cache_file(barriers.FILE).write_text(
+        json.dumps({staging.key(8): {"groups": groups, "unshared_bytes": nbytes}})
+    )
     assert barriers.plan(8) == (barriers.untuned(8), "untuned")
 
 

@@ -1,4 +1,6 @@
-"""Shared memory without a name, and with one for a moment, among threads of this process in place of ranks."""
+"""Shared memory without a name, and with one for a moment, among threads of this process in place
+of ranks.
+"""
 
 import errno
 import gc
@@ -46,7 +48,11 @@ def opening(monkeypatch, replaced):
     """Have `replaced(open, path)` open what mapping.py opens."""
     inner = os.open
     monkeypatch.setattr(mapping.os, "memfd_create", refuse, raising=False)
-    monkeypatch.setattr(mapping.os, "open", lambda path, *more: replaced(lambda at=path: inner(at, *more), str(path)))
+    monkeypatch.setattr(
+        mapping.os,
+        "open",
+        lambda path, *more: replaced(lambda at=path: inner(at, *more), str(path)),
+    )
 
 
 def refuse(*arguments, **more):
@@ -67,7 +73,9 @@ def test_the_file_has_no_name_where_rank_0_can_be_seen(monkeypatch):
     assert threads.run(2, written) == [[[1], [2]]] * 2
 
 
-@pytest.mark.parametrize("way", ["the folder has no nameless files", "rank 0 is not seen", "rank 0 is another process"])
+@pytest.mark.parametrize(
+    "way", ["the folder has no nameless files", "rank 0 is not seen", "rank 0 is another process"]
+)
 def test_otherwise_the_file_has_a_name_until_all_have_opened_it(monkeypatch, tmp_path, way):
     (tmp_path / "other").write_text("")
 
@@ -88,7 +96,9 @@ def test_otherwise_the_file_has_a_name_until_all_have_opened_it(monkeypatch, tmp
 @pytest.mark.parametrize("named", [False, True])
 def test_where_standard_input_is_closed_its_descriptor_will_do(monkeypatch, named):
     if named:
-        opening(monkeypatch, lambda open_it, path: refuse() if path == mapping.FOLDER else open_it())
+        opening(
+            monkeypatch, lambda open_it, path: refuse() if path == mapping.FOLDER else open_it()
+        )
     else:
         monkeypatch.setattr(mapping, "_with_name", None)
     kept = os.dup(0)
@@ -108,7 +118,10 @@ def test_where_standard_input_is_closed_its_descriptor_will_do(monkeypatch, name
             1,
             2,
         )  # of another process's file, which has the same descriptor here
-        assert mapping.open_without_name(SimpleNamespace(rank=1, exchange=lambda value: [root_record])) == -1
+        assert (
+            mapping.open_without_name(SimpleNamespace(rank=1, exchange=lambda value: [root_record]))
+            == -1
+        )
         os.close(other[1])
         with pytest.raises(OSError, match="descriptor"):
             os.fstat(0)
@@ -167,8 +180,15 @@ def test_huge_pages_are_asked_for_and_may_be_refused(monkeypatch):
 
 @pytest.mark.parametrize("boots", [("a", "b"), ("a", "a")])
 def test_ranks_on_different_machines_share_no_memory(boots, monkeypatch):
-    monkeypatch.setattr(mapping, "boot_id", lambda: boots[int(threading.current_thread().name.removeprefix("rank "))])
-    assert threads.run(2, lambda comm: mapping.shared(comm.transport, BYTES) is not None) == [boots[0] == boots[1]] * 2
+    monkeypatch.setattr(
+        mapping,
+        "boot_id",
+        lambda: boots[int(threading.current_thread().name.removeprefix("rank "))],
+    )
+    assert (
+        threads.run(2, lambda comm: mapping.shared(comm.transport, BYTES) is not None)
+        == [boots[0] == boots[1]] * 2
+    )
 
 
 def test_the_folder_is_not_needed(monkeypatch, tmp_path, capsys):
@@ -183,7 +203,9 @@ def test_a_full_folder_is_named_once_with_the_sizes(monkeypatch, capsys):
 
     opening(monkeypatch, lambda open_it, path: open_it())
     monkeypatch.setattr(mapping.os, "posix_fallocate", full)
-    monkeypatch.setattr(mapping.os, "fstatvfs", lambda handle: SimpleNamespace(f_blocks=16_000, f_frsize=4000))
+    monkeypatch.setattr(
+        mapping.os, "fstatvfs", lambda handle: SimpleNamespace(f_blocks=16_000, f_frsize=4000)
+    )
     assert threads.run(3, lambda comm: [written(comm), written(comm)]) == [[None, None]] * 3
     [line] = capsys.readouterr().err.splitlines()
     assert f"3 ranks cannot share 24.6 kB: {mapping.FOLDER} has 64 MB in all" in line

@@ -1,4 +1,6 @@
-"""spin finds no error in the models of the node's protocols, and finds one if a part of a protocol is left out."""
+"""spin finds no error in the models of the node's protocols, and finds one if a part of a protocol
+is left out.
+"""
 
 import shutil
 import subprocess
@@ -8,7 +10,15 @@ import pytest
 
 MODELS = Path(__file__).parents[4] / "kernels/models"
 CASES = [
-    *("leave", "leave ATTACH", "leave GATHERS", "leave ATTACH GATHERS", "sleeper", "announcements", "announcements GATHERS"),
+    *(
+        "leave",
+        "leave ATTACH",
+        "leave GATHERS",
+        "leave ATTACH GATHERS",
+        "sleeper",
+        "announcements",
+        "announcements GATHERS",
+    ),
     *("leave NO_CHECK", "leave NO_CUT_OFF", "leave ATTACH NO_CHECK", "leave ATTACH NO_CUT_OFF"),
     *("sleeper NO_FENCE", "announcements NO_TURNS"),
 ]
@@ -19,7 +29,11 @@ CASES = [
 @pytest.mark.parametrize("case", CASES)
 def test_a_model_holds_only_with_its_whole_protocol(case, tmp_path):
     model, *macros = case.split()
-    subprocess.run(["spin", *(f"-D{macro}" for macro in macros), "-a", MODELS / f"{model}.pml"], cwd=tmp_path, check=True)
+    subprocess.run(
+        ["spin", *(f"-D{macro}" for macro in macros), "-a", MODELS / f"{model}.pml"],
+        cwd=tmp_path,
+        check=True,
+    )
     subprocess.run(["cc", "-DSAFETY", "-o", "pan", "pan.c"], cwd=tmp_path, check=True)
     report = subprocess.run(["./pan"], cwd=tmp_path, capture_output=True, text=True).stdout
     assert f"errors: {int('NO_' in case)}" in report

@@ -24,7 +24,12 @@ def test_symmetric_arrays_do_not_overlap_and_keep_their_values():
     def program(comm):
         arrays = [
             comm.symmetric_empty(shape, dtype)
-            for shape, dtype in (((3, 5), np.float32), (0, np.int64), ((), np.float64), (10**6, np.uint8))
+            for shape, dtype in (
+                ((3, 5), np.float32),
+                (0, np.int64),
+                ((), np.float64),
+                (10**6, np.uint8),
+            )
         ]
         for i, x in enumerate(arrays):
             x[...] = i + 10 * comm.rank
@@ -42,7 +47,9 @@ def test_symmetric_arrays_do_not_overlap_and_keep_their_values():
 def test_slices_of_symmetric_arrays_are_symmetric_and_others_are_not():
     def program(comm):
         x = comm.symmetric_empty(1000, np.float64)
-        return comm.addresses(x[100:])[comm.rank] - comm.addresses(x)[comm.rank], comm.addresses(np.zeros(3))
+        return comm.addresses(x[100:])[comm.rank] - comm.addresses(x)[comm.rank], comm.addresses(
+            np.zeros(3)
+        )
 
     assert threads.run(2, program) == [(800, None)] * 2
 
@@ -54,7 +61,9 @@ def test_each_rank_knows_where_the_others_parts_lie():
         x = comm.symmetric_empty(1000, np.float64)
         y = comm.symmetric_empty(3, np.uint8)
         for part in (x, x[7:], x[-1:], y):
-            assert comm.addresses(part) == comm.allgather_object(part.__array_interface__["data"][0])
+            assert comm.addresses(part) == comm.allgather_object(
+                part.__array_interface__["data"][0]
+            )
         at = comm.addresses(x)
         assert [after - before for before, after in itertools.pairwise(at)] == [pool.PAGE] * 2
 
@@ -107,7 +116,9 @@ def test_the_pool_gives_back_what_it_cannot_keep(monkeypatch):
 
 
 def test_the_pool_keeps_at_least_128_MiB():
-    """Freed arrays of so much memory are there again, for half as long ones too; longer and much shorter ones take no such."""
+    """Freed arrays of so much memory are there again, for half as long ones too; longer and much
+    shorter ones take no such.
+    """
     assert pool.POOL_BYTES >= 128 << 20
 
     def program(comm):
@@ -183,7 +194,10 @@ def test_symmetric_arrays_are_read_where_the_others_have_them(size):
         assert results["allreduce"].tolist() == whole.tolist()
         part = slice(n * rank // size, n * (rank + 1) // size)
         assert results["reduce_scatter"].tolist() == whole[part].tolist()
-        rows = [(np.arange(n) % 7 + 10.0 * other)[n * other // size : n * (other + 1) // size] for other in range(size)]
+        rows = [
+            (np.arange(n) % 7 + 10.0 * other)[n * other // size : n * (other + 1) // size]
+            for other in range(size)
+        ]
         assert results["allgather"].tolist() == np.concatenate(rows).tolist()
         assert results["broadcast"].tolist() == (np.arange(n) % 7).tolist()
 
@@ -205,7 +219,8 @@ def test_a_rank_that_never_comes_is_named_within_the_time_limit(late, monkeypatc
             return None
         begin = time.perf_counter()
         with pytest.raises(
-            StallError, match=rf"waited 1 s in allreduce of .* at .*test_node.py:\d+ program for rank {late}, which"
+            StallError,
+            match=rf"waited 1 s in allreduce of .* at .*test_node.py:\d+ program for rank {late}, which",
         ):
             comm.allreduce(np.ones(5000))
         return time.perf_counter() - begin
@@ -214,12 +229,17 @@ def test_a_rank_that_never_comes_is_named_within_the_time_limit(late, monkeypatc
         assert seconds is None or 0.9 < seconds < 60
 
 
-COMPUTES = "import os, sys; os.sched_setaffinity(0, {int(sys.argv[1])}); print(flush=True)\nwhile True: pass"
+COMPUTES = (
+    "import os, sys; os.sched_setaffinity(0, {int(sys.argv[1])}); print(flush=True)\n"
+    "while True: pass"
+)
 
 
 @pytest.mark.skipif(not hasattr(os, "sched_setaffinity"), reason="needs Linux")
 def test_a_rank_that_waits_soon_sees_that_others_have_given_up_though_its_core_is_busy():
-    """Each time that it yields the core it gets it back milliseconds later, which must not go on for seconds."""
+    """Each time that it yields the core it gets it back milliseconds later, which must not go on
+    for seconds.
+    """
     core = min(os.sched_getaffinity(0))
     waiting = queue.Queue()
 
@@ -243,7 +263,9 @@ def test_a_rank_that_waits_soon_sees_that_others_have_given_up_though_its_core_i
         os.sched_setaffinity(0, allowed)
         return taken_away(threading.get_native_id())
 
-    with subprocess.Popen([sys.executable, "-S", "-c", COMPUTES, str(core)], stdout=subprocess.PIPE) as busy:
+    with subprocess.Popen(
+        [sys.executable, "-S", "-c", COMPUTES, str(core)], stdout=subprocess.PIPE
+    ) as busy:
         busy.stdout.readline()
         try:
             after, before = threads.run(2, program)
@@ -267,7 +289,11 @@ def test_an_adopted_array_is_a_symmetric_copy():
         x = np.arange(5000.0).reshape(50, 100).T + comm.rank
         adopted = comm.adopt(x)
         assert comm.addresses(adopted) is not None
-        assert (adopted.shape, adopted.dtype, adopted.flags.c_contiguous) == (x.shape, x.dtype, True)
+        assert (adopted.shape, adopted.dtype, adopted.flags.c_contiguous) == (
+            x.shape,
+            x.dtype,
+            True,
+        )
         np.testing.assert_array_equal(adopted, x)
         comm.allreduce(adopted)
         return adopted[3, 0] - x[3, 0]

@@ -25,7 +25,9 @@ pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels a
 @pytest.mark.parametrize("symmetric", [False, True])
 @pytest.mark.parametrize("n", [2, 100_000])
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_rank_that_comes_after_the_time_limit_fails_and_changes_nothing(kind, n, symmetric, monkeypatch):
+def test_a_rank_that_comes_after_the_time_limit_fails_and_changes_nothing(
+    kind, n, symmetric, monkeypatch
+):
     monkeypatch.setenv("HPCAI_STAGED_BYTES", "0")
     reused = threading.Event()
 
@@ -36,7 +38,12 @@ def test_a_rank_that_comes_after_the_time_limit_fails_and_changes_nothing(kind, 
             reused.wait(300)
         else:
             comm.limit_waits(0.01)
-        with pytest.raises(StallError, match="did not come" if comm.rank else f"rank 0 cannot finish {kind}: rank 1 has stopped"):
+        with pytest.raises(
+            StallError,
+            match="did not come"
+            if comm.rank
+            else f"rank 0 cannot finish {kind}: rank 1 has stopped",
+        ):
             getattr(comm, kind)(x)
         if comm.rank == 1:
             x[:] = 7
@@ -64,9 +71,16 @@ long process_vm_writev(int pid, void* local, long locals, void* remote, long rem
 def test_random_histories_of_failures_change_no_memory(tmp_path):
     count = os.environ.get("HPCAI_TORTURE", "40")
     library = tmp_path / "freezing.so"
-    subprocess.run(["cc", "-shared", "-fPIC", "-xc", "-", "-o", library], input=FREEZING, text=True, check=True)
+    subprocess.run(
+        ["cc", "-shared", "-fPIC", "-xc", "-", "-o", library], input=FREEZING, text=True, check=True
+    )
     variables = os.environ | {"LD_PRELOAD": f"{os.environ.get('LD_PRELOAD', '')} {library}"}
-    done = subprocess.run([sys.executable, "-m", "tests.comm.histories", count], capture_output=True, text=True, env=variables)
+    done = subprocess.run(
+        [sys.executable, "-m", "tests.comm.histories", count],
+        capture_output=True,
+        text=True,
+        env=variables,
+    )
     assert f"{count} of {count} histories were right" in done.stdout, done.stderr
 
 
@@ -80,7 +94,12 @@ def test_access_that_is_denied_to_one_rank_is_an_error_on_all(kind, monkeypatch)
     def program(comm):
         x = np.frombuffer(mmap.mmap(-1, 12 * mmap.PAGESIZE), np.float32).reshape(3, -1)
         if comm.rank == 1:  # only system calls touch this page
-            assert ctypes.CDLL(None).mprotect(ctypes.c_void_p(x.ctypes.data), ctypes.c_size_t(mmap.PAGESIZE), 0) == 0
+            assert (
+                ctypes.CDLL(None).mprotect(
+                    ctypes.c_void_p(x.ctypes.data), ctypes.c_size_t(mmap.PAGESIZE), 0
+                )
+                == 0
+            )
         with pytest.raises(HpcaiError, match="denied access .* undefined on all ranks"):
             getattr(comm, kind)(x)
         return [comm.allreduce(np.ones(10_000)).sum() for _ in range(2)]
@@ -93,7 +112,10 @@ def test_many_ranks_get_results_and_mismatches_through_rank_0(size):
     def program(comm):
         assert comm._memory.native.leader == (0 if size > 32 else -1)
         comm._memory.native.leader = comm._memory.native.unshared_bytes = 0
-        for kind, n in [*((kind, 20 * size) for kind in KINDS), *(("allreduce", n) for n in (1, 8, 9, 17, 2048, 40_001))]:
+        for kind, n in [
+            *((kind, 20 * size) for kind in KINDS),
+            *(("allreduce", n) for n in (1, 8, 9, 17, 2048, 40_001)),
+        ]:
             x = values(comm.rank, n)
             getattr(comm, kind)(x.reshape(size, -1) if kind == "alltoall" else x)
             assert is_right(kind, x, comm.rank, size, 0)
@@ -127,16 +149,22 @@ CALLS = {
     "short": lambda comm: comm.allreduce(np.ones(2)),
     "checked": lambda comm: comm.allreduce(np.ones(50_000), algorithm="node"),
     "broadcast": lambda comm: comm.broadcast(np.ones(1 << 20)),
-    "on_root": lambda comm: comm.on_root(lambda: comm.waiting_since and pytest.fail("work ran within another call")),
+    "on_root": lambda comm: comm.on_root(
+        lambda: comm.waiting_since and pytest.fail("work ran within another call")
+    ),
     "barrier": lambda comm: comm.barrier(),
     "object": lambda comm: comm.allgather_object(1),
 }
 
 
 @pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize("name, error", [("SIGINT", KeyboardInterrupt), ("SIGTERM", SystemExit), ("SIGUSR1", HpcaiError)])
+@pytest.mark.parametrize(
+    "name, error", [("SIGINT", KeyboardInterrupt), ("SIGTERM", SystemExit), ("SIGUSR1", HpcaiError)]
+)
 @pytest.mark.parametrize("call", CALLS)
-def test_a_handler_that_raises_ends_the_wait_and_closes_the_communicator(comm, group, call, name, error):
+def test_a_handler_that_raises_ends_the_wait_and_closes_the_communicator(
+    comm, group, call, name, error
+):
     def handler():
         raise error("by the handler")
 
@@ -146,14 +174,17 @@ def test_a_handler_that_raises_ends_the_wait_and_closes_the_communicator(comm, g
             CALLS[call](group)
     comm.barrier()
     with pytest.raises(
-        StallError if comm.rank else UsageError, match="rank 0 has stopped waiting, since a signal" if comm.rank else "half-way"
+        StallError if comm.rank else UsageError,
+        match="rank 0 has stopped waiting, since a signal" if comm.rank else "half-way",
     ):
         CALLS[call](group)
 
 
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("nested", CALLS)
-def test_the_wait_goes_on_after_a_handler_that_returns_whose_own_call_is_refused(comm, group, nested):
+def test_the_wait_goes_on_after_a_handler_that_returns_whose_own_call_is_refused(
+    comm, group, nested
+):
     def handler():
         with pytest.raises(UsageError, match="under way on the same communicator"):
             CALLS[nested](group)
@@ -223,12 +254,25 @@ def test_ranks_allow_their_nearest_common_ancestor_to_attach_and_never_narrow_it
     named = []
     monkeypatch.setattr(node, "_allowed_ancestors", set())
     monkeypatch.setattr(node.host, "ancestors", lambda pid: [40, 30, 20, 10, 1])
-    monkeypatch.setattr(native, "kernels", lambda: SimpleNamespace(allow_attach=lambda pid: named.append(pid) or True))
+    monkeypatch.setattr(
+        native,
+        "kernels",
+        lambda: SimpleNamespace(allow_attach=lambda pid: named.append(pid) or True),
+    )
 
     def grant(*other):
         return node.grant_attach_rights(
-            SimpleNamespace(allreduce_object=lambda own, both: both(own, set(other) if isinstance(own, set) else own))
+            SimpleNamespace(
+                allreduce_object=lambda own, both: both(
+                    own, set(other) if isinstance(own, set) else own
+                )
+            )
         )
 
-    assert [grant(41, 31, 20, 10, 1), grant(42, 10, 1), grant(43, 30, 20, 10, 1), grant(44)] == [True, True, True, False]
+    assert [grant(41, 31, 20, 10, 1), grant(42, 10, 1), grant(43, 30, 20, 10, 1), grant(44)] == [
+        True,
+        True,
+        True,
+        False,
+    ]
     assert named == [20, 10, 10]

@@ -10,7 +10,9 @@ def test_a_block_is_used_again_or_given_back_only_after_the_last_rank_dropped_it
     def program(comm):
         given_back = []
         results = []
-        pool = BlockPool(comm.transport, lambda number, stride: SimpleNamespace(stride=stride), given_back.extend)
+        pool = BlockPool(
+            comm.transport, lambda number, stride: SimpleNamespace(stride=stride), given_back.extend
+        )
         owners = [set(), set()]
         pool.drop_with(owners[0], pool.take(PAGE)[0])
         pool.drop_with(owners[1], pool.take(POOL_BYTES)[0])

@@ -1,4 +1,6 @@
-"""The limits between staging and cross-memory attach: where they come from, and how the best limit is chosen."""
+"""The limits between staging and cross-memory attach: where they come from, and how the best limit
+is chosen.
+"""
 
 import json
 
@@ -20,7 +22,9 @@ def cache(monkeypatch, tmp_path):
 def test_the_variable_overrides_tuned_limits_which_override_the_vendors(cache, monkeypatch, vendor):
     monkeypatch.setattr(tuning_cache, "vendor", lambda: vendor)
     few, more = staging.VENDOR_LIMITS.get(vendor, staging.DEFAULT_LIMITS)
-    assert [staging.limits(ranks) for ranks in (2, 3, 4, 8)] == [(expected, "untuned") for expected in (few, few, more, more)]
+    assert [staging.limits(ranks) for ranks in (2, 3, 4, 8)] == [
+        (expected, "untuned") for expected in (few, few, more, more)
+    ]
     tuned = staging.Limits(1, 0, 3, 4, 12345)
     staging.save(tuned, 2)
     staging.save(staging.uniform_limits(0), 3)
@@ -68,7 +72,9 @@ def test_the_best_limit_costs_least_in_all(staged, reached, limit):
 
 @pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
 def test_all_ranks_use_the_limits_of_rank_0(monkeypatch):
-    limits = iter([staging.Limits(1, 2, 3, 4, 5), staging.uniform_limits(6), staging.uniform_limits(7)])
+    limits = iter(
+        [staging.Limits(1, 2, 3, 4, 5), staging.uniform_limits(6), staging.uniform_limits(7)]
+    )
     monkeypatch.setattr(staging, "limits", lambda ranks: (next(limits), "tuned"))
     assert threads.run(3, lambda comm: comm.staged_bytes) == [(1, 2, 3, 4, 5)] * 3
 

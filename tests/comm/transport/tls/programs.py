@@ -1,4 +1,6 @@
-"""The ranks' programs of test_jobs.py: `python -m tests.comm.transport.tls.programs NAME ARGUMENTS`."""
+"""The ranks' programs of test_jobs.py: `python -m tests.comm.transport.tls.programs NAME
+ARGUMENTS`.
+"""
 
 import importlib
 import os
@@ -36,8 +38,13 @@ def calls(comm):
     left = (comm.rank - 1) % comm.size
     for n in (1, 1000, 700_001):
         for algorithm in ("auto", "ring", "halving_doubling", "hierarchical"):
-            x = (np.arange(n) % 61 * (comm.rank + 1)).astype(np.float16 if n == 1000 else np.float32)
-            assert (comm.allreduce(x, algorithm=algorithm) == np.arange(n) % 61 * sum(range(comm.size + 1))).all()
+            x = (np.arange(n) % 61 * (comm.rank + 1)).astype(
+                np.float16 if n == 1000 else np.float32
+            )
+            assert (
+                comm.allreduce(x, algorithm=algorithm)
+                == np.arange(n) % 61 * sum(range(comm.size + 1))
+            ).all()
         assert (comm.iallreduce(np.full(n, NUMBER), "max").wait() == NUMBER).all()
         assert (comm.reduce_scatter(np.full(n, NUMBER), "min") == NUMBER).all()
     for nbytes in (0, 64, 2 << 20):
@@ -48,8 +55,11 @@ def calls(comm):
         assert (comm.alltoall(rows + np.uint8(comm.rank))[left] == x + np.uint8(left)).all()
         comm.send(x, right)
         assert (comm.recv(np.empty_like(x), left) == x).all()
-        received = tagged.receive(comm.transport, y := np.empty_like(x), None, 5)  # before its message: see docs/limits.md
-        assert comm.allgather_object((comm.rank, x.tobytes())) == [(rank, x.tobytes()) for rank in range(comm.size)]
+        # before its message: see docs/limits.md
+        received = tagged.receive(comm.transport, y := np.empty_like(x), None, 5)
+        assert comm.allgather_object((comm.rank, x.tobytes())) == [
+            (rank, x.tobytes()) for rank in range(comm.size)
+        ]
         sent = tagged.send(comm.transport, x, right, 5)
         received.wait(), sent.wait()
         assert (received.source, y.tobytes()) == (left, x.tobytes())
@@ -65,9 +75,15 @@ def everything():
     tagged._Piece = through_mpi
     comm = hpcai.init(encrypt=True)
     calls(comm)
-    for part in (comm.split(comm.rank % 2, -comm.rank), comm.split(comm.rank % 2, -comm.rank), comm.group([2, 0, 3, 1])):
+    for part in (
+        comm.split(comm.rank % 2, -comm.rank),
+        comm.split(comm.rank % 2, -comm.rank),
+        comm.group([2, 0, 3, 1]),
+    ):
         assert part.allgather_object(comm.rank) == list(part.transport.ranks)
-        assert part.allreduce(np.array([comm.rank]), algorithm="ring")[0] == sum(part.transport.ranks)
+        assert part.allreduce(np.array([comm.rank]), algorithm="ring")[0] == sum(
+            part.transport.ranks
+        )
     assert (comm.split(None if comm.rank else 0) is None) == bool(comm.rank)
     columns = np.asfortranarray(np.arange(6.0).reshape(2, 3))
     comm.send(columns, comm.rank)
@@ -94,7 +110,10 @@ def everything():
 
 
 def through_relay(strike, *training):
-    """Rank 0's messages to rank 2 pass a relay in rank 0's own process. training: options, to train instead of summing."""
+    """Rank 0's messages to rank 2 pass a relay in rank 0's own process.
+
+    training: options, to train instead of summing.
+    """
     meet = MpiTransport._meet
 
     def with_relay(transport):
@@ -103,7 +122,9 @@ def through_relay(strike, *training):
             peer = route.network.peers[route.names[2]]
             relay = Relay(peer.endpoints[0][1])
             relay.strike_later(strike, 1 << 20, random.Random(1))
-            route.network.peers[route.names[2]] = peer._replace(endpoints=[("127.0.0.1", relay.port)])
+            route.network.peers[route.names[2]] = peer._replace(
+                endpoints=[("127.0.0.1", relay.port)]
+            )
         return route
 
     MpiTransport._meet = with_relay
@@ -158,7 +179,9 @@ def torch_calls():
 
 
 def torch_channel_first(channel, second, folder):
-    """Open a channel of PyTorch; then ask for encryption, or import hpcai.torch in a job that encrypts."""
+    """Open a channel of PyTorch; then ask for encryption, or import hpcai.torch in a job that
+    encrypts.
+    """
     import torch.distributed as dist
 
     if second == "request":
@@ -191,7 +214,11 @@ def captured(folder):
     """Train on marked data and make all calls."""
     comm = hpcai.init()
     calls(comm)
-    data = (np.full((64, 50), NUMBER, np.float32), np.arange(64) % 2) if comm.rank == 0 else (None, None)
+    data = (
+        (np.full((64, 50), NUMBER, np.float32), np.arange(64) % 2)
+        if comm.rank == 0
+        else (None, None)
+    )
     hpcai.fit("mlp", data, hidden=(8,), steps=3, batch=8, run_dir=Path(folder, MARKER.decode()))
     from hpcai.comm.watchdog import watch
 
@@ -201,7 +228,9 @@ def captured(folder):
 
 
 def capture(folder):
-    """On the first of the test's two hosts, record all frames of its link from before a rank's start until after its end."""
+    """On the first of the test's two hosts, record all frames of its link from before a rank's
+    start until after its end.
+    """
     command = [sys.executable, "-m", __spec__.name, "captured", folder]
     if launch().rank:
         os.execv(command[0], command)

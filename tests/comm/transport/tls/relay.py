@@ -1,4 +1,6 @@
-"""A relay on loopback between two of the test's own processes, which can tamper with the TLS records that pass it."""
+"""A relay on loopback between two of the test's own processes, which can tamper with the TLS
+records that pass it.
+"""
 
 import contextlib
 import select
@@ -18,7 +20,9 @@ def split_records(stream):
 
 
 def struck(records, at, strike, rng):
-    """Return the bytes of these records with one fault at record `at`, which is neither the first nor the last."""
+    """Return the bytes of these records with one fault at record `at`, which is neither the first
+    nor the last.
+    """
     before = records[:at]
     record = records[at]
     after = records[at + 1 :]
@@ -27,7 +31,8 @@ def struck(records, at, strike, rng):
         changed[rng.randrange(5 if rng.random() < 0.2 else len(record))] ^= 1 << rng.randrange(8)
         middle = [bytes(changed)]
     elif strike == "cut":
-        kept = rng.randrange(len(record) - 8)  # else the next record's first bytes might equal the missing ones
+        # else the next record's first bytes might equal the missing ones
+        kept = rng.randrange(len(record) - 8)
         middle, after = rng.choice([([], after), ([record[:kept]], after), ([record[:kept]], [])])
     elif strike == "replayed":
         middle = [rng.choice(before), record]
@@ -38,7 +43,10 @@ def struck(records, at, strike, rng):
 
 
 class Relay:
-    """Passes one connection on to a port. While `held` is a bytearray, it keeps the dialling side's bytes there instead."""
+    """Passes one connection on to a port.
+
+    While `held` is a bytearray, it keeps the dialling side's bytes there instead.
+    """
 
     def __init__(self, port):
         self.listener = socket.create_server(("127.0.0.1", 0))
@@ -51,7 +59,10 @@ class Relay:
     def pump(self, wait_s=0.0):
         for ready in select.select(self.ends or [self.listener], [], [], wait_s)[0]:
             if ready is self.listener:
-                self.ends = [ready.accept()[0], socket.create_connection(("127.0.0.1", self.target))]
+                self.ends = [
+                    ready.accept()[0],
+                    socket.create_connection(("127.0.0.1", self.target)),
+                ]
                 for end in self.ends:
                     end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             elif not (piece := ready.recv(1 << 16)):
@@ -63,7 +74,9 @@ class Relay:
                 self.ends[ready is self.ends[0]].sendall(piece)
 
     def strike_later(self, strike, after_bytes, rng):
-        """Pass bytes on a thread, and tamper with one record of a long message, once `after_bytes` have passed."""
+        """Pass bytes on a thread, and tamper with one record of a long message, once `after_bytes`
+        have passed.
+        """
 
         def serve():
             with contextlib.suppress(OSError):

@@ -32,9 +32,15 @@ def issued(number, key=b"k" * 32):
 
 @contextlib.contextmanager
 def networks(*identities):
-    made = [TlsNetwork(own, socket.create_server(("127.0.0.1", 0))) for own in identities or (issued(0), issued(1))]
+    made = [
+        TlsNetwork(own, socket.create_server(("127.0.0.1", 0)))
+        for own in identities or (issued(0), issued(1))
+    ]
     for each in made:
-        each.peers = {peer.own.name: PeerAddress(f"rank {rank}", [("127.0.0.1", peer.port)]) for rank, peer in enumerate(made)}
+        each.peers = {
+            peer.own.name: PeerAddress(f"rank {rank}", [("127.0.0.1", peer.port)])
+            for rank, peer in enumerate(made)
+        }
     try:
         yield made
     finally:
@@ -71,7 +77,9 @@ def test_messages_keep_their_order_whenever_receives_are_posted(seed, renewal_by
     issued(0), issued(1)
     named = []
     peer_name = identity.peer_name
-    monkeypatch.setattr(identity, "peer_name", lambda tls: named.append(tls.version()) or peer_name(tls))
+    monkeypatch.setattr(
+        identity, "peer_name", lambda tls: named.append(tls.version()) or peer_name(tls)
+    )
     rng = random.Random(seed)
     messages = [(rng.randrange(3), rng.randbytes(rng.choice(SIZES))) for _ in range(40)]
     with networks() as (a, b):
@@ -85,7 +93,13 @@ def test_messages_keep_their_order_whenever_receives_are_posted(seed, renewal_by
                 tag, content = to_post[len(receives)]
                 receives.append(receive(b, rng.choice([a, None]), len(content), tag))
             a.poll(), b.poll()
-        until(lambda: all(parcel.complete for parcel in [*sends, *(parcel for parcel, _ in receives)]), a, b)
+        until(
+            lambda: all(
+                parcel.complete for parcel in [*sends, *(parcel for parcel, _ in receives)]
+            ),
+            a,
+            b,
+        )
         assert [memory for _, memory in receives] == [content for _, content in to_post]
         assert {parcel.peer for parcel, _ in receives} == {a.own.name}
         assert (a.lost, b.lost, a.failure, b.failure) == ({}, {}, None, None)
@@ -131,22 +145,33 @@ def test_after_cancel_arrays_are_left_alone_and_other_contexts_continue():
         parcel, later = receive(b, a, 5, context=OTHER)
         send(a, b, b"later", context=OTHER)
         until(lambda: parcel.complete, a, b)
-        assert (later, memory[-1], cancelled.complete, memory == before) == (b"later", 0, False, True)
+        assert (later, memory[-1], cancelled.complete, memory == before) == (
+            b"later",
+            0,
+            False,
+            True,
+        )
 
 
 @pytest.mark.parametrize("who", ["another key", "another process of the job"])
 def test_no_message_goes_to_a_process_that_cannot_prove_its_name(who):
-    with networks(issued(0), issued(1), issued(2, b"x" * 32) if who == "another key" else issued(2)) as (a, b, wrong):
+    with networks(
+        issued(0), issued(1), issued(2, b"x" * 32) if who == "another key" else issued(2)
+    ) as (a, b, wrong):
         a.peers[b.own.name] = PeerAddress("rank 1", [("127.0.0.1", wrong.port)])
         parcel = send(a, b, b"secret")
         until(lambda: a.lost, a, wrong)
-        assert ("certificate verify failed" if who == "another key" else "another process answers") in a.lost[b.own.name][1]
+        assert (
+            "certificate verify failed" if who == "another key" else "another process answers"
+        ) in a.lost[b.own.name][1]
         assert (parcel.complete, wrong.matcher.early, wrong.failure) == (False, {}, None)
 
 
 @pytest.mark.parametrize("stranger", ["no certificate", "another key", "TLS 1.2", "no TLS"])
 def test_a_stranger_delivers_nothing_and_ends_nothing(stranger):
-    context = issued(("stranger", stranger), b"x" * 32 if stranger == "another key" else b"k" * 32).client
+    context = issued(
+        ("stranger", stranger), b"x" * 32 if stranger == "another key" else b"k" * 32
+    ).client
     if stranger == "no certificate":
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if stranger == "TLS 1.2":
@@ -193,26 +218,38 @@ def test_an_interruption_within_a_stream_is_final(monkeypatch):
 
 
 def tampered(strike, rng):
-    """Send messages through a relay that tampers with one record. Return how the receiver has refused it."""
+    """Send messages through a relay that tampers with one record.
+
+    Return how the receiver has refused it.
+    """
     with networks() as (a, b), a._lock, b._lock, contextlib.closing(Relay(b.port)) as relay:
         a.peers[b.own.name] = PeerAddress("rank 1", [("127.0.0.1", relay.port)])
         first, _ = receive(b, a, 1)
         send(a, b, b"x")
         until(lambda: first.complete, a, relay, b)
         contents = [rng.randbytes(rng.choice([0, 8, 300, 20_000])) for _ in range(4)]
-        owners = [i for i, content in enumerate(contents) for _ in range(1 + (len(content) > 16_000))]  # of each record
+        # of each record
+        owners = [
+            i for i, content in enumerate(contents) for _ in range(1 + (len(content) > 16_000))
+        ]
         relay.held = bytearray()
         records = []
         receives = [receive(b, a, len(content)) for content in contents]
         for content in contents:
             send(a, b, content)
-        until(lambda: records.extend(split_records(relay.held)) or len(records) == len(owners), a, relay)
+        until(
+            lambda: records.extend(split_records(relay.held)) or len(records) == len(owners),
+            a,
+            relay,
+        )
         at = rng.randrange(1, len(records) - 1)
         relay.ends[1].sendall(struck(records, at, strike, rng) if strike else b"".join(records))
         relay.ends[1].shutdown(socket.SHUT_WR)
         until(lambda: b.failure or b.lost, b)
         arrived = owners[at] if strike else len(contents)
-        assert [parcel.complete for parcel, _ in receives] == [i < arrived for i in range(len(contents))]
+        assert [parcel.complete for parcel, _ in receives] == [
+            i < arrived for i in range(len(contents))
+        ]
         assert [memory for _, memory in receives[:arrived]] == contents[:arrived]
         if b.failure is None:
             assert list(b.lost) == [a.own.name]
@@ -230,7 +267,10 @@ def test_the_relay_alone_harms_no_message():
 @pytest.mark.parametrize("strike", STRIKES)
 def test_no_tampered_record_is_delivered(strike):
     rng = random.Random(strike)
-    outcomes = Counter(tampered(strike, rng) for _ in range(2500 if os.environ.get("HPCAI_ALL") else 100))
+    outcomes = Counter(
+        tampered(strike, rng) for _ in range(2500 if os.environ.get("HPCAI_ALL") else 100)
+    )
     print(strike, dict(outcomes))
     assert outcomes["refused"] > outcomes.total() / 3
-    assert not outcomes["ended"] or strike in ("changed", "cut")  # a record that never gets whole ends with its connection
+    # a record that never gets whole ends with its connection
+    assert not outcomes["ended"] or strike in ("changed", "cut")

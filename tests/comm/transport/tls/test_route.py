@@ -78,7 +78,9 @@ def test_a_failure_of_the_network_is_the_error_of_each_request(ranks):
 @pytest.mark.parametrize("rank, size", [(0, 2), (1, 3)])
 def test_mpi_must_give_a_process_its_agreed_place(ranks, rank, size):
     ranks[1].route.require_position(1, 2)
-    with pytest.raises(IntegrityError, match="MPI made rank 1 a member of another group than agreed"):
+    with pytest.raises(
+        IntegrityError, match="MPI made rank 1 a member of another group than agreed"
+    ):
         ranks[1].route.require_position(rank, size)
 
 
