@@ -1,9 +1,8 @@
-"""An import finder that keeps the module paths and names of released versions working.
+"""An import finder that keeps the paths and names of released versions working.
 
-The table is released.txt.
-
-An old path or name gives today's object and a DeprecationWarning. A method or an argument that was
-renamed has its alias in its own class or function instead.
+The table is released.txt. An old module path or module attribute gives today's object and a
+DeprecationWarning. Old names of class members and of keyword arguments are added when their module
+is imported, and do not warn.
 """
 
 from __future__ import annotations
@@ -12,8 +11,8 @@ import importlib
 import os
 import sys
 import warnings
-from collections.abc import Sequence
-from functools import partial
+from collections.abc import Callable, Sequence
+from functools import partial, reduce, wraps
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
 from typing import Any
@@ -22,40 +21,53 @@ REMOVED = "-"
 """Stands in the table for an internal name that has no successor."""
 
 
+_INNER_FRAMES = ("hpcai", "importlib", "_frozen_importlib")
+
+
 def _read_table() -> tuple[dict[str, str], dict[str, str]]:
-    moved = {}
-    renamed = {}
+    """Return today's path for each moved module, and each module's unparsed lines of old names."""
     with open(os.path.join(os.path.dirname(__file__), "released.txt"), encoding="utf-8") as file:
         text = file.read()
+    moved: dict[str, str] = {}
+    renamed: dict[str, str] = {}
     for block in text.replace("\n    ", ";").splitlines():
-        if not block.startswith("#"):
-            head, _, names = block.partition(";")
-            old, _, new = head.partition(" -> ")
-            if new:
-                moved[f"hpcai.{old}"] = f"hpcai.{new}"
-            if names:
-                renamed[f"hpcai.{old}"] = names
+        if block.startswith("#"):
+            continue
+        heading, _, lines = block.partition(";")
+        old, _, new = heading.partition(" -> ")
+        module = f"hpcai.{old}"
+        if new:
+            moved[module] = f"hpcai.{new}"
+        if lines:
+            renamed[module] = f"{renamed.get(module, '')};{lines}"
     return moved, renamed
 
 
 MOVED, _RENAMED = _read_table()
-"""MOVED maps the old path of a module to today's.
-
-Names are parsed only when a program asks for one.
-"""
 
 _PARENTS = {path.rpartition(".")[0] for path in MOVED}
 
 
+def _entries(module: str) -> list[list[str]]:
+    return [line.split(" -> ") for line in _RENAMED.get(module, "").split(";") if line]
+
+
 def renamed(module: str) -> dict[str, str]:
-    """Return the names of a released module that have changed, each with its entry in the table."""
-    return dict(line.split(" -> ") for line in _RENAMED.get(module, "").split(";") if line)
+    """Return the changed names of a released module, each with its entry in the table."""
+    return {old: new for old, new in _entries(module) if old.isidentifier()}
+
+
+def renamed_members(module: str) -> dict[str, str]:
+    """Return today's name for each "Class.member" and "function(argument)" that has changed."""
+    return {old: new for old, new in _entries(module) if not old.isidentifier()}
 
 
 def locate(module: str, name: str) -> tuple[str, str]:
     """Return today's module and name of an object that had this name in a released module."""
     home, _, new = renamed(module).get(name, name).rpartition(":")
-    return f"hpcai.{home}" if home else MOVED.get(module, module), new
+    if home:
+        return f"hpcai.{home}", new
+    return MOVED.get(module, module), new
 
 
 def old_attribute(module: str, name: str) -> Any:
@@ -82,15 +94,66 @@ def _warn(message: str) -> None:
     """Warn at the line of the program that used the old name."""
     frame = sys._getframe()
     level = 1
-    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in (
-        "hpcai",
-        "importlib",
-        "_frozen_importlib",
-    ):
-        # warnings.warn does not count the import system's frames
-        level += "_bootstrap" not in frame.f_code.co_filename
+    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in _INNER_FRAMES:
+        if "_bootstrap" not in frame.f_code.co_filename:  # warnings.warn skips these by itself
+            level += 1
         frame = frame.f_back
     warnings.warn(message, DeprecationWarning, stacklevel=level)
+
+
+class OldMember:
+    """A descriptor that forwards the old name of a method or attribute to today's name."""
+
+    def __init__(self, name: str):
+        self.name = name
+
+    def __get__(self, instance: Any, owner: type) -> Any:
+        if instance is None:
+            return getattr(owner, self.name, self)
+        return getattr(instance, self.name)
+
+    def __set__(self, instance: Any, value: Any) -> None:
+        setattr(instance, self.name, value)
+
+    def __delete__(self, instance: Any) -> None:
+        delattr(instance, self.name)
+
+
+def _with_old_keywords(function: Callable[..., Any], new_names: dict[str, str]) -> Any:
+    """Return a wrapper of `function` that also takes keyword arguments by their old names."""
+
+    @wraps(function)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        for old, new in new_names.items():
+            if old in kwargs:
+                if new in kwargs:
+                    raise TypeError(f"{function.__name__}() expected {new} or {old}, got both")
+                kwargs[new] = kwargs.pop(old)
+        return function(*args, **kwargs)
+
+    wrapper.__dict__["old_keywords"] = new_names
+    return wrapper
+
+
+def _add_old_members(module: ModuleType) -> None:
+    """Give the module's classes and functions the old names of their members and arguments."""
+    keywords: dict[str, dict[str, str]] = {}
+    for old, new in renamed_members(module.__name__).items():
+        path, _, argument = old.rstrip(")").partition("(")
+        if argument:
+            keywords.setdefault(path, {})[argument] = new
+        else:
+            class_name, member = path.split(".")
+            setattr(getattr(module, class_name), member, OldMember(new))
+    for path, new_names in keywords.items():
+        *classes, name = path.split(".")
+        owner = reduce(getattr, classes, module)
+        function = vars(owner)[name]
+        if isinstance(function, staticmethod | classmethod):
+            wrapper = type(function)(_with_old_keywords(function.__func__, new_names))
+        else:
+            wrapper = _with_old_keywords(function, new_names)
+        setattr(owner, name, wrapper)
 
 
 class _MovedModule(ModuleType):
@@ -107,9 +170,8 @@ class _MovedModule(ModuleType):
         else:
             home, new = locate(self.__name__, name)
             module = importlib.import_module(home)
-            self.__dict__.setdefault("__replaced__", {}).setdefault(
-                name, getattr(module, new, None)
-            )
+            replaced = self.__dict__.setdefault("__replaced__", {})
+            replaced.setdefault(name, getattr(module, new, None))
             setattr(module, new, value)
 
     def __delattr__(self, name: str) -> None:
@@ -139,11 +201,10 @@ class _MovedLoader:
 
     def get_code(self, name: str) -> CodeType:
         """Return the code for `python -m OLD_PATH`."""
-        return compile(
-            f"import runpy; runpy.run_module({MOVED[name]!r}, run_name='__main__', alter_sys=True)",
-            name,
-            "exec",
+        source = (
+            f"import runpy; runpy.run_module({MOVED[name]!r}, run_name='__main__', alter_sys=True)"
         )
+        return compile(source, name, "exec")
 
 
 class _RenamedLoader(SourceFileLoader):
@@ -152,6 +213,7 @@ class _RenamedLoader(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         module.__dict__["__getattr__"] = partial(old_attribute, module.__name__)
         super().exec_module(module)
+        _add_old_members(module)
 
 
 class Finder:
@@ -160,11 +222,10 @@ class Finder:
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """Return how to import a module that has moved or has old names; None for all other
-        modules.
-        """
+        """Return how to import a module that has moved or has old names; None for others."""
         if name in MOVED:
-            return ModuleSpec(name, _MovedLoader(), is_package=name in _PARENTS)  # type: ignore[arg-type]
+            loader: Any = _MovedLoader()
+            return ModuleSpec(name, loader, is_package=name in _PARENTS)
         if name not in _RENAMED and name not in _PARENTS:
             return None
         spec = PathFinder.find_spec(name, path)

@@ -176,7 +176,7 @@ def require(**arguments: tuple[Any, Reader]) -> None:
     Raises: UsageError, also for a number in a string.
 
     >>> require(epochs=(0, integer(min=1)))
-    Traceback (max recent call last):
+    Traceback (most recent call last):
     hpcai.errors.UsageError: epochs: expected an integer from 1, got 0
     """
     for name, (value, read) in arguments.items():

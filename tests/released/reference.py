@@ -33,13 +33,29 @@ def listed(folder: Path) -> Iterator[str]:
                 yield from (f"{path}.{member}" for member in named or public)
 
 
+def signature(function: object) -> inspect.Signature:
+    """Return the signature as an old program sees it: with the old names of renamed arguments."""
+    methods = [getattr(function, name) for name in ("__init__", "__new__")]
+    old_names = {
+        new: old
+        for candidate in (function, *methods)
+        for old, new in getattr(candidate, "old_keywords", {}).items()
+    }
+    present = inspect.signature(function)
+    parameters = [
+        parameter.replace(name=old_names.get(name, name))
+        for name, parameter in present.parameters.items()
+    ]
+    return present.replace(parameters=parameters)
+
+
 def arguments(function: object) -> list[str]:
     """Return the names of the arguments: first those by position, then "*" and the others.
 
     Optional ones end in "=".
     """
     try:
-        parameters = inspect.signature(function).parameters.values()
+        parameters = signature(function).parameters.values()
     except (TypeError, ValueError):  # an attribute, or a class of an exception
         return []
     by_position = []

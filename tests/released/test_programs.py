@@ -4,7 +4,6 @@ from 0.
 
 import copy
 import importlib
-import inspect
 import pickle
 import sys
 import threading
@@ -20,6 +19,7 @@ from hpcai.data import dataset
 from hpcai.nn import layers, losses, models, sequence
 from hpcai.optim import optimizers, schedules
 from tests.command import needs_mpirun, run
+from tests.released import reference
 
 NAMES = Path(__file__).with_name("names.txt")
 """Modules, and what programs call in them: arguments by position or name, and behind * by name
@@ -63,7 +63,7 @@ def test_every_name_is_there_and_takes_the_same_arguments():
             by_name = arguments[at + 1 :]
         if not callable(one) or (isinstance(one, type) and issubclass(one, Exception)):
             continue
-        taken = inspect.signature(one)
+        taken = reference.signature(one)
         try:
             taken.bind(*[None] * (len(by_place) + ("." in name)), **dict.fromkeys(by_name))
         except TypeError as error:
