@@ -12,16 +12,9 @@ author = "the hpcai contributors"
 copyright = "the hpcai contributors; Apache-2.0"
 version = release = hpcai.__version__
 
-extensions = [
-    "myst_parser",
-    "sphinx.ext.autodoc",
-    "sphinx_design",
-    "sphinx_copybutton",
-    "extension",
-]
-myst_enable_extensions = ["colon_fence", "deflist"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx_copybutton", "extension"]
 myst_heading_anchors = 3
-# the design notes are for developers, and would crowd the search
+# The design notes are for developers, and would crowd the search.
 exclude_patterns = ["requirements.txt", "notes"]
 
 nitpicky = True
@@ -45,7 +38,6 @@ nitpick_ignore_regex = [
 ]
 
 autodoc_typehints_format = "short"
-autodoc_member_order = "bysource"
 autodoc_class_signature = "mixed"
 autodoc_preserve_defaults = True
 python_maximum_signature_line_length = 100
@@ -57,10 +49,11 @@ html_title = f"hpcai {release}"
 html_static_path = ["_static"]
 html_css_files = ["hpcai.css"]
 html_show_sourcelink = False
-html_sidebars = {"index": [], "speed": [], "limits": [], "moving": [], "versions": []}
+templates_path = ["_templates"]
+html_sidebars = {"**": ["manual-navigation"]}
 html_theme_options = {
     "logo": {"text": "hpcai"},
-    "header_links_before_dropdown": 5,
+    "navbar_center": [],
     "navbar_end": ["theme-switcher"],
     "secondary_sidebar_items": ["page-toc"],
     "footer_start": ["copyright"],

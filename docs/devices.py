@@ -1,4 +1,4 @@
-"""The table of what runs where in how-to/gpu.md, from the rules that refuse a GPU.
+"""The table of what runs where in core/gpu.md, from the rules that refuse a GPU.
 
 `python docs/devices.py` rewrites it.
 """
@@ -17,7 +17,7 @@ from hpcai.reduce.codec_table import CODECS
 from hpcai.strategies.named import STRATEGIES
 from hpcai.train.options import compatibility
 
-PAGE = Path(__file__).with_name("how-to") / "gpu.md"
+PAGE = Path(__file__).with_name("core") / "gpu.md"
 HEAD = "| option | on GPUs too | on the CPU only |\n|---|---|---|\n"
 TABLES = {"model": MODELS, "optimizer": OPTIMIZERS, "compress": CODECS, "strategy": STRATEGIES}
 

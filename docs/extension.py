@@ -1,6 +1,4 @@
-"""Sphinx extension: turns docstrings into fields, and builds the tables of options, choices, exit
-codes, costs and metrics.
-"""
+"""Sphinx extension: builds the navigation, formats the reference, and generates tables from code."""
 
 from __future__ import annotations
 
@@ -8,12 +6,15 @@ import dataclasses
 import re
 import typing
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any, ClassVar
 
 import costs
 import docstrings
+import navigation
 from docutils import nodes
 from docutils.statemachine import StringList
+from sphinx import addnodes
 from sphinx.application import Sphinx
 from sphinx.util.docutils import SphinxDirective
 
@@ -28,14 +29,17 @@ from hpcai.reduce.codec_table import CODECS
 from hpcai.reduce.robust import RULES
 from hpcai.strategies.named import STRATEGIES
 from hpcai.train.options import parser, readers
-from hpcai.train.options.options import GROUPS, RENAMED, Options
+from hpcai.train.options.options import GROUPS, Options
+
+MEMBER_LIST = re.compile(r"^\.\. autoclass:: (\w+).*\n +:members: (.+)", re.MULTILINE)
 
 
 def setup(app: Sphinx) -> dict[str, Any]:
     """Called by Sphinx."""
     app.connect("autodoc-process-docstring", _on_docstring)
-    app.connect("autodoc-skip-member", _skips)
-    tables = (OptionsTable, EntriesTable, RenamedTable, ExitCodesTable, CostsTable, MetricsTable)
+    app.connect("source-read", _on_source)
+    app.connect("doctree-read", _sort_members, priority=400)  # before the page's contents are listed
+    tables = (OptionsTable, EntriesTable, ExitCodesTable, CostsTable, MetricsTable)
     for directive in tables:
         app.add_directive(directive.name_in_page, directive)
     return {"parallel_read_safe": True}
@@ -47,9 +51,27 @@ def _on_docstring(
     lines[:] = docstrings.to_rst(lines)
 
 
-def _skips(app: Any, kind: str, name: str, member: Any, skip: bool, options: Any) -> bool:
-    """Leave out the fields of a NamedTuple, which its signature and its own words have."""
-    return skip or (getattr(member, "__doc__", None) or "").startswith("Alias for field number")
+def _on_source(app: Sphinx, docname: str, source: list[str]) -> None:
+    text = navigation.with_downloads(source[0], Path(app.env.doc2path(docname)))
+    source[0] = navigation.with_toctrees(text) if docname == "index" else text
+
+
+def _sort_members(app: Sphinx, doctree: nodes.document) -> None:
+    """Put a class's members in the order of its `:members:` list, which autodoc ignores."""
+    page = Path(app.env.doc2path(app.env.docname)).read_text()
+    positions = {}
+    for class_name, members in MEMBER_LIST.findall(page):
+        for position, member in enumerate(members.split(", ")):
+            positions[f"{class_name}.{member}"] = position
+
+    def position_of(node: nodes.Node) -> int:
+        """Keep the docstring, and members that the page describes itself, in front."""
+        if not isinstance(node, addnodes.desc):
+            return -1
+        return positions.get(node[0].get("fullname"), -1)
+
+    for content in list(doctree.findall(addnodes.desc_content)):
+        content.children.sort(key=position_of)
 
 
 class Table(SphinxDirective):
@@ -59,15 +81,15 @@ class Table(SphinxDirective):
     widths: ClassVar[tuple[int, ...]] = ()
 
     def rows(self) -> list[tuple[str, ...]]:
-        """Cells by row."""
+        """Return the cells by row."""
         raise NotImplementedError
 
     def run(self) -> list[nodes.Node]:
-        """The table."""
+        """Return the table's nodes."""
         return self.table(self.head, self.rows())
 
     def table(self, head: tuple[str, ...], rows: list[tuple[str, ...]]) -> list[nodes.Node]:
-        """Parsed as the page is."""
+        """Return the nodes of a table with this header and these rows."""
         cells = [
             [cell.replace("|", "\\|") for cell in row]
             for row in (head, tuple("---" for _ in head), *rows)
@@ -75,7 +97,7 @@ class Table(SphinxDirective):
         return self.parsed("\n".join(f"| {' | '.join(row)} |" for row in cells))
 
     def parsed(self, text: str) -> list[nodes.Node]:
-        """Nodes of a text in the page's language."""
+        """Parse Markdown into nodes."""
         holder = nodes.Element()
         self.state.nested_parse(
             StringList(text.split("\n"), source=self.get_location()), self.content_offset, holder
@@ -91,7 +113,7 @@ class OptionsTable(Table):
     head = ("option", "effect", "values", "default")
 
     def rows(self) -> list[tuple[str, ...]]:
-        """One for each field."""
+        """Return a row for each option."""
         group = self.arguments[0]
         if group not in GROUPS:
             raise self.error(
@@ -115,7 +137,7 @@ def _option_row(field: Any) -> tuple[str, ...]:
 
 
 def _default(value: Any) -> str:
-    """As one would write it; nothing for what is not given or false."""
+    """Return a default as one would type it; empty for None and False."""
     text = ",".join(map(str, value)) if isinstance(value, tuple) else str(value)
     return "" if value is None or value is False or not text else f"`{text}`"
 
@@ -127,7 +149,7 @@ def _values(field: Any, reader: Any) -> str:
 
 
 def as_markdown(text: str) -> str:
-    """Help text with what Markdown would take for marks behind a backslash.
+    """Escape the characters of a help text that Markdown would take for markup.
 
     >>> as_markdown("a*b <c>")
     'a\\\\*b \\\\<c>'
@@ -178,33 +200,20 @@ def _entry_row(name: str, choice: Any) -> tuple[str, ...]:
     )
 
 
-class RenamedTable(Table):
-    """Earlier names of options."""
-
-    name_in_page = "renamed-options"
-    head = ("earlier", "now")
-
-    def rows(self) -> list[tuple[str, ...]]:
-        """One for each."""
-        return [
-            (f"`--{old.replace('_', '-')}`", f"`--{new.replace('_', '-')}`")
-            for old, new in sorted(RENAMED.items())
-        ]
-
-
 class ExitCodesTable(Table):
-    """What a program returns that ends by an error."""
+    """The exit codes of programs that end with an error."""
 
     name_in_page = "exit-codes"
     head = ("exit code", "errors")
 
     def rows(self) -> list[tuple[str, ...]]:
-        """One for each code. A Preempted has its own: 85 after a signal, 130 after Ctrl-C."""
+        """Return a row for each exit code."""
         kinds = [
             kind
-            for kind in vars(errors).values()
-            if isinstance(kind, type) and issubclass(kind, errors.HpcaiError)
+            for name, kind in vars(errors).items()
+            if isinstance(kind, type) and issubclass(kind, errors.HpcaiError) and name == kind.__name__
         ]
+        kinds.remove(errors.Preempted)  # its exit code depends on the signal
         codes = sorted({kind.exit_code for kind in kinds})
         return [
             (str(code), ", ".join(f"`{kind.__name__}`" for kind in kinds if kind.exit_code == code))
@@ -219,7 +228,7 @@ class CostsTable(Table):
     optional_arguments = 1
 
     def run(self) -> list[nodes.Node]:
-        """The table of that name."""
+        """Return the table that the argument names."""
         head, rows = costs.table(self.arguments[0])
         return self.table(head, rows)
 
@@ -232,7 +241,7 @@ class MetricsTable(Table):
     head = ("metric", "kind", "description", "labels")
 
     def rows(self) -> list[tuple[str, ...]]:
-        """One for each."""
+        """Return a row for each metric."""
         table = {"training": metrics.TRAINING, "serving": metrics.SERVING}[self.arguments[0]]
         return [
             (f"`{name}`", metric.kind, as_markdown(metric.about), ", ".join(metric.labels))

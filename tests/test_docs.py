@@ -81,12 +81,14 @@ INNER = {
 """Functions that only hpcai calls. train/ and strategies/ are internal as a whole."""
 
 QUESTIONS = {
-    "predict": "how-to/predict.md",
-    "resume with more epochs": "how-to/resume.md",
-    "my own loss": "how-to/own-loss.md",
-    "how many processes": "how-to/processes.md",
-    "upgrade": "how-to/install.md",
-    "plot": "how-to/monitor.md",
+    "all-reduce": "core/collectives.md",
+    "predict": "tools/predict.md",
+    "resume with more epochs": "training/resume.md",
+    "my own loss": "training/own-model.md",
+    "how many processes": "core/processes.md",
+    "Slurm": "tools/slurm.md",
+    "upgrade": "install.md",
+    "plot": "tools/report.md",
     "cite": "versions.md",
 }
 COMMAND = re.compile(r"--([a-z][a-z0-9-]*)")
@@ -222,7 +224,8 @@ def test_pages_name_no_option_that_there_is_not():
         "version",
         "encrypt",
     }
-    known |= {*OTHERS, *(name.replace("_", "-") for name in (*METHODS, *METHOD_OPTIONS))}
+    known |= {name.replace("_", "-") for name in (*METHODS, *METHOD_OPTIONS)}
+    known |= {name for names in OTHERS.values() for name in names.split()}
     for path in pages.pages():
         if "notes" in path.parts:
             continue
@@ -233,107 +236,34 @@ def test_pages_name_no_option_that_there_is_not():
             )
 
 
-OTHERS = (
-    "test",  # hpcai.data
-    # hpcai.doctor, hpcai.submit
-    *(
-        "tune",
-        "largest",
-        "compress",
-        "nodes",
-        "ranks-per-node",
-        "time",
-        "partition",
-        "account",
-        "follow",
-        "dry-run",
-        "sweep",
-        "launcher",
+OTHERS = {
+    "hpcai data": "test vocab-size special-token",
+    "hpcai doctor": "tune",
+    "hpcai submit": (
+        "nodes ranks-per-node time account follow sweep launcher max-restarts signal-seconds "
+        "cpus-per-rank max-parallel scheduler sbatch qsub select queue"
     ),
-    *("max-restarts", "signal-seconds", "site", "cpus-per-rank", "max-parallel"),
-    *("scheduler", "sbatch", "qsub", "select", "queue", "gpus-per-rank"),
-    # hpcai.bench
-    *("parts", "collectives", "seconds", "forecast"),
-    *(
-        "batch-per-rank",
-        "cores-per-rank",
-        "link-gbit",
-        "latency-us",
-        "link-file",
-        "compute-ms",
-        "coding-ms",
+    "hpcai bench": (
+        "seconds json forecast batch-per-rank link-gbit latency-us link-file compute-ms"
     ),
-    # pip, mpi4py and venv
-    *("force-reinstall", "no-binary", "no-cache-dir", "mpi-lib-version", "system-site-packages"),
-    "cpu-bind",  # srun
-    # hpcai.serve
-    *(
-        "stall-s",
-        "speculate",
-        "grace-s",
-        "answer-s",
-        "most-mib",
-        "most-answer-mib",
-        "most-requests",
-        "key-file",
-        "ssl-certfile",
-        "ssl-keyfile",
+    "hpcai serve": (
+        "stall-s grace-s answer-s max-body-mib max-response-mib max-requests key-file "
+        "ssl-certfile ssl-keyfile host name registry audit policy"
     ),
-    # hpcai.registry, and its options of hpcai.serve
-    *(
-        "folder",
-        "key",
-        "public-key",
-        "head",
-        "keep",
-        "json",
-        "registry",
-        "audit",
-        "identity",
-        "policy",
-    ),
-    # hpcai.generate
-    *("prompt", "most", "top-k", "top-p", "temperature", "stop", "chat", "system", "name"),
-    # hpcai.predict, hpcai.export
-    *("output", "top", "rows", "no-labels", "keep-columns", "summary", "to", "from"),
-    # hpcai.data tokenizer, hpcai.recommend
-    *("vocab-size", "min-frequency", "special-token", "users", "items", "user", "l2"),
-    # examples/burgers
-    "group-size",
-    # hpcai.report, node_exporter
-    *("text", "collector"),
-    # hpcai.torch
-    *(
-        "compare",
-        "threads",
-        "symmetric",
-        "cuda-as-cpu",
-        "backend",
-        "pass-local-rank",
-        "local",
-        "bind-to",
-        "cpus-per-task",
-    ),
-    # mpirun, srun, torchrun, pip
-    *(
-        "with-ft",
-        "mca",
-        "multi-prog",
-        "prtemca",
-        "host",
-        "hosts",
-        "map-by",
-        "mpi",
-        "no-deps",
-        "ntasks-per-node",
-        "kill-on-bad-exit",
-        "exclude",
-        "nproc-per-node",
-        "gpus-per-task",
-        "no-index",
-        "find-links",
-    ),
-)
+    "hpcai registry": "folder key public-key head keep identity",
+    "hpcai generate": "prompt max-tokens chat speculate",
+    "hpcai predict": "output top rows no-labels keep-columns",
+    "hpcai export": "to from",
+    "hpcai recommend": "users items user l2",
+    "hpcai report": "text",
+    "hpcai torch": "compare threads symmetric cuda-as-cpu backend pass-local-rank local",
+    "examples/burgers": "group-size",
+    "pip": "force-reinstall no-binary no-cache-dir no-deps no-index find-links",
+    "mpi4py": "mpi-lib-version",
+    "mpirun": "with-ft mca prtemca bind-to",
+    "Slurm": "cpu-bind multi-prog mpi ntasks-per-node exclude qos signal",
+}
+"""The options that the pages name besides those of training, by program."""
 
 
 def test_every_variable_is_explained():
@@ -349,35 +279,51 @@ def test_a_question_is_answered_by_a_page_that_the_first_page_links_to(question)
     assert (pages.DOCS / QUESTIONS[question]).exists()
 
 
-def test_pages_are_shallow_and_all_in_a_tree():
-    """Each page is in the toctree of its folder's index, each index in that of the first page."""
-    for path in {*pages.DOCS.rglob("*.md")} - {*pages.DOCS.glob("notes/*")}:
-        place = path.relative_to(pages.DOCS)
-        assert len(place.parts) <= 2, place
-        index = (
-            pages.DOCS / "index.md"
-            if path.name == "index.md" or len(place.parts) == 1
-            else path.parent / "index.md"
-        )
-        tree = "\n".join(re.findall(r"```\{toctree\}\n(.*?)```", index.read_text(), re.DOTALL))
-        entry = str(place.with_suffix("")) if index.parent == pages.DOCS else path.stem
-        assert path == pages.DOCS / "index.md" or re.search(
-            rf"^(.*<)?{re.escape(entry)}>?$", tree, re.MULTILINE
-        ), place
+def test_the_index_lists_every_page_once():
+    import navigation
+
+    sections = navigation.sections((pages.DOCS / "index.md").read_text())
+    assert list(sections) == ["Start", "Core", "Training", "Bridges", "Tools", "Reference"]
+    indexed = [page for section in sections.values() for page in section]
+    site = [path for path in pages.DOCS.rglob("*.md") if navigation.is_in_site(path)]
+    assert sorted(["index.md", *indexed]) == sorted(str(p.relative_to(pages.DOCS)) for p in site)
+    assert all(page.count("/") <= 1 for page in indexed)
+
+
+def anchors(path):
+    """Return the anchors that GitHub gives to the headings of a page."""
+    headings = re.findall(r"^#+ (.*)", path.read_text(), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 def test_links_between_files_lead_somewhere():
-    """In README, CONTRIBUTING and what Sphinx does not see; it checks its pages itself."""
-    for name in (
-        "README.md",
-        "CONTRIBUTING.md",
-        "SECURITY.md",
-        "slurm/README.md",
-        "docs/notes/README.md",
-    ):
-        path = pages.ROOT / name
-        for target in re.findall(r"\]\(([^)#:]+)(?:#[^)]*)?\)", path.read_text()):
-            assert (path.parent / target).exists(), f"{name} links to {target}"
+    """Sphinx checks only links within the site."""
+    others = ("CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "slurm/README.md")
+    results = (pages.ROOT / "bench/results").glob("*.md")
+    for path in (*pages.pages(), *results, *(pages.ROOT / name for name in others)):
+        for name, anchor in re.findall(r"\]\(([^)#:]*)(?:#([^)]*))?\)", path.read_text()):
+            target = path.parent / name if name else path
+            assert target.exists(), f"{path.name} links to {name}"
+            assert not anchor or anchor in anchors(target), f"{path.name} links to {name}#{anchor}"
+
+
+def test_the_reference_names_the_members_that_it_shows():
+    """A bare `:members:` would also show old names and internal members."""
+    for path in (pages.DOCS / "reference").glob("*.md"):
+        assert not re.search(r":members: *$", path.read_text(), re.MULTILINE), path.name
+
+
+def test_the_figures_of_speed_are_in_the_files_that_the_page_names():
+    lines = (pages.DOCS / "speed.md").read_text().splitlines()
+    rows = [line for line in lines if line.startswith("| ") and "/bench/results/" in line]
+    assert len(rows) >= 5
+    for row in rows:
+        figures = re.findall(r"([0-9.]+)x\b", row.split("|")[3])
+        name = re.search(r"\]\(([^)]*)\)", row)[1]
+        results = (pages.DOCS / name).read_text()
+        assert figures, row
+        for figure in figures:
+            assert re.search(rf"(?<![0-9.]){re.escape(figure)}", results), f"{figure}: {name}"
 
 
 def test_code_on_pages_is_not_wider_than_they_are():

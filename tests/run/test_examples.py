@@ -52,7 +52,7 @@ def test_an_example_adds_six_lines_and_is_on_the_page(library):
     assert text.count("# added") <= 6
     assert not re.search(r"hpcai|\brun\.|reducer", single_process(library))
     loop = text[text.index("reducer = ") :].partition("\n\n")[0]
-    assert loop in (pages.DOCS / "tutorials" / "own-loop.md").read_text()
+    assert loop in (pages.DOCS / "training" / "own-loop.md").read_text()
 
 
 @needs_mpirun

@@ -85,7 +85,7 @@ def test_a_program_for_torchrun_runs_as_over_gloo(tmp_path):
 
 
 def test_the_first_program_of_the_page_prints_what_the_page_shows(tmp_path):
-    page = pages.DOCS / "how-to" / "torch.md"
+    page = pages.DOCS / "bridges" / "torch.md"
     if not page.exists():
         pytest.skip("installed without docs")
     code, out, err = run_source(2, pages.blocks(page)[0].text, tmp_path, OMP_NUM_THREADS="1")

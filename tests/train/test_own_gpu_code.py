@@ -65,7 +65,7 @@ def test_the_layer_of_the_page_learns_however_it_assigns_its_gradient(
 ):
     (program,) = [
         block.text
-        for block in pages.blocks(pages.DOCS / "how-to/gpu.md")
+        for block in pages.blocks(pages.DOCS / "core/gpu.md")
         if "nn.Layer" in block.text
     ]
     monkeypatch.chdir(tmp_path)

@@ -15,7 +15,7 @@ from tests.train.private.test_runs import NOISE, fit
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
-PAGE = Path(__file__).parents[3] / "docs" / "how-to" / "private.md"
+PAGE = Path(__file__).parents[3] / "docs" / "training" / "private.md"
 
 TINY = {
     "layers": 1,

@@ -1,0 +1,82 @@
+"""Draws speed.png from the tables in bench/results: `python docs/speed_figure.py`."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import matplotlib.pyplot as plt
+import numpy as np
+
+DOCS = Path(__file__).parent
+RESULTS = DOCS.parent / "bench" / "results"
+LIBRARIES = ("Open MPI", "Intel MPI", "MPICH")
+CODECS = ("int8", "int4")
+COLORS = ("#2a6fb0", "#e0902f")
+BAR_WIDTH = 0.38
+
+
+def row(text: str, name: str) -> list[str]:
+    """Return the cells of the first table row whose first cell begins with `name`."""
+    line = re.search(rf"^\| {re.escape(name)}\b.*", text, re.MULTILINE)[0]
+    return [cell.strip(" *") for cell in line.strip("|").split("|")]
+
+
+def draw_bars(axes, series: int, values: list[float], label: str) -> np.ndarray:
+    """Draw the first or second bar of each group, and return the bars' positions."""
+    positions = np.arange(len(values)) + (series - 0.5) * BAR_WIDTH
+    bars = axes.bar(positions, values, BAR_WIDTH, color=COLORS[series], label=label)
+    axes.bar_label(bars, fmt="%.2fx", padding=2)
+    return positions
+
+
+def draw_allreduce(axes) -> None:
+    """Draw the mean and the lowest speed-up over all sizes, against each MPI library."""
+    fabric = (RESULTS / "fabric.md").read_text()
+    two_hosts = (RESULTS / "two_hosts.md").read_text()
+    networks = {
+        "shared memory as a fabric": [
+            row(fabric.partition(f"## {library}")[2], "allreduce") for library in LIBRARIES
+        ],
+        "TCP at 10 Gbit/s": [row(two_hosts, library) for library in LIBRARIES],
+    }
+    for series, (label, rows) in enumerate(networks.items()):
+        means = [float(cells[-3]) for cells in rows]
+        lowest = [float(cells[-1].split()[0]) for cells in rows]
+        positions = draw_bars(axes, series, means, label)
+        axes.scatter(positions, lowest, marker="D", s=22, color="white", edgecolor="k", zorder=3)
+    axes.set_xticks(range(len(LIBRARIES)), LIBRARIES)
+    axes.set_ylim(0, 2.4)
+    axes.set_ylabel("speed-up over MPI_Allreduce")
+    axes.set_title("All-reduce on 2 nodes, 8 B to 64 MiB\nbar: mean; diamond: worst size")
+
+
+def draw_compression(axes) -> None:
+    """Draw how much sooner an MLP reaches the same loss with each codec."""
+    table = (RESULTS / "equal_loss.md").read_text()
+    columns = {"100 Mbit/s": 2, "1 Gbit/s": 3}
+    for series, (label, column) in enumerate(columns.items()):
+        uncompressed = float(row(table, "none")[column])
+        speedups = [uncompressed / float(row(table, codec)[column]) for codec in CODECS]
+        draw_bars(axes, series, speedups, label)
+    axes.set_xticks(range(len(CODECS)), CODECS)
+    axes.set_ylim(0, 7.5)
+    axes.set_ylabel("speed-up over no compression")
+    axes.set_title("Compressed gradients on 2 nodes\ntime until an MLP reaches the same loss")
+
+
+def main() -> None:
+    """Write speed.png."""
+    figure, panels = plt.subplots(1, 2, figsize=(9.5, 3.7), layout="constrained")
+    draw_allreduce(panels[0])
+    draw_compression(panels[1])
+    for axes in panels:
+        axes.axhline(1, color="gray", linewidth=0.8, linestyle="--")
+        axes.spines[["top", "right"]].set_visible(False)
+        axes.legend(loc="upper left", frameon=False)
+    figure.supxlabel("Both nodes are emulated on one virtual machine with 2 cores.", size="small")
+    figure.savefig(DOCS / "speed.png", dpi=110)
+
+
+if __name__ == "__main__":
+    main()
