@@ -11,7 +11,6 @@ import numpy as np
 DOCS = Path(__file__).parent
 RESULTS = DOCS.parent / "bench" / "results"
 LIBRARIES = ("Open MPI", "Intel MPI", "MPICH")
-CODECS = ("int8", "int4")
 COLORS = ("#2a6fb0", "#e0902f")
 BAR_WIDTH = 0.38
 
@@ -46,34 +45,31 @@ def draw_allreduce(axes) -> None:
         positions = draw_bars(axes, series, means, label)
         axes.scatter(positions, lowest, marker="D", s=22, color="white", edgecolor="k", zorder=3)
     axes.set_xticks(range(len(LIBRARIES)), LIBRARIES)
+    axes.axhline(1, color="gray", linewidth=0.8, linestyle="--")
+    axes.legend(loc="upper left", frameon=False)
     axes.set_ylim(0, 2.4)
     axes.set_ylabel("speed-up over MPI_Allreduce")
     axes.set_title("All-reduce on 2 nodes, 8 B to 64 MiB\nbar: mean; diamond: worst size")
 
 
 def draw_compression(axes) -> None:
-    """Draw how much sooner an MLP reaches the same loss with each codec."""
-    table = (RESULTS / "equal_loss.md").read_text()
-    columns = {"100 Mbit/s": 2, "1 Gbit/s": 3}
-    for series, (label, column) in enumerate(columns.items()):
-        uncompressed = float(row(table, "none")[column])
-        speedups = [uncompressed / float(row(table, codec)[column]) for codec in CODECS]
-        draw_bars(axes, series, speedups, label)
-    axes.set_xticks(range(len(CODECS)), CODECS)
-    axes.set_ylim(0, 7.5)
-    axes.set_ylabel("speed-up over no compression")
-    axes.set_title("Compressed gradients on 2 nodes\ntime until an MLP reaches the same loss")
+    """Draw the time until an MLP reaches the same loss, without and with compression."""
+    table = (RESULTS / "equal_loss.md").read_text().partition("## Two ranks on each host")[2]
+    seconds = [float(row(table, codec)[4].removesuffix(" s")) for codec in ("none", "int8")]
+    bars = axes.bar(["uncompressed", "int8"], seconds, 0.6, color=["gray", COLORS[0]])
+    axes.bar_label(bars, fmt="%.1f s", padding=2)
+    axes.set_ylim(0, 55)
+    axes.set_ylabel("seconds to the same loss")
+    axes.set_title("Training on a slow link\n2 nodes of 2 ranks, 25 Mbit/s")
 
 
 def main() -> None:
     """Write speed.png."""
-    figure, panels = plt.subplots(1, 2, figsize=(9.5, 3.7), layout="constrained")
+    figure, panels = plt.subplots(1, 2, figsize=(9, 3.7), width_ratios=(2, 1), layout="constrained")
     draw_allreduce(panels[0])
     draw_compression(panels[1])
     for axes in panels:
-        axes.axhline(1, color="gray", linewidth=0.8, linestyle="--")
         axes.spines[["top", "right"]].set_visible(False)
-        axes.legend(loc="upper left", frameon=False)
     figure.supxlabel("Both nodes are emulated on one virtual machine with 2 cores.", size="small")
     figure.savefig(DOCS / "speed.png", dpi=110)
 
