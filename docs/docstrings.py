@@ -31,15 +31,15 @@ def to_rst(lines: Sequence[str]) -> list[str]:
 
     Sections such as "Cost: ..." become fields; paragraphs and doctests stay.
 
-    >>> to_rst(["Sum `x`, of 2*n.", "", "Args: x: of any dtype.", "      op: sum or max.", "Cost: n."])
-    ['Sum ``x``, of 2\\\\*n.', '', ':Args:', '    * **x**: of any dtype.', '    * **op**: sum or max.', ':Cost: n.', '']
+    >>> to_rst(["Sum `x`, of 2*n.", "", "Args:", "    x: of any", "        dtype.", "Cost: n."])
+    ['Sum ``x``, of 2\\\\*n.', '', ':Args:', '    * **x**: of any dtype.', ':Cost: n.', '']
     """
     rst: list[str] = []
     for paragraph in _paragraphs(lines):
         if paragraph[0].lstrip().startswith(">>>"):
             rst += [*paragraph, ""]
             continue
-        text, sections = _parted(paragraph)
+        text, sections = _split_sections(paragraph)
         if text:
             rst += [escaped("\n".join(text)), ""]
         for name, body in sections:
@@ -62,7 +62,7 @@ def _paragraphs(lines: Sequence[str]) -> Iterator[list[str]]:
             paragraph.append(line)
 
 
-def _parted(paragraph: Sequence[str]) -> tuple[list[str], list[tuple[str, list[str]]]]:
+def _split_sections(paragraph: Sequence[str]) -> tuple[list[str], list[tuple[str, list[str]]]]:
     """Split a paragraph into its text and its sections."""
     text: list[str] = []
     sections: list[tuple[str, list[str]]] = []
@@ -79,20 +79,34 @@ def _parted(paragraph: Sequence[str]) -> tuple[list[str], list[tuple[str, list[s
 
 
 def _field(name: str, body: Sequence[str]) -> list[str]:
-    entries: list[str] = []
-    if name in ("Args", "Attributes"):
-        least = min(
-            (len(line) - len(line.lstrip()) for line in body if line.startswith(" ")), default=0
-        )
-        for line in body:
-            indent = len(line) - len(line.lstrip())
-            if (entry := _ENTRY.fullmatch(line.strip())) and indent in (0, least):
-                entries.append(f"* **{entry[1]}**: {escaped(entry[2])}")
-            else:
-                entries.append(f"  {escaped(line.strip())}" if entries else escaped(line.strip()))
-        return [f":{name}:", *(f"    {line}" for line in entries)]
-    words = " ".join(line.strip() for line in body)
-    return [f":{name}: {escaped(words)}"]
+    """Return a section as a field, in which arguments and attributes form a list."""
+    if name not in ("Args", "Attributes"):
+        words = " ".join(line.strip() for line in body)
+        return [f":{name}: {escaped(words)}"]
+    lines = [f":{name}:"]
+    for item in _items(body):
+        if entry := _ENTRY.fullmatch(item):
+            lines.append(f"    * **{entry[1]}**: {escaped(entry[2])}")
+        else:
+            lines += [f"    {escaped(item)}", ""]
+    return lines
+
+
+def _items(body: Sequence[str]) -> list[str]:
+    """Join each "name: text" with its continuation lines, since `code` may span two of them."""
+    entry_indent = min((_indent(line) for line in body if line.startswith(" ")), default=0)
+    items: list[str] = []
+    for line in body:
+        starts_entry = _ENTRY.fullmatch(line.strip()) and _indent(line) in (0, entry_indent)
+        if starts_entry or not items:
+            items.append(line.strip())
+        else:
+            items[-1] += f" {line.strip()}"
+    return items
+
+
+def _indent(line: str) -> int:
+    return len(line) - len(line.lstrip())
 
 
 def escaped(text: str) -> str:

@@ -1,4 +1,4 @@
-"""Sphinx extension: builds the navigation, formats the reference, and generates tables from code."""
+"""Sphinx extension for the navigation, the reference, and the tables that come from code."""
 
 from __future__ import annotations
 
@@ -38,7 +38,8 @@ def setup(app: Sphinx) -> dict[str, Any]:
     """Called by Sphinx."""
     app.connect("autodoc-process-docstring", _on_docstring)
     app.connect("source-read", _on_source)
-    app.connect("doctree-read", _sort_members, priority=400)  # before the page's contents are listed
+    # Members are sorted before Sphinx collects the table of contents, at priority 500.
+    app.connect("doctree-read", _sort_members, priority=400)
     tables = (OptionsTable, EntriesTable, ExitCodesTable, CostsTable, MetricsTable)
     for directive in tables:
         app.add_directive(directive.name_in_page, directive)
@@ -200,6 +201,11 @@ def _entry_row(name: str, choice: Any) -> tuple[str, ...]:
     )
 
 
+def _error_types() -> list[type[errors.HpcaiError]]:
+    types = [member for member in vars(errors).values() if isinstance(member, type)]
+    return [kind for kind in types if issubclass(kind, errors.HpcaiError)]
+
+
 class ExitCodesTable(Table):
     """The exit codes of programs that end with an error."""
 
@@ -210,10 +216,9 @@ class ExitCodesTable(Table):
         """Return a row for each exit code."""
         kinds = [
             kind
-            for name, kind in vars(errors).items()
-            if isinstance(kind, type) and issubclass(kind, errors.HpcaiError) and name == kind.__name__
+            for kind in dict.fromkeys(_error_types())  # an old name repeats its class
+            if kind is not errors.Preempted  # its exit code depends on the signal
         ]
-        kinds.remove(errors.Preempted)  # its exit code depends on the signal
         codes = sorted({kind.exit_code for kind in kinds})
         return [
             (str(code), ", ".join(f"`{kind.__name__}`" for kind in kinds if kind.exit_code == code))
