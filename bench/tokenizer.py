@@ -23,11 +23,10 @@ OURS = """
 import sys, time, hpcai
 from hpcai.core.arguments import Parser
 from hpcai.data.tokenizer import bpe
-comm, parser = hpcai.init(), Parser("tokenizer", None)
-bpe.add_arguments(parser)
+comm, parser = hpcai.init(), Parser("tokenizer", None, bpe.TokenizerOptions)
 begin = time.perf_counter()
 for text, size, output in zip(*[iter(sys.argv[1:])] * 3):
-    bpe.run(parser.parse_args([text, "--vocab-size", size, "--output", output]), comm)
+    bpe.run(parser.parse([text, "--vocab-size", size, "--output", output]), comm)
 if comm.rank == 0:
     print(time.perf_counter() - begin)
 """

@@ -57,8 +57,7 @@ def main(arguments: Sequence[str], prefix: str = "python -m hpcai") -> int:
 
 
 def _run_module(module: str, arguments: Sequence[str]) -> None:
-    """Run a module by the function that `python -m` calls, so that it finds the same sys.argv and
-    __main__.
+    """Run a module as `python -m` does, so that it finds the same sys.argv and __main__.
 
     runpy.run_module would restore both at its end, before the exit functions and threads of a
     user's program have run.

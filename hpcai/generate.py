@@ -1,5 +1,7 @@
-"""Text from a language model, on all ranks: mpirun -n N hpcai generate CHECKPOINT --prompt TEXT, or
---chat
+"""`hpcai generate`: text from a language model, on all ranks.
+
+mpirun -n N hpcai generate CHECKPOINT --prompt TEXT
+mpirun -n N hpcai generate CHECKPOINT --chat
 """
 
 from __future__ import annotations
@@ -9,20 +11,47 @@ import os
 import select
 import sys
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from hpcai.comm import job
 from hpcai.comm.command import asks_help, run_command
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch.launcher import launch
-from hpcai.core.arguments import Parser, argument, integer, number
+from hpcai.core.arguments import Parser, integer, number
+from hpcai.core.options import option, positional
 from hpcai.inference import weights
 from hpcai.inference.complete import TextGenerator
 from hpcai.inference.scheduler import MAX_GUESSES, SPECULATE_HELP
 
 INPUT_POLL_S = 0.5
-"""The interval at which the ranks meet while rank 0 waits for a line, so that the wait is no stall.
-"""
+"""How often the ranks meet while rank 0 waits for a line, so that the wait is no stall."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class GenerateOptions:
+    """The options of hpcai.generate."""
+
+    checkpoint: str = positional(
+        "a run's folder, for its newest checkpoint, or one checkpoint (step-N)"
+    )
+    prompt: str | None = option(None, "the text to continue; with --chat, the only question")
+    chat: bool = option(False, "answer as an assistant: to --prompt, or to each line of the input")
+    system: str | None = option(None, "with --chat: the system prompt", metavar="TEXT")
+    max_tokens: int | None = option(
+        None,
+        "maximum number of new tokens (default: as many as fit into the context)",
+        integer(min=1),
+        old_flags=["--most"],
+    )
+    temperature: float = option(0.0, "0 takes the likeliest token; 1 samples", number(min=0))
+    top_k: int = option(0, "sample only from the k likeliest tokens (default: all)", integer())
+    top_p: float = option(1.0, "sample from the top p of probability", number(min=0, max=1))
+    seed: int = option(0, "seed of the sampling", integer())
+    stop: Sequence[str] = option((), "end before this text; may be repeated", action="append")
+    mesh: str = option("", "how ranks share the model, as in tp=2,pp=2 (default: the largest tp)")
+    quantize: str = option("", weights.HELP, choices=list(weights.BITS))
+    speculate: int = option(0, SPECULATE_HELP, integer(0, MAX_GUESSES))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -39,20 +68,34 @@ def _generate(arguments: Sequence[str] | None) -> None:
         sys.stdout.reconfigure(errors="replace")  # for a terminal that lacks some characters
     comm = job.init()
     options = comm.on_root(lambda: _read_options(arguments))
-    prompt, chat, system = (options.pop(name) for name in ("prompt", "chat", "system"))
     generator = TextGenerator(
-        options.pop("checkpoint"), comm, *map(options.pop, ("mesh", "quantize", "speculate"))
+        options.checkpoint, comm, options.mesh, options.quantize, options.speculate
     )
-    if not chat:
-        _write(comm, generator.stream(prompt, **options))
+
+    def answer(prompt: Any) -> str:
+        pieces = generator.stream(
+            prompt,
+            most=options.max_tokens,
+            temperature=options.temperature,
+            top_k=options.top_k,
+            top_p=options.top_p,
+            seed=options.seed,
+            stop=options.stop,
+        )
+        return _write(comm, pieces)
+
+    if not options.chat:
+        answer(options.prompt)
         return
     _ = generator.template  # refuses a model without a template before the first question
-    messages = [] if system is None else [{"role": "system", "content": system}]
-    for question in _questions(comm) if prompt is None else [prompt]:
+    messages = []
+    if options.system is not None:
+        messages.append({"role": "system", "content": options.system})
+    questions = _questions(comm) if options.prompt is None else [options.prompt]
+    for question in questions:
         messages.append({"role": "user", "content": question})
-        messages.append(
-            {"role": "assistant", "content": _write(comm, generator.stream(messages, **options))}
-        )
+        reply = answer(messages)
+        messages.append({"role": "assistant", "content": reply})
 
 
 def _write(comm: Communicator, pieces: Iterable[str]) -> str:
@@ -89,78 +132,24 @@ def _read_input() -> bytes | None:
     """Return the next bytes of standard input: empty at its end, None if nothing came in time."""
     if sys.stdin is None:
         return b""
-    return (
-        os.read(sys.stdin.fileno(), 1 << 16)
-        if select.select([sys.stdin], [], [], INPUT_POLL_S)[0]
-        else None
-    )
+    readable, _, _ = select.select([sys.stdin], [], [], INPUT_POLL_S)
+    if not readable:
+        return None
+    return os.read(sys.stdin.fileno(), 1 << 16)
 
 
-def _read_options(arguments: Sequence[str] | None) -> dict[str, Any]:
+def _read_options(arguments: Sequence[str] | None) -> GenerateOptions:
     parser = _parser()
-    options = parser.parse_args(arguments)
+    options = parser.parse(arguments)
     if options.prompt is None and not options.chat:
         parser.error("one of these arguments is required: --prompt, --chat")
     if options.system is not None and not options.chat:
         parser.error("--system needs --chat")
-    return vars(options)
+    return options
 
 
-def _parser() -> Parser:
-    parser = Parser("hpcai.generate", __doc__)
-    parser.add_argument(
-        "checkpoint", help="a run's folder, for its newest checkpoint, or one checkpoint (step-N)"
-    )
-    parser.add_argument("--prompt", help="the text to continue; with --chat, the only question")
-    parser.add_argument(
-        "--chat",
-        action="store_true",
-        help="answer as an assistant: to --prompt, or to each line of the input",
-    )
-    parser.add_argument(
-        "--system", metavar="TEXT", help="with --chat: the instruction that begins the conversation"
-    )
-    parser.add_argument(
-        "--most",
-        type=argument(integer(min=1)),
-        help="maximum number of new tokens (as many as fit into the context)",
-    )
-    parser.add_argument(
-        "--temperature",
-        type=argument(number(0)),
-        default=0.0,
-        help="0 takes the likeliest token; 1 draws (0)",
-    )
-    parser.add_argument(
-        "--top-k",
-        type=argument(integer()),
-        default=0,
-        help="draw only from the k likeliest tokens (all)",
-    )
-    parser.add_argument(
-        "--top-p",
-        type=argument(number(min=0, max=1)),
-        default=1.0,
-        help="draw from the top p of probability (1)",
-    )
-    parser.add_argument("--seed", type=argument(integer()), default=0, help="seed of the draws (0)")
-    parser.add_argument(
-        "--stop",
-        action="append",
-        default=[],
-        help="end before this text; may be given several times",
-    )
-    parser.add_argument(
-        "--mesh", default="", help="how ranks share the model, as in tp=2,pp=2 (the largest tp)"
-    )
-    parser.add_argument("--quantize", choices=list(weights.BITS), default="", help=weights.HELP)
-    parser.add_argument(
-        "--speculate",
-        type=argument(integer(0, MAX_GUESSES)),
-        default=0,
-        help=f"{SPECULATE_HELP} (0)",
-    )
-    return parser
+def _parser() -> Parser[GenerateOptions]:
+    return Parser("hpcai.generate", __doc__, GenerateOptions)
 
 
 if __name__ == "__main__":

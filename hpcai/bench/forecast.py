@@ -1,6 +1,6 @@
 """`hpcai bench --forecast`: the time and the memory of a training step on nodes that are not there.
 
-forecast_step.py      rehearses the trainer's step on forecast_rank.py, a communicator that only records
+forecast_step.py      rehearses the trainer's step on forecast_rank.py, which only records calls
 forecast_cost.py      counts the recorded calls in their schedules, and adds up the step
 forecast_machine.py   measures or reads the link
 forecast_memory.py    the memory of a node
@@ -28,20 +28,14 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import files
-from hpcai.core.arguments import (
-    Parser,
-    argument,
-    integer,
-    integer_argument,
-    local_path,
-    number,
-    require_file,
-)
+from hpcai.core.arguments import Parser, integer, local_file, number, require_file, split_at_dashes
+from hpcai.core.options import REQUIRED, option
 from hpcai.core.text import counted, one_line
 from hpcai.data.dataset import Dataset
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.ops import blas
 from hpcai.train.builders import parts
+from hpcai.train.options.help import ParserBeforeTraining
 from hpcai.train.options.options import Options
 from hpcai.train.plan import TrainingPlan
 from hpcai.train.planning import from_options, resolve
@@ -51,11 +45,14 @@ PROGRAM = "hpcai.bench"
 MAX_NODES = 16_384
 MAX_RANKS = 1 << 20
 
-DESCRIPTION = """Forecast a training step on many nodes: its time, the share of communication, and the memory of a node.
+DESCRIPTION = """\
+Forecast a training step on many nodes: its time, its share of communication, and a node's memory.
 
-  hpcai bench --forecast --nodes 16,64,256 --ranks-per-node 128 --batch-per-rank 4 --link-gbit 200 -- --model mlp
+  hpcai bench --forecast --nodes 16,64,256 --ranks-per-node 128 --batch-per-rank 4 \\
+      --link-gbit 200 -- --model mlp
 
-The options after -- are those of hpcai.train. No launcher is needed. Under one, its ranks measure the link and the node."""
+The options after -- are those of hpcai.train. No launcher is needed. Under one, its ranks measure
+the link and the node."""
 
 
 def main(arguments: list[str]) -> int:
@@ -97,29 +94,28 @@ class ForecastRequest:
 
 def parse(arguments: Sequence[str]) -> ForecastRequest:
     """Read and check the command line. Raises: UsageError."""
-    end = arguments.index("--") if "--" in arguments else len(arguments)
-    given = _parser().parse_args(arguments[:end])
-    shapes = [
-        WorldShape(nodes, given.ranks_per_node, nodes * given.ranks_per_node)
-        for nodes in given.nodes
-    ]
-    if (ranks := max(shape.ranks for shape in shapes)) > MAX_RANKS:
+    own, training = split_at_dashes(arguments)
+    options = _parser().parse(own)
+    per_node = options.ranks_per_node
+    shapes = [WorldShape(nodes, per_node, nodes * per_node) for nodes in options.nodes]
+    ranks = max(shape.ranks for shape in shapes)
+    if ranks > MAX_RANKS:
         raise UsageError(f"expected at most {MAX_RANKS:,} ranks, got {ranks:,}; give fewer --nodes")
-    if given.json is not None:
-        require_file(given.json)
+    if options.json is not None:
+        require_file(options.json)
+    jobs = {
+        shape: _training_options(training, shape.ranks, options.batch_per_rank) for shape in shapes
+    }
+    compute_s = _scaled(options.compute_ms, 1e-3)
+    coding_s = _scaled(options.coding_ms, 1e-3)
+    bytes_per_s = _scaled(options.link_gbit, 1e9 / 8)
+    latency_s = _scaled(options.latency_us, 1e-6)
     return ForecastRequest(
-        jobs={
-            shape: _training_options(arguments[end + 1 :], shape.ranks, given.batch_per_rank)
-            for shape in shapes
-        },
-        ranks_per_node=given.ranks_per_node,
-        speed=RankSpeed(
-            given.cores_per_rank, _scaled(given.compute_ms, 1e-3), _scaled(given.coding_ms, 1e-3)
-        ),
-        link=GivenLink(
-            _scaled(given.link_gbit, 1e9 / 8), _scaled(given.latency_us, 1e-6), given.link_file
-        ),
-        json=given.json,
+        jobs=jobs,
+        ranks_per_node=per_node,
+        speed=RankSpeed(options.cores_per_rank, compute_s, coding_s),
+        link=GivenLink(bytes_per_s, latency_s, options.link_file),
+        json=options.json,
     )
 
 
@@ -148,86 +144,54 @@ def _node_counts(text: str) -> list[int]:
     return sorted({integer(1, MAX_NODES)(word) for word in text.split(",")})
 
 
-def _path(text: str) -> Path:
-    return Path(local_path(text))
+_positive = number(min=1e-6, max=1e9)
+_from_zero = number(min=0, max=1e9)
 
 
-class _ForecastParser(Parser):
-    """A parser that tells the user to put training options after --."""
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class ForecastOptions:
+    """The options of `hpcai bench --forecast`, which stand before the --."""
 
-    def suggest_option(self, argument: str) -> str:
-        """Return what an unknown argument may mean, to be appended to an error message."""
-        name = argument.removeprefix("--").partition("=")[0].replace("-", "_")
-        if name in Options.__dataclass_fields__:
-            return " (options of hpcai.train go after --)"
-        return super().suggest_option(argument)
-
-
-def _parser() -> argparse.ArgumentParser:
-    parser = _ForecastParser(f"{PROGRAM} --forecast", DESCRIPTION)
-    positive = argument(number(min=1e-6, max=1e9))
-    from_zero = argument(number(min=0, max=1e9))
-    add = parser.add_argument
-    add("--forecast", action="store_true", help=argparse.SUPPRESS)
-    add(
-        "--nodes",
-        type=argument(_node_counts),
-        required=True,
-        metavar="N,N,...",
-        help="nodes of the job; several give a table",
+    forecast: bool = option(False, argparse.SUPPRESS)
+    nodes: Sequence[int] = option(
+        REQUIRED, "nodes of the job; several give a table", _node_counts, metavar="N,N,..."
     )
-    add(
-        "--ranks-per-node",
-        type=integer_argument(1, 4096),
-        default=1,
-        metavar="N",
-        help="ranks on each node (default: 1)",
+    ranks_per_node: int = option(1, "ranks on each node", integer(1, 4096), metavar="N")
+    cores_per_rank: int = option(1, "cores of each rank", integer(1, 4096), metavar="N")
+    batch_per_rank: int | None = option(
+        None, "let --batch grow with the ranks (weak scaling)", integer(1, 1 << 24), metavar="N"
     )
-    add(
-        "--cores-per-rank",
-        type=integer_argument(1, 4096),
-        default=1,
-        metavar="N",
-        help="cores of each rank (default: 1)",
+    link_gbit: float | None = option(
+        None, "Gbit/s that a node sends while it receives as much", _positive, metavar="X"
     )
-    add(
-        "--batch-per-rank",
-        type=integer_argument(1, 1 << 24),
-        metavar="N",
-        help="let --batch grow with the ranks (weak scaling)",
+    latency_us: float | None = option(
+        None, "microseconds of a short message between two nodes", _from_zero, metavar="X"
     )
-    add(
-        "--link-gbit",
-        type=positive,
-        metavar="X",
-        help="Gbit/s that a node sends while it receives as much",
-    )
-    add(
-        "--latency-us",
-        type=from_zero,
-        metavar="X",
-        help="microseconds of a short message between two nodes",
-    )
-    add(
-        "--link-file",
-        type=_path,
+    link_file: Path | None = option(
+        None,
+        "take both from the --json of hpcai.bench on several nodes",
+        local_file,
         metavar="FILE",
-        help="take both from the --json of hpcai.bench on several nodes",
     )
-    add(
-        "--compute-ms",
-        type=positive,
+    compute_ms: float | None = option(
+        None,
+        "a rank's forward, backward and update in a step (default: measured)",
+        _positive,
         metavar="X",
-        help="a rank's forward, backward and update in a step (default: measured)",
     )
-    add(
-        "--coding-ms",
-        type=from_zero,
+    coding_ms: float | None = option(
+        None,
+        "a rank's encoding and decoding in a step (default: measured)",
+        _from_zero,
         metavar="X",
-        help="a rank's encoding and decoding in a step (default: measured)",
     )
-    add("--json", type=_path, metavar="FILE", help="also write the forecast to this file")
-    return parser
+    json: Path | None = option(
+        None, "also write the forecast to this file", local_file, metavar="FILE"
+    )
+
+
+def _parser() -> Parser[ForecastOptions]:
+    return ParserBeforeTraining(f"{PROGRAM} --forecast", DESCRIPTION, ForecastOptions)
 
 
 def make_forecast(request: ForecastRequest, comm: Communicator) -> StepForecast:

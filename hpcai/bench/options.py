@@ -5,20 +5,14 @@ from __future__ import annotations
 import argparse
 import os
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 
 from hpcai.bench import sizes
 from hpcai.bench.kinds import KINDS
-from hpcai.core.arguments import (
-    Parser,
-    argument,
-    integer,
-    local_path,
-    nonempty,
-    number,
-    require_file,
-)
+from hpcai.core.arguments import Parser, integer, local_path, nonempty, number, require_file
+from hpcai.core.options import option
 from hpcai.core.text import did_you_mean, short_repr
 from hpcai.errors import UsageError
 from hpcai.reduce.named import by_name
@@ -38,123 +32,13 @@ To forecast a training step on more nodes than you have (--forecast --help says 
 """
 
 PARTS = ("link", "collectives", "compression", "step")
+COLLECTIVES = tuple(KINDS)
+CODECS = ("none", "bf16", "int8", "int4")
 
 PLOT_FORMATS = (".png", ".svg", ".pdf")
 
 MAX_BYTES = 4 << 30
 """Many MPI libraries count elements in 31 bits."""
-
-
-class BenchOptions(NamedTuple):
-    """The checked options. --help describes them."""
-
-    parts: tuple[str, ...] = PARTS
-    collectives: tuple[str, ...] = tuple(KINDS)
-    compress: tuple[str, ...] = ("none", "bf16", "int8", "int4")
-    begin: int = 4
-    end: int = 64 << 20
-    factor: int = 4
-    dtype: str = "f32"
-    symmetric: bool = False
-    width: int = 1024
-    batch: int = 128
-    device: str = "cpu"
-    seconds: float = 60.0
-    rounds: int = 20
-    json: Path | None = None
-    plot: Path | None = None
-
-
-def parse(arguments: Sequence[str]) -> BenchOptions:
-    """Return the options, having checked that the output files can be written.
-
-    Raises: UsageError. --help prints and raises SystemExit(0).
-    """
-    parser = _parser()
-    if any(word.partition("=")[0] in ("--nodes", "--ranks-per-node") for word in arguments):
-        parser.error(
-            "expected --forecast with --nodes and --ranks-per-node; a measurement takes the ranks "
-            "of its launcher"
-        )
-    options = BenchOptions(**vars(parser.parse_args(arguments)))
-    if options.begin > options.end:
-        begin = sizes.label(options.begin)
-        parser.error(
-            f"expected --end of at least --begin ({begin}), got {sizes.label(options.end)}"
-        )
-    for name in options.compress:
-        by_name(name, ranks=2)
-    if options.plot is not None:
-        _check_plot(options.plot, options.json)
-    for path in filter(None, (options.json, options.plot)):
-        _require_replaceable(path)
-    return options
-
-
-def _parser() -> Parser:
-    parser = Parser("hpcai.bench", DESCRIPTION)
-    default = BenchOptions()
-    size = argument(_size)
-    positive = argument(integer(1, 1 << 20))
-    parser.set_defaults(**default._asdict())
-
-    add = parser.add_argument_group("what to measure").add_argument
-    add("--parts", type=_names(PARTS), metavar="NAMES", help=f"some of {','.join(PARTS)} (all)")
-    add(
-        "--collectives",
-        type=_names(tuple(KINDS)),
-        metavar="NAMES",
-        help=f"some of {','.join(KINDS)} (all)",
-    )
-    add(
-        "--compress",
-        type=_names(),
-        metavar="NAMES",
-        help=f"values of hpcai.train's --compress ({','.join(default.compress)})",
-    )
-    add("--device", choices=("cpu", "cuda"), help="where the arrays lie (%(default)s)")
-
-    add = parser.add_argument_group("arrays").add_argument
-    add("-b", "--begin", type=size, metavar="BYTES", help="the smallest size (%(default)s)")
-    add("-e", "--end", type=size, metavar="BYTES", help="the largest size, also to compress (64M)")
-    add(
-        "-f",
-        "--factor",
-        type=argument(integer(2, MAX_BYTES)),
-        metavar="N",
-        help="between sizes (%(default)s)",
-    )
-    add("-d", "--dtype", choices=("f32", "f64"), help="of the collectives (%(default)s)")
-    add("--symmetric", action="store_true", help="give hpcai's collectives symmetric arrays")
-
-    add = parser.add_argument_group("the training step").add_argument
-    add("--width", type=positive, metavar="N", help="of the MLP's two hidden layers (%(default)s)")
-    add("--batch", type=positive, metavar="N", help="samples for each rank (%(default)s)")
-
-    add = parser.add_argument_group("time").add_argument
-    add(
-        "--seconds",
-        type=argument(number(above=0)),
-        metavar="S",
-        help="the time budget; sizes that do not fit are left out (%(default)g)",
-    )
-    add(
-        "-n",
-        "--rounds",
-        type=positive,
-        metavar="N",
-        help="samples of each time, at most (%(default)s)",
-    )
-
-    add = parser.add_argument_group("output").add_argument
-    add("--json", type=argument(_path), metavar="FILE", help="write all results and samples")
-    add(
-        "--plot",
-        type=argument(_path),
-        metavar="FILE",
-        help=f"draw the results ({', '.join(PLOT_FORMATS)})",
-    )
-    return parser
 
 
 def _size(text: str) -> int:
@@ -184,6 +68,89 @@ def _names(known: Sequence[str] = ()) -> Callable[[str], tuple[str, ...]]:
         return names
 
     return read
+
+
+_positive = integer(1, 1 << 20)
+_measured = partial(option, group="what to measure")
+_arrays = partial(option, group="arrays")
+_step = partial(option, group="the training step")
+_time = partial(option, group="time")
+_output = partial(option, group="output")
+
+
+@dataclass(frozen=True, kw_only=True)
+class BenchOptions:
+    """The options of hpcai.bench."""
+
+    parts: tuple[str, ...] = _measured(
+        PARTS, f"some of {','.join(PARTS)} (default: all)", _names(PARTS), metavar="NAMES"
+    )
+    collectives: tuple[str, ...] = _measured(
+        COLLECTIVES,
+        f"some of {','.join(COLLECTIVES)} (default: all)",
+        _names(COLLECTIVES),
+        metavar="NAMES",
+    )
+    compress: tuple[str, ...] = _measured(
+        CODECS,
+        f"values of hpcai.train's --compress (default: {','.join(CODECS)})",
+        _names(),
+        metavar="NAMES",
+    )
+    begin: int = _arrays(4, "the smallest size", _size, flags=("-b", "--begin"), metavar="BYTES")
+    end: int = _arrays(
+        64 << 20,
+        "the largest size, also to compress (default: 64M)",
+        _size,
+        flags=("-e", "--end"),
+        metavar="BYTES",
+    )
+    factor: int = _arrays(
+        4, "the factor between sizes", integer(2, MAX_BYTES), flags=("-f", "--factor"), metavar="N"
+    )
+    dtype: str = _arrays(
+        "f32", "the dtype of the collectives", flags=("-d", "--dtype"), choices=("f32", "f64")
+    )
+    symmetric: bool = _arrays(False, "give hpcai's collectives symmetric arrays")
+    width: int = _step(1024, "the width of the MLP's two hidden layers", _positive, metavar="N")
+    batch: int = _step(128, "samples for each rank", _positive, metavar="N")
+    device: str = _measured("cpu", "where the arrays are", choices=("cpu", "cuda"))
+    seconds: float = _time(
+        60.0, "the time budget; sizes that do not fit are left out", number(above=0), metavar="S"
+    )
+    rounds: int = _time(
+        20, "samples of each time, at most", _positive, flags=("-n", "--rounds"), metavar="N"
+    )
+    json: Path | None = _output(None, "write all results and samples", _path, metavar="FILE")
+    plot: Path | None = _output(
+        None, f"draw the results ({', '.join(PLOT_FORMATS)})", _path, metavar="FILE"
+    )
+
+
+def parse(arguments: Sequence[str]) -> BenchOptions:
+    """Return the options, having checked that the output files can be written.
+
+    Raises: UsageError. --help prints and raises SystemExit(0).
+    """
+    parser = Parser("hpcai.bench", DESCRIPTION, BenchOptions)
+    if any(word.partition("=")[0] in ("--nodes", "--ranks-per-node") for word in arguments):
+        parser.error(
+            "expected --forecast with --nodes and --ranks-per-node; a measurement takes the ranks "
+            "of its launcher"
+        )
+    options = parser.parse(arguments)
+    if options.begin > options.end:
+        begin = sizes.label(options.begin)
+        end = sizes.label(options.end)
+        parser.error(f"expected --end of at least --begin ({begin}), got {end}")
+    for name in options.compress:
+        by_name(name, ranks=2)
+    if options.plot is not None:
+        _check_plot(options.plot, options.json)
+    for path in (options.json, options.plot):
+        if path is not None:
+            _require_replaceable(path)
+    return options
 
 
 def _check_plot(plot: Path, json: Path | None) -> None:

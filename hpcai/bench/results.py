@@ -180,7 +180,7 @@ class BenchResults:
         layout = machine.pop("layout")
         options = {
             name: value
-            for name, value in self.options._asdict().items()
+            for name, value in vars(self.options).items()
             if name not in ("json", "plot")
         }
         return {

@@ -1,19 +1,19 @@
-"""Parts that all commands' parsers share: one-line errors, readers of bounded numbers, and a check
-of output files.
-"""
+"""The parser of all commands, readers of their values, and a check of output files."""
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import dataclasses
 import math
 import os
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, Generic, NoReturn, TypeVar
 
 from hpcai.core.commands import as_typed
+from hpcai.core.options import REQUIRED, Reader, declaration_of, flag
 from hpcai.core.text import did_you_mean, short_repr
 from hpcai.errors import UsageError
 
@@ -22,7 +22,7 @@ LONGEST_MESSAGE = 1000
 ENCRYPT = "--encrypt"
 """The flag that comm/command.py reads on every rank, before the ranks connect."""
 
-Reader = Callable[[Any], Any]
+T = TypeVar("T")
 
 MAX_INTEGER = 2**53
 """The default upper bound of integers, as in JSON."""
@@ -36,18 +36,82 @@ class _Ignored(argparse.Action):
         """Store nothing."""
 
 
-class Parser(argparse.ArgumentParser):
-    """An argparse parser that raises UsageError for an unknown option or a wrong value, instead of
-    ending the program.
+class Parser(argparse.ArgumentParser, Generic[T]):
+    """An argparse parser for a dataclass of options. It raises UsageError instead of exiting.
+
+    Args:
+        prog: the command's module, such as hpcai.predict.
+        description: the text at the top of --help.
+        options_class: a dataclass whose fields are declared as core/options.py shows.
     """
 
-    def __init__(self, prog: str, description: str | None):
+    def __init__(
+        self, prog: str, description: str | None = None, options_class: type[T] | None = None
+    ):
         super().__init__(
             prog=as_typed(prog),
             description=description,
             formatter_class=argparse.RawDescriptionHelpFormatter,
             allow_abbrev=False,
         )
+        self._options_class: Any = options_class
+        self._groups: dict[str | None, Any] = {None: self}
+        self._commands: dict[str, Parser[Any]] = {}
+        self._subparsers_action: Any = None
+        if options_class is not None:
+            for field in dataclasses.fields(self._options_class):
+                self.add_option(field.name, field)
+
+    def add_option(self, name: str, field: dataclasses.Field[Any]) -> None:
+        """Add what `option` or `positional` has declared."""
+        declared = declaration_of(field)
+        settings: dict[str, Any] = {"help": _help_text(declared.help, field.default)}
+        if declared.reader is not None:
+            settings["type"] = argument(declared.reader)
+        if field.default is False:
+            settings["action"] = "store_true"
+        settings |= declared.settings
+        if declared.is_positional:
+            self.add_argument(name, **settings)
+            return
+
+        if declared.group not in self._groups:
+            self._groups[declared.group] = self.add_argument_group(declared.group)
+        settings |= {"dest": name, "default": argparse.SUPPRESS}  # the dataclass has the default
+        flags = declared.flags or [flag(name)]
+        is_required = field.default is REQUIRED
+        self._groups[declared.group].add_argument(*flags, required=is_required, **settings)
+        for old in declared.old_flags:
+            self.add_argument(old, **settings | {"help": argparse.SUPPRESS})
+
+    def add_command(
+        self, name: str, summary: str, options_class: type[Any], metavar: str = "COMMAND"
+    ) -> Parser[Any]:
+        """Add a subcommand with its own options, and return its parser."""
+        if self._subparsers_action is None:
+            self._subparsers_action = self.add_subparsers(
+                dest="command", required=True, metavar=metavar, parser_class=_subparser
+            )
+        description = f"{summary[0].upper()}{summary[1:]}."
+        self._commands[name] = self._subparsers_action.add_parser(
+            name, help=summary, description=description, options_class=options_class
+        )
+        return self._commands[name]
+
+    def parse(self, arguments: Sequence[str] | None) -> T:
+        """Return the options of a command line; None stands for sys.argv. Raises: UsageError."""
+        return self.to_options(self.parse_args(arguments))
+
+    def parse_command(self, arguments: Sequence[str] | None) -> tuple[str, Any]:
+        """Return the name and the options of a command line's subcommand. Raises: UsageError."""
+        parsed = self.parse_args(arguments)
+        return parsed.command, self._commands[parsed.command].to_options(parsed)
+
+    def to_options(self, parsed: argparse.Namespace) -> T:
+        """Return argparse's result as the dataclass, with defaults for what was not given."""
+        names = [field.name for field in dataclasses.fields(self._options_class)]
+        given = {name: value for name, value in vars(parsed).items() if value is not None}
+        return self._options_class(**{name: given[name] for name in names if name in given})
 
     def add_encrypt(self) -> None:
         """Accept and describe --encrypt, for a command that `run_main` starts.
@@ -68,29 +132,44 @@ class Parser(argparse.ArgumentParser):
         options, unknown = self.parse_known_args(args, namespace)
         if unknown:
             is_option = unknown[0].startswith("-") or "=" in unknown[0]
-            self.error(
-                "unrecognized arguments: "
-                f"{shown_all(unknown)}{self.suggest_option(unknown[0]) if is_option else ''}"
-            )
+            hint = self.suggest_option(unknown[0]) if is_option else ""
+            self.error(f"unrecognized arguments: {shown_all(unknown)}{hint}")
         return options
 
     def suggest_option(self, argument: str) -> str:
-        """Return a suggestion of the option that an unknown argument may mean, to be appended to an
-        error message.
-        """
-        names = [
-            flag.removeprefix("--") for flag in self._option_string_actions if flag.startswith("--")
+        """Return the end of an error message that names the option closest to an unknown one."""
+        visible_names = [
+            spelling.removeprefix("--")
+            for spelling, action in self._option_string_actions.items()
+            if spelling.startswith("--") and action.help != argparse.SUPPRESS
         ]
-        names = [
-            name
-            for name in names
-            if self._option_string_actions[f"--{name}"].help != argparse.SUPPRESS
-        ]
-        return did_you_mean(argument.lstrip("-").partition("=")[0], names).replace("(is ", "(is --")
+        name = argument.lstrip("-").partition("=")[0]
+        return did_you_mean(name, visible_names).replace("(is ", "(is --")
 
     def error(self, message: str) -> NoReturn:
         """Raise argparse's error message as a UsageError of one line."""
         raise usage_error(self.prog, message)
+
+
+def _subparser(prog: str, description: str, options_class: type[T], **_: Any) -> Any:
+    """Make a subcommand's parser. Newer versions of argparse pass further arguments."""
+    return Parser(prog, description, options_class)
+
+
+def _help_text(text: str, default: Any) -> str:
+    """Return an option's help with its default, escaped for argparse."""
+    if text == argparse.SUPPRESS:
+        return text
+    has_default = default is not False and default not in (REQUIRED, None, "", ())
+    if has_default and "default" not in text:
+        text += f" (default: {default})"
+    return text.replace("%", "%%")
+
+
+def split_at_dashes(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return the arguments before the first "--", and those after it."""
+    end = arguments.index("--") if "--" in arguments else len(arguments)
+    return list(arguments[:end]), list(arguments[end + 1 :])
 
 
 def local_path(text: str) -> str:
@@ -101,6 +180,11 @@ def local_path(text: str) -> str:
     return os.path.expanduser(text)
 
 
+def local_file(text: str) -> Path:
+    """Return `local_path` as a Path."""
+    return Path(local_path(text))
+
+
 def nonempty(value: Any) -> str:
     """a value (if a shell variable gives it, set the variable)"""
     if not value:  # it would count as an option that was left out, which may switch a check off
@@ -109,9 +193,7 @@ def nonempty(value: Any) -> str:
 
 
 def with_description(description: str, read: Reader) -> Reader:
-    """Set a reader's docstring, which error messages quote as the expected value, and return the
-    reader.
-    """
+    """Set the reader's docstring, which errors quote as the expected value, and return it."""
     read.__doc__ = description
     return read
 
@@ -125,14 +207,19 @@ def integer(min: int = 0, max: int = MAX_INTEGER) -> Reader:
     upto = "" if max == MAX_INTEGER else f" to {max:,}"
 
     def read(value: Any) -> int:
-        text = (
-            value.strip(" ") if isinstance(value, str) else str(value) if type(value) is int else ""
-        )
+        text = _as_text(value, (int,))
         if not _INTEGER.fullmatch(text) or not min <= int(text) <= max:
             raise ValueError
         return int(text)
 
     return with_description(f"an integer from {min}{upto}", read)
+
+
+def _as_text(value: Any, number_types: tuple[type, ...]) -> str:
+    """Return a string without surrounding spaces, or the digits of a number of these types."""
+    if isinstance(value, str):
+        return value.strip(" ")
+    return repr(value) if type(value) in number_types else ""
 
 
 def number(
@@ -142,23 +229,14 @@ def number(
     below: float = math.inf,
     what: str = "a number",
 ) -> Reader:
-    """Return a reader of a finite number within bounds: from `min` to `max`, greater than `above`,
-    less than `below`.
-    """
+    """Return a reader of a finite number. `min` and `max` are included, `above` and `below` not."""
     bounds = ((min, "from"), (above, "above"), (max, "to"), (below, "below"))
     bounds_text = " ".join(f"{word} {bound:g}" for bound, word in bounds if math.isfinite(bound))
 
     def read(value: Any) -> float:
-        text = (
-            value.strip(" ")
-            if isinstance(value, str)
-            else repr(value)
-            if type(value) in (int, float)
-            else ""
-        )
+        text = _as_text(value, (int, float))
         parsed = float(text) if _NUMBER.fullmatch(text) else math.nan
-        if not (min <= parsed <= max and above < parsed < below):
-            # never true of NaN, nor of an infinity
+        if not (min <= parsed <= max and above < parsed < below):  # NaN and infinities fail too
             raise ValueError
         return parsed
 
@@ -188,11 +266,6 @@ def require(**arguments: tuple[Any, Reader]) -> None:
             raise UsageError(f"{name}: expected {read.__doc__}, got {short_repr(value)}") from None
 
 
-def integer_argument(min: int, max: int) -> Callable[[str], int]:
-    """Return an argparse type for an integer from `min` to `max`."""
-    return argument(integer(min, max))
-
-
 def argument(reader: Reader) -> Reader:
     """Return an argparse type whose message for a wrong value says what the reader accepts."""
 
@@ -213,10 +286,8 @@ def usage_error(prog: str, message: str, help_flag: str = "--help") -> UsageErro
     help_flag: the flag that lists all options.
     """
     printable = "".join(character if character.isprintable() else " " for character in message)
-    return UsageError(
-        f"{' '.join(printable.split())[:LONGEST_MESSAGE]} ({as_typed(prog)} {help_flag} lists the "
-        "options)"
-    )
+    line = " ".join(printable.split())[:LONGEST_MESSAGE]
+    return UsageError(f"{line} ({as_typed(prog)} {help_flag} lists the options)")
 
 
 def shown_all(words: Sequence[str]) -> str:
@@ -231,16 +302,14 @@ def require_file(path: Path) -> None:
     The check changes no file and leaves nothing behind.
     """
     if path.exists() and not (path.is_file() or path.samefile(os.devnull)):
-        raise UsageError(
-            f"{path} is {'a folder' if path.is_dir() else 'not a regular file'}, but must be a "
-            "file to write; give another path"
-        )
+        kind = "a folder" if path.is_dir() else "not a regular file"
+        raise UsageError(f"{path} is {kind}, but must be a file to write; give another path")
     new_folders = [folder for folder in path.parents if not folder.exists()]
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        fresh = not path.exists()
+        is_new = not path.exists()
         path.open("ab").close()
-        if fresh:
+        if is_new:
             path.unlink()
         with contextlib.suppress(OSError):  # another run may have written into them
             for folder in new_folders:

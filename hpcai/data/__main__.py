@@ -10,18 +10,19 @@ Mosaic's MDS, images, sounds, .npy arrays or tokens. The ranks divide the files 
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import functools
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from hpcai.comm.command import run_main
 from hpcai.comm.communicator import Communicator
 from hpcai.core import log
-from hpcai.core.arguments import Parser, argument, integer_argument, local_path, number
+from hpcai.core.arguments import Parser, integer, local_path, number
+from hpcai.core.options import option, positional
 from hpcai.core.text import counted, in_bytes, name_list, printable
 from hpcai.data import text
 from hpcai.data.tokenizer import bpe
@@ -36,27 +37,78 @@ if TYPE_CHECKING:
 PROGRAM = "hpcai.data"
 
 LISTED = 100
-"""The most columns and broken parts that are printed."""
+"""The maximum number of columns, and of broken parts, that are printed."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class SourceOptions:
+    """The options of the actions that read a source."""
+
+    source: str = positional("a folder, a file, a pattern in quotes, or a URL")
+    split: str | None = option(
+        None,
+        "only this split (default: each split)",
+        choices=("train", "test", "validation", "other", "all"),
+    )
+    columns: str | None = option(None, "only these columns", metavar="A,B")
+    memory: str | None = option(
+        None,
+        "memory for each rank, as in 2GB (default: its share of half the free memory)",
+        metavar="SIZE",
+    )
+    context: int | None = option(
+        None, "token files: the tokens of a sample", integer(1, 1 << 24), metavar="N"
+    )
+    token_dtype: str | None = option(
+        None, "for .bin files without a header", choices=("uint8", "uint16", "uint32")
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class ShardOptions(SourceOptions):
+    """The options of `hpcai data shard`."""
+
+    folder: str = positional("the new folder, which all ranks can write to", local_path)
+    megabytes: float = option(
+        64, "the size of a shard before compression", number(above=0, max=1000), metavar="X"
+    )
+    test: float = option(
+        0, "the samples for a split 'test'", number(min=0, below=1), metavar="FRACTION"
+    )
+    seed: int = option(0, "seed of the shuffle and of --test", integer(0, 2**64 - 1), metavar="N")
+    no_shuffle: bool = option(False, "keep the order of the samples")
+    skip_broken: bool = option(False, "leave out broken files and samples, and count them")
+    tokenizer: str | None = option(
+        None, "a tokenizer.json: write the texts as token files", local_path, metavar="FILE"
+    )
+    end_token: int | None = option(
+        None,
+        "the token after each text (default: the tokenizer's only special token)",
+        integer(0, 2**32 - 1),
+        metavar="N",
+    )
 
 
 def main(arguments: Sequence[str] | None = None, comm: Any = None) -> int:
-    """Run the command with these arguments (default: the command line's) on `comm`, as for `fit`;
-    return the exit code.
-    """
-    return run_main(PROGRAM, arguments, _run, _tell, comm=comm)
+    """Run the command on `comm`, which is as for `fit`, and return the exit code."""
+    return run_main(PROGRAM, arguments, _run, _print_help, comm=comm)
 
 
-def _tell(arguments: Sequence[str]) -> None:
+def _print_help(arguments: Sequence[str]) -> None:
+    """Print the help of the action that the arguments begin with, else of the whole command."""
+    action = [word for word in arguments[:1] if word in ACTIONS]
     with contextlib.suppress(SystemExit):
-        _parser().parse_args([word for word in arguments[:1] if word in ACTIONS] + ["--help"])
+        _parser().parse_args([*action, "--help"])
 
 
 def _run(comm: Communicator, arguments: Sequence[str]) -> None:
-    options = comm.on_root(lambda: _parser().parse_args(arguments))
-    ACTIONS[options.action](options, comm)
+    action, options = comm.on_root(lambda: _parser().parse_command(arguments))
+    ACTIONS[action].run(options, comm)
 
 
-def _open(options: argparse.Namespace, comm: Communicator, skip_broken: bool) -> dict[str, Feed]:
+def _open(
+    action: str, options: SourceOptions, comm: Communicator, skip_broken: bool
+) -> dict[str, Feed]:
     """Return a feed for each split of the source, or one for "all".
 
     They are read one after the other. Collective.
@@ -77,38 +129,39 @@ def _open(options: argparse.Namespace, comm: Communicator, skip_broken: bool) ->
         context=options.context,
         token_dtype=options.token_dtype,
         skip_broken=skip_broken,
-        verify=options.action == "verify",
+        verify=action == "verify",
     )
     notes = []
 
-    def choose(source: Listing) -> Sequence[str | None]:
-        if options.action == "inspect" and source.left_out[listing.NOTES]:
-            notes.append(
-                f"skipped {listing.describe(source.left_out[listing.NOTES], listing.NOTES)}"
-            )
+    def choose_splits(source: Listing) -> Sequence[str | None]:
+        skipped = source.left_out[listing.NOTES]
+        if action == "inspect" and skipped:
+            notes.append(f"skipped {listing.describe(skipped, listing.NOTES)}")
         return _splits_to_read(options, source)
 
-    indexes = build_splits(listing.places_of(options.source), reading, Storage(), ranks, choose)
-    next(iter(indexes.values())).left_out += notes
-    ranks.on_all(
-        lambda: media.require_for(
-            [column for index in indexes.values() for column in index.columns]
-        )
-    )
+    places = listing.places_of(options.source)
+    indexes = build_splits(places, reading, Storage(), ranks, choose_splits)
+    first_index = next(iter(indexes.values()))
+    first_index.left_out += notes
+    columns = [column for index in indexes.values() for column in index.columns]
+    ranks.on_all(lambda: media.require_for(columns))
     return {split: Feed(index, ranks, limit, True) for split, index in indexes.items()}
 
 
-def _splits_to_read(options: argparse.Namespace, source: Listing) -> Sequence[str | None]:
+def _splits_to_read(options: SourceOptions, source: Listing) -> Sequence[str | None]:
+    """Return the splits that the command reads. None stands for all files as one split."""
     if options.split:
         return [options.split]
-    divides_anew = options.action == "shard" and options.test and len(source.named_splits) == 1
-    if divides_anew or source.named_splits in ([], ["train"]):
+    holds_out_test = isinstance(options, ShardOptions) and options.test > 0
+    if holds_out_test and len(source.named_splits) == 1:
+        return [None]
+    if source.named_splits in ([], ["train"]):
         return [None]
     return source.splits
 
 
-def _inspect(options: argparse.Namespace, comm: Communicator) -> None:
-    for feed in _open(options, comm, skip_broken=False).values():
+def _inspect(options: SourceOptions, comm: Communicator) -> None:
+    for feed in _open("inspect", options, comm, skip_broken=False).values():
         if comm.rank == 0:
             print(*_description(feed), sep="\n  ")
 
@@ -137,23 +190,24 @@ def _description(feed: Feed) -> Iterator[str]:
     yield from index.warnings
 
 
-def _verify(options: argparse.Namespace, comm: Communicator) -> None:
+def _verify(options: SourceOptions, comm: Communicator) -> None:
     from hpcai.data.loading.index import count_broken
     from hpcai.data.loading.survey import find_broken
 
     broken = []
     samples = 0
-    for feed in _open(options, comm, skip_broken=True).values():
-        broken += [*feed.index.broken, *find_broken(feed.index, feed.ranks)[0]]
+    for feed in _open("verify", options, comm, skip_broken=True).values():
+        broken += feed.index.broken
+        broken += find_broken(feed.index, feed.ranks)[0]
         samples += feed.index.samples
-        for warning in feed.index.left_out if comm.rank == 0 else ():
-            log.warn(warning)
+        if comm.rank == 0:
+            for warning in feed.index.left_out:
+                log.warn(warning)
     if comm.rank == 0:
-        lines = [printable(f"{part.place}: {part.reason}") for part in broken[:LISTED]]
-        print(
-            *lines or [f"{printable(options.source)}: {counted(samples, 'sample')}, all intact"],
-            sep="\n",
-        )
+        for part in broken[:LISTED]:
+            print(printable(f"{part.place}: {part.reason}"))
+        if not broken:
+            print(f"{printable(options.source)}: {counted(samples, 'sample')}, all intact")
     if broken:
         raise DataError(
             f"{options.source}: expected intact files, but cannot read "
@@ -161,13 +215,13 @@ def _verify(options: argparse.Namespace, comm: Communicator) -> None:
         )
 
 
-def _shard(options: argparse.Namespace, comm: Communicator) -> None:
+def _shard(options: ShardOptions, comm: Communicator) -> None:
     from hpcai.data.loading.survey import intact
     from hpcai.data.loading.writing import write
 
     feeds = {}
     skipped: list[str] = []
-    for split, feed in _open(options, comm, options.skip_broken).items():
+    for split, feed in _open("shard", options, comm, options.skip_broken).items():
         feeds["train" if split == "all" else split] = intact(feed, skipped)
         tokenizing = comm.on_all(functools.partial(_tokenizing, options, feed.index))
     if options.test and [*feeds] != ["train"]:
@@ -193,7 +247,7 @@ def _shard(options: argparse.Namespace, comm: Communicator) -> None:
             print(f"{printable(options.folder)}, {split}: {amount} in {counted(files, 'file')}")
 
 
-def _tokenizing(options: argparse.Namespace, index: SourceIndex) -> Tokenizing | None:
+def _tokenizing(options: ShardOptions, index: SourceIndex) -> Tokenizing | None:
     from hpcai.data.loading.writing import Tokenizing
 
     if options.tokenizer is None:
@@ -222,114 +276,42 @@ def _tokenizing(options: argparse.Namespace, index: SourceIndex) -> Tokenizing |
     return Tokenizing(Path(options.tokenizer), tokens, end)
 
 
-ACTIONS = {"inspect": _inspect, "verify": _verify, "shard": _shard, "tokenizer": bpe.run}
+class _Action(NamedTuple):
+    run: Callable[[Any, Communicator], None]
+    help: str
+    options: type
 
 
-def _parser() -> Parser:
-    parser = Parser(PROGRAM, __doc__)
+ACTIONS = {
+    "inspect": _Action(
+        _inspect,
+        "print a source's samples, columns and size, and how the loader would hold and shuffle it",
+        SourceOptions,
+    ),
+    "verify": _Action(
+        _verify,
+        "read and decode every sample, and name the broken ones; exit with 1 if there are any",
+        SourceOptions,
+    ),
+    "shard": _Action(
+        _shard,
+        "rewrite a source as shuffled Parquet shards, or its texts as token files",
+        ShardOptions,
+    ),
+    "tokenizer": _Action(
+        bpe.run,
+        "train a byte-level BPE tokenizer on text files, or on a column of texts",
+        bpe.TokenizerOptions,
+    ),
+}
+
+
+def _parser() -> Parser[Any]:
+    parser: Parser[Any] = Parser(PROGRAM, __doc__)
     parser.add_encrypt()
-    actions = parser.add_subparsers(
-        dest="action", required=True, metavar="ACTION", parser_class=_ActionParser
-    )
-
-    def action(name: str, about: str) -> argparse.ArgumentParser:
-        added: argparse.ArgumentParser = actions.add_parser(
-            name, help=about, description=f"{about[0].upper()}{about[1:]}."
-        )
-        return added
-
-    readers = (
-        action(
-            "inspect",
-            "print a source's samples, columns and size, and how the loader would hold and "
-            "shuffle it",
-        ),
-        action(
-            "verify",
-            "read and decode every sample, and name the broken ones; exit with 1 if there are any",
-        ),
-        shard := action(
-            "shard", "rewrite a source as shuffled Parquet shards, or its texts as token files"
-        ),
-    )
-    for reader in readers:
-        reader.add_argument("source", help="a folder, a file, a pattern in quotes, or a URL")
-        reader.add_argument(
-            "--split",
-            choices=("train", "test", "validation", "other", "all"),
-            help="only this split (default: each split)",
-        )
-        reader.add_argument("--columns", metavar="A,B", help="only these columns")
-        reader.add_argument(
-            "--memory",
-            metavar="SIZE",
-            help="for each rank, as in 2GB (default: its share of half the free memory)",
-        )
-        reader.add_argument(
-            "--context",
-            type=integer_argument(1, 1 << 24),
-            metavar="N",
-            help="token files: the tokens of a sample",
-        )
-        reader.add_argument(
-            "--token-dtype",
-            choices=("uint8", "uint16", "uint32"),
-            help="for .bin files without a header",
-        )
-    shard.add_argument(
-        "folder", type=local_path, help="the new folder, which all ranks can write to"
-    )
-    shard.add_argument(
-        "--megabytes",
-        type=argument(number(above=0, max=1000)),
-        default=64,
-        metavar="X",
-        help="of a shard before compression (default: 64)",
-    )
-    shard.add_argument(
-        "--test",
-        type=argument(number(min=0, below=1)),
-        default=0,
-        metavar="FRACTION",
-        help="the samples for a split 'test'",
-    )
-    shard.add_argument(
-        "--seed",
-        type=integer_argument(0, 2**64 - 1),
-        default=0,
-        metavar="N",
-        help="of the shuffle and of --test (default: 0)",
-    )
-    shard.add_argument("--no-shuffle", action="store_true", help="keep the order of the samples")
-    shard.add_argument(
-        "--skip-broken",
-        action="store_true",
-        help="leave out broken files and samples, and count them",
-    )
-    shard.add_argument(
-        "--tokenizer",
-        type=local_path,
-        metavar="FILE",
-        help="a tokenizer.json: write the texts as token files",
-    )
-    shard.add_argument(
-        "--end-token",
-        type=integer_argument(0, 2**32 - 1),
-        metavar="N",
-        help="the token after each text (default: the tokenizer's only special token)",
-    )
-    bpe.add_arguments(
-        action(
-            "tokenizer", "train a byte-level BPE tokenizer on text files, or on a column of texts"
-        )
-    )
+    for name, action in ACTIONS.items():
+        parser.add_command(name, action.help, action.options, metavar="ACTION").add_encrypt()
     return parser
-
-
-class _ActionParser(Parser):
-    def __init__(self, prog: str, description: str | None = None, **_: Any):
-        super().__init__(prog, description)
-        self.add_encrypt()
 
 
 if __name__ == "__main__":

@@ -1,26 +1,24 @@
-"""`hpcai doctor`: tests what this machine's MPI, launcher and memory can do.
+"""`hpcai doctor`: test what this machine's MPI, launcher and memory can do.
 
     mpirun -n 4 hpcai doctor           # a table of checks, with advice for each that fails
-    mpirun -n 4 hpcai doctor --tune    # also measure the all-reduce's algorithms and barriers, and cache the result
-    mpirun -n 4 hpcai doctor --compress --data digits --model mlp    # also predict what each --compress would take
+    mpirun -n 4 hpcai doctor --tune    # also measure algorithms and barriers, and cache the result
+    mpirun -n 4 hpcai doctor --compress --data digits --model mlp    # predict each codec's step
+    mpirun -n 4 hpcai doctor --strategy --data digits --model mlp    # the same for each strategy
 
-    mpirun -n 4 hpcai doctor --strategy --data digits --model mlp    # the same for each --strategy
-
-With --compress and --strategy the options of hpcai.train may follow, which name data, model and
-batch.
+After --compress and --strategy, options of hpcai.train may name the data, model and batch.
 
 Start it the way you start a training run, and it reports what that run would get.
 """
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import io
 import os
 import platform
 import sys
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 
 import numpy as np
 
@@ -33,8 +31,9 @@ from hpcai.comm.launch import host, mismatch
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.links import CODED_BYTES
 from hpcai.comm.protocols import is_encrypted
-from hpcai.core.arguments import Parser, integer_argument
-from hpcai.core.text import one_line
+from hpcai.core.arguments import Parser, integer
+from hpcai.core.options import option
+from hpcai.core.text import counted, one_line
 from hpcai.core.version import __version__
 from hpcai.doctor import cores, gpus, links, site, tuning
 from hpcai.doctor.verdicts import by_hosts
@@ -48,11 +47,22 @@ EXACT_IN_F32 = 1 << 24
 """f32 holds all integers up to this one."""
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run with these arguments (default: the command line's).
+@dataclass(frozen=True, kw_only=True)
+class DoctorOptions:
+    """The options of hpcai.doctor."""
 
-    Return the exit code: 1 if a check fails.
-    """
+    tune: bool = option(False, "measure the all-reduce algorithms and keep the fitted constants")
+    largest: int | None = option(
+        None,
+        f"bytes of the longest array that --tune reduces (default: {tuning.SIZES[-1]})",
+        integer(tuning.SIZES[0], tuning.SIZES[-1]),
+    )
+    compress: bool = option(False, "predict a training step for each --compress of hpcai.train")
+    strategy: bool = option(False, "predict a training step for each --strategy of hpcai.train")
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the command, and return the exit code: 1 if a check fails."""
     try:
         args, training = _parse(arguments)
         comm = job.init()
@@ -69,34 +79,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 1 if failures else 0
 
 
-def _parse(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, list[str]]:
-    """Return the doctor's own options, and the options of hpcai.train that may follow --compress
-    and --strategy.
-    """
-    parser = Parser("hpcai.doctor", __doc__)
-    size = integer_argument(tuning.SIZES[0], tuning.SIZES[-1])
-    parser.add_argument(
-        "--tune",
-        action="store_true",
-        help="measure the all-reduce algorithms and keep the fitted constants",
-    )
-    parser.add_argument(
-        "--largest",
-        type=size,
-        help=f"bytes of the longest array that --tune reduces ({tuning.SIZES[-1]})",
-    )
-    parser.add_argument(
-        "--compress",
-        action="store_true",
-        help="predict a training step for each --compress of hpcai.train",
-    )
-    parser.add_argument(
-        "--strategy",
-        action="store_true",
-        help="predict a training step for each --strategy of hpcai.train",
-    )
-    with contextlib.redirect_stdout(sys.stdout if launch().rank == 0 else io.StringIO()):  # --help
-        args, training = parser.parse_known_args(arguments)
+def _parse(arguments: Sequence[str] | None) -> tuple[DoctorOptions, list[str]]:
+    """Return the doctor's own options, and the remaining arguments, which are for hpcai.train."""
+    parser = Parser("hpcai.doctor", __doc__, DoctorOptions)
+    help_output = sys.stdout if launch().rank == 0 else io.StringIO()
+    with contextlib.redirect_stdout(help_output):
+        parsed, training = parser.parse_known_args(arguments)
+        args = parser.to_options(parsed)
         if training and (args.compress or args.strategy):
             _print_if_asked(training)
     if training and not (args.compress or args.strategy):
@@ -125,9 +114,11 @@ def report(comm: Communicator) -> int:
     """
     failed = 0
     for name, text, ok in findings(comm):
-        failed += not ok
+        if not ok:
+            failed += 1
+            text += "   <- look here"
         if comm.rank == 0:
-            print(f"{name:<18} {text}{'' if ok else '   <- look here'}", flush=True)
+            print(f"{name:<18} {text}", flush=True)
     return failed
 
 
@@ -139,25 +130,18 @@ def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
     yield from by_hosts(comm, "hpcai", (versions(), True) if is_first else None, must_agree=True)
     yield from by_hosts(comm, "kernels", kernels() if is_first else None)
     yield from by_hosts(comm, "MPI", (comm.transport.describe(), True), must_agree=True)
-    yield (
-        "launcher",
-        f"{launcher.name or 'none'}, {comm.size} rank{'s' if comm.size > 1 else ''}",
-        True,
-    )
+    yield "launcher", f"{launcher.name or 'none'}, {counted(comm.size, 'rank')}", True
     per_node = f"{shape.per_node} on each" if shape.per_node else "of different sizes"
     yield "nodes", f"{shape.nodes}, {per_node}", True
     crowded = "; more ranks than cores" if comm.split_by_node().size > host.node_cores() else ""
     share = f"{host.cores_per_rank()} of {os.cpu_count()} for this rank{crowded}"
     yield from by_hosts(comm, "cores", (share, True) if is_first else None)
-    threads = votes.all_true(comm, comm.transport.serves_threads())
+    serves_threads = votes.all_true(comm, comm.transport.serves_threads())
     yield "BLAS", *comm.on_root(blas_kernel)
-    yield (
-        "threads",
-        "a thread can reduce while another computes"
-        if threads
-        else "MPI serves the main thread only",
-        threads,
-    )
+    if serves_threads:
+        yield "threads", "a thread can reduce while another computes", True
+    else:
+        yield "threads", "MPI serves the main thread only", False
     yield from by_hosts(comm, "shared memory", _shared_memory_here(comm.split_by_node()))
     yield from site.findings(comm)
     yield from cores.findings(comm)
@@ -193,10 +177,7 @@ def executor(comm: Communicator) -> tuple[str, bool]:
 
 
 def long_arrays(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
-    """Yield the findings on the way that the ranks choose for long arrays between nodes.
-
-    Collective.
-    """
+    """Yield the findings on the transport of long arrays between nodes. Collective."""
     comm.allreduce(np.zeros(CODED_BYTES // 4, np.float32), algorithm="hierarchical")
     chosen = comm.runner.links
     coded_call = Call("allreduce", CODED_BYTES * len(comm.layout.nodes) // 4, 4)
@@ -204,20 +185,17 @@ def long_arrays(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
         chosen.choose(coded_call, np.dtype(np.float32))
     yield "lossless codec", str(chosen.coding or "off"), True
     if chosen.connections is not None:
-        way = (
-            f"over connections beside MPI on {comm.broadcast_object(chosen.connections.interface)}"
-        )
+        interface = comm.broadcast_object(chosen.connections.interface)
+        transport = f"over connections beside MPI on {interface}"
         if chosen.connections.has_zero_copy:
-            way += ", the longest without a copy"
+            transport += ", the longest without a copy"
+    elif is_encrypted(comm.transport):
+        transport = "over TLS 1.3, like all messages"
     else:
-        way = (
-            "over TLS 1.3, like all messages"
-            if is_encrypted(comm.transport)
-            else "by MPI's messages"
-        )
+        transport = "by MPI's messages"
     if chosen.bytes_per_s is not None:
-        way += f" ({8e-9 * chosen.bytes_per_s:.1f} Gbit/s from a node in a trial)"
-    yield "long arrays", way, True
+        transport += f" ({8e-9 * chosen.bytes_per_s:.1f} Gbit/s from a node in a trial)"
+    yield "long arrays", transport, True
 
 
 def kernels() -> tuple[str, bool]:
@@ -228,26 +206,19 @@ def kernels() -> tuple[str, bool]:
 
 
 def blas_kernel() -> tuple[str, bool]:
-    """Describe the BLAS kernel that multiplies matrices, and return whether it is the processor's
-    default.
-    """
-    args = blas.describe()
-    pinned = os.environ.get(blas.CORETYPE)
-    if not pinned or (own := blas.describe_unpinned()) == args:
-        return args, True
-    return (
-        f"{args}, as ${blas.CORETYPE} says; without it {own}, which is often much faster: unset "
-        f"{blas.CORETYPE}",
-        False,
-    )
+    """Describe the BLAS kernel in use, and return whether it is the processor's default."""
+    in_use = blas.describe()
+    if not os.environ.get(blas.CORETYPE):
+        return in_use, True
+    default = blas.describe_unpinned()
+    if default == in_use:
+        return in_use, True
+    advice = f"without it {default}, which is often much faster: unset {blas.CORETYPE}"
+    return f"{in_use}, as ${blas.CORETYPE} says; {advice}", False
 
 
 def shared_memory(comm: Communicator) -> tuple[str, bool]:
-    """Describe how the ranks of a node share memory, or why they do not, and return whether that is
-    ok.
-
-    Collective.
-    """
+    """Describe how the ranks of a node share memory, and return whether they do. Collective."""
     state = _shared_memory_here(comm.split_by_node())
     return votes.first(comm, None if state[1] else state) or comm.broadcast_object(state)
 
@@ -262,11 +233,9 @@ def _shared_memory_here(node: Communicator) -> tuple[str, bool]:
             True,
         )
     if node.shares_memory:
-        why = (
-            "HPCAI_REACH=0"
-            if os.environ.get("HPCAI_REACH") == "0"
-            else "forbidden by ptrace_scope or a container"
-        )
+        why = "forbidden by ptrace_scope or a container"
+        if os.environ.get("HPCAI_REACH") == "0":
+            why = "HPCAI_REACH=0"
         return (
             "ranks address each other's symmetric arrays; others are copied through segments "
             f"(cross-memory attach: {why})",
@@ -295,25 +264,23 @@ def plan(comm: Communicator) -> str:
     if comm.shares_memory:
         return "node: through shared memory"
     shape, constants, source = comm.selection()
-    names = [(cost_model.choose(nbytes, shape, constants), nbytes) for nbytes in tuning.SIZES]
-    changes = [
-        (name, nbytes)
-        for i, (name, nbytes) in enumerate(names)
-        if i == 0 or name != names[i - 1][0]
-    ]
-    parts = [
-        name if nbytes == tuning.SIZES[0] else f"{name} from {tuning.format_size(nbytes)}"
-        for name, nbytes in changes
-    ]
+    parts = []
+    previous = None
+    for nbytes in tuning.SIZES:
+        name = cost_model.choose(nbytes, shape, constants)
+        if previous is None:
+            parts.append(name)
+        elif name != previous:
+            parts.append(f"{name} from {tuning.format_size(nbytes)}")
+        previous = name
     hint = "" if source == "tuned" else ": --tune measures"
     return f"{', '.join(parts)} ({source}{hint})"
 
 
 def sums_are_right(comm: Communicator, algorithm: str) -> bool:
-    """Return whether an algorithm gives exact sums on all ranks, for arrays that vary by element
-    and rank.
+    """Return whether an algorithm gives exact sums on all ranks. Collective.
 
-    Collective.
+    The arrays vary by element and by rank, and all their sums are exact in f32.
     """
     cycles, rest = divmod(comm.size, FACTORS)
     sum_of_factors = (cycles * FACTORS * (FACTORS + 1) + rest * (rest + 1)) // 2
@@ -327,7 +294,7 @@ def sums_are_right(comm: Communicator, algorithm: str) -> bool:
     return votes.all_true(comm, right)
 
 
-def predict(comm: Communicator, training: Sequence[str], args: argparse.Namespace) -> int:
+def predict(comm: Communicator, training: Sequence[str], args: DoctorOptions) -> int:
     """Print the predicted step time of each --compress or --strategy for a training run.
 
     Return the number of failures.
@@ -339,11 +306,11 @@ def predict(comm: Communicator, training: Sequence[str], args: argparse.Namespac
     try:
         options = comm.on_root(lambda: files.read_options(training))
         plan, dataset = resolve.draft(options, comm, comm.size)
-        tables = [
-            module.table
-            for module, enabled in ((auto_compress, args.compress), (strategy_speed, args.strategy))
-            if enabled
-        ]
+        tables = []
+        if args.compress:
+            tables.append(auto_compress.table)
+        if args.strategy:
+            tables.append(strategy_speed.table)
         text = "\n\n".join(table(plan, dataset, comm) for table in tables)
     except (HpcaiError, OSError, MemoryError) as error:
         if comm.rank == 0:

@@ -1,13 +1,12 @@
-"""`hpcai export`: converts a checkpoint to another library's format, or back.
+"""`hpcai export`: convert a checkpoint to another library's format, or back.
 
-hpcai export runs/gpt --to hf --output gpt-folder            # transformers' AutoModelForCausalLM loads it
-hpcai export runs/lora --to peft --output adapter            # LoRA's adapters alone, which peft loads
-hpcai export runs/lora --to checkpoint --output runs/merged  # a run's folder that needs no base
-model
+hpcai export runs/gpt --to hf --output gpt-folder            # for AutoModelForCausalLM
+hpcai export runs/lora --to peft --output adapter            # LoRA's adapters alone, for peft
+hpcai export runs/lora --to checkpoint --output runs/merged  # a run that needs no base model
 hpcai export runs/digits --to safetensors --output digits.safetensors
 hpcai export runs/digits --to torch-state-dict --output digits.pt
-hpcai export runs/digits --to onnx --output digits.onnx          # onnxruntime and others run it without hpcai
-hpcai export --from hf gpt-folder --output runs/gpt          # a run's folder, as hpcai.registry takes it
+hpcai export runs/digits --to onnx --output digits.onnx      # runs without hpcai
+hpcai export --from hf gpt-folder --output runs/gpt          # a run's folder, for the registry
 """
 
 from __future__ import annotations
@@ -17,6 +16,7 @@ import os
 import shutil
 import sys
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
@@ -27,6 +27,7 @@ from hpcai.checkpoint.weights import Weights
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import log
 from hpcai.core.arguments import Parser, local_path
+from hpcai.core.options import REQUIRED, option, positional
 from hpcai.core.text import counted, one_line
 from hpcai.core.xp import Array
 from hpcai.data import older, text
@@ -47,11 +48,25 @@ FORMATS = (
 )
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command with these arguments (default: the command line's); return the exit code.
+@dataclass(frozen=True, kw_only=True)
+class ExportOptions:
+    """The options of hpcai.export."""
 
-    Only rank 0 works.
-    """
+    source: str = positional(
+        "a run's folder or a checkpoint; with --from the other library's folder", local_path
+    )
+    to: str = option(
+        "",
+        "the format to write; hf: a gpt or a llama for transformers; onnx-cached: a gpt with a "
+        "key/value cache",
+        choices=FORMATS,
+    )
+    origin: str = option("", "the format to read", flags=["--from"], choices=("hf", "hf-gpt2"))
+    output: str = option(REQUIRED, "the file or folder to write, which must not exist", local_path)
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the command on rank 0, and return the exit code."""
     if launch().rank:
         return 0
     try:
@@ -63,30 +78,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _export(arguments: Sequence[str] | None) -> str:
-    parser = Parser("hpcai.export", __doc__)
-    parser.add_argument(
-        "source",
-        type=local_path,
-        help="a run's folder or a checkpoint; with --from the other library's folder",
-    )
-    parser.add_argument(
-        "--to",
-        choices=FORMATS,
-        help=(
-            "the format to write; hf: a gpt or a llama for transformers; onnx-cached: a gpt with a "
-            "key/value cache"
-        ),
-    )
-    parser.add_argument(
-        "--from", dest="origin", choices=("hf", "hf-gpt2"), help="the format to read"
-    )
-    parser.add_argument(
-        "--output",
-        type=local_path,
-        required=True,
-        help="the file or folder to write, which must not exist",
-    )
-    args = parser.parse_args(arguments)
+    args = Parser("hpcai.export", __doc__, ExportOptions).parse(arguments)
     output = Path(args.output)
     if bool(args.to) == bool(args.origin):
         raise UsageError("give either --to FORM, with a checkpoint, or --from FORM, with a folder")
@@ -137,9 +129,8 @@ def _write(checkpoint: str, form: str, path: Path) -> None:
         path.write_bytes(onnx_file.content(model, cached=form == "onnx-cached"))
         return
     arrays = quantised.dequantise_all(model.arrays, model.described.group)
-    model = model._replace(
-        arrays=untrained.for_file(untrained.ParametersWithState(arrays, model.untrained))
-    )
+    parameters = untrained.ParametersWithState(arrays, model.untrained)
+    model = model._replace(arrays=untrained.for_file(parameters))
     if form == "safetensors":
         tensors.write_tensors(model.arrays, path, _names(model))
     elif form == "torch-state-dict":
@@ -152,9 +143,7 @@ def _write(checkpoint: str, form: str, path: Path) -> None:
 
 
 def _add_ledger(checkpoint: str, form: str, path: Path) -> None:
-    """Write the private steps that the model has seen into an exported folder; warn that a single
-    file lacks them.
-    """
+    """Write the model's privacy ledger into an exported folder; warn that a file lacks it."""
     starts = privacy.spent(finding.newest(checkpoint))
     if not starts or form == "checkpoint":  # a checkpoint has them in its manifest
         return
@@ -170,26 +159,29 @@ def _add_ledger(checkpoint: str, form: str, path: Path) -> None:
 
 
 def _import(source: str, run: Path) -> None:
-    """Create a run's folder from a model of transformers: a checkpoint, and the tokenizer's files
-    if tokens are not bytes.
-    """
+    """Create a run's folder from a model of transformers, with its tokenizer if it needs one."""
     model = gpt2.read(Path(source))
     folder = hub.folder_of(source) or Path(source)
     if ignored := config.not_applied(folder):
         message = f"generation_config.json has {', '.join(ignored)}, which hpcai does not apply"
         log.warn(message, "hpcai.export")
-    tokens = model.described.inputs.classes
-    if not (folder / text.FILE).is_file() and tokens != text.BYTES.size:
+    vocab_size = model.described.inputs.classes
+    if not (folder / text.FILE).is_file() and vocab_size != text.BYTES.size:
         raise UsageError(
-            f"{source} has {tokens:,} tokens but no {text.FILE}: save its tokenizer there too"
+            f"{source} has {vocab_size:,} tokens but no {text.FILE}: save its tokenizer there too"
         )
-    if privacy.spent(original := finding.newest(source)):
+    original = finding.newest(source)
+    if privacy.spent(original):
         model = model._replace(parents=(*model.parents, privacy.parent("import", original)))
     run.mkdir(parents=True)
     weights.write(model, run)
     pretrained.copy_files(source, run)
     copy = run / text.FILE
-    if tokens == text.BYTES.size and copy.is_file() and copy.read_bytes() == gpt2.bytes_tokenizer():
+    if (
+        vocab_size == text.BYTES.size
+        and copy.is_file()
+        and copy.read_bytes() == gpt2.bytes_tokenizer()
+    ):
         copy.unlink()
 
 
@@ -209,11 +201,10 @@ def state_dict(weights: Weights) -> dict[str, Array]:
         return {"lm_head.weight": converted["model.embed_tokens.weight"]} | converted
     if described.name == "gpt":
         converted = gpt2.tensors(weights)
-        return converted | {
-            "lm_head.weight": converted.get("lm_head.weight", converted["transformer.wte.weight"])
-        }
-    # channels: of the previous matrix, if it was a convolution
-    converted, channels = dict(weights.arrays), 0
+        head = converted.get("lm_head.weight", converted["transformer.wte.weight"])
+        return converted | {"lm_head.weight": head}
+    converted = dict(weights.arrays)
+    channels = 0  # the output channels of the previous matrix, if it was a convolution
     for layer in described.build().layers:
         if not layer.matrix:
             continue

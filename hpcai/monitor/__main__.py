@@ -9,27 +9,29 @@ from __future__ import annotations
 import shutil
 import sys
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
-from hpcai.core.arguments import Parser, local_path
+from hpcai.core.arguments import Parser, local_file
+from hpcai.core.options import positional
 from hpcai.core.text import one_line
 from hpcai.errors import HpcaiError, UsageError
 
 OPS = Path(__file__).with_name("ops")
 
 
+@dataclass(frozen=True, kw_only=True)
+class MonitorOptions:
+    """The options of hpcai.monitor."""
+
+    folder: Path = positional("the folder to write, which is made if it does not exist", local_file)
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command with these arguments (default: those of the command line); return the exit
-    code.
-    """
-    parser = Parser("hpcai.monitor", __doc__)
-    parser.add_argument(
-        "folder",
-        type=lambda text: Path(local_path(text)),
-        help="the folder to write, which is made if it does not exist",
-    )
+    """Run the command, and return the exit code."""
     try:
-        for path in copy_files(parser.parse_args(arguments).folder):
+        options = Parser("hpcai.monitor", __doc__, MonitorOptions).parse(arguments)
+        for path in copy_files(options.folder):
             print(path)
     except (HpcaiError, OSError) as error:
         print(f"hpcai.monitor: error: {one_line(error)}", file=sys.stderr, flush=True)
@@ -43,8 +45,9 @@ def copy_files(folder: Path) -> list[Path]:
     Raises: UsageError if a file exists: it may have been edited.
     """
     copies = [folder / path.name for path in sorted(OPS.iterdir())]
-    if existing := next((path for path in copies if path.exists()), None):
-        raise UsageError(f"{existing} exists, and may have your changes; give another folder")
+    for path in copies:
+        if path.exists():
+            raise UsageError(f"{path} exists, and may have your changes; give another folder")
     folder.mkdir(parents=True, exist_ok=True)
     try:
         return [Path(shutil.copyfile(OPS / path.name, path)) for path in copies]

@@ -1,10 +1,8 @@
-"""Learn which items users click, with embedding tables that are sharded over ranks: mpirun -n N
-hpcai recommend
-"""
+"""`hpcai recommend`: learn which items users click, with embedding tables sharded over ranks."""
 
 from __future__ import annotations
 
-import argparse
+import dataclasses
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -14,7 +12,9 @@ import numpy as np
 
 from hpcai.comm.command import run_main
 from hpcai.comm.communicator import Communicator
-from hpcai.core.arguments import Parser, argument, integer_argument, local_path, number
+from hpcai.core.arguments import Parser, integer, local_path, number, with_description
+from hpcai.core.integers import ceil_div
+from hpcai.core.options import option
 from hpcai.core.text import counted, duration
 from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.embeddings.tables import Embeddings, TablesState
@@ -27,130 +27,114 @@ from hpcai.run.run import Run
 
 PROGRAM = "hpcai.recommend"
 
-USERS, ITEMS, STEPS, EPOCHS, L2 = 2000, 1000, 3000, 30, 0.1
-"""Defaults: the first three for generated clicks, the last two for ratings."""
+# The defaults for generated clicks.
+USERS = 2000
+ITEMS = 1000
+STEPS = 3000
+
+# The defaults for ratings from --data.
+EPOCHS = 30
+L2 = 0.1
 
 SIGNALS = ("USR1", "TERM")
 
 
+_user_id = with_description("an integer", lambda text: int(text))
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class RecommendOptions:
+    """The options of hpcai.recommend. `_with_defaults` fills in `steps` and `l2`."""
+
+    data: str | None = option(
+        None,
+        "a MovieLens folder, or its file of ratings (default: generated clicks)",
+        local_path,
+        metavar="PATH",
+    )
+    users: int | None = option(
+        None, f"users of the generated clicks (default: {USERS})", integer(1, 2**32), metavar="N"
+    )
+    items: int | None = option(
+        None, f"items of the generated clicks (default: {ITEMS})", integer(1, 2**32), metavar="N"
+    )
+    factors: int = option(
+        8, "latent factors of a user or item, besides a bias", integer(1, 256), metavar="N"
+    )
+    batch: int = option(
+        8192, "samples per step, on all ranks together", integer(1, 1 << 19), metavar="N"
+    )
+    steps: int = option(
+        None,
+        f"the last step (default: {STEPS}; with --data, {EPOCHS} epochs)",
+        integer(1, 2**40),
+        metavar="N",
+    )
+    lr: float = option(
+        0.01, "Adam's initial learning rate; it decays linearly to 0", number(above=0, max=100)
+    )
+    l2: float = option(
+        None,
+        f"the penalty on the factors of each sample (default: 0; with --data, {L2})",
+        number(min=0, max=100),
+    )
+    seed: int = option(
+        0, "seed of the data and the initial values", integer(0, 2**64 - 1), metavar="N"
+    )
+    run_dir: str = option(
+        "runs/recommend",
+        "folder for checkpoints and metrics; a URL gets only checkpoints",
+        local_path,
+        metavar="DIR",
+    )
+    checkpoint_steps: int = option(
+        500, "steps between tests and checkpoints", integer(1, 2**40), metavar="N"
+    )
+    resume: str = option(
+        "never",
+        "auto: continue from the newest checkpoint, if there is one",
+        choices=("never", "auto"),
+    )
+    user: Sequence[int] = option(
+        (),
+        "print this user's best items at the end; may be repeated",
+        _user_id,
+        action="append",
+        metavar="ID",
+    )
+    top: int = option(5, "the number of these items", integer(1, 10_000), metavar="N")
+
+
 def main(arguments: Sequence[str] | None = None, comm: Communicator | None = None) -> int:
     """Run the command, and return the exit code."""
-    return run_main(
-        PROGRAM, arguments, _recommend, lambda arguments: _parser().print_help(), comm=comm
-    )
+    return run_main(PROGRAM, arguments, _recommend, lambda _: _parser().print_help(), comm=comm)
 
 
-def _parser() -> Parser:
-    parser = Parser(PROGRAM, __doc__)
-    add = parser.add_argument
-    add(
-        "--data",
-        type=local_path,
-        metavar="PATH",
-        help="a MovieLens folder, or its file of ratings (generated clicks)",
-    )
-    add(
-        "--users",
-        type=integer_argument(1, 2**32),
-        metavar="N",
-        help=f"the users of the generated clicks ({USERS})",
-    )
-    add(
-        "--items",
-        type=integer_argument(1, 2**32),
-        metavar="N",
-        help=f"the items of the generated clicks ({ITEMS})",
-    )
-    add(
-        "--factors",
-        type=integer_argument(1, 256),
-        default=8,
-        metavar="N",
-        help="learned numbers of a user or item, besides a bias (8)",
-    )
-    add(
-        "--batch",
-        type=integer_argument(1, 1 << 19),
-        default=8192,
-        metavar="N",
-        help="the samples of a step, on all ranks together (8192)",
-    )
-    add(
-        "--steps",
-        type=integer_argument(1, 2**40),
-        metavar="N",
-        help=f"the last step ({STEPS}; with --data, {EPOCHS} epochs)",
-    )
-    add(
-        "--lr",
-        type=argument(number(above=0, max=100)),
-        default=0.01,
-        help="Adam's first learning rate; it falls linearly to 0 (0.01)",
-    )
-    add(
-        "--l2",
-        type=argument(number(0, 100)),
-        help=f"the penalty on the factors of each sample (0; with --data, {L2})",
-    )
-    add(
-        "--seed",
-        type=integer_argument(0, 2**64 - 1),
-        default=0,
-        metavar="N",
-        help="of the data and the initial values (0)",
-    )
-    add(
-        "--run-dir",
-        type=local_path,
-        default="runs/recommend",
-        metavar="DIR",
-        help="for checkpoints and metrics; a URL gets only checkpoints (runs/recommend)",
-    )
-    add(
-        "--checkpoint-steps",
-        type=integer_argument(1, 2**40),
-        default=500,
-        metavar="N",
-        help="steps between tests and checkpoints (500)",
-    )
-    add(
-        "--resume",
-        choices=("never", "auto"),
-        default="never",
-        help="auto: continue from the newest checkpoint, if there is one",
-    )
-    add(
-        "--user",
-        type=int,
-        action="append",
-        default=[],
-        metavar="ID",
-        help="print this user's best items at the end; may be repeated",
-    )
-    add(
-        "--top",
-        type=integer_argument(1, 10_000),
-        default=5,
-        metavar="N",
-        help="the number of these items (5)",
-    )
+def _parser() -> Parser[RecommendOptions]:
+    parser = Parser(PROGRAM, __doc__, RecommendOptions)
     parser.add_encrypt()
     return parser
 
 
+def _with_defaults(options: RecommendOptions, source: ClickSource) -> RecommendOptions:
+    """Return the options with the defaults that depend on the data."""
+    steps = options.steps
+    if steps is None and source.train_samples is None:
+        steps = STEPS
+    elif steps is None:
+        steps = ceil_div(EPOCHS * source.train_samples, options.batch)
+    l2 = options.l2
+    if l2 is None:
+        l2 = 0.0 if options.data is None else L2
+    return dataclasses.replace(options, steps=steps, l2=l2)
+
+
 def _recommend(comm: Communicator, arguments: Sequence[str]) -> None:
     with signals.recording(SIGNALS):  # reading the ratings may take minutes
-        options = comm.on_root(lambda: _parser().parse_args(arguments))
+        options = comm.on_root(lambda: _parser().parse(arguments))
         source = _source(comm, options)
         users = [_row_of_user(source, user) for user in options.user]
-        if options.steps is None:
-            options.steps = (
-                STEPS
-                if source.train_samples is None
-                else -(-EPOCHS * source.train_samples // options.batch)
-            )
-        if options.l2 is None:
-            options.l2 = 0.0 if options.data is None else L2
+        options = _with_defaults(options, source)
         with _new_run(comm, options) as run:
             shapes = {table: (rows, options.factors + 1) for table, rows in source.rows.items()}
             tables = Embeddings(
@@ -163,16 +147,15 @@ def _recommend(comm: Communicator, arguments: Sequence[str]) -> None:
             _train(run, tables, source, options)
     for name, user in zip(options.user, users, strict=True):
         best = model.best_items(tables, user, source.known(user), options.top, comm)
-        listed = (
-            f"{item if source.names is None else source.names['item'][item]} ({chance:.0%})"
-            for item, chance in best
-        )
-        run.print(
-            f"best items of user {name}: {', '.join(listed) or 'none that the user has not rated'}"
-        )
+        entries = []
+        for row, probability in best:
+            item = row if source.names is None else source.names["item"][row]
+            entries.append(f"{item} ({probability:.0%})")
+        listed = ", ".join(entries) or "none that the user has not rated"
+        run.print(f"best items of user {name}: {listed}")
 
 
-def _new_run(comm: Communicator, options: argparse.Namespace) -> Run:
+def _new_run(comm: Communicator, options: RecommendOptions) -> Run:
     if not options.run_dir:
         raise UsageError("--run-dir: expected a folder or a URL, got nothing")
     run = Run(
@@ -184,11 +167,11 @@ def _new_run(comm: Communicator, options: argparse.Namespace) -> Run:
         signals=SIGNALS,
         as_command=True,
     )
-    run.options = vars(options)
+    run.options = dataclasses.asdict(options)
     return run
 
 
-def _source(comm: Communicator, options: argparse.Namespace) -> ClickSource:
+def _source(comm: Communicator, options: RecommendOptions) -> ClickSource:
     if options.data is None:
         return clicks.generated(options.users or USERS, options.items or ITEMS, options.seed)
     if options.users or options.items:
@@ -196,8 +179,9 @@ def _source(comm: Communicator, options: argparse.Namespace) -> ClickSource:
             "--users, --items: expected generated clicks, got --data, which has its own users and "
             "items"
         )
+    path = Path(options.data)
     ratings = CommunicatorRanks(comm).share(
-        lambda: clicks.indexed(clicks.read_ratings(Path(options.data)), options.seed)
+        lambda: clicks.indexed(clicks.read_ratings(path), options.seed)
     )
     return clicks.rated(ratings, options.seed)
 
@@ -212,13 +196,17 @@ def _row_of_user(source: ClickSource, user: int) -> int:
     return names.index(user)
 
 
-def _resume(run: Run, tables: Embeddings, source: ClickSource, options: argparse.Namespace) -> None:
+def _resume(run: Run, tables: Embeddings, source: ClickSource, options: RecommendOptions) -> None:
     """Make the tables the run's state, and restore them.
 
     Raises: CheckpointError if the checkpoint has other settings.
     """
-    settings = {"data": source.description} | {
-        name: getattr(options, name) for name in ("seed", "batch", "lr", "l2")
+    settings = {
+        "data": source.description,
+        "seed": options.seed,
+        "batch": options.batch,
+        "lr": options.lr,
+        "l2": options.l2,
     }
     state = TablesState(tables, settings)
     run.state = state
@@ -233,24 +221,22 @@ def _resume(run: Run, tables: Embeddings, source: ClickSource, options: argparse
             )
 
 
-def _train(run: Run, tables: Embeddings, source: ClickSource, options: argparse.Namespace) -> None:
+def _train(run: Run, tables: Embeddings, source: ClickSource, options: RecommendOptions) -> None:
     """Make the steps that are left, and test the tables of each checkpoint."""
-    own = run.comm.chunk(options.batch)
+    local = run.comm.chunk(options.batch)
     began = monotonic()
 
     def test() -> None:
-        run.print(
-            f"step {tables.steps:,}, {duration(monotonic() - began)}: {_test(run, tables, source)}"
-        )
+        elapsed = duration(monotonic() - began)
+        run.print(f"step {tables.steps:,}, {elapsed}: {_test(run, tables, source)}")
 
     if run.step >= options.steps:
         run.print(f"step {run.step:,}: {_test(run, tables, source)}")
     try:
         for step in run.steps(options.steps):
-            samples = source.train(step * options.batch + np.arange(own.start, own.stop))
-            loss = model.train_step(
-                tables, samples, options.batch, options.lr * (1 - step / options.steps), options.l2
-            )
+            samples = source.train(step * options.batch + np.arange(local.start, local.stop))
+            lr = options.lr * (1 - step / options.steps)
+            loss = model.train_step(tables, samples, options.batch, lr, options.l2)
             run.log(loss=loss * run.comm.size)  # the run takes the mean over ranks
             if tables.steps % options.checkpoint_steps == 0 or tables.steps == options.steps:
                 test()
@@ -261,15 +247,13 @@ def _train(run: Run, tables: Embeddings, source: ClickSource, options: argparse.
 
 
 def _test(run: Run, tables: Embeddings, source: ClickSource) -> str:
-    """Log the scores on the test samples, and return them as a text. Collective."""
-    scores = model.evaluate(tables, source, run.comm)
-    run.log(test_loss=scores["test_loss"], test_auc=scores["test_auc"])
-    best = (
-        f" (best possible: {scores['best_loss']:.4f}, {scores['best_auc']:.4f})"
-        if "best_auc" in scores
-        else ""
-    )
-    return f"test loss {scores['test_loss']:.4f}, AUC {scores['test_auc']:.4f}{best}"
+    """Log the metrics on the test samples, and return them as text. Collective."""
+    metrics = model.evaluate(tables, source, run.comm)
+    run.log(test_loss=metrics["test_loss"], test_auc=metrics["test_auc"])
+    text = f"test loss {metrics['test_loss']:.4f}, AUC {metrics['test_auc']:.4f}"
+    if "best_auc" in metrics:
+        text += f" (best possible: {metrics['best_loss']:.4f}, {metrics['best_auc']:.4f})"
+    return text
 
 
 if __name__ == "__main__":

@@ -7,17 +7,19 @@ hpcai serve --registry models --model digits@production
 
 from __future__ import annotations
 
-import argparse
 import sys
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 from hpcai.comm import job
 from hpcai.comm.command import run_command
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch.launcher import launch
+from hpcai.core.arguments import nonempty
+from hpcai.core.options import option, positional
 from hpcai.core.text import one_line
 from hpcai.errors import HpcaiError
-from hpcai.registry.commands import ROOT_COMMANDS, VERSION_HELP, Command, parser
+from hpcai.registry.commands import ROOT_COMMANDS, Command, VersionOptions, parser
 from hpcai.registry.folder import Registry
 from hpcai.registry.reproducing import reproduce, require_same
 from hpcai.registry.verifying import verified
@@ -25,17 +27,31 @@ from hpcai.registry.verifying import verified
 PROGRAM = "hpcai.registry"
 
 
-def _verify(comm: Communicator, args: argparse.Namespace) -> str:
-    version, opened = verified(
-        Registry(args.folder, args.identity), args.version, args.public_key, comm
+@dataclass(frozen=True, kw_only=True)
+class _VerifyOptions(VersionOptions):
+    public_key: str | None = option(
+        None, "require a signature by this public key", nonempty, metavar="FILE"
     )
-    return f"{version} is what was {'signed' if args.public_key else 'registered'}: {opened.path}"
 
 
-def _reproduce(comm: Communicator, args: argparse.Namespace) -> str:
-    reproduced = reproduce(
-        Registry(args.folder, args.identity), args.version, comm, args.run_dir, args.others
+def _verify(comm: Communicator, args: _VerifyOptions) -> str:
+    registry = Registry(args.folder, args.identity)
+    version, opened = verified(registry, args.version, args.public_key, comm)
+    checked = "signed" if args.public_key else "registered"
+    return f"{version} is what was {checked}: {opened.path}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class _ReproduceOptions(VersionOptions):
+    overrides: Sequence[str] = positional(
+        "options that override the card's", nonempty, nargs="*", metavar="NAME=VALUE"
     )
+    run_dir: str = option("", "the folder of the new run (default: runs/NAME-NUMBER-again)")
+
+
+def _reproduce(comm: Communicator, args: _ReproduceOptions) -> str:
+    registry = Registry(args.folder, args.identity)
+    reproduced = reproduce(registry, args.version, comm, args.run_dir, args.overrides)
     return comm.on_root(lambda: require_same(reproduced))
 
 
@@ -43,46 +59,28 @@ COLLECTIVE_COMMANDS = {
     "verify": Command(
         _verify,
         "compare all bytes of a version with what was registered; ranks share the work",
-        {
-            "version": {"help": VERSION_HELP},
-            "--public-key": {"metavar": "FILE", "help": "require a signature by this public key"},
-        },
+        _VerifyOptions,
     ),
     "reproduce": Command(
         _reproduce,
         "train a version again from its card, and compare the parameters",
-        {
-            "version": {"help": VERSION_HELP},
-            "others": {
-                "nargs": "*",
-                "metavar": "NAME=VALUE",
-                "help": "options that override the card's",
-            },
-            "--run-dir": {
-                "default": "",
-                "type": str,
-                "help": "the folder of the new run (runs/NAME-NUMBER-again)",
-            },
-        },
+        _ReproduceOptions,
     ),
 }
 """The commands that all ranks run together."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command with these arguments (default: those of the command line); return the exit
-    code.
-    """
-    argv = sys.argv[1:] if arguments is None else arguments
+    """Run the command, and return the exit code."""
     try:
-        args = parser(ROOT_COMMANDS | COLLECTIVE_COMMANDS, __doc__).parse_args(argv)
-        if args.command in ROOT_COMMANDS:
+        command_line = parser(ROOT_COMMANDS | COLLECTIVE_COMMANDS, __doc__)
+        command, args = command_line.parse_command(arguments)
+        if not args.folder and command != "token":
+            command_line.error("the following arguments are required: --folder")
+        if command in ROOT_COMMANDS:
             if launch().rank == 0:
-                print(
-                    ROOT_COMMANDS[args.command].run(
-                        Registry(args.folder or ".", args.identity), args
-                    )
-                )
+                registry = Registry(args.folder or ".", args.identity)
+                print(ROOT_COMMANDS[command].run(registry, args))
             return 0
         comm = job.init()
     except (HpcaiError, OSError, MemoryError) as error:
@@ -91,7 +89,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return getattr(error, "exit_code", 1)
 
     def run_collective() -> None:
-        message = COLLECTIVE_COMMANDS[args.command].run(comm, args)
+        message = COLLECTIVE_COMMANDS[command].run(comm, args)
         if comm.rank == 0:
             print(message)
 

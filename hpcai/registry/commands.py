@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import argparse
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from hpcai.core.arguments import Parser, argument, integer_argument, nonempty
+from hpcai.core.arguments import Parser, integer, nonempty
+from hpcai.core.options import option, positional
 from hpcai.core.text import counted, printable
 from hpcai.errors import UsageError
 from hpcai.registry import cards, changes, verifying
@@ -23,107 +24,96 @@ VERSION_HELP = "NAME/NUMBER, NAME@STAGE, or NAME for the newest version"
 class Command(NamedTuple):
     """A subcommand.
 
-    run(target, args) returns the text to print; target is the registry, or the communicator for a
-    collective command. options: argparse's settings by option name; without a type, an option takes
-    a text that is not empty.
+    Attributes:
+        run: takes the registry, or the communicator for a collective command, and the options.
+            It returns the text to print.
+        help: the summary in --help.
+        options: the dataclass of its options.
     """
 
-    run: Callable[[Any, argparse.Namespace], str]
+    run: Callable[[Any, Any], str]
     help: str
-    options: dict[str, dict[str, Any]]
+    options: type[RegistryOptions]
 
 
-def parser(commands: dict[str, Command], description: str | None) -> Parser:
-    """Return the parser of the command line."""
-    main_parser = _MainParser("hpcai.registry", description)
-    text = argument(nonempty)
-    main_parser.add_argument(
-        "--folder", help="the registry's folder (required); a URL is read-only"
-    )
-    main_parser.add_argument(
-        "--identity",
-        type=text,
+@dataclass(frozen=True, kw_only=True)
+class RegistryOptions:
+    """The options of every subcommand. They may come before or after its name."""
+
+    folder: str = option("", "the registry's folder (required); a URL is read-only")
+    identity: str | None = option(
+        None,
+        "your private key or token, under a policy (default: $HPCAI_IDENTITY)",
+        nonempty,
         metavar="FILE",
-        help="your private key or token, under a policy (default: $HPCAI_IDENTITY)",
     )
-    subparsers = main_parser.add_subparsers(
-        dest="command", required=True, metavar="COMMAND", parser_class=_SubcommandParser
-    )
+
+
+def parser(commands: dict[str, Command], description: str | None) -> Parser[RegistryOptions]:
+    """Return the parser of the command line."""
+    main_parser = Parser("hpcai.registry", description, RegistryOptions)
     for name, command in commands.items():
-        subparser = subparsers.add_parser(name, help=command.help, description=command.help)
-        for shared, reader in (("--folder", str), ("--identity", text)):
-            subparser.add_argument(
-                shared, type=reader, default=argparse.SUPPRESS, help=argparse.SUPPRESS
-            )
-        for option, settings in command.options.items():
-            defaults: dict[str, Any] = {} if "action" in settings else {"type": text}
-            subparser.add_argument(option, **defaults | settings)
+        main_parser.add_command(name, command.help, command.options)
     return main_parser
 
 
-class _MainParser(Parser):
-    """The parser of the whole command line. --folder and --identity may come before or after the
-    command.
-    """
-
-    def parse_args(self, args=None, namespace=None):
-        """Return the values of options. Raises: UsageError, also if there is no folder."""
-        parsed = super().parse_args(args, namespace)
-        if not parsed.folder and parsed.command != "token":
-            self.error("the following arguments are required: --folder")
-        return parsed
+@dataclass(frozen=True, kw_only=True)
+class _RegisterOptions(RegistryOptions):
+    name: str = positional("NAME, or NAME/NUMBER to insist on that version number", nonempty)
+    checkpoint: str = positional("a run's folder, or one checkpoint (step-N), or its URL", nonempty)
+    key: str = option("", "sign the version with this private key", nonempty, metavar="FILE")
 
 
-class _SubcommandParser(Parser):
-    """The parser of one command."""
-
-    def __init__(self, prog: str, description: str | None = None, **_: Any):
-        super().__init__(prog, description)
-
-
-def _register(registry: Registry, args: argparse.Namespace) -> str:
-    name, slash, number = args.name.partition("/")
-    if slash and not (number.isdecimal() and len(number) <= 15 and 0 < int(number) <= MAX_VERSIONS):
-        raise UsageError(f"{args.name[:99]}: a version's number is an integer from 1")
-    version = changes.register(
-        registry, name, args.checkpoint, args.key or "", int(number) if slash else None
-    )
+def _register(registry: Registry, args: _RegisterOptions) -> str:
+    name, slash, digits = args.name.partition("/")
+    number = None
+    if slash:
+        if not (digits.isdecimal() and len(digits) <= 15 and 0 < int(digits) <= MAX_VERSIONS):
+            raise UsageError(f"{args.name[:99]}: a version's number is an integer from 1")
+        number = int(digits)
+    version = changes.register(registry, name, args.checkpoint, args.key, number)
+    metrics = _metrics(version) or "not evaluated"
     signed = "signed" if version.signed else "not signed"
-    return (
-        f"{version} is registered: step {version.step:,}, {_figures(version) or 'not evaluated'}, "
-        f"{signed}"
-    )
+    return f"{version} is registered: step {version.step:,}, {metrics}, {signed}"
 
 
-def _list(registry: Registry, args: argparse.Namespace) -> str:
-    registry.authorize("read", args.name or "")
-    selected = [registry.find(args.name)] if args.name else []
-    versions = [
-        version
-        for version in registry.read().live()
-        if not selected or version.name == selected[0].name
-    ]
+@dataclass(frozen=True, kw_only=True)
+class _ListOptions(RegistryOptions):
+    name: str = positional("only this model (default: all)", default="", nargs="?")
+    json: bool = option(False, "print JSON")
+
+
+def _list(registry: Registry, args: _ListOptions) -> str:
+    registry.authorize("read", args.name)
+    model = registry.find(args.name).name if args.name else None
+    versions = [version for version in registry.read().live() if model in (None, version.name)]
     if args.json:
         return json.dumps([_fields(version) for version in versions], indent=1)
-    rows = [
-        [
-            str(version),
-            version.stage,
-            f"step {version.step:,}",
-            _figures(version),
-            version.time,
-            version.by,
-        ]
-        for version in versions
-    ]
-    rows = [[printable(cell) for cell in row] for row in rows]
+    rows = [_row(version) for version in versions]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return (
-        "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows) or "no versions"
-    )
+    lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    return "\n".join(lines) or "no versions"
 
 
-def _show(registry: Registry, args: argparse.Namespace) -> str:
+def _row(version: Version) -> list[str]:
+    step = f"step {version.step:,}"
+    cells = [str(version), version.stage, step, _metrics(version), version.time, version.by]
+    return [printable(cell) for cell in cells]
+
+
+@dataclass(frozen=True, kw_only=True)
+class VersionOptions(RegistryOptions):
+    """The options of a subcommand that takes one version."""
+
+    version: str = positional(VERSION_HELP, nonempty, metavar="VERSION")
+
+
+@dataclass(frozen=True, kw_only=True)
+class _ShowOptions(VersionOptions):
+    json: bool = option(False, "print JSON")
+
+
+def _show(registry: Registry, args: _ShowOptions) -> str:
     registry.authorize("read", args.version)
     version = registry.find(args.version)
     card = {} if version.removed else registry.card(version)
@@ -132,7 +122,7 @@ def _show(registry: Registry, args: argparse.Namespace) -> str:
     return cards.markdown(version, card) if card else f"{version} was removed"
 
 
-def _path(registry: Registry, args: argparse.Namespace) -> str:
+def _path(registry: Registry, args: VersionOptions) -> str:
     registry.authorize("read", args.version)
     return registry.path(changes.require_present(registry.find(args.version)))
 
@@ -141,147 +131,141 @@ def _fields(version: Version) -> dict[str, Any]:
     return vars(version) | {"version": str(version)}
 
 
-def _figures(version: Version) -> str:
+def _metrics(version: Version) -> str:
     return ", ".join(
         f"{name.replace('_', ' ')} {value:.4g}" for name, value in version.figures.items()
     )
 
 
-def _promote(registry: Registry, args: argparse.Namespace) -> str:
-    now = {"archived": "archived", "candidate": "a candidate"}.get(args.stage, f"in {args.stage}")
-    return f"{changes.promote(registry, args.version, args.stage)} is {now} now"
+@dataclass(frozen=True, kw_only=True)
+class _PromoteOptions(VersionOptions):
+    stage: str = positional(", ".join(STAGES), nonempty)
 
 
-def _rollback(registry: Registry, args: argparse.Namespace) -> str:
-    return f"{changes.rollback(registry, args.name)} is in production again"
+def _promote(registry: Registry, args: _PromoteOptions) -> str:
+    version = changes.promote(registry, args.version, args.stage)
+    phrases = {"archived": "archived", "candidate": "a candidate"}
+    phrase = phrases.get(args.stage, f"in {args.stage}")
+    return f"{version} is {phrase} now"
 
 
-def _attest(registry: Registry, args: argparse.Namespace) -> str:
-    return (
-        f"{changes.attest(registry, args.version, args.gate, args.report)} has passed {args.gate}"
-    )
+@dataclass(frozen=True, kw_only=True)
+class _RollbackOptions(RegistryOptions):
+    name: str = positional("the model's name", nonempty)
 
 
-def _require(registry: Registry, args: argparse.Namespace) -> str:
+def _rollback(registry: Registry, args: _RollbackOptions) -> str:
+    version = changes.rollback(registry, args.name)
+    return f"{version} is in production again"
+
+
+@dataclass(frozen=True, kw_only=True)
+class _AttestOptions(VersionOptions):
+    gate: str = positional("evaluation or export", nonempty)
+    report: str = positional("a file as evidence", nonempty)
+
+
+def _attest(registry: Registry, args: _AttestOptions) -> str:
+    version = changes.attest(registry, args.version, args.gate, args.report)
+    return f"{version} has passed {args.gate}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class _RequireOptions(RegistryOptions):
+    stage: str = positional(", ".join(STAGES), nonempty)
+    gates: Sequence[str] = positional(f"any of {', '.join(GATES)}; or none", nonempty, nargs="*")
+
+
+def _require(registry: Registry, args: _RequireOptions) -> str:
     changes.require(registry, args.stage, args.gates)
-    return f"{args.stage} requires {' and '.join(args.gates) or 'nothing'} now"
+    gates = " and ".join(args.gates) or "nothing"
+    return f"{args.stage} requires {gates} now"
 
 
-def _collect(registry: Registry, args: argparse.Namespace) -> str:
-    deleted = changes.collect(registry, args.keep)
-    return (
-        f"{counted(len(deleted), 'version')} removed{': ' if deleted else ''}{', '.join(deleted)}"
+@dataclass(frozen=True, kw_only=True)
+class _CollectOptions(RegistryOptions):
+    keep: int | None = option(
+        None,
+        "also delete a model's archived versions except the newest KEEP",
+        integer(0, MAX_VERSIONS),
     )
 
 
-def _audit(registry: Registry, args: argparse.Namespace) -> str:
-    # first: the record of the decision would extend a truncated history
+def _collect(registry: Registry, args: _CollectOptions) -> str:
+    deleted = changes.collect(registry, args.keep)
+    summary = f"{counted(len(deleted), 'version')} removed"
+    return f"{summary}: {', '.join(deleted)}" if deleted else summary
+
+
+@dataclass(frozen=True, kw_only=True)
+class _AuditOptions(RegistryOptions):
+    verify: str = positional(
+        "check each entry against the earlier entries; print the last hash",
+        nonempty,
+        default="",
+        nargs="?",
+        choices=("verify",),
+    )
+    head: str | None = option(
+        None, "an earlier hash, which the history must contain", nonempty, metavar="NUMBER:HASH"
+    )
+
+
+def _audit(registry: Registry, args: _AuditOptions) -> str:
+    # Verify first: authorizing appends an entry, which would extend a truncated history.
     verifying.verify(registry, args.head)
     registry.authorize("audit")
     return f"the history is whole: {verifying.head(registry)}"
 
 
-def _policy(registry: Registry, args: argparse.Namespace) -> str:
+@dataclass(frozen=True, kw_only=True)
+class _PolicyOptions(RegistryOptions):
+    file: str = positional("a JSON file of users, roles and keys", nonempty, default="", nargs="?")
+
+
+def _policy(registry: Registry, args: _PolicyOptions) -> str:
     if args.file:
         changes.set_policy(registry, args.file)
         return f"the policy is {args.file} now; each command needs the identity of one of its users"
     registry.authorize("policy")
-    present = registry.read().policy
-    return (
-        "there is no policy" if present is None else json.dumps({"users": present.users}, indent=1)
-    )
+    policy = registry.read().policy
+    if policy is None:
+        return "there is no policy"
+    return json.dumps({"users": policy.users}, indent=1)
 
 
-def _token(registry: Registry, args: argparse.Namespace) -> str:
-    return "{} holds the token, which is secret; name {} in the policy".format(
-        *keys.make_token(args.name)
-    )
+@dataclass(frozen=True, kw_only=True)
+class _TokenOptions(RegistryOptions):
+    name: str = positional("writes NAME.token and NAME.pub", nonempty)
 
 
-_VERSION = {"metavar": "VERSION", "help": VERSION_HELP}
-_JSON: dict[str, Any] = {"action": "store_true", "help": "print JSON"}
+def _token(registry: Registry, args: _TokenOptions) -> str:
+    token_file, public_file = keys.make_token(args.name)
+    return f"{token_file} holds the token, which is secret; name {public_file} in the policy"
+
+
 ROOT_COMMANDS = {
     "register": Command(
         _register,
         "copy a checkpoint into the registry, as the next version of a name",
-        {
-            "name": {"help": "NAME, or NAME/NUMBER to insist on that version number"},
-            "checkpoint": {"help": "a run's folder, or one checkpoint (step-N), or its URL"},
-            "--key": {"metavar": "FILE", "help": "sign the version with this private key"},
-        },
+        _RegisterOptions,
     ),
-    "list": Command(
-        _list,
-        "list versions",
-        {"name": {"nargs": "?", "type": str, "help": "only this model (all)"}, "--json": _JSON},
-    ),
-    "show": Command(_show, "print a version's card", {"version": _VERSION, "--json": _JSON}),
+    "list": Command(_list, "list versions", _ListOptions),
+    "show": Command(_show, "print a version's card", _ShowOptions),
     "path": Command(
-        _path,
-        "print the path of a version's checkpoint, for other commands",
-        {"version": _VERSION},
+        _path, "print the path of a version's checkpoint, for other commands", VersionOptions
     ),
-    "promote": Command(
-        _promote,
-        "put a version into a stage",
-        {"version": _VERSION, "stage": {"help": ", ".join(STAGES)}},
-    ),
+    "promote": Command(_promote, "put a version into a stage", _PromoteOptions),
     "rollback": Command(
-        _rollback,
-        "return to the version that was in production before",
-        {"name": {"help": "the model's name"}},
+        _rollback, "return to the version that was in production before", _RollbackOptions
     ),
-    "attest": Command(
-        _attest,
-        "record that a version has passed a gate",
-        {
-            "version": _VERSION,
-            "gate": {"help": "evaluation or export"},
-            "report": {"help": "a file as evidence"},
-        },
-    ),
-    "require": Command(
-        _require,
-        "set the gates that a stage requires",
-        {
-            "stage": {"help": ", ".join(STAGES)},
-            "gates": {"nargs": "*", "help": f"any of {', '.join(GATES)}; or none"},
-        },
-    ),
+    "attest": Command(_attest, "record that a version has passed a gate", _AttestOptions),
+    "require": Command(_require, "set the gates that a stage requires", _RequireOptions),
     "gc": Command(
-        _collect,
-        "delete leftovers of killed writers, and old versions",
-        {
-            "--keep": {
-                "type": integer_argument(0, MAX_VERSIONS),
-                "help": "also delete a model's archived versions except the newest KEEP",
-            }
-        },
+        _collect, "delete leftovers of killed writers, and old versions", _CollectOptions
     ),
-    "policy": Command(
-        _policy,
-        "set who may do what, or print it",
-        {"file": {"nargs": "?", "help": "a JSON file of users, roles and keys"}},
-    ),
-    "token": Command(
-        _token,
-        "make a user's token; needs no --folder",
-        {"name": {"help": "writes NAME.token and NAME.pub"}},
-    ),
-    "audit": Command(
-        _audit,
-        "check the whole history",
-        {
-            "verify": {
-                "nargs": "?",
-                "choices": ("verify",),
-                "help": "check each entry against the earlier entries; print the last hash",
-            },
-            "--head": {
-                "metavar": "NUMBER:HASH",
-                "help": "an earlier hash, which the history must contain",
-            },
-        },
-    ),
+    "policy": Command(_policy, "set who may do what, or print it", _PolicyOptions),
+    "token": Command(_token, "make a user's token; needs no --folder", _TokenOptions),
+    "audit": Command(_audit, "check the whole history", _AuditOptions),
 }
 """The commands that only rank 0 runs."""

@@ -11,10 +11,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from hpcai.core import files
-from hpcai.core.arguments import Parser, local_path
+from hpcai.core.arguments import Parser, local_file
+from hpcai.core.options import option, positional
 from hpcai.core.text import one_line
 from hpcai.errors import DataError, HpcaiError, UsageError
 from hpcai.report import reading
@@ -23,35 +25,30 @@ from hpcai.report.reading import RunRecord
 from hpcai.report.terminal import text
 
 
+@dataclass(frozen=True, kw_only=True)
+class ReportOptions:
+    """The options of hpcai.report."""
+
+    run: Sequence[Path] = positional("the folder of a run, or of a sweep", local_file, nargs="+")
+    text: bool = option(False, "print the report instead of writing a page")
+    output: Path | None = option(
+        None,
+        "the page to write (default: report.html in the run's folder; for several runs, in the "
+        "current folder)",
+        local_file,
+    )
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command with these arguments (default: those of the command line); return the exit
-    code.
-    """
-    parser = Parser("hpcai.report", __doc__)
-    parser.add_argument(
-        "run",
-        nargs="+",
-        type=lambda text: Path(local_path(text)),
-        help="the folder of a run, or of a sweep",
-    )
-    parser.add_argument(
-        "--text", action="store_true", help="print the report instead of writing a page"
-    )
-    parser.add_argument(
-        "--output",
-        type=lambda text: Path(local_path(text)),
-        help=(
-            "the page to write (report.html in the run's folder; for several runs, in the current "
-            "folder)"
-        ),
-    )
+    """Run the command, and return the exit code."""
     try:
-        args = parser.parse_args(arguments)
+        args = Parser("hpcai.report", __doc__, ReportOptions).parse(arguments)
         runs = [reading.read(folder) for folder in reading.folders(args.run)]
         if args.text:
             _print(_render(text, runs))
             return 0
-        output = args.output or (args.run[0] if len(args.run) == 1 else Path()) / "report.html"
+        default_folder = args.run[0] if len(args.run) == 1 else Path()
+        output = args.output or default_folder / "report.html"
         _write(output, _render(page, runs))
         _print(f"written: {output}")
     except (HpcaiError, OSError, MemoryError) as error:

@@ -19,9 +19,7 @@ from hpcai.serve import settings
 
 
 def main(arguments: Sequence[str] | None = None, comm: Any = None) -> int:
-    """Run the command with these arguments (default: the command line's) on `comm`, as for `fit`;
-    return the exit code.
-    """
+    """Run the command on `comm`, which is as for `fit`, and return the exit code."""
     return run_main(
         "hpcai.serve", arguments, _serve, lambda _: settings.parser().print_help(), comm=comm
     )
@@ -29,16 +27,15 @@ def main(arguments: Sequence[str] | None = None, comm: Any = None) -> int:
 
 def _serve(comm: Communicator, arguments: Sequence[str]) -> None:
     options = comm.on_root(lambda: settings.read(arguments))
-    if missing := [
-        name for name in ("fastapi", "uvicorn", "prometheus_client") if find_spec(name) is None
-    ]:
+    needed = ("fastapi", "uvicorn", "prometheus_client")
+    missing = [name for name in needed if find_spec(name) is None]
+    if missing:
         raise UsageError(f"the server needs {', '.join(missing)}: pip install {' '.join(missing)}")
     from hpcai.serve import loading, server
 
     if options.registry:
-        server.serve(
-            comm, options, *loading.registry_source(options, comm.rank), loading.REGISTRY_POLL_S
-        )
+        find_newest, load_version = loading.registry_source(options, comm.rank)
+        server.serve(comm, options, find_newest, load_version, loading.REGISTRY_POLL_S)
     else:
         load = partial(loading.load, name=options.name, **options.speed)
         server.serve(comm, options, partial(loading.newest, options.checkpoint), load)

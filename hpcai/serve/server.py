@@ -119,11 +119,9 @@ def _open_http(
         raise identity.refusal(
             f"HTTP on --host {settings.host}", "give --ssl-certfile, or listen on 127.0.0.1"
         )
-    mailbox = Mailbox(settings.most_requests, settings.stall_s, settings.answer_s, replicas)
+    mailbox = Mailbox(settings.max_requests, settings.stall_s, settings.answer_s, replicas)
     keys = middleware.read_keys(settings.key_file) if settings.key_file else []
-    tls = {
-        name: value or None for name, value in settings._asdict().items() if name.startswith("ssl_")
-    }
+    tls = {name: value or None for name, value in vars(settings).items() if name.startswith("ssl_")}
     if (clients := access.of_settings(settings)) is not None:
         at_end.callback(clients.close)
         mailbox.access_problem = clients.problem
@@ -137,8 +135,8 @@ def _open_http(
     app = web.app(
         mailbox,
         keys,
-        settings.most_mib << 20,
-        settings.most_answer_mib << 20,
+        settings.max_body_mib << 20,
+        settings.max_response_mib << 20,
         clients.check if clients else None,
     )
     return mailbox, listener.Listener(app, settings.host, settings.port, tls, mailbox.abandon)

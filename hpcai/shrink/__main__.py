@@ -1,5 +1,4 @@
-"""`hpcai shrink`: makes a checkpoint's model smaller, and reports its size and quality after each
-method.
+"""`hpcai shrink`: make a model smaller, and report its size and quality after each method.
 
     mpirun -n 4 hpcai shrink runs/digits --prune 0.5 --data digits --output runs/smaller
 
@@ -13,11 +12,13 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from hpcai.comm.command import run_main
 from hpcai.comm.communicator import Communicator
 from hpcai.core.arguments import Parser, local_path
+from hpcai.core.options import REQUIRED, option, positional
 from hpcai.inference.metrics import format_regression
 from hpcai.shrink.methods import METHODS, OPTIONS
 from hpcai.shrink.smaller import Stage, smaller
@@ -29,54 +30,67 @@ WIDTH = 15
 """The width of the column of method names."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class ShrinkOptions:
+    """The options of hpcai.shrink, besides those in the tables METHODS and OPTIONS."""
+
+    checkpoint: str = positional(
+        "a run's folder, a folder of checkpoints, or one checkpoint (step-N); or a URL"
+    )
+    output: str = option(REQUIRED, "the run's folder to write, which must not exist", local_path)
+    data: str = option(
+        "", "the data, as for hpcai.train: to evaluate the model, and for methods that learn"
+    )
+    data_dir: str | None = option(None, "the folder of data files")
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command with these arguments (default: those of the command line); return the exit
-    code.
-    """
+    """Run the command, and return the exit code."""
     return run_main(PROGRAM, arguments, _run, lambda argv: _parser().print_help())
 
 
 def _run(comm: Communicator, argv: Sequence[str]) -> None:
-    args = comm.on_root(lambda: vars(_parser().parse_args(argv)))
-    options = {name: args[name] for name in OPTIONS if args[name] is not None}
+    options, methods, method_options = comm.on_root(lambda: _parse(argv))
 
     def print_stage(stage: Stage) -> None:
         if comm.rank == 0:
-            print(_line(stage), flush=True)
+            print(_format_stage(stage), flush=True)
 
     shrunk = smaller(
-        args["checkpoint"],
-        args["output"],
-        args["methods"],
-        data=args["data"],
-        data_dir=args["data_dir"],
+        options.checkpoint,
+        options.output,
+        methods,
+        data=options.data,
+        data_dir=options.data_dir,
         comm=comm,
         told=print_stage,
-        **options,
+        **method_options,
     )
     if comm.rank == 0:
         print(f"  written         {shrunk.path}", flush=True)
 
 
-def _line(stage: Stage) -> str:
+def _format_stage(stage: Stage) -> str:
     """Return the lines about a stage: its size, the model's metrics, and the method's notes."""
     name = stage.name or "checkpoint"
     lines = [
         f"{stage.parameters:,} parameters, {stage.stored:,} bytes",
-        *_figures(stage.figures),
+        *_format_metrics(stage.figures),
         *stage.said,
     ]
-    heading = [f"  {name}"] if len(name) > WIDTH else []  # such as a teacher's path
-    names = ["" if heading else name, *[""] * (len(lines) - 1)]
-    return "\n".join(
-        [
-            *heading,
-            *(f"  {label:<{WIDTH}} {line}" for label, line in zip(names, lines, strict=True)),
-        ]
-    )
+    if len(name) > WIDTH:  # such as a teacher's path, which gets a line of its own
+        printed = [f"  {name}"]
+        label = ""
+    else:
+        printed = []
+        label = name
+    for line in lines:
+        printed.append(f"  {label:<{WIDTH}} {line}")
+        label = ""
+    return "\n".join(printed)
 
 
-def _figures(figures: dict[str, Any]) -> list[str]:
+def _format_metrics(figures: dict[str, Any]) -> list[str]:
     if not figures:
         return []
     if "bits_per_byte" in figures:
@@ -86,7 +100,7 @@ def _figures(figures: dict[str, Any]) -> list[str]:
     return [format_regression(figures, "") or f"loss {figures['test_loss']:.6g}"]
 
 
-class _Method(argparse.Action):
+class _AppendMethod(argparse.Action):
     """Adds a method and its value to the list of methods, in the order of the command line."""
 
     def __call__(
@@ -95,39 +109,25 @@ class _Method(argparse.Action):
         args.methods = [*args.methods, (self.dest, value)]
 
 
-def _parser() -> Parser:
-    parser = Parser(PROGRAM, __doc__)
+def _parse(argv: Sequence[str]) -> tuple[ShrinkOptions, list[tuple[str, str]], dict[str, Any]]:
+    """Return the command's own options, the methods in order, and the methods' options."""
+    parser = _parser()
+    parsed = parser.parse_args(argv)
+    method_options = {name: getattr(parsed, name) for name in OPTIONS if name in parsed}
+    return parser.to_options(parsed), parsed.methods, method_options
+
+
+def _parser() -> Parser[ShrinkOptions]:
+    parser = Parser(PROGRAM, __doc__, ShrinkOptions)
     parser.add_encrypt()
-    parser.add_argument(
-        "checkpoint",
-        help="a run's folder, a folder of checkpoints, or one checkpoint (step-N); or a URL",
-    )
-    parser.add_argument(
-        "--output",
-        type=local_path,
-        required=True,
-        help="the run's folder to write, which must not exist",
-    )
-    parser.add_argument(
-        "--data",
-        default="",
-        help="the data, as for hpcai.train: to evaluate the model, and for methods that learn",
-    )
-    parser.add_argument("--data-dir", help="the folder of data files")
     parser.set_defaults(methods=[])
     for name, method in METHODS.items():
-        flag = f"--{name.replace('_', '-')}"
-        parser.add_argument(
-            flag,
-            dest=name,
-            action=_Method,
-            metavar=method.form,
-            help=method.about,
-            default=argparse.SUPPRESS,
+        parser.add_option(
+            name, option(None, method.about, action=_AppendMethod, metavar=method.form)
         )
-    for name, option in OPTIONS.items():
-        about = option.about + help_suffix(option.read, option.default)
-        parser.add_argument(f"--{name.replace('_', '-')}", metavar="X", help=about)
+    for name, row in OPTIONS.items():
+        text = row.about + help_suffix(row.read, row.default)
+        parser.add_option(name, option(None, text, metavar="X"))
     return parser
 
 

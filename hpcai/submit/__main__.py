@@ -1,7 +1,6 @@
 """`hpcai submit`: write a batch script into the run's folder, submit it, and follow its log.
 
     hpcai submit --nodes 2 --ranks-per-node 4 --time 1:00:00 -- --data fashion-mnist --model cnn
-    --epochs 50
     hpcai submit --sweep lr=0.1,0.01 --sweep seed=0,1,2 -- --optimizer sgd    # an array of six runs
     hpcai submit --nodes 2 -- my_script.py --my-option 3                      # your own program
     hpcai submit --scheduler pbs --account A --qsub='-l filesystems=home' -- --epochs 50
@@ -18,6 +17,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import dataclasses
 import os
 import sys
 import sysconfig
@@ -26,7 +26,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hpcai.core import commands, environment, files
-from hpcai.core.arguments import Parser, integer_argument, local_path
+from hpcai.core.arguments import integer, local_file, local_path, split_at_dashes
+from hpcai.core.options import option
 from hpcai.core.text import counted, one_line
 from hpcai.core.version import PACKAGE_DIR
 from hpcai.errors import HpcaiError, UsageError
@@ -34,7 +35,7 @@ from hpcai.submit import checks, gpus, launchers, schedulers, script, sweep
 from hpcai.submit.request import Job
 from hpcai.submit.schedulers import SCHEDULERS
 from hpcai.submit.walltime import seconds
-from hpcai.train.options.options import Options
+from hpcai.train.options.help import ParserBeforeTraining
 from hpcai.train.options.parser import only_prints, parse
 from hpcai.train.planning.files import read_options
 
@@ -47,15 +48,72 @@ LONGEST_LEAD_S = 65_535
 _LAUNCHER = environment.VARIABLES["LAUNCHER"]
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run with these arguments (default: the command line's).
+def _launcher(text: str) -> str:
+    if not _LAUNCHER.is_valid(text):
+        raise argparse.ArgumentTypeError(
+            f"invalid choice: {text!r} (choose from {_LAUNCHER.expected})"
+        )
+    return text
 
-    Return the exit code; with --follow the job's exit code.
-    """
-    argv = list(sys.argv[1:] if arguments is None else arguments)
-    cut = argv.index("--") if "--" in argv else len(argv)
+
+_count = integer(1, MAX_COUNT)
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class SubmitOptions:
+    """The options of hpcai.submit, which stand before the --."""
+
+    scheduler: str = option(
+        "",
+        "the batch system (default: pbs if only qsub is on PATH, else slurm)",
+        choices=SCHEDULERS,
+    )
+    nodes: int = option(1, "nodes", _count)
+    ranks_per_node: int = option(1, "ranks on each node", _count)
+    time: str = option("1:00:00", "walltime of one allocation, as sbatch takes it")
+    partition: str | None = option(None, "partition or queue", flags=["--partition", "--queue"])
+    account: str | None = option(None, "account")
+    cpus_per_rank: int | None = option(None, "cores for each rank", _count)
+    gpus_per_rank: int | None = option(None, "GPUs for each rank", _count)
+    launcher: str = option("auto", f"how ranks are started: {_LAUNCHER.expected}", _launcher)
+    signal_seconds: int = option(
+        120, "seconds before the end to write a checkpoint", integer(1, LONGEST_LEAD_S)
+    )
+    max_restarts: int = option(100, "requeue no more often than this", integer(0, MAX_COUNT))
+    sweep: Sequence[str] = option(
+        (), "an array job; may be repeated", action="append", metavar="OPTION=V,V,..."
+    )
+    max_parallel: int | None = option(
+        None, "run at most N tasks of --sweep at once (default: no limit)", _count, metavar="N"
+    )
+    log_dir: str | None = option(
+        None, "folder for the script and logs of your program (default: runs/PROGRAM)", local_path
+    )
+    name: str | None = option(None, "the job's name (default: that of the run's folder)")
+    site: Path | None = option(
+        None,
+        "the site's settings (default: slurm/site.sh here, else beside the package)",
+        local_file,
+    )
+    sbatch: Sequence[str] = option(
+        (),
+        "a further option, as --sbatch=--qos=high; may be repeated",
+        action="append",
+        metavar="OPTION",
+    )
+    qsub: Sequence[str] = option(
+        (), "a further option, as --qsub='-m e'; may be repeated", action="append", metavar="OPTION"
+    )
+    select: str = option("", "PBS: further resources of each node", metavar="NAME=VALUE:...")
+    dry_run: bool = option(False, "print the script and submit nothing")
+    follow: bool = option(False, "print the log until the job ends, and exit with its exit code")
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the command, and return the exit code: with --follow that of the job."""
+    own, training = split_at_dashes(sys.argv[1:] if arguments is None else arguments)
     try:
-        args, training = _parser().parse_args(argv[:cut]), argv[cut + 1 :]
+        args = ParserBeforeTraining("hpcai.submit", __doc__, SubmitOptions).parse(own)
         if not _is_program(training) and only_prints(training):
             parse(training)
             return 0
@@ -65,119 +123,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return getattr(error, "exit_code", 1)
 
 
-class _SubmitParser(Parser):
-    """A parser that tells the user to put training options after --."""
-
-    def suggest_option(self, argument: str) -> str:
-        """Return what an unknown argument may mean, to be appended to an error message."""
-        name = argument.removeprefix("--").partition("=")[0].replace("-", "_")
-        return (
-            " (options of hpcai.train go after --)"
-            if name in Options.__dataclass_fields__
-            else super().suggest_option(argument)
-        )
-
-
-def _launcher(text: str) -> str:
-    if not _LAUNCHER.is_valid(text):
-        raise argparse.ArgumentTypeError(
-            f"invalid choice: {text!r} (choose from {_LAUNCHER.expected})"
-        )
-    return text
-
-
-def _parser() -> argparse.ArgumentParser:
-    parser = _SubmitParser("hpcai.submit", __doc__)
-    count = integer_argument(1, MAX_COUNT)
-    parser.add_argument(
-        "--scheduler",
-        choices=SCHEDULERS,
-        help="the batch system (pbs if only qsub is on PATH, else slurm)",
-    )
-    parser.add_argument("--nodes", type=count, default=1, help="nodes (1)")
-    parser.add_argument("--ranks-per-node", type=count, default=1, help="ranks on each node (1)")
-    parser.add_argument(
-        "--time", default="1:00:00", help="walltime of one allocation, as sbatch takes it (1:00:00)"
-    )
-    parser.add_argument("--partition", "--queue", help="partition or queue")
-    parser.add_argument("--account", help="account")
-    parser.add_argument("--cpus-per-rank", type=count, help="cores for each rank")
-    parser.add_argument("--gpus-per-rank", type=count, help="GPUs for each rank")
-    parser.add_argument(
-        "--launcher",
-        type=_launcher,
-        default="auto",
-        help=f"how ranks are started: {_LAUNCHER.expected} (auto)",
-    )
-    lead = integer_argument(1, LONGEST_LEAD_S)
-    parser.add_argument(
-        "--signal-seconds",
-        type=lead,
-        default=120,
-        help="seconds before the end to write a checkpoint (120)",
-    )
-    parser.add_argument(
-        "--max-restarts",
-        type=integer_argument(0, MAX_COUNT),
-        default=100,
-        help="requeue no more often than this (100)",
-    )
-    parser.add_argument(
-        "--sweep",
-        action="append",
-        default=[],
-        metavar="OPTION=V,V,...",
-        help="an array job; may be repeated",
-    )
-    parser.add_argument(
-        "--max-parallel",
-        type=count,
-        metavar="N",
-        help="run at most N tasks of --sweep at once (no limit)",
-    )
-    parser.add_argument(
-        "--log-dir",
-        type=local_path,
-        help="folder for the script and logs of your program (runs/PROGRAM)",
-    )
-    parser.add_argument("--name", help="the job's name (that of the run's folder)")
-    parser.add_argument(
-        "--site",
-        type=lambda text: Path(local_path(text)),
-        help="the site's settings (slurm/site.sh here, else beside the package)",
-    )
-    parser.add_argument(
-        "--sbatch",
-        action="append",
-        default=[],
-        metavar="OPTION",
-        help="a further option, as --sbatch=--qos=high; repeatable",
-    )
-    parser.add_argument(
-        "--qsub",
-        action="append",
-        default=[],
-        metavar="OPTION",
-        help="a further option, as --qsub='-m e'; repeatable",
-    )
-    parser.add_argument(
-        "--select", default="", metavar="NAME=VALUE:...", help="PBS: further resources of each node"
-    )
-    parser.add_argument(
-        "--dry-run", action="store_true", help="print the script and submit nothing"
-    )
-    parser.add_argument(
-        "--follow",
-        action="store_true",
-        help="print the log until the job ends, and end with its exit code",
-    )
-    return parser
-
-
 class _Submission(NamedTuple):
-    """A checked job, its script's name without the suffix, the script, and what the user should
-    know.
-    """
+    """A checked job, its script's name without the suffix, the script, and notes for the user."""
 
     job: Job
     stem: str
@@ -190,7 +137,7 @@ def _is_program(words: Sequence[str]) -> bool:
     return bool(words) and (words[0] == "-m" or not words[0].startswith("-"))
 
 
-def _training(args: argparse.Namespace, training: list[str]) -> _Submission:
+def _training(args: SubmitOptions, training: list[str]) -> _Submission:
     if args.log_dir:
         raise UsageError(
             "--log-dir: expected a program after --, got options of hpcai.train; give --run-dir "
@@ -201,7 +148,8 @@ def _training(args: argparse.Namespace, training: list[str]) -> _Submission:
     base_options = read_options(training)
     checks.check_launcher(base_options, args.launcher)
     folder = Path(str(base_options.run_dir)).absolute()
-    job = _job(args, training, folder, base_options.elastic, [flags for flags, _ in runs if flags])
+    tasks = [flags for flags, _ in runs if flags]
+    job = _job(args, training, folder, base_options.elastic, tasks)
     job, notes = _with_gpus(job, ["-m", "hpcai.train"])
     if job.arguments != training:
         runs = sweep.runs(job.arguments, args.sweep)
@@ -212,7 +160,7 @@ def _training(args: argparse.Namespace, training: list[str]) -> _Submission:
     return _Submission(job, "train", script.train(job), [*notes, *estimates])
 
 
-def _program(args: argparse.Namespace, command: list[str]) -> _Submission:
+def _program(args: SubmitOptions, command: list[str]) -> _Submission:
     if command[0] == "hpcai":
         # run by the job's Python, which may be a staged copy or in a container
         command = ["-m", *command]
@@ -225,9 +173,8 @@ def _program(args: argparse.Namespace, command: list[str]) -> _Submission:
             "--resume auto is added; give only the options after --, and they are checked before "
             "the job is queued"
         )
-    job, gpu_notes = _with_gpus(
-        _job(args, command, folder, None, sweep.program_flags(args.sweep)), []
-    )
+    job = _job(args, command, folder, None, sweep.program_flags(args.sweep))
+    job, gpu_notes = _with_gpus(job, [])
     text = script.program(job)
     checks.check_program(folder, args.time, args.signal_seconds)
     return _Submission(job, "program", text, [*notes, *gpu_notes])
@@ -257,11 +204,11 @@ def _with_gpus(job: Job, program: Sequence[str]) -> tuple[Job, list[str]]:
     return job, notes
 
 
-def _submit(args: argparse.Namespace, words: list[str]) -> int:
+def _submit(args: SubmitOptions, words: list[str]) -> int:
     environment.check()
     environment.warn_unknown("hpcai.submit")
     seconds(args.time)
-    args.scheduler = args.scheduler or schedulers.detect()
+    args = dataclasses.replace(args, scheduler=args.scheduler or schedulers.detect())
     scheduler = SCHEDULERS[args.scheduler]
     _check_combination(args)
     if not args.dry_run:
@@ -280,40 +227,38 @@ def _submit(args: argparse.Namespace, words: list[str]) -> int:
     job = submission.job
     scheduler.trial(job, submission.text)
     folder = Path(str(job.folder))
-    with _written(folder / f"{submission.stem}{scheduler.suffix}", submission.text) as path:
+    with _writing_script(folder / f"{submission.stem}{scheduler.suffix}", submission.text) as path:
         number, address = scheduler.enqueue(path)
     for note in dict.fromkeys([*submission.notes, *scheduler.caveats(job)]):
         _say(note)
-    log = f"{args.scheduler}-{number}"
-    logs = [folder / f"{log}_{task}.log" for task in range(len(job.tasks))] or [
-        folder / f"{log}.log"
-    ]
-    task_count = f" ({counted(len(job.tasks), 'task')})" if job.tasks else ""
-    print(
-        f"job {number}{task_count}, log {logs[0] if len(logs) == 1 else folder / f'{log}_*.log'}",
-        flush=True,
-    )
+    stem = f"{args.scheduler}-{number}"
+    if job.tasks:
+        logs = [folder / f"{stem}_{task}.log" for task in range(len(job.tasks))]
+        task_count = f" ({counted(len(job.tasks), 'task')})"
+    else:
+        logs = [folder / f"{stem}.log"]
+        task_count = ""
+    log_pattern = logs[0] if len(logs) == 1 else folder / f"{stem}_*.log"
+    print(f"job {number}{task_count}, log {log_pattern}", flush=True)
     if not args.follow:
         return 0
     try:
         return scheduler.follow(number, logs, address)
     except KeyboardInterrupt:
-        _say(
-            f"no longer following; job {number} goes on "
-            f"({scheduler.how_to_cancel.format(job=number)})"
-        )
+        how_to_cancel = scheduler.how_to_cancel.format(job=number)
+        _say(f"no longer following; job {number} goes on ({how_to_cancel})")
         return 130
 
 
-def _check_combination(args: argparse.Namespace) -> None:
+def _check_combination(args: SubmitOptions) -> None:
     """Raise UsageError for options that need another option, or another scheduler."""
     for name, scheduler in SCHEDULERS.items():
-        for option in scheduler.options:
-            if name != args.scheduler and getattr(args, option):
-                own = SCHEDULERS[args.scheduler].command
+        for flag in scheduler.options:
+            if name != args.scheduler and getattr(args, flag):
+                command = SCHEDULERS[args.scheduler].command
                 raise UsageError(
-                    f"--{option}: expected --scheduler {name}, got {args.scheduler}; give --{own} "
-                    "instead"
+                    f"--{flag}: expected --scheduler {name}, got {args.scheduler}; "
+                    f"give --{command} instead"
                 )
     launchers.check_name(args.launcher, args.scheduler)
     if args.max_parallel and not args.sweep:
@@ -324,9 +269,7 @@ def _check_combination(args: argparse.Namespace) -> None:
 
 
 def _print(script: str) -> None:
-    """Print the script on stdout, in UTF-8 as in the file if the terminal's encoding lacks a
-    character.
-    """
+    """Print the script on stdout; in UTF-8 if the terminal's encoding lacks a character."""
     try:
         sys.stdout.write(script)
     except UnicodeEncodeError:
@@ -339,7 +282,7 @@ def _say(text: str) -> None:
 
 
 def _job(
-    args: argparse.Namespace,
+    args: SubmitOptions,
     words: list[str],
     folder: Path,
     elastic: str | None,
@@ -369,7 +312,7 @@ def _job(
         site=_site(args.site),
         arguments=words,
         tasks=tasks,
-        more=getattr(args, scheduler.command),
+        more=list(getattr(args, scheduler.command)),
         max_parallel=args.max_parallel,
         scheduler=args.scheduler,
         select=args.select,
@@ -379,8 +322,9 @@ def _job(
 
 
 def _site(requested: Path | None) -> str:
-    """Return the file of the site's settings: the requested file, else the first that exists, else
-    ./slurm/site.sh.
+    """Return the file of the site's settings.
+
+    That is the requested file, else the first candidate that exists, else ./slurm/site.sh.
 
     Raises: UsageError if the requested path is not a file.
     """
@@ -394,7 +338,7 @@ def _site(requested: Path | None) -> str:
 
 
 @contextlib.contextmanager
-def _written(path: Path, text: str) -> Iterator[Path]:
+def _writing_script(path: Path, text: str) -> Iterator[Path]:
     """Write the script atomically. If the scheduler refuses it, leave the folders as they were."""
     new_folders = [folder for folder in path.parents if not folder.exists()]
     earlier = path.read_bytes() if path.is_file() else None

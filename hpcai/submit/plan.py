@@ -5,48 +5,50 @@ job.sh passes what only the host's commands can tell, and evaluates the bash tha
 
 from __future__ import annotations
 
-import argparse
 import os
 import shlex
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 
+from hpcai.core.arguments import Parser, split_at_dashes
+from hpcai.core.options import option
 from hpcai.core.text import one_line
 from hpcai.errors import HpcaiError
 from hpcai.submit import allocation, gpus, launchers
 
-FACTS = {
-    "scheduler": "slurm or pbs",
-    "launcher": "the launcher's name, or auto",
-    "launcher-options": "further options of the launcher",
-    "elastic": "as the option of training",
-    "library": "the MPI library's version text",
-    "srun": "the path of srun, if there is one",
-    "mpirun": "the path of mpirun",
-    "mpiexec": "the path of mpiexec",
-    "plugins": "Slurm: the output of srun --mpi=list",
-    "mpi-default": "Slurm: the line of MpiDefault in its configuration",
-    "tasks": "PBS: the number of ranks on each node",
-    "select": "PBS: the job's select statement",
-}
+
+@dataclass(frozen=True, kw_only=True)
+class HostFacts:
+    """What job.sh has found out, as the options of this command."""
+
+    scheduler: str = option("", "slurm or pbs")
+    launcher: str = option("", "the launcher's name, or auto")
+    launcher_options: str = option("", "further options of the launcher")
+    elastic: str = option("", "as the option of training")
+    library: str = option("", "the MPI library's version text")
+    srun: str = option("", "the path of srun, if there is one")
+    mpirun: str = option("", "the path of mpirun")
+    mpiexec: str = option("", "the path of mpiexec")
+    plugins: str = option("", "Slurm: the output of srun --mpi=list")
+    mpi_default: str = option("", "Slurm: the line of MpiDefault in its configuration")
+    tasks: str = option("", "PBS: the number of ranks on each node")
+    select: str = option("", "PBS: the job's select statement")
 
 
 def main(arguments: Sequence[str]) -> None:
     """Print assignments of launcher, launch, device and nodes, or a call of `refuse`."""
-    parser = argparse.ArgumentParser("hpcai.submit.plan", description=__doc__)
-    for name, meaning in FACTS.items():
-        parser.add_argument(f"--{name}", default="", help=meaning)
-    cut = arguments.index("--") if "--" in arguments else len(arguments)
-    args = parser.parse_args(arguments[:cut])
+    own, command = split_at_dashes(arguments)
+    args = Parser("hpcai.submit.plan", __doc__, HostFacts).parse(own)
     try:
-        lines = list(statements(args, arguments[cut + 1 :], os.environ, allocation.processors()))
+        lines = list(statements(args, command, os.environ, allocation.processors()))
     except HpcaiError as error:
         lines = [f"refuse {error.exit_code} {shlex.quote(one_line(error))}"]
     sys.stdout.buffer.write(os.fsencode("\n".join(lines) + "\n"))
 
 
 def statements(
-    args: argparse.Namespace,
+    args: HostFacts,
     command: Sequence[str],
     variables: Mapping[str, str],
     seen: allocation.Processors,
@@ -85,7 +87,7 @@ def statements(
         yield f"say {shlex.quote(note)}"
 
 
-def _choose(args: argparse.Namespace, variables: Mapping[str, str]) -> str:
+def _choose(args: HostFacts, variables: Mapping[str, str]) -> str:
     if args.scheduler == "pbs":
         return "pals" if launchers.is_pals(args.library, args.mpiexec) else "mpirun"
     if not args.srun:

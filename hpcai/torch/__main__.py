@@ -1,4 +1,4 @@
-"""`hpcai torch`: runs a PyTorch program over MPI, unchanged. It replaces torchrun and Gloo.
+"""`hpcai torch`: run a PyTorch program over MPI, unchanged. It replaces torchrun and Gloo.
 
 mpirun -n 4 hpcai torch train.py --epochs 3
 mpirun -n 4 hpcai torch --compress int8 -m package.train
@@ -14,12 +14,14 @@ import os
 import sys
 import time
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 from hpcai.comm import job, votes
 from hpcai.comm.command import run_command
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch.launcher import launch
-from hpcai.core.arguments import Parser, argument, integer
+from hpcai.core.arguments import Parser, integer
+from hpcai.core.options import option, positional
 from hpcai.core.text import one_line
 from hpcai.errors import HpcaiError, LaunchError, UsageError
 from hpcai.torch import (
@@ -37,7 +39,7 @@ from hpcai.torch.compressed import by_name
 from hpcai.torch.program import UserProgram
 
 NAME = "hpcai.torch"
-MOST_THREADS = 4096
+MAX_THREADS = 4096
 TORCHRUN_OPTIONS = ("--nproc", "--nnodes", "--standalone", "--rdzv", "--master", "--node-rank")
 UNUSED_HOOK = (
     "warning: --compress and --symmetric had no effect: the program made no "
@@ -45,8 +47,50 @@ UNUSED_HOOK = (
 )
 
 
+@dataclass(frozen=True, kw_only=True)
+class TorchOptions:
+    """The options of hpcai.torch."""
+
+    is_module: bool = option(False, "the program is a module, as for python -m", flags=["-m"])
+    compress: str | None = option(
+        None,
+        "compress the gradients of every DDP model: bf16, int8, topk:0.01, powersgd:4 ...",
+        metavar="NAME",
+    )
+    symmetric: bool = option(
+        False, "keep the gradients of every DDP model in memory that a node's ranks share"
+    )
+    threads: int | None = option(
+        None,
+        "threads of each rank (default: OMP_NUM_THREADS, or the rank's cores)",
+        integer(1, MAX_THREADS),
+        metavar="N",
+    )
+    pass_local_rank: bool = option(
+        False, "pass --local_rank=N to the program, as torch.distributed.launch did"
+    )
+    cuda_as_cpu: bool = option(False, 'run a program that names "cuda" and "nccl" on CPUs')
+    backend: str = option(
+        "hpcai", "gloo runs the program over Gloo, to compare with", choices=("hpcai", "gloo")
+    )
+    compare: str | None = option(
+        None,
+        "run no program; time all-reduces and a DDP step over both backends",
+        choices=("gloo",),
+    )
+    words: Sequence[str] = positional(argparse.SUPPRESS, nargs=argparse.REMAINDER)
+
+    @property
+    def program(self) -> UserProgram | None:
+        """The program to run, with its arguments; None with --compare."""
+        words = list(self.words)
+        if words[:1] == ["--"]:
+            del words[0]
+        return UserProgram(words[0], self.is_module, words[1:]) if words else None
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command with these arguments (default: the command line's), and return the exit code.
+    """Run the command, and return the exit code.
 
     The program's own exceptions and exits pass through.
     """
@@ -68,9 +112,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _prepare(world, options)
     except HpcaiError as error:
         return run_command(NAME, functools.partial(_raise, error))
-    if options.compare:
+    if options.program is None:
         return run_command(NAME, lambda: compare.run(world))
-    _run(world, options)
+    _run(world, options.program, options)
     return 0
 
 
@@ -78,61 +122,13 @@ def _raise(error: HpcaiError) -> None:
     raise error
 
 
-def _parse(arguments: Sequence[str]) -> argparse.Namespace:
-    """Return the options, with the program as `program`. With --help, rank 0 prints the help.
-
-    Raises: UsageError.
-    """
-    parser = Parser(NAME, __doc__)
+def _parse(arguments: Sequence[str]) -> TorchOptions:
+    """Return the options. With --help, rank 0 prints the help. Raises: UsageError."""
+    parser = Parser(NAME, __doc__, TorchOptions)
     parser.usage = f"{parser.prog} [OPTIONS] (PROGRAM.py | -m MODULE) [ARGUMENTS]"
-    add = parser.add_argument
-    add(
-        "-m",
-        dest="is_module",
-        action="store_true",
-        help="the program is a module, as for python -m",
-    )
-    add(
-        "--compress",
-        metavar="NAME",
-        help="compress the gradients of every DDP model: bf16, int8, topk:0.01, powersgd:4 ...",
-    )
-    add(
-        "--symmetric",
-        action="store_true",
-        help="keep the gradients of every DDP model in memory that a node's ranks share",
-    )
-    add(
-        "--threads",
-        type=argument(integer(1, MOST_THREADS)),
-        metavar="N",
-        help="default: OMP_NUM_THREADS, or the rank's cores",
-    )
-    add(
-        "--pass-local-rank",
-        action="store_true",
-        help="pass --local_rank=N to the program, as torch.distributed.launch did",
-    )
-    add(
-        "--cuda-as-cpu",
-        action="store_true",
-        help='run a program that names "cuda" and "nccl" on CPUs',
-    )
-    add(
-        "--backend",
-        choices=("hpcai", "gloo"),
-        default="hpcai",
-        help="gloo runs the program over Gloo, to compare with",
-    )
-    add(
-        "--compare",
-        choices=("gloo",),
-        help="run no program; time all-reduces and a DDP step over both backends",
-    )
-    add("words", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
     if launch().rank:
         parser.print_help = lambda file=None: None  # type: ignore[method-assign]
-    options, unknown = parser.parse_known_args(arguments)
+    parsed, unknown = parser.parse_known_args(arguments)
     if unknown and unknown[0].replace("_", "-").startswith(TORCHRUN_OPTIONS):
         parser.error(
             f"{unknown[0]} is an option of torchrun: omit it, and give the number of ranks to "
@@ -140,12 +136,11 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
         )
     if unknown:
         parser.error(f"unrecognized argument: {unknown[0]}{parser.suggest_option(unknown[0])}")
-    words = options.words[options.words[:1] == ["--"] :]
-    if bool(words) == bool(options.compare):
+    options = parser.to_options(parsed)
+    if bool(options.program) == bool(options.compare):
         parser.error("expected either a program or --compare gloo")
     if (options.compress or options.symmetric) and (options.compare or options.backend != "hpcai"):
         parser.error("--compress and --symmetric need a program that runs over hpcai")
-    options.program = UserProgram(words[0], options.is_module, words[1:]) if words else None
     return options
 
 
@@ -158,7 +153,7 @@ def _refuse_torchrun() -> None:
         )
 
 
-def _prepare(world: Communicator, options: argparse.Namespace) -> None:
+def _prepare(world: Communicator, options: TorchOptions) -> None:
     """Check the options, and set the variables and the threads. Collective.
 
     Raises: HpcaiError, on all ranks.
@@ -181,26 +176,24 @@ def _prepare(world: Communicator, options: argparse.Namespace) -> None:
             backends.say(f"warning: {warning}")
 
 
-def _run(world: Communicator, options: argparse.Namespace) -> None:
+def _run(world: Communicator, user_program: UserProgram, options: TorchOptions) -> None:
     """Replace the backends, and run the program."""
     say = backends.say if world.rank == 0 else lambda text: None
-    user_program: UserProgram = options.program
     backends.replace_all(options.backend, nccl_too=options.cuda_as_cpu)
     if options.cuda_as_cpu:
         cuda_as_cpu.install(world.split_by_node().size)
         say("tensors and models that the program puts on a GPU stay on the CPU")
     program.print_lines_at_once()
     program.warn_if_ranks_train_alone(world)
-    option = user_program.local_rank_option()
+    flag = user_program.local_rank_option()
     if options.pass_local_rank:
-        option = option or "--local_rank"
-        user_program = user_program._replace(
-            arguments=[f"{option}={os.environ['LOCAL_RANK']}", *user_program.arguments]
-        )
-    elif option:
-        program.pass_local_rank_to_parsers(option)
-    if option:
-        say(f"each rank's program gets {option}, as from torch.distributed.launch")
+        flag = flag or "--local_rank"
+        arguments = [f"{flag}={os.environ['LOCAL_RANK']}", *user_program.arguments]
+        user_program = user_program._replace(arguments=arguments)
+    elif flag:
+        program.pass_local_rank_to_parsers(flag)
+    if flag:
+        say(f"each rank's program gets {flag}, as from torch.distributed.launch")
     if options.compress or options.symmetric:
         has_hooked = program.hook_every_model(options.compress or "none", options.symmetric)
         atexit.register(lambda: has_hooked() or say(UNUSED_HOOK))
@@ -214,8 +207,8 @@ def _run(world: Communicator, options: argparse.Namespace) -> None:
         user_program.run()
     if not backends.has_made_group():
         say(
-            "warning: hpcai carried nothing: the ranks made no process group, and processes that "
-            "they start use Gloo"
+            "warning: the program never used the hpcai backend: the ranks made no process group, "
+            "and processes that they start use Gloo"
         )
 
 

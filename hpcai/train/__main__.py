@@ -15,9 +15,7 @@ from hpcai.train.options import parser
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command with these arguments (default: those of the command line); return the exit
-    code.
-    """
+    """Run the command, and return the exit code."""
     return run_main("hpcai.train", arguments, _train, parser.parse, parser.only_prints)
 
 
@@ -33,13 +31,12 @@ def _train(comm: Communicator, arguments: Sequence[str]) -> None:
 
             fit(options, comm)
     except DataError as error:
-        problems, advises, more = str(error).rpartition(ADVICE)
-        if advises:
-            launcher = f"mpirun -n {comm.size} " * (comm.size > 1)
-            error.args = (
-                f"{problems}This command reads the table: {launcher}{as_typed('hpcai.train')} "
-                f"{shlex.join(arguments)} {more}",
-            )
+        # An error about a table may end with the options that would read it.
+        problems, has_advice, advised_options = str(error).rpartition(ADVICE)
+        if has_advice:
+            launcher = f"mpirun -n {comm.size} " if comm.size > 1 else ""
+            command = f"{launcher}{as_typed('hpcai.train')} {shlex.join(arguments)}"
+            error.args = (f"{problems}This command reads the table: {command} {advised_options}",)
         raise
 
 

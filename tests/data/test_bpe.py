@@ -39,9 +39,8 @@ def random_text(seed, length):
 
 
 def train_on(comm, *arguments):
-    parser = Parser("hpcai.data tokenizer", None)
-    bpe.add_arguments(parser)
-    bpe.run(parser.parse_args([*map(str, arguments)]), comm)
+    parser = Parser("hpcai.data tokenizer", None, bpe.TokenizerOptions)
+    bpe.run(parser.parse([*map(str, arguments)]), comm)
 
 
 def train(ranks, output, *arguments):

@@ -265,7 +265,7 @@ def test_wrong_options_are_refused_in_one_line(capsys, case):
 
 def test_options_of_training_are_refused_in_one_line(capsys, monkeypatch):
     monkeypatch.setattr(doctor, "report", lambda comm: 0)
-    chosen = argparse.Namespace(compress=True, strategy=False)
+    chosen = doctor.DoctorOptions(compress=True)
     threads.run(1, lambda comm: doctor.predict(comm, ["--batch", "-3"], chosen))
     assert capsys.readouterr().err.count("\n") == 1
 

@@ -1,7 +1,10 @@
 """An empty value, as from a shell variable that is not set, switches no check of a registry off."""
 
+import dataclasses
+
 import pytest
 
+from hpcai.core.options import declaration_of, flag
 from hpcai.errors import UsageError
 from hpcai.registry import changes, commands, verifying
 from hpcai.registry.__main__ import COLLECTIVE_COMMANDS
@@ -9,22 +12,32 @@ from hpcai.registry.folder import Registry
 from tests.registry.checkpoints import checkpoint
 
 COMMANDS = commands.ROOT_COMMANDS | COLLECTIVE_COMMANDS
+
+
+def spellings(command):
+    """Return the names of a command's positional arguments, and the flags of its options."""
+    return [
+        field.name if declaration_of(field).is_positional else flag(field.name)
+        for field in dataclasses.fields(COMMANDS[command].options)
+    ]
+
+
 VALUES = [
     (name, option)
-    for name, row in COMMANDS.items()
-    for option in (*row.options, "--identity")
-    if option != "--json"
+    for name in COMMANDS
+    for option in spellings(name)
+    if option not in ("--json", "--folder")
 ]
 HARMLESS = [("list", "name"), ("reproduce", "--run-dir")]
 
 
 def parse(*words):
-    return commands.parser(COMMANDS, "").parse_args(["--folder", "models", *words])
+    return commands.parser(COMMANDS, "").parse_command(["--folder", "models", *words])
 
 
 @pytest.mark.parametrize("name, option", VALUES)
 def test_an_empty_value_is_refused(name, option):
-    positionals = [other for other in COMMANDS[name].options if not other.startswith("--")]
+    positionals = [other for other in spellings(name) if not other.startswith("--")]
     words = [name, *("" if other == option else "verify" for other in positionals)]
     if option.startswith("--"):
         words += [option, ""]

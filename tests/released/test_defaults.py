@@ -2,10 +2,11 @@
 
 import ast
 import importlib
-import inspect
 from pathlib import Path
 
 import pytest
+
+from tests.released import reference
 
 DEFAULTS = Path(__file__).with_name("defaults.txt")
 """Functions and types of the reference, each with the defaults on which programs rely."""
@@ -21,7 +22,7 @@ def test_defaults_of_released_functions_stay(line):
     except ModuleNotFoundError:  # a method
         module, _, owner = module.rpartition(".")
         one = getattr(getattr(importlib.import_module(module), owner), attribute)
-    taken = inspect.signature(one).parameters
+    taken = reference.signature(one).parameters
     for argument, value in (each.split("=") for each in wanted):
         default = taken[argument].default
         assert (type(default), default) == (

@@ -231,7 +231,7 @@ def test_settings_that_would_weaken_a_policy_are_refused(site):
         access.of_settings(Settings(policy="policy.json", audit="audit", key_file="keys"))
 
 
-@pytest.mark.parametrize("name", Settings._fields[1:])
+@pytest.mark.parametrize("name", list(vars(Settings()))[1:])
 def test_an_empty_value_switches_no_check_off(name):
     arguments = ["run", flag := f"--{name.replace('_', '-')}", ""]
     if name in ("registry", "model", "mesh", "quantize", "ssl_keyfile_password"):

@@ -1,6 +1,5 @@
 """The launcher, the binding and the device that a job chooses, on nodes like those of real sites."""
 
-import argparse
 import shlex
 
 import pytest
@@ -44,14 +43,13 @@ def test_a_plugin_is_named_only_if_the_default_is_wrong(
 
 def planned(seen, variables=(), command=(), **facts):
     """Return what the plan assigns or says, as text."""
-    given = dict.fromkeys((name.replace("-", "_") for name in plan.FACTS), "")
-    given |= {
+    given = {
         "scheduler": "slurm",
         "launcher": "srun-pmix",
         "elastic": "never",
         "library": MPICH,
     } | facts
-    lines = plan.statements(argparse.Namespace(**given), command, dict(variables), seen)
+    lines = plan.statements(plan.HostFacts(**given), command, dict(variables), seen)
     return dict(line.replace("say ", "say=", 1).partition("=")[::2] for line in lines)
 
 

@@ -8,11 +8,11 @@ pre-tokenizer, on any number of ranks.
 
 from __future__ import annotations
 
-import argparse
 import json
 import re
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -21,9 +21,10 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm.communicator import Communicator
-from hpcai.core.arguments import integer_argument, local_path, require_file
+from hpcai.core.arguments import integer, local_path, require_file
 from hpcai.core.files import replacing
 from hpcai.core.memory import available
+from hpcai.core.options import option, positional
 from hpcai.core.text import counted, short_repr
 from hpcai.core.xp import Array
 from hpcai.data.loading.ranks import CommunicatorRanks
@@ -52,53 +53,36 @@ ALPHABET = [*map(chr, _PRINTABLE), *map(chr, range(256, 512 - len(_PRINTABLE)))]
 """The characters by which GPT-2 writes the bytes `_BYTES`, in the order of their tokens."""
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments of the command."""
-    add = parser.add_argument
-    add(
-        "texts",
+@dataclass(frozen=True, kw_only=True)
+class TokenizerOptions:
+    """The options of `hpcai data tokenizer`."""
+
+    texts: Sequence[str] = positional(
+        "files in UTF-8, also gz, bz2, xz or zip; folders of them; or a source with texts, as for "
+        "shard",
+        local_path,
         nargs="+",
-        type=local_path,
         metavar="TEXT",
-        help=(
-            "files in UTF-8, also gz, bz2, xz or zip; folders of them; or a source with texts, as "
-            "for shard"
-        ),
     )
-    add("--columns", metavar="NAME", help="a source's column of texts (default: its only one)")
-    add(
-        "--output",
-        type=local_path,
-        default=FILE,
-        metavar="FILE",
-        help="the file to write (default: %(default)s)",
+    columns: str | None = option(
+        None, "a source's column of texts (default: its only one)", metavar="NAME"
     )
-    add(
-        "--vocab-size",
-        type=integer_argument(256, MAX_VOCABULARY),
-        default=32_000,
+    output: str = option(FILE, "the file to write", local_path, metavar="FILE")
+    vocab_size: int = option(
+        32_000,
+        "the number of tokens, with the 256 bytes and the special tokens",
+        integer(256, MAX_VOCABULARY),
         metavar="N",
-        help=(
-            "the number of tokens, with the 256 bytes and the special tokens (default: %(default)s)"
-        ),
     )
-    add(
-        "--min-frequency",
-        type=integer_argument(1, 2**53),
-        default=1,
-        metavar="N",
-        help="merge only pairs that occur at least N times (default: %(default)s)",
+    min_frequency: int = option(
+        1, "merge only pairs that occur at least N times", integer(min=1), metavar="N"
     )
-    add(
-        "--special-token",
-        action="append",
-        default=[],
-        metavar="TOKEN",
-        help="a token such as '<|endoftext|>'; may be repeated",
+    special_token: Sequence[str] = option(
+        (), "a token such as '<|endoftext|>'; may be repeated", action="append", metavar="TOKEN"
     )
 
 
-def run(arguments: argparse.Namespace, comm: Communicator) -> None:
+def run(arguments: TokenizerOptions, comm: Communicator) -> None:
     """Train the tokenizer and write its file. Collective.
 
     Raises: UsageError, DataError, OSError, on all ranks.
@@ -153,7 +137,7 @@ def _check_special_tokens(special: Sequence[str], vocab_size: int) -> None:
         )
 
 
-def _checked_listing(arguments: argparse.Namespace, output: Path) -> corpus.Corpus:
+def _checked_listing(arguments: TokenizerOptions, output: Path) -> corpus.Corpus:
     require_file(output)
     if output.exists() and not output.is_file():
         raise UsageError(f"--output: expected a regular file, got {output}")

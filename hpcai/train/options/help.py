@@ -1,6 +1,4 @@
-"""The flags of `hpcai train` and their two help pages: --help for the common options, --help-all
-for all options by group.
-"""
+"""The flags of `hpcai train`, and their pages: --help for common options, --help-all for all."""
 
 from __future__ import annotations
 
@@ -8,21 +6,26 @@ import argparse
 import dataclasses
 import textwrap
 from collections.abc import Mapping
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeVar
 
 from hpcai.core.arguments import Parser, Reader, usage_error
+from hpcai.core.options import declaration_of, flag
 from hpcai.nn.table import MODELS
 from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.train.options import readers
-from hpcai.train.options.options import GROUPS, RENAMED, Options, flag
+from hpcai.train.options.options import GROUPS, RENAMED, Options
 
-DESCRIPTION = """Train a model on all ranks that the launcher started; by default synchronously and data-parallel:
+T = TypeVar("T")
+
+DESCRIPTION = """\
+Train a model on all ranks that the launcher started; by default synchronously and data-parallel:
 
   mpirun -n 4 hpcai train --data fashion-mnist --model cnn --epochs 5"""
 
 SOURCES_OF_VALUES = """\
-Every option can also be set in a YAML file (--config FILE) or in a variable HPCAI_OPTION (HPCAI_LR=0.1, HPCAI_DATA_DIR).
-Flags win over variables, and variables over files. $HPCAI_DATA is a data set, like --data, or a folder, like HPCAI_DATA_DIR."""
+Every option can also be set in a YAML file (--config FILE) or in a variable HPCAI_OPTION
+(HPCAI_LR=0.1, HPCAI_DATA_DIR). Flags win over variables, and variables over files. $HPCAI_DATA is a
+data set, like --data, or a folder, like HPCAI_DATA_DIR."""
 
 COMMON = {
     "what to train": {
@@ -79,7 +82,18 @@ class _PrintAll(argparse.Action):
         parser.exit()
 
 
-class Flags(Parser):
+class ParserBeforeTraining(Parser[T]):
+    """The parser of a command that takes the options of hpcai.train after a --."""
+
+    def suggest_option(self, argument: str) -> str:
+        """Return the end of an error message that says what an unknown option may mean."""
+        name = argument.removeprefix("--").partition("=")[0].replace("-", "_")
+        if name in Options.__dataclass_fields__:
+            return " (options of hpcai.train go after --)"
+        return super().suggest_option(argument)
+
+
+class Flags(Parser[Options]):
     """The parser of all flags.
 
     It leaves values as text, so that readers read the values of every source in the same way.
@@ -113,7 +127,8 @@ class Flags(Parser):
         self.add_encrypt()
         groups = {name: self.add_argument_group(name, about) for name, about in GROUPS.items()}
         for field in dataclasses.fields(Options):
-            _add_option(groups[field.metadata["group"]], field, readers_by_name[field.name])
+            group = groups[str(declaration_of(field).group)]
+            _add_option(group, field, readers_by_name[field.name])
         for old in RENAMED:
             self.add_argument(
                 flag(old), dest=old, default=argparse.SUPPRESS, help=argparse.SUPPRESS
@@ -129,11 +144,8 @@ class Flags(Parser):
         for heading, summaries in COMMON.items():
             lines += ["", f"{heading}:"]
             lines += [self._describe(name, summary) for name, summary in summaries.items()]
-        lines += [
-            "",
-            f"{self.prog} --help-all lists all {len(dataclasses.fields(Options))} options, by "
-            "group.",
-        ]
+        count = len(dataclasses.fields(Options))
+        lines += ["", f"{self.prog} --help-all lists all {count} options, by group."]
         return "\n".join(lines) + "\n"
 
     def _describe(self, name: str, summary: str) -> str:
@@ -149,7 +161,7 @@ class Flags(Parser):
 
 def _add_option(group: Any, field: dataclasses.Field[Any], reader: Reader) -> None:
     name = value_name(field, reader)
-    text = field.metadata["help"] + help_suffix(reader, field.default, name)
+    text = declaration_of(field).help + help_suffix(reader, field.default, name)
     switch = {"nargs": argparse.OPTIONAL, "const": "true"} if reader is readers.boolean else {}
     group.add_argument(
         flag(field.name),
@@ -162,11 +174,9 @@ def _add_option(group: Any, field: dataclasses.Field[Any], reader: Reader) -> No
 
 
 def value_name(field: dataclasses.Field[Any], reader: Reader) -> str:
-    """Return the name of an option's value, such as RATE: the declared name, else the choices, else
-    N for an integer.
-    """
-    if field.metadata["value"]:
-        return str(field.metadata["value"])
+    """Return the name of an option's value: the declared one, else the choices, else N."""
+    if metavar := declaration_of(field).metavar:
+        return metavar
     if reader is readers.boolean:
         return "true|false"
     return "|".join(_choices(reader)) or "N"

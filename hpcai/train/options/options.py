@@ -1,11 +1,11 @@
 """The options of training: one frozen dataclass.
 
-Each field declares its default, its help text and its reader.
+Each field declares its default, its help text and its reader, as core/options.py shows. A field
+without a reader gets one for its type.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -13,6 +13,8 @@ from typing import Any, Literal
 from hpcai.comm.algorithms.table import ALGORITHMS
 from hpcai.core import environment
 from hpcai.core.choices import defaults, taking
+from hpcai.core.options import flag as flag
+from hpcai.core.options import option
 from hpcai.data.augment import AUGMENTATIONS
 from hpcai.data.options import SMALL_TABLE_ROWS
 from hpcai.data.sources import SOURCES, kinds, names_with_form, names_with_option
@@ -23,7 +25,6 @@ from hpcai.reduce.robust import RULES
 from hpcai.strategies import named as strategies
 from hpcai.train.options.readers import (
     MAX_F32,
-    Reader,
     address,
     augmentations,
     cell_values,
@@ -48,28 +49,9 @@ from hpcai.train.options.readers import (
 )
 
 
-def option(
-    group: str, default: Any, text: str, reader: Reader | None = None, value: str | None = None
-) -> Any:
-    """Declare a field with its group in --help-all and its help text.
-
-    reader: needed if the type alone does not give the bounds or form.
-    value: the name of the value in the help, as in --lr RATE. Default: the choices, or N for an
-    integer.
-    """
-    return dataclasses.field(
-        default=default, metadata={"help": text, "reader": reader, "group": group, "value": value}
-    )
-
-
 def _models(name: str) -> str:
     """List the models that have an option, for its help text."""
     return ", ".join(taking(MODELS, name))
-
-
-def flag(name: str) -> str:
-    """Return the command-line flag of an option, such as --data-dir for data_dir."""
-    return f"--{name.replace('_', '-')}"
 
 
 GROUPS = {
@@ -78,7 +60,7 @@ GROUPS = {
     "lora": "fine-tune small adapters instead of all parameters",
     "optimizer": "the optimizer and its learning rate",
     "pruning": "train a sparse model",
-    "quantisation": "train a model for 8-bit or 4-bit inference",
+    "quantization": "train a model for 8-bit or 4-bit inference",
     "privacy": "train with differential privacy",
     "length": "how long a run trains",
     "parallelism": "how ranks divide the model and the batch",
@@ -112,10 +94,7 @@ RENAMED = {
     "algorithm": "allreduce_algorithm",
     "compress_warmup": "compress_warmup_steps",
 }
-"""Earlier name of an option -> today's name.
-
-Earlier names still work, and print today's name on stderr.
-"""
+"""The present name for each old name of an option. Old names work, and print a notice."""
 
 OWN_LR = 1e-3
 """The default learning rate of a user's own optimizer."""
@@ -143,27 +122,27 @@ FINE_TUNING: dict[str, Any] = {
     "micro_batches": 1,
     "epochs": 3,
 }
+"""The defaults for fine-tuning a language model, from which planning/fine_tuning.py begins."""
+
 LORA_LR = 4e-4
-"""The defaults for fine-tuning a language model, from which planning/fine_tuning.py begins, and the
-learning rate of adapters.
-"""
+"""The default learning rate of adapters."""
 
 _DILOCO = strategies.STRATEGIES["diloco:H"].options
 
-_data = functools.partial(option, "data")
-_model = functools.partial(option, "model")
-_lora = functools.partial(option, "lora")
-_optimizer = functools.partial(option, "optimizer")
-_pruning = functools.partial(option, "pruning")
-_quantisation = functools.partial(option, "quantisation")
-_privacy = functools.partial(option, "privacy")
-_length = functools.partial(option, "length")
-_parallelism = functools.partial(option, "parallelism")
-_strategy = functools.partial(option, "strategy")
-_compression = functools.partial(option, "compression")
-_output = functools.partial(option, "output")
-_checkpoints = functools.partial(option, "checkpoints")
-_failures = functools.partial(option, "failures")
+_data = functools.partial(option, group="data")
+_model = functools.partial(option, group="model")
+_lora = functools.partial(option, group="lora")
+_optimizer = functools.partial(option, group="optimizer")
+_pruning = functools.partial(option, group="pruning")
+_quantization = functools.partial(option, group="quantization")
+_privacy = functools.partial(option, group="privacy")
+_length = functools.partial(option, group="length")
+_parallelism = functools.partial(option, group="parallelism")
+_strategy = functools.partial(option, group="strategy")
+_compression = functools.partial(option, group="compression")
+_output = functools.partial(option, group="output")
+_checkpoints = functools.partial(option, group="checkpoints")
+_failures = functools.partial(option, group="failures")
 
 
 @dataclass(frozen=True)
@@ -175,35 +154,35 @@ class Options:
         "digits",
         f"the data set: {', '.join(SOURCES)}, or package.module:function that returns a data set; "
         "a file's suffix may stand for its kind",
-        value="NAME|PATH",
+        metavar="NAME|PATH",
     )
     data_dir: str | None = _data(
         None,
         "folder that holds data files (default: $HPCAI_DATA if it is a folder, else "
         "/usr/share/datasets)",
         path,
-        value="FOLDER",
+        metavar="FOLDER",
     )
     label_column: str | None = _data(
         None,
         "tables: the column to predict, or several regression targets as A,B,...",
-        value="NAME",
+        metavar="NAME",
     )
     columns: tuple[tuple[str, str], ...] = _data(
         (),
         "tables: how to read columns, as in zip=category,when=date,id=ignore (default: guessed "
         "from the cells)",
         column_kinds,
-        value="NAME=KIND,...",
+        metavar="NAME=KIND,...",
     )
     ignore_columns: tuple[str, ...] = _data(
-        (), "tables: columns to ignore, as A,B,...", column_names, value="NAME,..."
+        (), "tables: columns to ignore, as A,B,...", column_names, metavar="NAME,..."
     )
     categorical_columns: tuple[str, ...] = _data(
         (),
         "tables: columns to treat as categories and encode one-hot, as A,B,...",
         column_names,
-        value="NAME,...",
+        metavar="NAME,...",
     )
     impute: Literal["mean"] | None = _data(
         None,
@@ -215,15 +194,15 @@ class Options:
         "tables: cells that stand for a missing value besides empty ones, NA, ? and the like, as "
         "in --missing-values=-200,-; with '' texts such as NA are names",
         cell_values,
-        value="CELL,...",
+        metavar="CELL,...",
     )
     decimal: Literal[".", ","] | None = _data(
-        None, "tables: the decimal mark (default: guessed from the cells)", value="MARK"
+        None, "tables: the decimal mark (default: guessed from the cells)", metavar="MARK"
     )
     encoding: str | None = _data(
         None,
         "tables: the character encoding of a text (default: UTF-8, else Windows-1252)",
-        value="NAME",
+        metavar="NAME",
     )
     no_header: bool = _data(
         False, "tables: the first row is data; the columns are called column1, column2 and so on"
@@ -231,15 +210,15 @@ class Options:
     group_column: str | None = _data(
         None,
         "tables: keep the rows of each group, such as a patient, on one side of the split",
-        value="NAME",
+        metavar="NAME",
     )
     time_column: str | None = _data(
         None,
         "tables: test and validate on the latest rows by this column of dates or numbers",
-        value="NAME",
+        metavar="NAME",
     )
     weight_column: str | None = _data(
-        None, "tables: the column with each row's weight in the training loss", value="NAME"
+        None, "tables: the column with each row's weight in the training loss", metavar="NAME"
     )
     auto_options: tuple[str, ...] | None = _data(
         None,
@@ -247,7 +226,7 @@ class Options:
         f"of {', '.join(SMALL_TABLE)} for a table of at most {SMALL_TABLE_ROWS:,} rows, and of "
         f"{', '.join(FINE_TUNING)} for fine-tuning a language model)",
         names,
-        value="OPTION,...",
+        metavar="OPTION,...",
     )
     task: Literal["classification", "regression"] | None = _data(
         None,
@@ -265,14 +244,14 @@ class Options:
         "text: train on tokens instead of bytes; a tokenizer.json, or a folder that has one and "
         "perhaps a chat_template.jinja (default: the tokenizer of --weights, if any)",
         path,
-        value="PATH",
+        metavar="PATH",
     )
     validation: float | None = _data(
         None,
         "fraction of the training samples to hold out for validation: the same fraction of each "
         "class, or the end of a text",
         number(above=0, below=1),
-        value="FRACTION",
+        metavar="FRACTION",
     )
     augment: tuple[str, ...] = _data(
         (),
@@ -281,13 +260,13 @@ class Options:
             f"{name.partition(':')[0]}: {row.about}" for name, row in AUGMENTATIONS.items()
         ),
         augmentations,
-        value="NAME,...",
+        metavar="NAME,...",
     )
     data_memory: str | None = _data(
         None,
         "data-files, token-files: the memory that each rank may use for samples, as in 2GB "
         "(default: its share of half of its node's free memory)",
-        value="SIZE",
+        metavar="SIZE",
     )
     skip_broken: bool = _data(
         False,
@@ -306,7 +285,7 @@ class Options:
         "the data set as its argument (default: gpt for text, logistic for "
         f"{' or '.join(kinds(names_with_form('sparse')))}, else mlp)",
         choice_or_own(*MODELS),
-        value="NAME",
+        metavar="NAME",
     )
     weights: str | None = _model(
         None,
@@ -314,39 +293,39 @@ class Options:
         "transformers or model on the hub, as for fine-tuning; a language model gives the run its "
         "shape",
         path,
-        value="PATH|NAME",
+        metavar="PATH|NAME",
     )
     teacher: str | None = _model(
         None,
         "distillation: also learn from the probabilities of this checkpoint's model (a path or "
         "URL), which may be larger",
         path,
-        value="PATH",
+        metavar="PATH",
     )
     temperature: float = _model(
         4.0,
-        "with --teacher: softmax temperature, by which all scores are divided; higher values "
+        "with --teacher: softmax temperature, by which all logits are divided; higher values "
         "stress unlikely classes",
         number(above=0, max=1000),
-        value="T",
+        metavar="T",
     )
     teacher_weight: float = _model(
         0.9,
         "with --teacher: weight of the teacher's term in the loss; the labels get the rest",
         number(min=0, max=1),
-        value="WEIGHT",
+        metavar="WEIGHT",
     )
     hidden: tuple[int, ...] = _model(
         (512, 256),
         f"{_models('hidden')}: widths of the hidden layers, as N,N,...",
         widths,
-        value="N,...",
+        metavar="N,...",
     )
     channels: tuple[int, ...] = _model(
         (32, 64),
         f"{_models('channels')}: output channels of the convolutions or stages, as N,N,...",
         widths,
-        value="N,...",
+        metavar="N,...",
     )
     blocks: int = _model(1, f"{_models('blocks')}: residual blocks in each stage", integer(1, 100))
     image_channels: Literal["last", "first"] | None = _model(
@@ -401,13 +380,13 @@ class Options:
         f"{_models('architecture')}: further settings as a JSON object, such as rotary positions "
         "and windows; with --weights the other settings stay",
         text,
-        value="JSON",
+        metavar="JSON",
     )
     dropout: float = _model(
         0.0,
         f"{_models('dropout')}: dropout rate after each residual branch",
         number(min=0, below=1),
-        value="RATE",
+        metavar="RATE",
     )
     sample_bytes: int = _model(
         0,
@@ -423,7 +402,7 @@ class Options:
         "of the class), NAME=W names labels as in the data (other labels get 1), W,W,... follows "
         "the order of the labels",
         class_weights,
-        value="WEIGHTS",
+        metavar="WEIGHTS",
     )
     seed: int = _model(
         0, "seed of the initial parameters and of the order of samples", integer(0, 2**64 - 1)
@@ -440,35 +419,35 @@ class Options:
         None,
         "the trained term is scaled by ALPHA / --lora-rank (default: 2 x --lora-rank)",
         number(above=0, max=MAX_F32),
-        value="ALPHA",
+        metavar="ALPHA",
     )
     lora_targets: tuple[str, ...] = _lora(
         (),
         "layers that get an adapter, as in qkv,out or block1/*; * is a wildcard (default: all "
         "linear layers)",
         names,
-        value="LAYER,...",
+        metavar="LAYER,...",
     )
 
     # optimizer
-    optimizer: str = _optimizer("adam", "the optimizer", choice_or_own(*OPTIMIZERS), value="NAME")
+    optimizer: str = _optimizer("adam", "the optimizer", choice_or_own(*OPTIMIZERS), metavar="NAME")
     lr: float | None = _optimizer(
         None,
         f"learning rate (default: {defaults(OPTIMIZERS, 'lr')}; your own optimizer {OWN_LR})",
         number(above=0, max=MAX_F32),
-        value="RATE",
+        metavar="RATE",
     )
     momentum: float | None = _optimizer(
         None,
         f"momentum (default: {defaults(OPTIMIZERS, 'momentum')})",
         number(min=0, below=1),
-        value="FACTOR",
+        metavar="FACTOR",
     )
     weight_decay: float | None = _optimizer(
         None,
         f"weight decay (default: {defaults(OPTIMIZERS, 'weight_decay')})",
         number(min=0, max=MAX_F32),
-        value="FACTOR",
+        metavar="FACTOR",
     )
     find_lr: bool = _optimizer(
         False,
@@ -490,7 +469,7 @@ class Options:
         0.0,
         "clip the gradient to this global norm (0: no clipping)",
         number(min=0, max=MAX_F32),
-        value="NORM",
+        metavar="NORM",
     )
 
     # pruning
@@ -500,20 +479,20 @@ class Options:
         "of every 4 input weights of an output; keep only preserves the zeros of the checkpoint "
         "of --weights or --resume",
         prune_target,
-        value="FRACTION|N:M|keep",
+        metavar="FRACTION|N:M|keep",
     )
     prune_importance: Literal["magnitude", "movement"] = _pruning(
         "magnitude",
         "which weights to prune: the smallest (magnitude), or those that gradients have pushed "
         "furthest towards 0 (movement)",
     )
-    prune_begin: int = _pruning(0, "step at which pruning begins", value="STEP")
+    prune_begin: int = _pruning(0, "step at which pruning begins", metavar="STEP")
     prune_end: int | None = _pruning(
         None,
         "step at which the full sparsity is reached (default: halfway between --prune-begin and "
         "the end of the run)",
         integer(min=0),
-        value="STEP",
+        metavar="STEP",
     )
     prune_every: int | None = _pruning(
         None,
@@ -527,11 +506,11 @@ class Options:
         (),
         "arrays to prune, as A,B,...; * is a wildcard (default: all matrices except embeddings)",
         names,
-        value="ARRAY,...",
+        metavar="ARRAY,...",
     )
 
     # quantization
-    quantize: Literal["int8", "int4", "int4:32", "int4:128"] | None = _quantisation(
+    quantize: Literal["int8", "int4", "int4:32", "int4:128"] | None = _quantization(
         None,
         "quantization-aware training for a later hpcai.shrink --quantize: int8 rounds weights and "
         "activations to 8 bits; int4 rounds weights to 4 bits, with one scale for 64 weights "
@@ -545,7 +524,7 @@ class Options:
         "gradient norm (default: 1); options that are not known to keep the guarantee are refused "
         "(needs dp-accounting)",
         privacy,
-        value="NAME=VALUE,...",
+        metavar="NAME=VALUE,...",
     )
 
     # length
@@ -566,7 +545,7 @@ class Options:
         "ranks on the data-, tensor- and pipeline-parallel axes, as dp=N,tp=N,pp=N; the first "
         "missing axis takes the remaining ranks (default: all ranks are dp)",
         optional_text,
-        value="dp=N,tp=N,pp=N",
+        metavar="dp=N,tp=N,pp=N",
     )
     micro_batches: int = _parallelism(
         1,
@@ -591,7 +570,7 @@ class Options:
         "ZeRO stage, which shards among data-parallel ranks: 1 the optimizer state, 2 also "
         "gradients, 3 also parameters",
         integer(0, 3),
-        value="STAGE",
+        metavar="STAGE",
     )
     recompute: bool = _parallelism(
         False,
@@ -622,21 +601,21 @@ class Options:
         "reduce gradients in buckets of about this many bytes (default: 1 to 25 MiB between "
         "nodes, by their number and the tuned network; 25 MiB where nothing can overlap)",
         integer(min=1),
-        value="BYTES",
+        metavar="BYTES",
     )
     allreduce_algorithm: str = _parallelism(
         "auto",
         "the all-reduce algorithm; auto uses shared memory on one node, else a cost model "
         "chooses; mpi is the MPI library's MPI_Allreduce; nccl is NVIDIA's library",
         choice("auto", "node", *ALGORITHMS, "nccl"),
-        value="NAME",
+        metavar="NAME",
     )
 
     # strategy
     strategy: str = _strategy(
         "sync",
         f"when and how data-parallel ranks synchronize: {', '.join(strategies.CHOICES)}",
-        value="NAME",
+        metavar="NAME",
     )
     strategy_warmup_steps: int = _strategy(
         0, "local, diloco, gossip: synchronous steps at the start, before the replicas diverge"
@@ -656,19 +635,19 @@ class Options:
         "with --delay: weight of a replica's own parameters when a delayed result is applied "
         f"(default: {defaults(strategies.STRATEGIES, 'alpha')})",
         number(min=0, below=1),
-        value="WEIGHT",
+        metavar="WEIGHT",
     )
     outer_lr: float | None = _strategy(
         None,
         f"diloco: learning rate of the outer optimizer (default: {_DILOCO['outer_lr']})",
         number(above=0, max=MAX_F32),
-        value="RATE",
+        metavar="RATE",
     )
     outer_momentum: float | None = _strategy(
         None,
         f"diloco: Nesterov momentum of the outer optimizer (default: {_DILOCO['outer_momentum']})",
         number(min=0, below=1),
-        value="FACTOR",
+        metavar="FACTOR",
     )
     global_every: int = _strategy(0, "gossip: average all replicas every N steps (0: never)")
     gossip_rate: float | None = _strategy(
@@ -676,7 +655,7 @@ class Options:
         "gossip with --compress: fraction of the distance to its neighbors that a replica moves "
         "in a step (default: 1; 2R for topk:R; R/2 for randomk:R)",
         number(above=0, max=1),
-        value="FRACTION",
+        metavar="FRACTION",
     )
     pulls: Literal["exact", "bf16"] = _strategy(
         "exact",
@@ -695,14 +674,14 @@ class Options:
         "none",
         f"gradient compression: {', '.join(CHOICES)}, auto (the codec predicted to be fastest), "
         "or your own codec as file.py:function or package.module:function",
-        value="CODEC",
+        metavar="CODEC",
     )
     compress_layers: tuple[tuple[str, str], ...] = _compression(
         (),
         "exceptions to --compress for some arrays, as in linear1.*=none,conv*=int4; an array "
         "takes the first pattern that matches",
         patterns,
-        value="PATTERN=CODEC,...",
+        metavar="PATTERN=CODEC,...",
     )
     compress_warmup_steps: int = _compression(0, "uncompressed steps at the start")
     compress_smallest: int = _compression(
@@ -720,7 +699,7 @@ class Options:
 
     # output
     run_dir: str | None = _output(
-        None, "folder for all files of the run (default: runs/DATA-MODEL)", path, value="FOLDER"
+        None, "folder for all files of the run (default: runs/DATA-MODEL)", path, metavar="FOLDER"
     )
     dry_run: bool = _output(
         False,
@@ -731,20 +710,20 @@ class Options:
         None,
         "file that gets a JSON line for each step (default: metrics.jsonl in the run's folder)",
         path,
-        value="FILE",
+        metavar="FILE",
     )
     metrics_textfile: str | None = _output(
         None,
         "file of Prometheus metrics, for node_exporter's textfile collector",
         textfile,
-        value="FILE",
+        metavar="FILE",
     )
     metrics_port: str | None = _output(
         None,
         "serve Prometheus metrics from rank 0: PORT on 127.0.0.1, or HOST:PORT (port 0: any free "
         "port)",
         address,
-        value="PORT|HOST:PORT",
+        metavar="PORT|HOST:PORT",
     )
     tensorboard: bool = _output(
         False, "write TensorBoard event files into the run's folder (needs tensorboardX)"
@@ -753,7 +732,7 @@ class Options:
         None,
         "grams of CO2 per kWh of your electricity, to add emissions to the summary's energy",
         number(min=0),
-        value="GRAMS",
+        metavar="GRAMS",
     )
     plot: bool = _output(False, "plot the loss to loss.png in the run's folder (needs matplotlib)")
     trace_file: str | None = _output(
@@ -761,7 +740,7 @@ class Options:
         "write the last step's timeline to this file, in Chrome's trace format; --plot adds a "
         "picture",
         path,
-        value="FILE",
+        metavar="FILE",
     )
 
     # checkpoints
@@ -770,7 +749,7 @@ class Options:
         "continue a run: never, auto (from the newest complete checkpoint, if there is one), or a "
         "checkpoint's path or URL",
         resume_source,
-        value="never|auto|PATH",
+        metavar="never|auto|PATH",
     )
     checkpoint_steps: int = _checkpoints(
         500, "write a checkpoint every N steps and after each epoch (0: only at the end of the run)"
@@ -780,7 +759,7 @@ class Options:
         "folder or URL for checkpoints, as in s3://bucket/run (default: checkpoints in the run's "
         "folder)",
         path,
-        value="FOLDER|URL",
+        metavar="FOLDER|URL",
     )
     keep_best: (
         Literal["validation_loss", "validation_accuracy", "test_loss", "test_accuracy", "loss"]
@@ -788,7 +767,7 @@ class Options:
     ) = _checkpoints(
         None,
         "also keep the checkpoint of the epoch with the best value of this metric",
-        value="METRIC",
+        metavar="METRIC",
     )
     keep_checkpoints: int = _checkpoints(
         2, "how many of the newest checkpoints to keep", integer(min=1)
@@ -797,7 +776,7 @@ class Options:
         ("USR1", "TERM"),
         "signals on which all ranks write a checkpoint and exit with code 85",
         signal_names,
-        value="SIGNAL,...",
+        metavar="SIGNAL,...",
     )
 
     # failures
@@ -822,7 +801,7 @@ class Options:
         "seconds that ranks wait for a missing rank before they report what that rank is doing "
         "and end the job (default: 300)",
         number(above=0, max=environment.MAX_TIMEOUT_S, what="seconds"),
-        value="SECONDS",
+        metavar="SECONDS",
     )
     guard: bool = _failures(
         False,
@@ -843,18 +822,18 @@ class Options:
         None,
         "combine the ranks' gradients by a rule that tolerates some wrong ones: "
         f"{', '.join(RULES)} (default: their mean)",
-        value="RULE",
+        metavar="RULE",
     )
     robust_momentum: float = _failures(
         0.0,
         "with --robust: each rank contributes a running mean of its gradients, with this weight "
         "of the past",
         number(min=0, below=1),
-        value="FACTOR",
+        metavar="FACTOR",
     )
 
     def __getattr__(self, name: str) -> Any:
-        """Return the option that has this earlier name."""
+        """Return the option that has this old name."""
         if name in RENAMED:
             return getattr(self, RENAMED[name])
         raise AttributeError(f"there is no option {name!r}")

@@ -1,5 +1,6 @@
-"""Read options from flags, HPCAI_ variables and --config files, in this order of precedence, or
-from Python values.
+"""Read options from flags, HPCAI_ variables and --config files, or from Python values.
+
+Flags take precedence over variables, and variables over files.
 
 The parser converts each value with its reader (readers.py), fills in defaults (defaults.py), and
 checks the combination (compatibility.py). It opens no file except those of --config.
@@ -19,32 +20,29 @@ import numpy as np
 
 from hpcai.core import environment, log
 from hpcai.core.arguments import usage_error
+from hpcai.core.options import declaration_of, flag
 from hpcai.core.text import did_you_mean, short_repr
 from hpcai.data import sources
 from hpcai.errors import UsageError
 from hpcai.train.options import defaults, readers
-from hpcai.train.options.options import RENAMED, Options, flag
+from hpcai.train.options.options import RENAMED, Options
 from hpcai.train.options.readers import Reader
 
 
 def parse(arguments: Sequence[str]) -> Options:
-    """Return the checked options from flags, variables and files, with the defaults that depend on
-    other options filled in.
+    """Return the checked options from flags, variables and files, with their defaults filled in.
 
-    Where these defaults depend on files, the result is a `PendingOptions`, which the start of a run
+    Where defaults depend on files, the result is a `PendingOptions`, which the start of a run
     completes.
+
     Raises: UsageError, one line. `--help`, `--help-all` and `--print_config` print and raise
         SystemExit(0).
     """
     values, print_only = collect(Options, arguments, _variables())
     options = Options(**values)
     if print_only:
-        print(
-            "\n".join(
-                f"{name}: {json.dumps(value)}"
-                for name, value in dataclasses.asdict(options).items()
-            )
-        )
+        for name, value in dataclasses.asdict(options).items():
+            print(f"{name}: {json.dumps(value)}")
         raise SystemExit(0)
     return defaults.filled_or_pending(options, values)
 
@@ -59,9 +57,7 @@ def from_values(values: dict[str, Any]) -> Options:
 
 
 def only_prints(arguments: Sequence[str]) -> bool:
-    """Return whether the arguments ask only for text (--help, --help-all, --print_config), not for
-    training.
-    """
+    """Return whether the arguments ask only for text: --help, --help-all or --print_config."""
     return any(
         argument in ("-h", "--help", "--help-all")
         or argument.startswith(("--print_config", "--print-config"))
@@ -74,14 +70,10 @@ def _variables() -> dict[str, str]:
 
     HPCAI_DATA is left out if it is a folder.
     """
-    names = [
-        "config",
-        *(
-            field.name
-            for field in dataclasses.fields(Options)
-            if field.name != "data" or sources.read_environment()[0]
-        ),
-    ]
+    names = ["config", *(field.name for field in dataclasses.fields(Options))]
+    names_data_set = sources.read_environment()[0]
+    if not names_data_set:
+        names.remove("data")
     names += [name for name in RENAMED if name.upper() not in environment.VARIABLES]
     return {name: os.environ[variable(name)] for name in names if variable(name) in os.environ}
 
@@ -89,11 +81,12 @@ def _variables() -> dict[str, str]:
 def collect(
     kind: type, arguments: Sequence[str], variables: Mapping[str, str]
 ) -> tuple[dict[str, Any], bool]:
-    """Return the values of the given options by name, and whether to print them only
-    (--print_config).
+    """Return the values of the given options by name, and whether --print_config is given.
 
-    kind: the dataclass whose fields are the options. variables: values of environment variables by
-    option name.
+    Args:
+        kind: the dataclass whose fields are the options.
+        arguments: the command line.
+        variables: the values of environment variables, by option name.
     Raises: UsageError, one line; SystemExit for --help.
     """
     from hpcai.train.options.help import Flags  # here, since only rank 0 parses
@@ -110,23 +103,16 @@ def collect(
     values: dict[str, Any] = {}
     for path in paths:
         values |= _from_file(kind, path)
-    from_variables = _by_new_names(
-        {name: value for name, value in variables.items() if name != "config"},
-        lambda name: f"${variable(name)}",
-    )
-    values |= {
-        name: _read(kind, name, value, f"${variable(name)}")
-        for name, value in from_variables.items()
-    }
-    values |= {name: _read(kind, name, value, flag(name)) for name, value in flags.items()}
+    variables = {name: value for name, value in variables.items() if name != "config"}
+    for name, value in _by_new_names(variables, lambda name: f"${variable(name)}").items():
+        values[name] = _read(kind, name, value, f"${variable(name)}")
+    for name, value in flags.items():
+        values[name] = _read(kind, name, value, flag(name))
     return values, print_only
 
 
 def _by_new_names(values: Mapping[str, Any], as_written: Callable[[str], str]) -> dict[str, Any]:
-    """Return the values with earlier names of options replaced by new names.
-
-    A line on stderr reports each earlier name.
-    """
+    """Return the values with old names of options replaced, and report each on stderr."""
     renamed = dict(values)
     for old in [name for name in values if name in RENAMED]:
         new = RENAMED[old]
@@ -145,19 +131,18 @@ def readers_of(kind: type) -> dict[str, Reader]:
     """Return each option's reader: the declared reader, else one for the option's type."""
     hints = typing.get_type_hints(kind)
     return {
-        field.name: field.metadata["reader"] or _reader_by_type(hints[field.name])
+        field.name: declaration_of(field).reader or _reader_by_type(hints[field.name])
         for field in dataclasses.fields(kind)
     }
 
 
 def _reader_by_type(hint: Any) -> Reader:
+    """Return the reader for a type such as `int | None` or `Literal["a", "b"]`."""
     kinds = [member for member in (hint, *typing.get_args(hint)) if member is not type(None)]
-    words = [
-        word
-        for member in kinds
-        if typing.get_origin(member) is Literal
-        for word in typing.get_args(member)
-    ]
+    words: list[str] = []
+    for member in kinds:
+        if typing.get_origin(member) is Literal:
+            words += typing.get_args(member)
     if words:
         return readers.choice(*words)
     by_type = {
@@ -179,7 +164,7 @@ def variable(name: str) -> str:
 
 
 def _from_file(kind: type, path: str) -> dict[str, Any]:
-    """Return the options that a file gives. A null in the file means that the option is not given."""
+    """Return the options that a file gives. A null means that the option is not given."""
     options = {}
     # here, since importing yaml costs each rank 80 file calls
     from hpcai.train.options import config_file
@@ -192,38 +177,32 @@ def _from_file(kind: type, path: str) -> dict[str, Any]:
                 "--config"
             )
         if name not in readers_of(kind):
-            raise _refusal(
-                f"--config {path} has {short_repr(name)}, which is not an "
-                f"option{did_you_mean(name, readers_of(kind))}"
-            )
+            hint = did_you_mean(name, readers_of(kind))
+            raise _refusal(f"--config {path} has {short_repr(name)}, which is not an option{hint}")
         if value is not None:
             options[name] = _read(kind, name, value, f"{name} in {path}")
     return options
 
 
 def from_python(kind: type, values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options that a program gives as Python values, also as path objects and numpy
-    numbers.
+    """Return the options that a program gives as Python values. None means not given.
 
-    None means not given.
+    Path objects and numpy numbers are accepted too.
 
     Raises: UsageError, one line.
     """
     options = {}
     for name, value in _by_new_names(values, str).items():
         if name not in readers_of(kind):
-            raise _refusal(
-                f"there is no option {short_repr(name)}{did_you_mean(name, readers_of(kind))}"
-            )
-        if value is not None:
-            plain = (
-                value.item()
-                if isinstance(value, np.generic)
-                else str(value)
-                if isinstance(value, os.PathLike)
-                else value
-            )
-            options[name] = _read(kind, name, plain, name)
+            hint = did_you_mean(name, readers_of(kind))
+            raise _refusal(f"there is no option {short_repr(name)}{hint}")
+        if value is None:
+            continue
+        if isinstance(value, np.generic):
+            value = value.item()
+        elif isinstance(value, os.PathLike):
+            value = str(value)
+        options[name] = _read(kind, name, value, name)
     return options
 
 

@@ -39,6 +39,6 @@ def test_help_all_names_every_value(capsys):
             field.name
         )
         assert name != "N" or hints[field.name] in (int, int | None), (
-            f"{field.name} needs value=NAME"
+            f"{field.name} needs metavar=NAME"
         )
     assert not re.search(r"\bX\b", text)

@@ -19,7 +19,7 @@ TAKE_OPTIONS = {
     "train/loop.py": {"fit", "run_to_end", "_prepare_ranks"},
     "train/api.py": {"Trained", "_resolve_options", "_require_all_ranks"},
     "train/rehearsal/dry_run.py": {"run", "_rehearse"},
-    "bench/forecast.py": {"ForecastRequest", "_training_options", "_ForecastParser"},
+    "bench/forecast.py": {"ForecastRequest", "_training_options"},
     "bench/forecast_step.py": {"require_modeled"},
 }
 """Elsewhere: the entries of commands, which hand their options to the planning."""
