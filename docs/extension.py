@@ -20,6 +20,7 @@ from sphinx.util.docutils import SphinxDirective
 
 from hpcai import errors
 from hpcai.comm.algorithms.table import ALGORITHMS
+from hpcai.core.options import declaration_of
 from hpcai.data.augment import AUGMENTATIONS
 from hpcai.data.sources import SOURCES
 from hpcai.monitor import metrics
@@ -123,7 +124,7 @@ class OptionsTable(Table):
         return [
             _option_row(field)
             for field in dataclasses.fields(Options)
-            if field.metadata["group"] == group
+            if declaration_of(field).group == group
         ]
 
 
@@ -131,7 +132,7 @@ def _option_row(field: Any) -> tuple[str, ...]:
     reader = parser.readers_of(Options)[field.name]
     return (
         f"`--{field.name.replace('_', '-')}`",
-        as_markdown(field.metadata["help"]),
+        as_markdown(declaration_of(field).help),
         as_markdown(_values(field, reader)),
         _default(field.default),
     )

@@ -55,12 +55,14 @@ class Parser(argparse.ArgumentParser, Generic[T]):
             allow_abbrev=False,
         )
         self._options_class: Any = options_class
+        self._fields = (
+            dataclasses.fields(options_class) if dataclasses.is_dataclass(options_class) else ()
+        )
         self._groups: dict[str | None, Any] = {None: self}
         self._commands: dict[str, Parser[Any]] = {}
         self._subparsers_action: Any = None
-        if options_class is not None:
-            for field in dataclasses.fields(self._options_class):
-                self.add_option(field.name, field)
+        for field in self._fields:
+            self.add_option(field.name, field)
 
     def add_option(self, name: str, field: dataclasses.Field[Any]) -> None:
         """Add what `option` or `positional` has declared."""
@@ -81,8 +83,9 @@ class Parser(argparse.ArgumentParser, Generic[T]):
         flags = declared.flags or [flag(name)]
         is_required = field.default is REQUIRED
         self._groups[declared.group].add_argument(*flags, required=is_required, **settings)
+        settings["help"] = argparse.SUPPRESS
         for old in declared.old_flags:
-            self.add_argument(old, **settings | {"help": argparse.SUPPRESS})
+            self.add_argument(old, **settings)
 
     def add_command(
         self, name: str, summary: str, options_class: type[Any], metavar: str = "COMMAND"
@@ -90,7 +93,7 @@ class Parser(argparse.ArgumentParser, Generic[T]):
         """Add a subcommand with its own options, and return its parser."""
         if self._subparsers_action is None:
             self._subparsers_action = self.add_subparsers(
-                dest="command", required=True, metavar=metavar, parser_class=_subparser
+                dest="command", required=True, metavar=metavar, parser_class=_Subparser
             )
         description = f"{summary[0].upper()}{summary[1:]}."
         self._commands[name] = self._subparsers_action.add_parser(
@@ -109,7 +112,7 @@ class Parser(argparse.ArgumentParser, Generic[T]):
 
     def to_options(self, parsed: argparse.Namespace) -> T:
         """Return argparse's result as the dataclass, with defaults for what was not given."""
-        names = [field.name for field in dataclasses.fields(self._options_class)]
+        names = [field.name for field in self._fields]
         given = {name: value for name, value in vars(parsed).items() if value is not None}
         return self._options_class(**{name: given[name] for name in names if name in given})
 
@@ -151,9 +154,11 @@ class Parser(argparse.ArgumentParser, Generic[T]):
         raise usage_error(self.prog, message)
 
 
-def _subparser(prog: str, description: str, options_class: type[T], **_: Any) -> Any:
-    """Make a subcommand's parser. Newer versions of argparse pass further arguments."""
-    return Parser(prog, description, options_class)
+class _Subparser(Parser[Any]):
+    """The parser of a subcommand. It ignores the further arguments that argparse may pass."""
+
+    def __init__(self, prog: str, description: str, options_class: type, **_: Any):
+        super().__init__(prog, description, options_class)
 
 
 def _help_text(text: str, default: Any) -> str:

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from time import perf_counter
-from typing import Any
+from typing import Any, Literal
 
 from hpcai.comm.command import run_main
 from hpcai.comm.communicator import Communicator
@@ -61,7 +61,9 @@ class PredictOptions:
         "a table's character encoding (default: UTF-8, else that of training or Windows-1252)",
     )
     top: int = option(0, "list the N likeliest classes with their probabilities", integer(0, 1000))
-    rows: str = option("all", "test: the rows held out for testing", choices=("all", "test"))
+    rows: Literal["all", "test"] = option(
+        "all", "test: the rows held out for testing", choices=("all", "test")
+    )
     no_labels: bool = option(False, "do not read labels or compute metrics")
     mesh: str = option("", "divide the model between ranks, as in tp=2 or pp=2")
     summary: str | None = option(None, "FILE.json for the metrics", local_path)
