@@ -1,6 +1,4 @@
-"""Many ranks on a node: where the ranks and their shared memory lie, and the fastest way for them
-to meet.
-"""
+"""The ranks of a node: their placement on caches and NUMA nodes, and their fastest barrier."""
 
 from __future__ import annotations
 
@@ -23,35 +21,46 @@ from hpcai.doctor import tuning
 FEW = 4
 """Up to this many ranks there is nothing to tune: a flat barrier reads three cache lines."""
 
-GROUP_SIZES, FOLD_SIZES = (8, 1 << 10, 1 << 16), tuple(1 << k for k in range(7, 14))
-"""Bytes of the all-reduces on which the groups are timed, and both ways to fold a short array."""
+GROUP_SIZES = (8, 1 << 10, 1 << 16)
+"""Bytes of the all-reduces that time the barrier's groups."""
 
-TURNS, CALLS, GAIN = 15, 50, 0.95
-"""The turns of each plan, and the calls of a turn.
+FOLD_SIZES = tuple(1 << k for k in range(7, 14))
+"""Bytes of the all-reduces that time the two ways to fold a short array."""
 
-A plan replaces the untuned one if it takes at most GAIN times as long.
-"""
+TURNS = 15
+"""How often each plan is timed."""
+
+CALLS = 50
+"""The calls in one timing."""
+
+GAIN = 0.95
+"""A plan replaces the untuned one if it takes at most this fraction of its time."""
 
 
 def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
-    """Yield the doctor's lines on placement and barriers, of the first node whose ranks share
-    memory.
+    """Yield the findings on placement and barriers of the first node with shared memory.
 
     Collective.
     """
-    node = comm.split_by_node()
-    lines = []
-    if (memory := node._memory) is not None and (
-        ranks := node.gather_object((topology.location(), memory.numa_node()))
-    ):
-        locations, homes = zip(*ranks, strict=True)
-        lines.append(("placement", placement(locations, homes, len(topology.numa_nodes())), True))
-        if node.size > FEW or memory.planned_by != "untuned":
-            hint = ": --tune on one node measures" if memory.planned_by == "untuned" else ""
-            lines.append(
-                ("barrier", f"{describe(memory.plan, locations)} ({memory.planned_by}{hint})", True)
-            )
-    yield from votes.first(comm, lines) or []
+    yield from votes.first(comm, _node_findings(comm.split_by_node())) or []
+
+
+def _node_findings(node: Communicator) -> list[tuple[str, str, bool]]:
+    """Return the findings on the node's first rank, and none on the others. Collective."""
+    memory = node._memory
+    if memory is None:
+        return []
+    gathered = node.gather_object((topology.location(), memory.numa_node()))
+    if not gathered:
+        return []
+    locations, homes = zip(*gathered, strict=True)
+    lines = [("placement", placement(locations, homes, len(topology.numa_nodes())), True)]
+    is_untuned = memory.planned_by == "untuned"
+    if node.size > FEW or not is_untuned:
+        hint = ": --tune on one node measures" if is_untuned else ""
+        text = f"{describe(memory.plan, locations)} ({memory.planned_by}{hint})"
+        lines.append(("barrier", text, True))
+    return lines
 
 
 def placement(locations: Sequence[Location], homes: Sequence[int], numa_nodes: int) -> str:
@@ -65,17 +74,18 @@ def placement(locations: Sequence[Location], homes: Sequence[int], numa_nodes: i
             "to its cores"
         )
     caches = {location.cache for location in locations}
-    text = (
-        "ranks are not bound to one last-level cache each"
-        if None in caches
-        else counted(len(caches), "last-level cache")
-    )
+    if None in caches:
+        text = "ranks are not bound to one last-level cache each"
+    else:
+        text = counted(len(caches), "last-level cache")
     if numa_nodes <= 1:
         return f"{text}, 1 NUMA node"
-    text = f"{text}, {len({location.numa for location in locations})} of {numa_nodes} NUMA nodes"
+    used = {location.numa for location in locations}
+    text = f"{text}, {len(used)} of {numa_nodes} NUMA nodes"
     if -1 in homes:
         return text
-    if far := sum(home != location.numa for home, location in zip(homes, locations, strict=True)):
+    far = sum(home != location.numa for home, location in zip(homes, locations, strict=True))
+    if far:
         return (
             f"{text}; the shared segments of {counted(far, 'rank')} lie on another NUMA node: "
             "check the memory policy (numactl)"
@@ -86,23 +96,18 @@ def placement(locations: Sequence[Location], homes: Sequence[int], numa_nodes: i
 def describe(plan: BarrierPlan, locations: Sequence[Location]) -> str:
     """Describe a plan as it works on ranks with these locations."""
     leaders = set(barriers.leaders(plan.groups, locations))
-    groups = (
-        "flat"
-        if barriers.NO_LEADER in leaders
-        else f"{counted(len(leaders), 'group')} with a leader"
-    )
-    return (
-        f"{groups}; every rank folds arrays up to {tuning.format_size(plan.unshared_bytes)} whole"
-    )
+    if barriers.NO_LEADER in leaders:
+        groups = "flat"
+    else:
+        groups = f"{counted(len(leaders), 'group')} with a leader"
+    limit = tuning.format_size(plan.unshared_bytes)
+    return f"{groups}; every rank folds arrays up to {limit} whole"
 
 
 def tune(comm: Communicator) -> int:
-    """Time the plans for the barrier of a node, print the times, and cache the best plan.
+    """Time the plans for a node's barrier, print the times, and cache the best. Collective.
 
-    Collective.
-
-    Returns the number of failures: 1 if the cache cannot be written, else 0, also if there is
-    nothing to tune.
+    Returns: the number of failures: 1 if the cache cannot be written, else 0.
     """
     if comm._memory is None or comm.size <= FEW:
         return 0
@@ -110,9 +115,8 @@ def tune(comm: Communicator) -> int:
     default = barriers.untuned(comm.size)
     distinct: dict[tuple[int, ...], BarrierPlan] = {}
     for groups in (default.groups, *BARRIERS):
-        distinct.setdefault(
-            tuple(barriers.leaders(groups, locations)), default._replace(groups=groups)
-        )
+        leaders = tuple(barriers.leaders(groups, locations))
+        distinct.setdefault(leaders, default._replace(groups=groups))
     plans = list(distinct.values())
     times = [plan_times(comm, plans, nbytes) for nbytes in GROUP_SIZES]
     ratios = [
@@ -120,14 +124,16 @@ def tune(comm: Communicator) -> int:
     ]
     best = plans[ratios.index(min(ratios))] if min(ratios) <= GAIN else default
 
+    # Either every rank folds the whole array, or each folds one part.
     ways = [best._replace(unshared_bytes=nbytes) for nbytes in (barriers.SHORT_BYTES, 0)]
     fold_times = [plan_times(comm, ways, nbytes) for nbytes in FOLD_SIZES]
-    whole, shared = np.transpose(fold_times)
-    whole *= GAIN if default.unshared_bytes else 1 / GAIN
-    best = best._replace(unshared_bytes=staging.best_limit(FOLD_SIZES, list(whole), list(shared)))
+    unshared_s, shared_s = np.transpose(fold_times)
+    unshared_s *= GAIN if default.unshared_bytes else 1 / GAIN  # a tie goes to the default
+    limit = staging.best_limit(FOLD_SIZES, list(unshared_s), list(shared_s))
+    best = best._replace(unshared_bytes=limit)
     if comm.rank == 0:
-        _show("the barrier's groups", [plan.groups for plan in plans], GROUP_SIZES, times)
-        _show("what a rank folds", ["the whole array", "one part"], FOLD_SIZES, fold_times)
+        _print_table("the barrier's groups", [plan.groups for plan in plans], GROUP_SIZES, times)
+        _print_table("what a rank folds", ["the whole array", "one part"], FOLD_SIZES, fold_times)
         print(f"\nbarrier: {describe(best, locations)}")
     return tuning.save_to_cache(
         comm, lambda: barriers.save(best, comm.size), staging.key(comm.size)
@@ -135,7 +141,7 @@ def tune(comm: Communicator) -> int:
 
 
 def plan_times(comm: Communicator, plans: Sequence[BarrierPlan], nbytes: int) -> list[float]:
-    """Return the median seconds of an all-reduce under each plan; the plans take turns. Collective."""
+    """Return the median seconds of an all-reduce under each plan, interleaved. Collective."""
     memory = comm._memory
     call = partial(comm.allreduce, np.zeros(nbytes // 4, np.float32))
     assert memory is not None
@@ -149,18 +155,12 @@ def plan_times(comm: Communicator, plans: Sequence[BarrierPlan], nbytes: int) ->
     return [statistics.median(samples) for samples in times]
 
 
-def _show(
+def _print_table(
     subject: str, names: Sequence[str], sizes: Sequence[int], times: Sequence[Sequence[float]]
 ) -> None:
-    print(
-        "\n"
-        f"microseconds of an all-reduce, by {subject}\n"
-        "\n"
-        f"| bytes | {' | '.join(names)} |\n"
-        f"|{'---|' * (len(names) + 1)}"
-    )
+    print(f"\nmicroseconds of an all-reduce, by {subject}\n")
+    print(f"| bytes | {' | '.join(names)} |")
+    print("|" + "---|" * (len(names) + 1))
     for nbytes, row in zip(sizes, times, strict=True):
-        print(
-            f"| {tuning.format_size(nbytes)} | "
-            f"{' | '.join(f'{1e6 * seconds:,.1f}' for seconds in row)} |"
-        )
+        cells = " | ".join(f"{1e6 * seconds:,.1f}" for seconds in row)
+        print(f"| {tuning.format_size(nbytes)} | {cells} |")

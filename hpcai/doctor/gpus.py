@@ -45,9 +45,7 @@ from hpcai.errors import HpcaiError, UsageError
 from hpcai.ops.gpu import device
 
 SIZES = (8, 1 << 12, 1 << 17, 1 << 24)
-"""Bytes of the arrays of a trial. MPI libraries use different protocols for short and long
-messages.
-"""
+"""Bytes of a trial's arrays. MPI libraries use different protocols for short and long messages."""
 
 TRIAL_S = 90
 """How long a trial may take; the first use of a GPU compiles kernels."""
@@ -71,24 +69,21 @@ DEVICE_FILES = Path("/dev")
 
 
 def findings(comm: Communicator) -> Iterator[Finding]:
-    """Yield (name, description, ok), equal on all ranks; without a GPU only one finding.
-
-    Collective.
-    """
+    """Yield (name, description, ok), equal on all ranks; only one without a GPU. Collective."""
     description, xp = _local_gpu(comm.split_by_node().rank)
     absent = votes.first(comm, description if xp is None else None)
     if absent is not None:
         if votes.any_true(comm, xp is not None):
-            hosts = comm.allreduce_object(
-                {socket.gethostname()} if xp is None else set(), operator.or_
-            )
+            own_host = {socket.gethostname()} if xp is None else set()
+            hosts = comm.allreduce_object(own_host, operator.or_)
             absent = f"not on all ranks: {absent} (on {host_list(hosts)})"
         yield "GPU", absent, True
         return
     yield "GPU", comm.broadcast_object(description), True
     if problem := votes.first(comm, device.bf16_problem()):
         yield "  bf16 on GPUs", problem, True  # everything else works
-    if votes.any_true(comm, len(votes.distinct(comm.split_by_node(), accessible_gpus())) > 1):
+    views = votes.distinct(comm.split_by_node(), accessible_gpus())
+    if votes.any_true(comm, len(views) > 1):
         yield (
             "  visible GPUs",
             "expected a node's ranks to have access to the same GPUs, got different ones: cgroups "
@@ -96,19 +91,15 @@ def findings(comm: Communicator) -> Iterator[Finding]:
             "or use one container a node",
             False,
         )
-    node_names = comm.allreduce_object([trial_job.node_name(launch().name, os.environ)], _first_two)
+    node_name = trial_job.node_name(launch().name, os.environ)
+    node_names = comm.allreduce_object([node_name], _first_two)
     yield "  between ranks", *comm.on_root(lambda: _node(trial("node", node_names[:1])))
     if is_encrypted(comm.transport):
-        yield (
-            "  GPUs and MPI",
-            "the job encrypts its messages, so between nodes arrays go through pinned memory",
-            True,
-        )
+        text = "the job encrypts its messages, so between nodes arrays go through pinned memory"
+        ok = True
     else:
-        yield (
-            "  GPUs and MPI",
-            *comm.on_root(lambda: _mpi(trial("mpi", node_names), comm.transport.describe())),
-        )
+        text, ok = comm.on_root(lambda: _mpi(trial("mpi", node_names), comm.transport.describe()))
+    yield "  GPUs and MPI", text, ok
 
 
 def _first_two(a: list[str], b: list[str]) -> list[str]:
@@ -129,9 +120,7 @@ def accessible_gpus() -> tuple[str, ...]:
 
 
 def _local_gpu(local_rank: int) -> tuple[str, Any]:
-    """Return a description of this rank's GPU and its array library; or the reason why there is no
-    GPU, and None.
-    """
+    """Return a description of this rank's GPU and cupy; without a GPU, the reason and None."""
     try:
         xp = device.gpu(local_rank)
     except UsageError as error:
@@ -142,23 +131,20 @@ def _local_gpu(local_rank: int) -> tuple[str, Any]:
 def describe(xp: Any) -> str:
     """Return the current GPU's name, with the versions of its driver and of cupy."""
     driver = xp.cuda.runtime.driverGetVersion()
-    return (
-        f"{device.describe(xp)}; driver for CUDA {driver // 1000}.{driver % 1000 // 10}, cupy "
-        f"{xp.__version__}"
-    )
+    cuda = f"{driver // 1000}.{driver % 1000 // 10}"
+    return f"{device.describe(xp)}; driver for CUDA {cuda}, cupy {xp.__version__}"
 
 
 def _node(outcome: Mapping[str, Any]) -> tuple[str, bool]:
+    """Describe the outcome of the trial on one node."""
     if outcome.get("directly"):
-        return (
-            "a node's ranks address each other's GPUs (16 MiB reduced on 2 ranks in "
-            f"{1e3 * outcome['seconds']:.2f} ms)",
-            True,
-        )
+        timing = f"16 MiB reduced on 2 ranks in {1e3 * outcome['seconds']:.2f} ms"
+        return f"a node's ranks address each other's GPUs ({timing})", True
     return f"arrays go through pinned memory of the hosts: {outcome['why']}", True
 
 
 def _mpi(outcome: Mapping[str, Any], name: str) -> tuple[str, bool]:
+    """Describe the outcome of the trial of the MPI library with this name."""
     if "hosts" not in outcome:
         return f"not tried ({outcome['why']}); {BY_HAND}", True
     where = " and ".join(outcome["hosts"])
@@ -180,20 +166,17 @@ def _mpi(outcome: Mapping[str, Any], name: str) -> tuple[str, bool]:
         )
     elif len(outcome["hosts"]) > 1:
         cached = "HPCAI_GPU_MPI=auto now uses this result"
+    elif outcome.get("directly"):
+        cached = "to use that between nodes, start the doctor on 2 nodes"
     else:
-        cached = (
-            "to use that between nodes, start the doctor on 2 nodes"
-            if outcome.get("directly")
-            else "the fabric may differ"
-        )
+        cached = "the fabric may differ"
     return f"{name} {verdict}; {cached}", True
 
 
 def trial(path: str, hosts: Sequence[str]) -> dict[str, Any]:
-    """Run a trial as a separate job on 2 ranks of one or two hosts, and return all that it has
-    reported before it ended.
+    """Run a trial as a separate job on 2 ranks of one or two hosts.
 
-    The key `why` explains a failure.
+    Returns: all that the job has reported before it ended. The key "why" explains a failure.
     """
     launched_by = launch().name
     launcher = trial_job.command(launched_by, hosts, os.environ)
@@ -230,15 +213,12 @@ def _await_end(process: subprocess.Popen[str]) -> tuple[str, str]:
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(END_S)
         process.kill()
-        return (error.stdout or b"").decode(
-            errors="replace"
-        ), f"a trial did not end within {TRIAL_S} s"
+        printed = (error.stdout or b"").decode(errors="replace")
+        return printed, f"a trial did not end within {TRIAL_S} s"
     lines = [line for line in errors.splitlines() if line.strip()] or ["no message"]
     cause = next(filter(CAUSE.search, lines), lines[-1])
-    return (
-        printed,
-        f"a trial ended with exit code {process.returncode}: {one_line(RuntimeError(cause))}",
-    )
+    message = one_line(RuntimeError(cause))
+    return printed, f"a trial ended with exit code {process.returncode}: {message}"
 
 
 def main(path: str) -> int:
@@ -259,6 +239,7 @@ def main(path: str) -> int:
 
 
 def _try_mpi(comm: Communicator, xp: Any) -> None:
+    """Try messages, then collectives. Record each success before the next step, which may crash."""
     if not mpi_aware.takes_gpus(comm.transport):
         _report(comm, why="the job encrypts its messages")
         return

@@ -1,6 +1,4 @@
-"""The link between nodes: the share of its speed that an all-reduce uses, and what limits that
-share.
-"""
+"""The link between nodes: the share of its bandwidth that an all-reduce uses, and the limit."""
 
 from __future__ import annotations
 
@@ -17,36 +15,40 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import host
 from hpcai.doctor import tuning
 
-SIZES, LONG_S, TURNS = (1 << 20, 1 << 22, 1 << 24, 1 << 26), 0.05, 3
-"""The array grows through these bytes until an all-reduce takes LONG_S seconds.
+SIZES = (1 << 20, 1 << 22, 1 << 24, 1 << 26)
+"""The array grows through these bytes until an all-reduce takes LONG_S seconds."""
 
-The best of TURNS turns counts.
-"""
+LONG_S = 0.05
+
+TURNS = 3
+"""The best of this many timings counts."""
 
 FULL = 0.7
 """From this share on, the link counts as the limit."""
 
 
 class LinkUse(NamedTuple):
-    """The bits per second that leave each node in an all-reduce of `nbytes`, and if ranks only send
-    and receive.
+    """What leaves each node in a measurement.
 
-    carriers: the ranks of a node that use the link in that all-reduce.
+    Attributes:
+        nbytes: the size of the array.
+        allreduce: bits per second in an all-reduce.
+        plain: bits per second if the ranks only send and receive.
+        senders: the ranks of a node that use the link.
     """
 
     nbytes: int
     allreduce: float
     plain: float
-    carriers: int
+    senders: int
 
 
 def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
-    """Yield the doctor's lines on the link; none for one node. Collective."""
+    """Yield the findings on the link; none for one node. Collective."""
     if comm.selection().shape.nodes > 1:
         rate, interface = comm.allreduce_object(host.fastest_link(), min)
-        for name, text in zip(
-            ("link", "  limit"), describe(measure(comm), rate, interface), strict=False
-        ):
+        lines = describe(measure(comm), rate, interface)
+        for name, text in zip(("link", "  limit"), lines, strict=False):
             yield name, text, True
 
 
@@ -64,26 +66,26 @@ def measure(comm: Communicator) -> LinkUse:
         reduce()  # connects
         if tuning.seconds_of(comm, reduce, 1) > LONG_S:
             break
-    algorithm = (
-        comm._preferred
-        if comm._preferred != "auto"
-        else cost_model.choose(nbytes, shape, constants)
-    )
-    carriers = table.rails(comm.layout, Call("allreduce", x.size, x.itemsize), algorithm)
+    algorithm = comm._preferred
+    if algorithm == "auto":
+        algorithm = cost_model.choose(nbytes, shape, constants)
+    senders = table.rails(comm.layout, Call("allreduce", x.size, x.itemsize), algorithm)
     local_rank = comm.split_by_node().rank
-    rail = comm.split(local_rank if local_rank < carriers else None)
+    rail = comm.split(local_rank if local_rank < senders else None)
 
     def transfer() -> None:
         if rail is not None:
             for _ in range(2):
-                rail.allgather(x[: x.size // carriers], algorithm="ring")
+                rail.allgather(x[: x.size // senders], algorithm="ring")
 
     transfer()
-    seconds = np.min(
-        [[tuning.seconds_of(comm, side, 1) for side in (reduce, transfer)] for _ in range(TURNS)], 0
-    )
-    allreduce, plain = 16 * nbytes * (shape.nodes - 1) / shape.nodes / seconds
-    return LinkUse(nbytes, allreduce, plain, carriers)
+    timings = [
+        (tuning.seconds_of(comm, reduce, 1), tuning.seconds_of(comm, transfer, 1))
+        for _ in range(TURNS)
+    ]
+    bits = 8 * 2 * nbytes * (shape.nodes - 1) / shape.nodes
+    allreduce, plain = bits / np.min(timings, axis=0)
+    return LinkUse(nbytes, allreduce, plain, senders)
 
 
 def describe(use: LinkUse, rate: float, interface: str) -> list[str]:
@@ -93,30 +95,26 @@ def describe(use: LinkUse, rate: float, interface: str) -> list[str]:
 
     A virtual interface reports any rate, so a rate that the measurement exceeds counts as unknown.
     """
-    text = (
-        f"an all-reduce of {tuning.format_size(use.nbytes)} sends {_gbit(use.allreduce)} from each "
-        "node"
-    )
-    carriers = (
-        "1 rank of a node carries" if use.carriers == 1 else f"{use.carriers} ranks of a node carry"
-    )
-    plain = f"{use.allreduce / use.plain:.0%} of plain transfers ({_gbit(use.plain)}); {carriers}"
+    size = tuning.format_size(use.nbytes)
+    text = f"an all-reduce of {size} sends {_gbit(use.allreduce)} from each node"
+    senders = "1 rank per node sends" if use.senders == 1 else f"{use.senders} ranks per node send"
+    plain = f"{use.allreduce / use.plain:.0%} of plain transfers ({_gbit(use.plain)}); {senders}"
     if max(use.allreduce, use.plain) > 1.05 * rate:
         return [f"{text}, {plain}; the link's own speed is unknown"]
     line = f"{text}: {use.allreduce / rate:.0%} of {interface} ({_gbit(rate)}), {plain}"
     if use.allreduce >= FULL * rate:
         return [line]
     if use.plain >= FULL * rate:
-        return [
-            line,
+        limit = (
             "the work on the nodes: try --tune, and arrays from "
-            "comm.split_by_node().symmetric_empty",
-        ]
-    return [
-        line,
-        "the cores that carry, or a slower link on the way: try more ranks on each node, bound to "
-        "cores",
-    ]
+            "comm.split_by_node().symmetric_empty"
+        )
+    else:
+        limit = (
+            "the cores that send, or a slower link on the way: try more ranks on each node, bound "
+            "to cores"
+        )
+    return [line, limit]
 
 
 def _gbit(bits_per_s: float) -> str:

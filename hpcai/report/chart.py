@@ -14,8 +14,13 @@ import numpy as np
 
 from hpcai.report.curve import LARGEST
 
-WIDTH, HEIGHT, LEFT, RIGHT, TOP, BOTTOM = 480, 230, 52, 10, 10, 24
-"""The size of the picture, and the margins around its axes."""
+# The size of the picture, and the margins around its axes.
+WIDTH = 480
+HEIGHT = 230
+LEFT = 52
+RIGHT = 10
+TOP = 10
+BOTTOM = 24
 
 POINTS = 400
 """The largest number of points of a curve.
@@ -26,14 +31,16 @@ A longer curve is drawn as the mean and the range of each bin.
 DECADE = 10.0
 """Positive values that differ by at least this factor are drawn on a logarithmic axis."""
 
-COLOURS = 8
+COLORS = 8
 """This many curves get their own color; further curves are gray."""
 
 
 class Series(NamedTuple):
     """A curve over steps.
 
-    marked: draw the points too, if there are few. low, high: the range, where y is a mean of steps.
+    Attributes:
+        marked: draw the points too, if there are few.
+        low, high: the range at each point, where y is a mean over steps.
     """
 
     name: str
@@ -62,49 +69,53 @@ def chart(
     curves: Sequence[Series],
     unit: str = "",
     from_zero: bool = False,
-    keep_colours: bool = False,
+    keep_colors: bool = False,
+    ceiling: float = math.inf,
 ) -> str:
-    """Return a figure with these curves, empty if there are no points.
+    """Return a figure with these curves, or an empty string if they have no points.
 
-    Values that are not finite leave gaps.
-
-    keep_colours: curves without points keep their colours, and the legend names even a single one
-    that has some.
+    Args:
+        title, unit: the caption.
+        curves: values that are not finite leave gaps in them.
+        from_zero: the y axis includes 0.
+        keep_colors: a curve without points still uses up its color, so that a run has the same
+            color in every chart.
+        ceiling: the y axis ends here, unless a value is greater.
     """
     shown = {i: curve for i, curve in enumerate(curves) if np.isfinite(curve.y).any()}
     if not shown:
         return ""
-    if not keep_colours:
+    if not keep_colors:
         curves = list(shown.values())
         shown = dict(enumerate(curves))
-    x, y = _axes(list(shown.values()), from_zero)
-    drawn = "".join(_draw(curve, x, y, _colour(i)) for i, curve in shown.items())
+    x, y = _axes(list(shown.values()), from_zero, ceiling)
+    drawn = "".join(_draw(curve, x, y, _color(i)) for i, curve in shown.items())
     caption = f"{escape(title)}<small>{escape(unit)}</small>"
     legend = _legend(shown) if len(curves) > 1 else ""
-    return (
-        f'<figure><figcaption>{caption}</figcaption><svg viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{escape(title)}">'
-        f"{_grid(x, y)}{drawn}</svg>{legend}</figure>"
-    )
+    attributes = f'viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{escape(title)}"'
+    svg = f"<svg {attributes}>{_grid(x, y)}{drawn}</svg>"
+    return f"<figure><figcaption>{caption}</figcaption>{svg}{legend}</figure>"
 
 
-def _colour(index: int) -> str:
-    return f"c{index}" if index < COLOURS else "rest"
+def _color(index: int) -> str:
+    return f"c{index}" if index < COLORS else "rest"
 
 
 def _legend(curves: dict[int, Series]) -> str:
     """Return the legend of curves, given by the indices of their colors."""
     entries = [
-        f'<span><i class="{_colour(i)}"></i>{escape(curve.name)}</span>'
+        f'<span><i class="{_color(i)}"></i>{escape(curve.name)}</span>'
         for i, curve in curves.items()
-        if i < COLOURS
+        if i < COLORS
     ]
-    if grey := len(curves) - len(entries):
-        entries.append(f'<span><i class="rest"></i>{grey} more</span>')
+    if gray := len(curves) - len(entries):
+        entries.append(f'<span><i class="rest"></i>{gray} more</span>')
     return f'<div class="legend">{"".join(entries)}</div>'
 
 
-def _axes(curves: Sequence[Series], from_zero: bool) -> tuple[Axis, Axis]:
-    last = max(float(curve.x.max()) for curve in curves)
+def _axes(curves: Sequence[Series], from_zero: bool, ceiling: float) -> tuple[Axis, Axis]:
+    """Return the x and the y axis that hold all finite points."""
+    last_step = max(float(curve.x.max()) for curve in curves)
     values = np.concatenate(
         [bound[np.isfinite(bound)] for curve in curves for bound in curve.bounds()]
     )
@@ -115,43 +126,42 @@ def _axes(curves: Sequence[Series], from_zero: bool) -> tuple[Axis, Axis]:
     elif math.isclose(low, high):  # a constant with errors of rounding
         low = high
     logarithmic = not from_zero and low > 0 and high / low >= DECADE
-    low, high = (min(0.0, low), high) if from_zero else (low, high)
+    if from_zero:
+        low = min(0.0, low)
     if not logarithmic:
         margin = 0.04 * (high - low) or abs(high) / 10 or 1.0
-        low = low - margin * (not from_zero or low < 0)
-        high = high + margin
-    return (
-        _axis(0.0, max(last, 6.0), LEFT, WIDTH - RIGHT, False),
-        _axis(low, high, HEIGHT - BOTTOM, TOP, logarithmic),
-    )
+        if low < 0 or not from_zero:
+            low -= margin
+        high = min(high + margin, ceiling) if high <= ceiling else high + margin
+    x = _axis(0.0, max(last_step, 6.0), LEFT, WIDTH - RIGHT, logarithmic=False)
+    y = _axis(low, high, HEIGHT - BOTTOM, TOP, logarithmic)
+    return x, y
 
 
 def _axis(low: float, high: float, begin: float, end: float, logarithmic: bool) -> Axis:
+    """Return the axis that maps values from low to high onto coordinates from begin to end."""
     scale = np.log10 if logarithmic else np.asarray
-    a = float(scale(low))
-    b = float(scale(high))
+    origin = float(scale(low))
+    extent = float(scale(high)) - origin
     ticks = decades(low, high) if logarithmic else round_numbers(low, high)
-    return Axis(lambda values: begin + (scale(values) - a) / (b - a) * (end - begin), ticks)
+    return Axis(lambda values: begin + (scale(values) - origin) / extent * (end - begin), ticks)
 
 
-def round_numbers(low: float, high: float, most: int = 6) -> list[float]:
-    """Return up to `most` evenly spaced round numbers within the bounds.
+def round_numbers(low: float, high: float, max_count: int = 6) -> list[float]:
+    """Return up to `max_count` evenly spaced round numbers within the bounds.
 
     >>> round_numbers(0, 97), round_numbers(0.31, 0.39)
     ([0.0, 20.0, 40.0, 60.0, 80.0], [0.32, 0.34, 0.36, 0.38])
     """
-    ideal = (high - low) / most
+    ideal = (high - low) / max_count
     power = 10.0 ** math.floor(math.log10(ideal))
     spacing = next(power * factor for factor in (1, 2, 5, 10) if power * factor >= ideal)
-    return [
-        float(f"{i * spacing:.12g}")
-        for i in range(math.ceil(low / spacing), math.floor(high / spacing) + 1)
-    ]
+    multiples = range(math.ceil(low / spacing), math.floor(high / spacing) + 1)
+    return [float(f"{i * spacing:.12g}") for i in multiples]
 
 
 def decades(low: float, high: float) -> list[float]:
-    """Return the powers of ten within the bounds, and also their multiples by 2 and 5 if there are
-    few powers.
+    """Return the ticks of a logarithmic axis: powers of ten, times 2 and 5 too if they are few.
 
     >>> decades(0.02, 3)
     [0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0]
@@ -178,23 +188,20 @@ def tick_label(value: float) -> str:
 
 
 def _grid(x: Axis, y: Axis) -> str:
-    lines = "".join(
-        f"M{LEFT} {height:.1f}H{WIDTH - RIGHT}" for height in y.position(np.array(y.ticks))
-    )
-    texts = [
-        f'<text x="{LEFT - 6}" y="{y.position(np.array(tick)):.1f}" '
-        f'class="y">{tick_label(tick)}</text>'
-        for tick in y.ticks
-    ]
-    texts += [
-        f'<text x="{x.position(np.array(tick)):.1f}" y="{HEIGHT - 6}" '
-        f'class="x">{tick_label(tick)}</text>'
-        for tick in x.ticks
-    ]
-    return f'<path class="grid" d="{lines}"/>{"".join(texts)}'
+    lines = ""
+    labels = ""
+    for tick in y.ticks:
+        height = y.position(np.array(tick))
+        lines += f"M{LEFT} {height:.1f}H{WIDTH - RIGHT}"
+        labels += f'<text x="{LEFT - 6}" y="{height:.1f}" class="y">{tick_label(tick)}</text>'
+    for tick in x.ticks:
+        left = x.position(np.array(tick))
+        labels += f'<text x="{left:.1f}" y="{HEIGHT - 6}" class="x">{tick_label(tick)}</text>'
+    return f'<path class="grid" d="{lines}"/>{labels}'
 
 
-def _draw(curve: Series, x: Axis, y: Axis, colour: str) -> str:
+def _draw(curve: Series, x: Axis, y: Axis, color: str) -> str:
+    """Return a curve as SVG: a band for its range if it is long, its line, and its points."""
     steps, mean, _, _ = downsample(curve.x, curve.y)
     svg = ""
     if len(curve.x) > POINTS:
@@ -202,23 +209,17 @@ def _draw(curve: Series, x: Axis, y: Axis, colour: str) -> str:
         _, _, low, _ = downsample(curve.x, lows)
         _, _, _, high = downsample(curve.x, highs)
         finite = np.isfinite(low) & np.isfinite(high)
-        outline = (
-            np.concatenate([steps[finite], steps[finite][::-1]]),
-            np.concatenate([low[finite], high[finite][::-1]]),
-        )
-        svg = (
-            f'<path class="range {colour}" '
-            f'd="{_path(x.position(outline[0]), y.position(outline[1]))}Z"/>'
-        )
-    svg += f'<path class="curve {colour}" d="{_path(x.position(steps), y.position(mean))}"/>'
+        outline_x = np.concatenate([steps[finite], steps[finite][::-1]])
+        outline_y = np.concatenate([low[finite], high[finite][::-1]])
+        outline = _path(x.position(outline_x), y.position(outline_y))
+        svg = f'<path class="range {color}" d="{outline}Z"/>'
+    svg += f'<path class="curve {color}" d="{_path(x.position(steps), y.position(mean))}"/>'
     if curve.marked and len(curve.x) <= POINTS / 4:
         for step, value in zip(curve.x, curve.y, strict=True):
             if math.isfinite(value):
-                centre = f'cx="{x.position(step):.1f}" cy="{y.position(value):.1f}"'
+                center = f'cx="{x.position(step):.1f}" cy="{y.position(value):.1f}"'
                 tooltip = f"{escape(curve.name)}, step {step:,.0f}: {value:.4g}"
-                svg += (
-                    f'<circle class="{colour}" r="2.5" {centre}><title>{tooltip}</title></circle>'
-                )
+                svg += f'<circle class="{color}" r="2.5" {center}><title>{tooltip}</title></circle>'
     return svg
 
 
@@ -226,23 +227,25 @@ def _path(x: np.ndarray, y: np.ndarray) -> str:
     """Return the points as SVG path data, with a new subpath after each gap."""
     commands = []
     pen = "M"
-    for a, b in zip(x.tolist(), y.tolist(), strict=True):
-        if math.isfinite(b):
-            commands.append(f"{pen}{a:.1f} {b:.1f}")
-        pen = "L" if math.isfinite(b) else "M"
+    for left, top in zip(x.tolist(), y.tolist(), strict=True):
+        if math.isfinite(top):
+            commands.append(f"{pen}{left:.1f} {top:.1f}")
+            pen = "L"
+        else:
+            pen = "M"
     return "".join(commands)
 
 
 def downsample(
-    x: np.ndarray, y: np.ndarray, most: int = POINTS
+    x: np.ndarray, y: np.ndarray, max_bins: int = POINTS
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
-    """Return at most `most` bins as x and the mean, minimum and maximum of y.
+    """Return at most `max_bins` bins as x and the mean, minimum and maximum of y.
 
     A bin without finite values has NaN.
     """
-    if len(x) <= most:
+    if len(x) <= max_bins:
         return x, y, y, y
-    cuts = np.linspace(0, len(x), most + 1).astype(int)[:-1]
+    cuts = np.linspace(0, len(x), max_bins + 1).astype(int)[:-1]
     finite = np.isfinite(y)
     count = np.add.reduceat(finite.astype(float), cuts)
     count[count == 0] = np.nan

@@ -1,6 +1,4 @@
-"""The values of one name over the steps of a run, in memory that does not grow with the run's
-length.
-"""
+"""The values of one name over the steps of a run, in bounded memory."""
 
 from __future__ import annotations
 
@@ -10,20 +8,19 @@ from typing import NamedTuple
 import numpy as np
 
 MAX_BINS = 1 << 15
-"""Up to this many values a curve keeps each.
-
-Of more it keeps bins, which are still far narrower than a chart can show.
-"""
+"""A curve keeps this many values singly. Beyond that it merges them into bins."""
 
 LARGEST = 1e290
-"""Means and axes treat larger magnitudes as this one, so that a run that diverges overflows no sum.
-"""
+"""Means and axes clip values to this magnitude, so that a diverged run overflows no sum."""
 
 
 class Bins(NamedTuple):
-    """Runs of consecutive values.
+    """Groups of consecutive values.
 
-    step: the first of each. The others describe its finite values; low and high may be NaN.
+    Attributes:
+        step: the first step of each bin.
+        finite, total: the number and the sum of its finite values.
+        low, high: their minimum and maximum; NaN if there are none.
     """
 
     step: np.ndarray
@@ -91,8 +88,6 @@ class Curve:
 
     def extremes(self) -> tuple[float, float] | None:
         """Return the lowest and the highest finite value; None if there is none."""
-        return (
-            (float(np.nanmin(self.bins.low)), float(np.nanmax(self.bins.high)))
-            if self.finite
-            else None
-        )
+        if not self.finite:
+            return None
+        return float(np.nanmin(self.bins.low)), float(np.nanmax(self.bins.high))

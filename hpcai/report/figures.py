@@ -30,18 +30,14 @@ IMPLICIT_DEFAULTS = {"pipeline_chunks": 1, "redundancy": 0}
 """The values that a run records for these options if the user did not give them."""
 
 SHARED_NAMES = ("loss", "test_loss", "test_accuracy", "samples_per_s")
-"""Logged names that mean what they mean in training, and take the place of its figures and curves.
-"""
+"""Logged names that mean the same as in training, and replace its figures and curves."""
 
 CRITERIA = {"test_accuracy": -1, "test_loss": 1, "loss": 1}
-"""The figures that rank runs, of which the first that any run has counts. -1: the greatest is best.
-"""
+"""The figures that rank runs, by priority, each with the sign that makes the best the smallest."""
 
 
 class TimeBudget(NamedTuple):
-    """The seconds of a run: computing and communicating within steps, and between steps (start-up,
-    evaluations).
-    """
+    """The seconds of a run: two parts within steps, and the rest, such as start and evaluation."""
 
     computing: float
     communication: float
@@ -50,17 +46,19 @@ class TimeBudget(NamedTuple):
 
 def budget(run: RunRecord) -> TimeBudget:
     """Return how a run spent its time. Pauses between its starts do not count."""
-    step_s, comm_s = (run.curve(name).total / 1e3 for name in ("step_ms", "comm_ms"))
+    step_s = run.curve("step_ms").total / 1e3
+    comm_s = run.curve("comm_ms").total / 1e3
     comm_s = min(max(comm_s, 0.0), step_s)
-    total = 0.0
-    begun = 0.0
-    last = 0.0
+    earlier_starts_s = 0.0
+    started_at = 0.0
+    last_event_at = 0.0
     for event in run.events:
         if event["kind"] == "begin":
-            total = total + last - begun
-            begun = event["at"]
-        last = event["at"]
-    return TimeBudget(step_s - comm_s, comm_s, max(0.0, total + last - begun - step_s))
+            earlier_starts_s = earlier_starts_s + last_event_at - started_at
+            started_at = event["at"]
+        last_event_at = event["at"]
+    total_s = earlier_starts_s + last_event_at - started_at
+    return TimeBudget(step_s - comm_s, comm_s, max(0.0, total_s - step_s))
 
 
 def times_communication(run: RunRecord) -> bool:
@@ -75,30 +73,29 @@ def result(run: RunRecord) -> dict[str, Any]:
     loss = run.curve("loss")
     step_ms = run.curve("step_ms")
     throughput = run.throughput
-    has_only_steps = not run.is_training and not throughput.timed_s
+    samples_per_s = run.logged.get("samples_per_s")
+    steps_per_s = None
+    if throughput.timed_s:
+        samples_per_s = throughput.timed_samples / throughput.timed_s
+    elif not run.is_training and step_ms.total:
+        steps_per_s = 1e3 * step_ms.finite / step_ms.total
+    rank_counts = [event["ranks"] for event in run.events if "ranks" in event]
+    last_loss = loss.last if loss.finite else None  # a private run records no loss
     return {
         "state": run.state,
-        "ranks": next(
-            (event["ranks"] for event in reversed(run.events) if "ranks" in event),
-            run.summary.get("ranks"),
-        ),
+        "ranks": rank_counts[-1] if rank_counts else run.summary.get("ranks"),
         "steps": int(steps.last) if steps.count else 0,
-        # a private run has none
-        "loss": run.logged.get("loss", loss.last if loss.finite else None),
+        "loss": run.logged.get("loss", last_loss),
         "test_loss": tested.get("test_loss"),
         "test_accuracy": tested.get("test_accuracy"),
-        "samples_per_s": throughput.timed_samples / throughput.timed_s
-        if throughput.timed_s
-        else run.logged.get("samples_per_s"),
-        "steps_per_s": 1e3 * step_ms.finite / step_ms.total
-        if has_only_steps and step_ms.total
-        else None,
+        "samples_per_s": samples_per_s,
+        "steps_per_s": steps_per_s,
         "seconds": sum(budget(run)),
         "joules": energy_of(run).get("whole_joules"),
     }
 
 
-def own_names(runs: Sequence[RunRecord]) -> list[str]:
+def logged_names(runs: Sequence[RunRecord]) -> list[str]:
     """Return the names that any of the runs has logged, except SHARED_NAMES."""
     return list(
         dict.fromkeys(name for run in runs for name in run.logged if name not in SHARED_NAMES)
@@ -106,25 +103,21 @@ def own_names(runs: Sequence[RunRecord]) -> list[str]:
 
 
 def energy_of(run: RunRecord) -> dict[str, Any]:
-    """Return the energy of all starts of a run in the form of monitor.energy.shares, or the reason
-    why it was not measured.
-    """
+    """Return the energy of all starts of a run, or under "not_measured" why it is unknown."""
     if not run.is_training and not any("energy" in event for event in run.events):
         return {"not_measured": "only hpcai.train measures it"}
     starts: list[dict[str, Any]] = []
     for event in run.events:
         if event["kind"] == "begin":
-            starts.append(
-                {
-                    "not_measured": (
-                        "nothing was read; a run reads its energy every 10 s and at its end"
-                    )
-                }
-            )
+            reason = "nothing was read; a run reads its energy every 10 s and at its end"
+            starts.append({"not_measured": reason})
         elif "energy" in event and starts:
             starts[-1] = event["energy"]
-    if not starts or (unknown := next((start for start in starts if "joules" not in start), None)):
-        return unknown if starts and unknown else {"not_measured": "the run has no events"}
+    if not starts:
+        return {"not_measured": "the run has no events"}
+    for start in starts:
+        if "joules" not in start:
+            return start
     joules = {
         source: sum(start["joules"].get(source, 0.0) for start in starts)
         for source in starts[-1]["joules"]
@@ -136,10 +129,9 @@ def energy_of(run: RunRecord) -> dict[str, Any]:
 
 
 def ranked(runs: Sequence[RunRecord]) -> tuple[list[RunRecord], str | None]:
-    """Return the runs, best first, and the name of the figure that sorts them; None if there is
-    none, and their order stays.
+    """Return the runs, best first, and the name of the figure that sorts them.
 
-    Runs without that figure come last.
+    Runs without that figure come last. If there is no such figure, the order stays.
     """
     results = {run.name: result(run) for run in runs}
     known = [
@@ -160,14 +152,11 @@ def ranked(runs: Sequence[RunRecord]) -> tuple[list[RunRecord], str | None]:
 
 
 def changed(run: RunRecord) -> dict[str, Any]:
-    """Return the options of a run that differ from their defaults, if these are known, except
-    OUTPUT_OPTIONS.
-    """
-    defaults = (
-        {field.name: field.default for field in dataclasses.fields(Options)} | IMPLICIT_DEFAULTS
-        if run.is_training
-        else {}
-    )
+    """Return the options that differ from their known defaults, except OUTPUT_OPTIONS."""
+    defaults = {}
+    if run.is_training:
+        defaults = {field.name: field.default for field in dataclasses.fields(Options)}
+        defaults |= IMPLICIT_DEFAULTS
     options = {
         name: tuple(value) if isinstance(value, list) else value
         for name, value in run.options.items()
@@ -180,20 +169,23 @@ def changed(run: RunRecord) -> dict[str, Any]:
 
 
 def differing(runs: Sequence[RunRecord]) -> list[str]:
-    """Return the names of the options that differ between the runs whose programs have them, except
-    OUTPUT_OPTIONS.
+    """Return the names of the options that differ between runs, except OUTPUT_OPTIONS.
+
+    Only runs whose program has an option are compared on it.
     """
     options = [(run.options, run.is_training) for run in runs]
-    of_training = {name for given, is_training in options if is_training for name in given}
+    training_names = {
+        name for run_options, is_training in options if is_training for name in run_options
+    }
 
     def values(name: str) -> set[str]:
         return {
-            repr(given.get(name))
-            for given, is_training in options
-            if name in (of_training if is_training else given)
+            repr(run_options.get(name))
+            for run_options, is_training in options
+            if name in (training_names if is_training else run_options)
         }
 
     names = dict.fromkeys(
-        name for given, _ in options for name in given if name not in OUTPUT_OPTIONS
+        name for run_options, _ in options for name in run_options if name not in OUTPUT_OPTIONS
     )
     return [name for name in names if len(values(name)) > 1]

@@ -26,8 +26,10 @@ COLUMNS = {
 def figure(name: str, value: Any) -> str:
     """Return a figure of a run as reports show it; a dash if it is not known.
 
-    >>> figure("seconds", 3700.0), figure("joules", 5.4e6), figure("test_accuracy", 0.98765), figure("loss", None)
-    ('1 h 1 min', '1.5 kWh', '98.77 %', '-')
+    >>> figure("seconds", 3700.0), figure("joules", 5.4e6)
+    ('1 h 1 min', '1.5 kWh')
+    >>> figure("test_accuracy", 0.98765), figure("loss", None)
+    ('98.77 %', '-')
     """
     if value is None:
         return "-"
@@ -65,8 +67,9 @@ def in_two_units(seconds: float) -> str:
         return f"{seconds:.3g} s"
     units = ((86400, "d"), (3600, "h"), (60, "min"), (1, "s"))
     index = next(i for i, (size, _) in enumerate(units) if seconds >= size)
-    (large, name), (small, small_name) = units[index], units[index + 1]
-    return f"{int(seconds // large)} {name} {int(seconds % large // small)} {small_name}"
+    large, large_name = units[index]
+    small, small_name = units[index + 1]
+    return f"{int(seconds // large)} {large_name} {int(seconds % large // small)} {small_name}"
 
 
 def joules(value: float) -> str:
@@ -91,30 +94,29 @@ def energy(measured: dict[str, Any]) -> str:
             f"; {joules(measured['joules_per_step'])} a step, "
             f"{joules(measured['joules_per_sample'])} a sample"
         )
-    return text + (
-        f"; {measured['grams_co2']:,.3g} g of carbon dioxide" if "grams_co2" in measured else ""
-    )
+    if "grams_co2" in measured:
+        text += f"; {measured['grams_co2']:,.3g} g of carbon dioxide"
+    return text
 
 
-def comparison(runs: Sequence[RunRecord]) -> tuple[list[list[str]], int]:
-    """Return a table of runs, header first, and its number of text columns (the name, and the
-    options that differ).
+def comparison(runs: Sequence[RunRecord]) -> tuple[list[list[str]], range]:
+    """Return a table of runs, header first, and the indices of its columns of numbers.
 
-    Figures that no run has are left out.
+    The results that any run has follow the name. The options that differ come last, since there
+    may be more of them than fit on a screen.
     """
     varied = figures.differing(runs)
     results = [figures.result(run) for run in runs]
     columns = [name for name in COLUMNS if any(result[name] is not None for result in results)]
-    own_names = figures.own_names(runs)
-    labels = [f"last {name}" for name in own_names] + [COLUMNS[name] for name in columns]
-    rows = [["run", *(name.replace("_", "-") for name in varied), *labels]]
+    logged_names = figures.logged_names(runs)
+    labels = [f"last {name}" for name in logged_names] + [COLUMNS[name] for name in columns]
+    rows = [["run", *labels, *(name.replace("_", "-") for name in varied)]]
     for run, result in zip(runs, results, strict=True):
+        logged = [number(run.logged.get(name)) for name in logged_names]
+        final = [figure(name, result[name]) for name in columns]
         options = [option(run.options.get(name)) for name in varied]
-        logged = map(number, map(run.logged.get, own_names))
-        rows.append(
-            [run.name, *options, *logged, *(figure(name, result[name]) for name in columns)]
-        )
-    return rows, 1 + len(varied)
+        rows.append([run.name, *logged, *final, *options])
+    return rows, range(1, 1 + len(labels))
 
 
 def option(value: Any) -> str:

@@ -31,26 +31,27 @@ def page(runs: Sequence[RunRecord]) -> str:
     title = runs[0].name if len(runs) == 1 else f"{len(runs)} runs"
     body = _single_run(runs[0]) if len(runs) == 1 else _comparison(runs)
     style = resources.files("hpcai.report").joinpath("page.css").read_text(encoding="utf-8")
-    return (
-        '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
+    head = (
+        '<meta charset="utf-8">'
         '<meta name="viewport" content="width=device-width, initial-scale=1">'
-        f"<title>{escape(title)}</title><style>{style}</style></head><body><h1>{escape(title)}</h1>{body}</body></html>\n"
+        f"<title>{escape(title)}</title><style>{style}</style>"
+    )
+    return (
+        f'<!doctype html>\n<html lang="en"><head>{head}</head>'
+        f"<body><h1>{escape(title)}</h1>{body}</body></html>\n"
     )
 
 
 def _single_run(run: RunRecord) -> str:
-    results = figures.result(run)
-    failed = run.of("failure")
-    names = [name for name in HEADLINE if results[name] is not None]
-    headline = "".join(
-        f"<div><b>{escape(formatting.figure(name, results[name]))}</b><span>{formatting.COLUMNS[name]}</span></div>"
-        for name in names
-    )
-    reason = f": {escape(failed[-1]['message'])}" if failed and run.state == "failed" else ""
+    failures = run.of("failure")
+    reason = ""
+    if failures and run.state == "failed":
+        reason = f": {escape(failures[-1]['message'])}"
     return (
-        f'<p>The run has {escape(run.state)}{reason}.</p><div class="figures">{headline}</div>'
+        f"<p>The run has {escape(run.state)}{reason}.</p>"
+        f"{_headline(run)}"
         f"{_logged(run)}"
-        f'<h2>Curves<small>over steps</small></h2><div class="charts">{"".join(_curves([run]))}</div>'
+        f"{_charts([run])}"
         f"<h2>Where the time went</h2>{_budget(run)}"
         f"<h2>What happened</h2>{timeline(run)}"
         f"<h2>Machine and energy</h2>{_facts(_machine(run))}"
@@ -58,13 +59,29 @@ def _single_run(run: RunRecord) -> str:
     )
 
 
+def _headline(run: RunRecord) -> str:
+    results = figures.result(run)
+    tiles = ""
+    for name in HEADLINE:
+        if results[name] is not None:
+            value = escape(formatting.figure(name, results[name]))
+            tiles += f"<div><b>{value}</b><span>{formatting.COLUMNS[name]}</span></div>"
+    return f'<div class="figures">{tiles}</div>'
+
+
+def _charts(runs: Sequence[RunRecord]) -> str:
+    charts = "".join(_curves(runs))
+    return f'<h2>Curves<small>over steps</small></h2><div class="charts">{charts}</div>'
+
+
 def _comparison(runs: Sequence[RunRecord]) -> str:
     order, criterion = figures.ranked(runs)
-    rows, text_columns = formatting.comparison(order)
+    rows, number_columns = formatting.comparison(order)
     sorting = "" if criterion is None else f"The best {escape(criterion)} comes first. "
     return (
-        f"<p>{sorting}Options are shown where they differ.</p>{_table(rows, text_columns)}"
-        f'<h2>Curves<small>over steps</small></h2><div class="charts">{"".join(_curves(order))}</div>'
+        f"<p>{sorting}Options are shown where they differ.</p>"
+        f"{_table(rows, number_columns)}"
+        f"{_charts(order)}"
     )
 
 
@@ -73,48 +90,42 @@ def _logged(run: RunRecord) -> str:
     rows = [["name", "last", "lowest", "highest", "steps", "not finite"]]
     for name, last in run.logged.items():
         curve = run.curve(name)
-        values = (last, *(curve.extremes() or (None, None)))
-        rows.append(
-            [
-                name,
-                *map(formatting.number, values),
-                f"{curve.count:,}",
-                f"{curve.count - curve.finite:,}",
-            ]
-        )
-    return f"<h2>Logged values</h2>{_table(rows, 1)}" if rows[1:] else ""
+        lowest, highest = curve.extremes() or (None, None)
+        values = [formatting.number(value) for value in (last, lowest, highest)]
+        not_finite = curve.count - curve.finite
+        rows.append([name, *values, f"{curve.count:,}", f"{not_finite:,}"])
+    if len(rows) == 1:
+        return ""
+    return f"<h2>Logged values</h2>{_table(rows, range(1, len(rows[0])))}"
 
 
 def _curves(runs: Sequence[RunRecord]) -> Iterable[str]:
+    """Yield the charts. A chart without points is an empty string."""
     single = len(runs) == 1
     only_training = all(run.is_training for run in runs)
-    draw = partial(chart, keep_colours=not (single or only_training))
-    losses = []
-    for run in runs:
-        losses.append(_of_steps("training" if single else run.name, run, "loss"))
-        if single:
-            losses.append(_of_tests("test", run, "test_loss"))
+    draw = partial(chart, keep_colors=not (single or only_training))
+
+    def label(run: RunRecord, if_single: str) -> str:
+        return if_single if single else run.name
+
+    losses = [_of_steps(label(run, "training"), run, "loss") for run in runs]
+    if single:
+        losses.append(_of_tests("test", runs[0], "test_loss"))
     yield draw("Loss", losses)
-    yield draw(
-        "Test accuracy",
-        [_of_tests("test" if single else run.name, run, "test_accuracy") for run in runs],
-    )
+    accuracies = [_of_tests(label(run, "test"), run, "test_accuracy") for run in runs]
+    yield draw("Test accuracy", accuracies, ceiling=1.0)
     if not single:
         yield draw("Test loss", [_of_tests(run.name, run, "test_loss") for run in runs])
-    for name in figures.own_names(runs):
-        yield draw(name, [_of_steps(name if single else run.name, run, name) for run in runs])
-    speeds = [_of_steps("speed" if single else run.name, run, "samples_per_s") for run in runs]
+    for name in figures.logged_names(runs):
+        yield draw(name, [_of_steps(label(run, name), run, name) for run in runs])
+    speeds = [_of_steps(label(run, "speed"), run, "samples_per_s") for run in runs]
     yield draw("Samples a second", speeds, from_zero=True)
     if not only_training:
         yield draw("Time of a step", [_of_steps(run.name, run, "step_ms") for run in runs], "ms")
-    for title, key, unit in (("Waiting for the latest rank", "waiting_share", "share of the steps' time"),
-                             ("Residual of compression", "residual", "norm of the residual")):  # fmt: skip
-        yield draw(
-            title,
-            [_of_events(run.name, run.of("ranks"), key) for run in runs],
-            unit,
-            from_zero=True,
-        )
+    waits = [_of_events(run.name, run.of("ranks"), "waiting_share") for run in runs]
+    yield draw("Waiting for the latest rank", waits, "share of the steps' time", from_zero=True)
+    residuals = [_of_events(run.name, run.of("ranks"), "residual") for run in runs]
+    yield draw("Residual of compression", residuals, "norm of the residual", from_zero=True)
 
 
 def _of_steps(name: str, run: RunRecord, key: str) -> Series:
@@ -130,44 +141,44 @@ def _of_tests(name: str, run: RunRecord, key: str) -> Series:
 
 
 def _of_events(name: str, events: Sequence[dict], key: str) -> Series:
+    steps = [event["step"] for event in events]
     values = [np.nan if event.get(key) is None else event[key] for event in events]
-    return Series(
-        name,
-        np.array([event["step"] for event in events], float),
-        np.array(values, float),
-        marked=True,
-    )
+    return Series(name, np.array(steps, float), np.array(values, float), marked=True)
 
 
 def _budget(run: RunRecord) -> str:
     spent = figures.budget(run)
     total = sum(spent) or 1.0
     if figures.times_communication(run):
-        names = {
-            0: "computing",
-            1: "communication, with waiting",
-            2: "between steps: start, evaluation, checkpoints",
-        }
+        parts = [
+            ("c0", "computing", spent.computing),
+            ("c1", "communication, with waiting", spent.communication),
+            ("c2", "between steps: start, evaluation, checkpoints", spent.between),
+        ]
     else:
-        names = {0: "steps", 2: "between steps: reports, checkpoints"}
-    bars = "".join(f'<i class="c{i}" style="flex:{spent[i] / total:.4f}"></i>' for i in names)
-    legend = "".join(
-        f'<span><i class="c{i}"></i>{name}: {formatting.in_two_units(spent[i])} '
-        f"({spent[i] / total:.0%})</span>"
-        for i, name in names.items()
-    )
+        parts = [
+            ("c0", "steps", spent.computing),
+            ("c2", "between steps: reports, checkpoints", spent.between),
+        ]
+    bars = ""
+    legend = ""
+    for color, name, seconds in parts:
+        share = seconds / total
+        bars += f'<i class="{color}" style="flex:{share:.4f}"></i>'
+        text = f"{name}: {formatting.in_two_units(seconds)} ({share:.0%})"
+        legend += f'<span><i class="{color}"></i>{text}</span>'
     return f'<div class="budget">{bars}</div><div class="legend">{legend}</div>'
 
 
 def _machine(run: RunRecord) -> dict[str, str]:
-    begun = (run.of("begin") or [{}])[-1]
+    last_start = (run.of("begin") or [{}])[-1]
     versions = ", ".join(
         f"{name} {version}" for name, version in run.summary.get("versions", {}).items()
     )
     facts = {
-        "ranks": f"{begun.get('ranks', '')}",
-        "machine of rank 0": begun.get("machine", ""),
-        "MPI": begun.get("mpi", ""),
+        "ranks": f"{last_start.get('ranks', '')}",
+        "machine of rank 0": last_start.get("machine", ""),
+        "MPI": last_start.get("mpi", ""),
         "versions": versions,
         "energy": formatting.energy(figures.energy_of(run)),
     }
@@ -180,8 +191,8 @@ def _options(run: RunRecord) -> str:
     changed = {name: formatting.option(value) for name, value in figures.changed(run).items()}
     every = {name: formatting.option(value) for name, value in run.options.items()}
     return (
-        f"<h2>Options</h2>{_facts(changed)}<details><summary>All "
-        f"options</summary>{_facts(every)}</details>"
+        f"<h2>Options</h2>{_facts(changed)}"
+        f"<details><summary>All options</summary>{_facts(every)}</details>"
     )
 
 
@@ -192,21 +203,14 @@ def _facts(facts: dict[str, str]) -> str:
     return f'<div class="scroll"><table class="facts">{rows}</table></div>'
 
 
-def _table(rows: Sequence[Sequence[str]], text_columns: int) -> str:
-    """Return a table whose first row is the header.
-
-    The first `text_columns` columns hold text, the rest numbers.
-    """
-
-    def row(cells: Sequence[str], tag: str) -> str:
-        classes = [" class=n" * (i >= text_columns) for i in range(len(cells))]
-        tags = (
-            f"<{tag}{kind}>{escape(cell)}</{tag}>"
-            for kind, cell in zip(classes, cells, strict=True)
-        )
-        return f"<tr>{''.join(tags)}</tr>"
-
-    return (
-        "<div "
-        f'class="scroll"><table>{row(rows[0], "th")}{"".join(row(cells, "td") for cells in rows[1:])}</table></div>'
-    )
+def _table(rows: Sequence[Sequence[str]], number_columns: range) -> str:
+    """Return a table whose first row is the header. Columns of numbers are aligned right."""
+    html = ""
+    for index, cells in enumerate(rows):
+        tag = "th" if index == 0 else "td"
+        html += "<tr>"
+        for column, cell in enumerate(cells):
+            attributes = " class=n" if column in number_columns else ""
+            html += f"<{tag}{attributes}>{escape(cell)}</{tag}>"
+        html += "</tr>"
+    return f'<div class="scroll"><table>{html}</table></div>'

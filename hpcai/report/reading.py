@@ -28,16 +28,16 @@ COLUMNS = ("step", "loss", "samples_per_s", "step_ms", "comm_ms")
 """The fields that are read from each step of hpcai.train. Of other runs all fields are read."""
 
 MAX_NAMES = 1000
-"""The most names in a metrics file. One start of a run logs a tenth of that at most."""
+"""The maximum number of names in a metrics file. One start of a run logs at most a tenth."""
 
 CHUNK_BYTES = 1 << 19
 """How much of the metrics is parsed at once."""
 
 
 class Throughput(NamedTuple):
-    """The samples of the steps that tell their speed.
+    """The samples of the steps that have a speed.
 
-    The timed ones are without the very first step, which loads kernels.
+    `timed_samples` and `timed_s` leave out the very first step, which loads kernels.
     """
 
     samples: float = 0.0
@@ -48,8 +48,10 @@ class Throughput(NamedTuple):
 class RunRecord(NamedTuple):
     """The records of a run.
 
-    steps: a curve for each field of the metrics. events: as in events.jsonl. summary: empty unless
-    a start of the run has ended successfully.
+    Attributes:
+        steps: a curve for each field of the metrics.
+        events: as in events.jsonl.
+        summary: empty unless a start of the run has ended successfully.
     """
 
     name: str
@@ -69,13 +71,11 @@ class RunRecord(NamedTuple):
     @property
     def options(self) -> dict[str, Any]:
         """The options of the run's last start."""
-        begun = self.of("begin")
-        options = dict(begun[-1]["options"] if begun else self.summary.get("options", {}))
-        return (
-            {RENAMED.get(name, name): value for name, value in options.items()}
-            if is_training(options)
-            else options
-        )
+        starts = self.of("begin")
+        options = dict(starts[-1]["options"] if starts else self.summary.get("options", {}))
+        if not is_training(options):
+            return options
+        return {RENAMED.get(name, name): value for name, value in options.items()}
 
     @property
     def is_training(self) -> bool:
@@ -100,11 +100,10 @@ class RunRecord(NamedTuple):
             for name, curve in self.steps.items()
             if name not in ("step", "step_ms")
         }
-        # else the summary is of an earlier start
-        final = self.summary.get("metrics", {}) if self.state == "ended" else {}
-        return last | {
-            name: _number(value, self.summary, f"metrics.{name}") for name, value in final.items()
-        }
+        if self.state == "ended":  # otherwise the summary is that of an earlier start
+            for name, value in self.summary.get("metrics", {}).items():
+                last[name] = _number(value, self.summary, f"metrics.{name}")
+        return last
 
     @property
     def epochs(self) -> list[dict[str, Any]]:
@@ -114,15 +113,11 @@ class RunRecord(NamedTuple):
     @property
     def state(self) -> str:
         """How the run ended: "ended", "failed", or "not ended" (it may still be running)."""
-        last = next(
-            (
-                event["kind"]
-                for event in reversed(self.events)
-                if event["kind"] in ("begin", "end", "failure")
-            ),
-            "end",
-        )
-        return {"end": "ended", "failure": "failed"}.get(last, "not ended")
+        states = {"begin": "not ended", "end": "ended", "failure": "failed"}
+        for event in reversed(self.events):
+            if event["kind"] in ("begin", "end", "failure"):
+                return states[event["kind"]]
+        return "ended"
 
 
 def folders(paths: Sequence[Path]) -> list[Path]:
@@ -135,10 +130,8 @@ def folders(paths: Sequence[Path]) -> list[Path]:
     runs = []
     for folder in paths:
         if not folder.is_dir():
-            raise DataError(
-                f"{folder} {'is no folder' if folder.exists() else 'does not exist'}; give the "
-                "folder of a run"
-            )
+            problem = "is no folder" if folder.exists() else "does not exist"
+            raise DataError(f"{folder} {problem}; give the folder of a run")
         children = [
             child
             for child in sorted(folder.iterdir())
@@ -161,28 +154,23 @@ def read(folder: Path) -> RunRecord:
     events = list(_events(folder / EVENTS)) if (folder / EVENTS).is_file() else []
     events = [event for event in events if {"kind", "at", "step"} <= event.keys()]
     run = RunRecord(str(folder), {}, events, _summary(folder / SUMMARY))
-    if newer := [
-        record["format"]
-        for record in (run.summary, *events)
-        if type(record.get("format")) is int and record["format"] > FORMAT
-    ]:
-        raise DataError(
-            f"{folder} was written by a newer version of hpcai: its files have format {newer[0]}; "
-            "update hpcai"
-        )
+    for record in (run.summary, *events):
+        version = record.get("format")
+        if type(version) is int and version > FORMAT:
+            raise DataError(
+                f"{folder} was written by a newer version of hpcai: its files have format "
+                f"{version}; update hpcai"
+            )
     try:
         last_start = (run.of("begin") or [{}])[-1]
-        metrics = Path(
-            last_start.get("metrics_file") or run.options.get("metrics_file") or folder / METRICS
-        )
+        named = last_start.get("metrics_file") or run.options.get("metrics_file")
+        metrics = Path(named or folder / METRICS)
     except (LookupError, TypeError, ValueError):
         raise DataError(f"{folder} is damaged: its {EVENTS} or {SUMMARY} has no options") from None
     if not metrics.is_file():
-        raise DataError(
-            f"{folder} has no {METRICS}"
-            if metrics.parent == folder
-            else f"{metrics}, the run's metrics, is missing"
-        )
+        if metrics.parent == folder:
+            raise DataError(f"{folder} has no {METRICS}")
+        raise DataError(f"{metrics}, the run's metrics, is missing")
     steps, throughput = _read_metrics(metrics, COLUMNS if run.is_training else None)
     return run._replace(steps=steps, throughput=throughput)
 
@@ -237,12 +225,12 @@ def _columns(records: Sequence[dict[str, Any]], wanted: Sequence[str] | None) ->
     rows_by_name.pop("not_finite", None)
     columns = {}
     for name, rows in rows_by_name.items():
-        values = [
-            value
-            if type(value := records[row].get(name)) is float
-            else _number(value, records[row], name)
-            for row in rows
-        ]
+        values = []
+        for row in rows:
+            value = records[row].get(name)
+            if type(value) is not float:
+                value = _number(value, records[row], name)
+            values.append(value)
         columns[name] = _Column(np.array(rows), np.array(values, np.float64))
     return columns
 
@@ -282,19 +270,19 @@ def _events(path: Path) -> Iterator[dict[str, Any]]:
 
     Skip a line that a start left incomplete, which is the last one or comes before the next start.
     """
-    damaged = 0
+    damaged_line = 0
     with path.open("rb") as file:
         for number, line in enumerate(file, 1):
             if not line.endswith(b"\n"):
                 break
             event = _parse(line)
-            if damaged and not (isinstance(event, dict) and event.get("kind") == "begin"):
+            if damaged_line and not (isinstance(event, dict) and event.get("kind") == "begin"):
                 break
-            damaged = 0 if isinstance(event, dict) else number
-            if not damaged:
+            damaged_line = 0 if isinstance(event, dict) else number
+            if not damaged_line:
                 yield event
-    if damaged:
-        raise _damaged(path, damaged)
+    if damaged_line:
+        raise _damaged(path, damaged_line)
 
 
 def _chunks(path: Path) -> Iterator[list[dict[str, Any]]]:
@@ -302,7 +290,7 @@ def _chunks(path: Path) -> Iterator[list[dict[str, Any]]]:
 
     Skip an incomplete last line, since the run may be writing it.
     """
-    before = 0
+    lines_read = 0
     with path.open("rb") as file:
         is_at_end = False
         while not is_at_end and (lines := file.readlines(CHUNK_BYTES)):
@@ -312,10 +300,10 @@ def _chunks(path: Path) -> Iterator[list[dict[str, Any]]]:
             records = _parse(b"[" + b",".join(lines) + b"]")  # faster than a call for each line
             if records is None or len(records) != len(lines):
                 records = [_parse(line) for line in lines]
-            for number, record in enumerate(records, before + 1):
+            for number, record in enumerate(records, lines_read + 1):
                 if not isinstance(record, dict):
                     raise _damaged(path, number)
-            before += len(lines)
+            lines_read += len(lines)
             if records:
                 yield records
 

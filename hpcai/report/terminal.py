@@ -44,24 +44,19 @@ def _single_run(run: RunRecord) -> str:
         }
     else:
         spans = {"steps": spent.computing, "between steps": spent.between}
-    rows.append(
-        (
-            "time went to",
-            ", ".join(f"{name} {seconds / total:.0%}" for name, seconds in spans.items()),
-        )
-    )
-    rows += [
-        (LANES[kind][0], str(len(run.of(kind))))
-        for kind in ("recovery", "checkpoint")
-        if run.of(kind)
-    ]
-    rows += [("failure", event["message"]) for event in run.of("failure")[-1:]]
+    shares = ", ".join(f"{name} {seconds / total:.0%}" for name, seconds in spans.items())
+    rows.append(("time went to", shares))
+    for kind in ("recovery", "checkpoint"):
+        if events := run.of(kind):
+            label, _ = LANES[kind]
+            rows.append((label, str(len(events))))
+    if failures := run.of("failure"):
+        rows.append(("failure", failures[-1]["message"]))
     rows.append(("energy", formatting.energy(figures.energy_of(run))))
-    rows = [(printable(name), value) for name, value in rows]
+    rows = [(printable(name), printable(value)) for name, value in rows]
     width = max(len(name) for name, _ in rows)
-    return "\n".join(
-        [printable(run.name), *(f"  {name:<{width}}  {printable(value)}" for name, value in rows)]
-    )
+    lines = [f"  {name:<{width}}  {value}" for name, value in rows]
+    return "\n".join([printable(run.name), *lines])
 
 
 def _describe_logged(curve: Curve, last: float) -> str:
@@ -74,8 +69,7 @@ def _describe_logged(curve: Curve, last: float) -> str:
 
 
 def sparkline(values: np.ndarray) -> str:
-    """Return values as a sparkline, scaled from their minimum to their maximum, with a space for
-    each non-finite value.
+    """Return values as a sparkline from their minimum to their maximum. Gaps are not finite.
 
     >>> sparkline(np.array([3.0, 2.0, np.nan, 0.0]))
     '█▆ ▁  3 to 0'
@@ -86,22 +80,20 @@ def sparkline(values: np.ndarray) -> str:
         return "-"
     low = float(finite.min())
     high = float(finite.max())
-    heights = [
-        -1
-        if not np.isfinite(point)
-        else round((point - low) / ((high - low) or 1.0) * (len(BARS) - 1))
-        for point in mean
-    ]
-    first = formatting.number(finite[0])
-    last = formatting.number(finite[-1])
-    return (
-        f"{''.join(' ' if height < 0 else BARS[height] for height in heights)}  {first} to {last}"
-    )
+    extent = (high - low) or 1.0
+    bars = ""
+    for point in mean:
+        if np.isfinite(point):
+            bars += BARS[round((point - low) / extent * (len(BARS) - 1))]
+        else:
+            bars += " "
+    return f"{bars}  {formatting.number(finite[0])} to {formatting.number(finite[-1])}"
 
 
 def _comparison(runs: Sequence[RunRecord]) -> str:
     order, criterion = figures.ranked(runs)
-    rows = [[printable(cell) for cell in row] for row in formatting.comparison(order)[0]]
+    table, _ = formatting.comparison(order)
+    rows = [[printable(cell) for cell in row] for row in table]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = [
         "  ".join(f"{cell:<{width}}" for cell, width in zip(row, widths, strict=True)).rstrip()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from html import escape
 from typing import Any
 
+from hpcai.core.integers import ceil_div
 from hpcai.report import formatting
 from hpcai.report.reading import RunRecord
 
@@ -17,8 +18,10 @@ LANES = {
 }
 """The label and color of each kind of event. Each kind that occurs in a run gets a row of marks."""
 
-WIDTH, LEFT, LANE = 1000, 120, 24
-"""Sizes in the picture's units."""
+# Sizes in the picture's units.
+WIDTH = 1000
+LEFT = 120
+LANE = 24
 
 MAX_MARKS = 500
 """The largest number of marks in a row; of more events an evenly spaced subset is drawn."""
@@ -33,32 +36,24 @@ def timeline(run: RunRecord) -> str:
     lanes = [kind for kind in LANES if run.of(kind)]
     drawn = []
     for i, kind in enumerate(lanes):
-        (name, colour), y = LANES[kind], LANE * (i + 0.5)
+        name, color = LANES[kind]
+        y = LANE * (i + 0.5)
         events = run.of(kind)
-        drawn.append(
-            f'<path class="grid" d="M{LEFT} {y}H{WIDTH}"/><text x="0" y="{y + 4}">{name}, '
-            f"{len(events):,}</text>"
-        )
-        for event in events[:: -(-len(events) // MAX_MARKS)]:
+        drawn.append(f'<path class="grid" d="M{LEFT} {y}H{WIDTH}"/>')
+        drawn.append(f'<text x="0" y="{y + 4}">{name}, {len(events):,}</text>')
+        stride = ceil_div(len(events), MAX_MARKS)
+        for event in events[::stride]:
             x = LEFT + 6 + (event["at"] - begin) / (length or 1.0) * (WIDTH - LEFT - 12)
-            drawn.append(
-                f'<circle class="{colour}" cx="{x:.1f}" cy="{y}" '
-                f'r="4"><title>{escape(describe(event, begin))}</title></circle>'
-            )
+            tooltip = f"<title>{escape(describe(event, begin))}</title>"
+            drawn.append(f'<circle class="{color}" cx="{x:.1f}" cy="{y}" r="4">{tooltip}</circle>')
     height = LANE * len(lanes)
-    ends = (
-        f'<text x="{LEFT}" y="{height + 12}">0</text><text x="{WIDTH}" y="{height + 12}" '
-        'text-anchor="end">'
-    )
-    picture = (
-        f'<svg viewBox="0 0 {WIDTH} {height + 18}" role="img" '
-        f'aria-label="timeline">{"".join(drawn)}{ends}'
-    )
-    lost = [f"<p>{escape(describe(event, begin))}</p>" for event in run.of("recovery")[-10:]]
-    return (
-        '<div class="scroll '
-        f'timeline">{picture}{formatting.in_two_units(length)}</text></svg></div>{"".join(lost)}'
-    )
+    duration = formatting.in_two_units(length)
+    drawn.append(f'<text x="{LEFT}" y="{height + 12}">0</text>')
+    drawn.append(f'<text x="{WIDTH}" y="{height + 12}" text-anchor="end">{duration}</text>')
+    attributes = f'viewBox="0 0 {WIDTH} {height + 18}" role="img" aria-label="timeline"'
+    svg = f"<svg {attributes}>{''.join(drawn)}</svg>"
+    recoveries = [f"<p>{escape(describe(event, begin))}</p>" for event in run.of("recovery")[-10:]]
+    return f'<div class="scroll timeline">{svg}</div>{"".join(recoveries)}'
 
 
 def describe(event: dict[str, Any], begin: float) -> str:

@@ -44,7 +44,7 @@ def test_an_empty_value_is_refused(name, option):
     if (name, option) in HARMLESS:
         parse(*words)
     else:
-        with pytest.raises(UsageError, match="expected a .*, got ''"):
+        with pytest.raises(UsageError, match="expected an? .*, got ''"):
             parse(*words)
 
 

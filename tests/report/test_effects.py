@@ -224,9 +224,9 @@ def test_the_best_run_comes_first_and_one_without_figures_last(
     assert main([folder, "--text"]) == 0
     head, *rows, by = capsys.readouterr().out.splitlines()
     assert by == f"sorted by {figure.replace('_', ' ')}"
-    assert re.split(r"\s{2,}", head)[:2] == ["run", "lr"]
+    assert re.split(r"\s{2,}", head)[-1] == "lr"
     assert [row.split()[0][-1] for row in rows] == [*order]
-    assert [row.split()[1] for row in rows] == [
+    assert [row.split()[-1] for row in rows] == [
         {"a": "0.2", "b": "0.9", "c": "1.0", "d": "0.5"}[name] for name in order
     ]
     monkeypatch.chdir(tmp_path)
@@ -376,3 +376,10 @@ def test_each_chart_shows_the_figure_of_its_title(tmp_path, monkeypatch):
         "Waiting for the latest rank": {"a": {1: 0.125}},
         "Residual of compression": {"a": {1: 7}},
     }
+
+
+@pytest.mark.parametrize(("values", "top"), [([1.0, 1.0], "1"), ([0.5, 3.0], "3")])
+def test_an_axis_ends_at_its_ceiling_unless_values_exceed_it(values, top):
+    series = chart.Series("test", np.array([1.0, 2.0]), np.array(values))
+    svg = chart.chart("Test accuracy", [series], ceiling=1.0)
+    assert re.findall(r'class="y">(.*?)<', svg)[-1] == top

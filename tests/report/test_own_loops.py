@@ -173,12 +173,12 @@ def test_loops_without_a_loss_keep_their_order_and_show_their_own_options(tmp_pa
             tmp_path / name, [{"reward": 1.0}], [BEGIN | {"options": {"seed": seed, "env": "pole"}}]
         )
     rows = [
-        re.split(r"\s{2,}", line)[:3]
+        re.split(r"\s{2,}", line)
         for line in text_of(capsys, tmp_path / "b", tmp_path / "a").splitlines()
     ]
-    assert rows == [
-        ["run", "seed", "last reward"],
-        [str(tmp_path / "b"), "0", "1"],
+    assert [[*row[:2], row[-1]] for row in rows] == [
+        ["run", "last reward", "seed"],
+        [str(tmp_path / "b"), "1", "0"],
         [str(tmp_path / "a"), "1", "1"],
     ]
     assert figures.changed(reading.read(tmp_path / "b")) == {"seed": 0, "env": "pole"}

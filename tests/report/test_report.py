@@ -90,7 +90,8 @@ def test_names_cannot_control_the_terminal(runs, tmp_path, capsys):
 def test_a_sweep_is_a_table_with_the_best_run_first(runs, capsys):
     assert main([str(runs), "--text"]) == 0
     head, first, second, by = capsys.readouterr().out.splitlines()
-    assert head.split()[:2] == ["run", "lr"]
+    assert head.split()[:3] == ["run", "test", "accuracy"]
+    assert head.split()[-1] == "lr"
     assert ["lr=0.1" in first, "lr=0.001" in second, by] == [True, True, "sorted by test accuracy"]
     assert main([str(runs)]) == 0
     text = (runs / "report.html").read_text()

@@ -1,5 +1,6 @@
-"""Run a Horovod program unchanged, including its imports: mpirun -n 4 hpcai torch.horovod train.py
---epochs 3
+"""Run a Horovod program unchanged, including its imports.
+
+mpirun -n 4 hpcai torch.horovod train.py --epochs 3
 """
 
 from __future__ import annotations
@@ -25,9 +26,7 @@ OTHER_MODULES = ("horovod.common", "horovod.common.exceptions", "horovod.common.
 """Other Horovod modules from which programs import names that `horovod.torch` provides here."""
 
 HOROVOD_VERSION = "0.28.1"
-"""The release of Horovod whose interface hpcai provides, for libraries that compare
-`horovod.__version__`.
-"""
+"""The release whose interface hpcai provides, for libraries that read `horovod.__version__`."""
 
 
 def main() -> None:
@@ -44,7 +43,9 @@ def install_as_horovod() -> None:
     """Make `import horovod.torch` return hpcai's module in this process, also inside libraries."""
     package: Any = module_from_spec(ModuleSpec("horovod", None, is_package=True))
     package.torch = package.common = horovod
-    package.__version__, package.run, package.runner = HOROVOD_VERSION, run, package
+    package.__version__ = HOROVOD_VERSION
+    package.run = run
+    package.runner = package
     modules = {
         name: module
         for name, module in sys.modules.items()
@@ -70,14 +71,16 @@ def run(
     np: int | None = None,
     **launcher_options: Any,
 ) -> list[Any]:
-    """Implement `horovod.run` on the ranks that MPI started: call the function on each, and return
-    the results of all ranks.
+    """Call the function on each rank that MPI started, and return all results, as `horovod.run`.
 
-    num_proc, np: the number of ranks. Options that say where and how to start ranks are ignored.
+    Args:
+        num_proc, np: the number of ranks.
+        launcher_options: where and how to start ranks; ignored.
     Raises: UsageError (MPI started another number of ranks).
     """
     world = job.init()
-    if (ranks := num_proc or np or world.size) != world.size:
+    ranks = num_proc or np or world.size
+    if ranks != world.size:
         error = UsageError(
             f"horovod.run asks for {counted(ranks, 'rank')}, but MPI started {world.size}: "
             f"start with mpirun -n {ranks} {as_typed(horovod.__name__)} PROGRAM.py"
@@ -99,14 +102,15 @@ def _print_help() -> None:
 
 def _program(words: Sequence[str]) -> UserProgram:
     is_module = words[:1] == ["-m"]
-    if len(words) <= is_module or not (is_module or os.path.exists(words[0])):
+    command = words[1:] if is_module else words
+    if not command or not (is_module or os.path.exists(command[0])):
         error = UsageError(
             f"expected {as_typed(horovod.__name__)} PROGRAM.py ARGUMENTS; got "
             f"{' '.join(words) or 'no program'}"
         )
         error.everywhere = True
         raise error
-    name, *arguments = words[1:] if is_module else words
+    name, *arguments = command
     return UserProgram(name, is_module, arguments)
 
 
