@@ -77,7 +77,7 @@ def test_a_count_that_may_be_one_is_written_by_the_function_that_knows_the_singu
         "ranks.py: {needed} of samples",
         "remarks.py: {options.zero} shards",  # a verb
         "memory_check.py: {nodes} such nodes",
-        "links.py: {use.carriers} ranks",
+        "links.py: {use.senders} ranks",
         'layers.py: {"groups": groups} if groups',
         "training.py: {side} samples",
         "training.py: {side} files",

@@ -33,7 +33,7 @@ def test_a_small_share_names_its_limit():
     full = links.describe(LinkUse(1 << 26, 90e9, 95e9, 8), 100e9, "eth0")
     assert full == [
         "an all-reduce of 64 MiB sends 90 Gbit/s from each node: 90% of eth0 (100 Gbit/s), 95% of "
-        "plain transfers (95 Gbit/s); 8 ranks of a node carry"
+        "plain transfers (95 Gbit/s); 8 ranks per node send"
     ]
     assert "more ranks" in links.describe(LinkUse(1 << 26, 9e9, 10e9, 1), 100e9, "eth0")[1]
     assert (
@@ -45,8 +45,7 @@ def test_a_small_share_names_its_limit():
 def test_a_rate_that_the_measurement_exceeds_is_unknown(rate):
     (line,) = links.describe(LinkUse(1 << 26, 20e9, 25e9, 1), rate, "eth0")
     assert line.endswith(
-        "80% of plain transfers (25 Gbit/s); 1 rank of a node carries; the link's own speed is "
-        "unknown"
+        "80% of plain transfers (25 Gbit/s); 1 rank per node sends; the link's own speed is unknown"
     )
 
 

@@ -183,7 +183,7 @@ def test_two_versions_of_pytorch_are_one_line():
 
 def test_a_program_without_a_process_group_is_told_so(tmp_path):
     code, _, err = run_source(1, "", tmp_path)
-    assert (code, err.count("hpcai carried nothing")) == (0, 1), err
+    assert (code, err.count("never used the hpcai backend")) == (0, 1), err
 
 
 IMPORTED = """
