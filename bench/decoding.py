@@ -204,7 +204,7 @@ def _loss(runner: ModelRunner, window: list[int]) -> float:
         positions,
         np.arange(WINDOW // PAGE, dtype=np.int32)[None],
     )
-    scores = runner.score(runner.run(runner.embed(rows), rows), rows)
+    scores = runner.compute_logits(runner.run(runner.embed(rows), rows), rows)
     scores = scores - scores.max(1, keepdims=True)
     return float((np.log(np.exp(scores).sum(1)) - scores[positions, window[1:]]).mean())
 

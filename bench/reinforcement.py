@@ -192,8 +192,8 @@ def speed(task: str, settings: dict[str, Any], rounds: int) -> None:
     sides = {
         "hpcai, 2 ranks": lambda: rate(train_hpcai, task, settings) / comm.size,
         "hpcai, 1 rank": first(lambda: rate(train_hpcai, task, settings, comm=alone)),
-        "hpcai, 1 rank, `grains=1`": first(
-            lambda: rate(train_hpcai, task, settings | {"grains": 1}, comm=alone)
+        "hpcai, 1 rank, `micro_batches=1`": first(
+            lambda: rate(train_hpcai, task, settings | {"micro_batches": 1}, comm=alone)
         ),
         "the machine's limit: 2 separate runs of 1 rank": lambda: rate(
             train_hpcai, task, settings, comm=alone

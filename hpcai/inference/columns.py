@@ -24,16 +24,14 @@ def input_reader(encoding: Mapping[str, Any]) -> tuple[InputReader, list[dict[st
     A table has one array for each column; other data has one array, `input`, with whole rows. If
     its columns have names, an array for each may replace it.
     """
-    if columns := encoding.get("columns"):
-        kinds = {
-            source_name(column): "FP64"
-            if column["kind"] == "number" and "date" not in column
-            else "BYTES"
-            for column in columns
-        }
-        return partial(_read_columns, encoding, [*kinds]), [
-            tensor_metadata(name, kind, -1) for name, kind in kinds.items()
-        ]
+    columns = encoding.get("columns")
+    if columns:
+        datatypes = {}
+        for column in columns:
+            is_number = column["kind"] == "number" and "date" not in column
+            datatypes[source_name(column)] = "FP64" if is_number else "BYTES"
+        metadata = [tensor_metadata(name, datatype, -1) for name, datatype in datatypes.items()]
+        return partial(_read_columns, encoding, [*datatypes]), metadata
     spec = DataSpec.parse(encoding)
     return partial(_read_rows, spec), [tensor_metadata("input", "FP32", -1, *spec.shape)]
 
@@ -46,9 +44,9 @@ def unseen_categories(
         return {}
     from hpcai.data.table import apply  # here, since it imports Arrow
 
-    return apply.request_rows(
-        encoding, _by_name(DataSpec.parse(encoding).inputs, inputs), only_unseen=True
-    )[1]
+    columns = _by_name(DataSpec.parse(encoding).inputs, inputs)
+    _, unseen = apply.request_rows(encoding, columns, only_unseen=True)
+    return unseen
 
 
 def _read_rows(spec: DataSpec, inputs: Mapping[str, Array]) -> Array:
@@ -62,16 +60,16 @@ def _read_rows(spec: DataSpec, inputs: Mapping[str, Array]) -> Array:
     elif table := spec.table_encoding():
         x = _read_columns(table, spec.inputs, inputs)
     else:
-        raise DataError(
-            f"expected one input, called input, got {', '.join(inputs)[:200] or 'none'}"
-        )
+        names = ", ".join(inputs)[:200] or "none"
+        raise DataError(f"expected one input, called input, got {names}")
     if x.dtype == object or x.ndim != len(shape) + 1 or x.shape[1:] != shape or not len(x):
-        expected, actual = (" x ".join(map(str, dims)) for dims in (("rows", *shape), x.shape))
-        raise DataError(
-            f"input: expected numbers, {expected}; got "
-            f"{'texts' if x.dtype == object else 'numbers'}, {actual}"
-        )
-    require_scale("input", _require_finite("input", x), spec.scale, spec.encoding)
+        expected = " x ".join(map(str, ("rows", *shape)))
+        actual = " x ".join(map(str, x.shape))
+        kind = "texts" if x.dtype == object else "numbers"
+        raise DataError(f"input: expected numbers, {expected}; got {kind}, {actual}")
+    if not np.isfinite(x).all():
+        raise DataError("input has nan or infinity; expected finite numbers")
+    require_scale("input", x, spec.scale, spec.encoding)
     return x
 
 
@@ -85,7 +83,8 @@ def _read_columns(
     """
     from hpcai.data.table import apply
 
-    return apply.request_rows(encoding, _by_name(names, inputs))[0]
+    rows, _ = apply.request_rows(encoding, _by_name(names, inputs))
+    return rows
 
 
 def _by_name(names: Sequence[str], inputs: Mapping[str, Array]) -> dict[str, Array]:
@@ -94,17 +93,13 @@ def _by_name(names: Sequence[str], inputs: Mapping[str, Array]) -> dict[str, Arr
     Raises: DataError for other columns, or ones of different lengths.
     """
     matched = match_columns(names, [*inputs], "the request")
-    if unknown := set(inputs) - set(matched):
+    unknown = set(inputs) - set(matched)
+    if unknown:
         raise DataError(f"there is no column {min(unknown)[:80]!r} in the model's data")
     rows = inputs[matched[0]].size
-    if wrong := [name for name in matched if inputs[name].size != rows or not rows]:
-        raise DataError(
-            f"column {wrong[0]!r}: expected at least one value, and as many as {matched[0]!r} has"
-        )
-    return {name: inputs[given] for name, given in zip(names, matched, strict=True)}
-
-
-def _require_finite(name: str, x: Array) -> Array:
-    if not np.isfinite(x).all():
-        raise DataError(f"{name} has nan or infinity; expected finite numbers")
-    return x
+    for name in matched:
+        if not rows or inputs[name].size != rows:
+            raise DataError(
+                f"column {name!r}: expected at least one value, and as many as {matched[0]!r} has"
+            )
+    return {name: inputs[request_name] for name, request_name in zip(names, matched, strict=True)}

@@ -26,7 +26,7 @@ def complete(
     prompt: str | Sequence[Mapping[str, Any]],
     comm: Any = None,
     *,
-    most: int | None = None,
+    max_tokens: int | None = None,
     temperature: float = 0.0,
     top_k: int = 0,
     top_p: float = 1.0,
@@ -36,9 +36,7 @@ def complete(
     quantize: str = "",
     speculate: int = 0,
 ) -> Iterator[str]:
-    """Return the text by which a language model continues a prompt, in pieces as they come.
-
-    Collective.
+    """Continue a prompt with a language model, and stream the text in pieces. Collective.
 
     Args:
         checkpoint: a run's folder, a folder of checkpoints, or a checkpoint (step-N); or the URL of
@@ -46,14 +44,14 @@ def complete(
         prompt: at least one character. Or a conversation, to which a model with a chat template
             answers: a list of messages such as {"role": "user", "content": "Hello"}.
         comm: the ranks that compute, as for `fit`.
-        most: the maximum number of new tokens (bytes, for a model over bytes). None: as many as fit
-            into the context. A text ends earlier with the model's end-of-text token, if it has one.
-        temperature: 0 always takes the likeliest token; 1 draws by the model's probabilities; in
-            between are likelier texts.
-        top_k, top_p: draw only from the k likeliest tokens, or from the likeliest whose
-            probabilities add up to p.
-        seed: of the draws. The same request gives the same text, on any ranks.
-        stop: a text, or several; the answer ends before the first of them.
+        max_tokens: the maximum number of new tokens (bytes, for a model over bytes). None: as many
+            as fit into the context. The model's end-of-text token ends a text earlier.
+        temperature: 0 always takes the likeliest token; 1 samples with the model's probabilities;
+            values in between favor likely tokens.
+        top_k: sample only from the k likeliest tokens; 0 means all.
+        top_p: sample only from the likeliest tokens whose probabilities add up to p.
+        seed: of the sampling. The same request gives the same text, on any ranks.
+        stop: a string, or several; the text ends before the first of them.
         mesh: how ranks share the model, as in "tp=2,pp=2"; by default tp takes as many ranks as the
             model allows.
         quantize: "bf16", "int8" or "int4" rounds the model's matrices while they are loaded; ""
@@ -68,7 +66,13 @@ def complete(
     """
     generator = TextGenerator(checkpoint, comm, mesh, quantize, speculate)
     return generator.stream(
-        prompt, most=most, temperature=temperature, top_k=top_k, top_p=top_p, seed=seed, stop=stop
+        prompt,
+        max_tokens=max_tokens,
+        temperature=temperature,
+        top_k=top_k,
+        top_p=top_p,
+        seed=seed,
+        stop=stop,
     )
 
 
@@ -122,54 +126,60 @@ class TextGenerator:
         self,
         prompt: str | chat.Messages,
         *,
-        most: int | None = None,
+        max_tokens: int | None = None,
         stop: str | Sequence[str] = (),
         **sampling: Any,
     ) -> Iterator[str]:
-        """Return the pieces of the text that follows a prompt, or of the answer to a conversation."""
+        """Stream the text that follows a prompt, or the answer to a conversation."""
         engine = self._engine
         tokenizer = self._tokenizer
         with self._raising_everywhere():
-            ends: tuple[tuple[int, ...], ...] = ()
             if isinstance(prompt, str):
                 prompt_tokens = tokenizer.prompt(prompt)
-                hidden = frozenset[int]()
+                preceding_tokens = prompt_tokens
+                stop_tokens: tuple[tuple[int, ...], ...] = ()
+                hidden_tokens = frozenset[int]()
             else:
                 template = self.template
-                # a template may read the clock
+                # Only rank 0 renders, since a template may read the clock.
                 prompt_tokens = self._comm.on_root(lambda: template.prompt(tokenizer, prompt))
-                ends = tuple((token,) for token in template.end_tokens(tokenizer))
-                hidden = tokenizer.special
+                preceding_tokens = ()  # an answer is a text of its own, with no leading space
+                stop_tokens = tuple((token,) for token in template.end_tokens(tokenizer))
+                hidden_tokens = tokenizer.special
             stop = [stop] if isinstance(stop, str) else [*stop]
             if not all(stop):
                 raise UsageError("a stop sequence is empty; it needs at least one character")
-            max_tokens = max(1, engine.room(len(prompt_tokens))) if most is None else most
-            continued = (
-                prompt_tokens if isinstance(prompt, str) else ()
-            )  # an answer is a text of its own, with no blank before it
+            if max_tokens is None:
+                max_tokens = max(1, engine.room(len(prompt_tokens)))
             engine.cancel(0)  # the previous text, if a stop sequence has ended it
-            engine.submit(0, GenerationRequest(prompt_tokens, max_tokens, stop=ends, **sampling))
-        return _stream_text(engine, tokenizer.decoder(continued), StopChecker(stop), hidden)
+            request = GenerationRequest(prompt_tokens, max_tokens, stop=stop_tokens, **sampling)
+            engine.submit(0, request)
+        detokenizer = tokenizer.decoder(preceding_tokens)
+        return _stream_text(engine, detokenizer, StopChecker(stop), hidden_tokens)
 
     @contextlib.contextmanager
     def _raising_everywhere(self) -> Iterator[None]:
+        """Mark the errors that all ranks of the job raise alike."""
         try:
             yield
         except HpcaiError as error:
-            error.everywhere = not isinstance(error, (StallError, RankFailed)) and (
-                self._comm is None or job.has_all(self._comm)
-            )
+            if isinstance(error, (StallError, RankFailed)):
+                error.everywhere = False
+            else:
+                error.everywhere = self._comm is None or job.has_all(self._comm)
             raise
 
 
 def _stream_text(
-    engine: Engine, decoder: Detokenizer, checker: StopChecker, hidden: frozenset[int]
+    engine: Engine, detokenizer: Detokenizer, checker: StopChecker, hidden_tokens: frozenset[int]
 ) -> Iterator[str]:
     while engine.busy and not checker.stopped:
         for output in engine.step():
-            # "stop": it is the end-of-text token
-            shown = output.ended != "stop" and output.token not in hidden
-            if shown and not checker.stopped and (piece := checker.add(decoder.add(output.token))):
+            is_end_of_text = output.ended == "stop"
+            if is_end_of_text or output.token in hidden_tokens or checker.stopped:
+                continue
+            piece = checker.add(detokenizer.add(output.token))
+            if piece:
                 yield piece
     if not checker.stopped:
-        yield checker.add(decoder.end()) + checker.end()
+        yield checker.add(detokenizer.end()) + checker.end()

@@ -39,31 +39,40 @@ Larger arrays are summed in symmetric memory.
 """
 
 MAX_PLANS = 64
-"""The numbers of rows whose calls are kept."""
+"""The maximum number of batch sizes whose lists of calls are cached."""
 
 
 class TokenBatch(NamedTuple):
-    """The input of a forward pass: for each row its token, the slot of its sequence and its
-    position in the sequence.
+    """The input of a forward pass, with one token a row.
 
-    ends: the rows for which a next token is sampled. tables: (slots, pages of a context), the pages
-    of each slot's sequence.
+    Attributes:
+        tokens: of each row.
+        slots: of each row's sequence.
+        positions: of each row in its sequence.
+        sample_rows: the rows after which a next token is sampled.
+        block_tables: (slots, pages of a context), the KV cache's pages of each slot's sequence.
     """
 
     tokens: Array
     slots: Array
     positions: Array
-    ends: Array
-    tables: Array
+    sample_rows: Array
+    block_tables: Array
 
 
 class ResidualBranch(NamedTuple):
-    """A residual branch: a norm, two products, and between them attention, a gate, or GELU with the
-    bias `inner`.
+    """A residual branch: a norm and two linear layers, with attention, a gate or GELU between them.
 
-    keys, values: the KV cache of an attention branch; None for an MLP branch. heads: of
-    grouped-query attention; head_norms: the weights of the norms of its queries and keys.
-    post_norm: ends the branch, if it has weights.
+    Attributes:
+        norm: the parameters of the norm at its start.
+        first: the qkv or up projection.
+        second: the output or down projection.
+        post_norm: the parameters of a norm at its end; empty if there is none.
+        inner: the bias of `first`, if GELU follows it: one kernel applies both.
+        keys: the KV cache of an attention branch; None for an MLP branch.
+        values: likewise.
+        heads: the settings of grouped-query attention.
+        head_norms: the weights of the norms of its queries and keys.
     """
 
     norm: Params
@@ -80,13 +89,21 @@ class ResidualBranch(NamedTuple):
 class _Buffers(NamedTuple):
     """The arrays that bound calls work on, for `len(x)` rows.
 
-    wide, narrow: before and after attention or a gate; flat.
-
-    summands, symmetric: a branch's output, small or large. angles: by the id of a Rotary.
+    Attributes:
+        x: the residual stream.
+        normalized: the output of a norm.
+        moments: a norm's mean and inverse standard deviation of each row.
+        wide: the input of attention or a gate, flat.
+        narrow: its output, flat.
+        summands: a branch's output, if it is small.
+        symmetric: a branch's output, if it is large enough for an all-reduce in symmetric memory.
+        slots: as in TokenBatch.
+        positions: as in TokenBatch.
+        angles: the cosines and sines of each row, by the id of a Rotary.
     """
 
     x: Array
-    normalised: Array
+    normalized: Array
     moments: Array
     wide: Array
     narrow: Array
@@ -98,11 +115,12 @@ class _Buffers(NamedTuple):
 
 
 class ModelRunner:
-    """Computes rows on this rank's layers.
+    """Runs batches of tokens through this rank's layers. Its construction is collective.
 
-    pages: of the KV cache, 16 positions each. quantize: see weights.BITS.
-
-    Its construction is collective.
+    Args:
+        restored: a language model.
+        pages: of the KV cache, 16 positions each.
+        quantize: a key of weights.BITS, or "".
     Raises: CheckpointError; UsageError if the weights cannot be quantized so.
     """
 
@@ -118,93 +136,94 @@ class ModelRunner:
         self.tp = restored.mesh.tp
         self.tanh_gelu = model.gelu == "tanh"
         self._width = model.width
-        self._style = model.architecture
-        self._gated = model.family == "llama"
+        self._architecture = model.architecture
+        self._is_llama = model.family == "llama"
         self._layers = {
             layer.name: (layer, params)
             for layer, params in zip(restored.model.layers, restored.params, strict=True)
         }
-        tokens = model.tokens
+        vocabulary = model.tokens
         self._token_ranges = [
-            range(r * tokens // self.tp.size, (r + 1) * tokens // self.tp.size)
-            for r in range(self.tp.size)
+            range(rank * vocabulary // self.tp.size, (rank + 1) * vocabulary // self.tp.size)
+            for rank in range(self.tp.size)
         ]
-        # of the embedding, and of grouped-query attention's cache
-        self._kept = np.dtype(bfloat16 if quantize else F32)
+        # For the embedding, and for the KV cache of grouped-query attention.
+        self._storage_dtype = np.dtype(bfloat16 if quantize else F32)
         restored.mesh.world.on_all(lambda: self._load(pages, model.heads // self.tp.size))
         self._rotaries = {
             id(branch.heads.rotary): branch.heads.rotary for branch in self.branches if branch.heads
         }
         self._plans: dict[int, list[Call]] = {}
         self._buffers = self._allocate(1)
-        self._tables = np.empty(0)
+        self._block_tables = np.empty(0)
         self._gathered = np.empty(0, F32)
 
     def embed(self, rows: TokenBatch) -> Array:
         """Return the first layer's activations."""
         table = self.embedding["token"]
-        own = rows.tokens - self._token_ranges[self.tp.rank].start
-        x: Array = table.take(own, 0, mode="clip").astype(F32, copy=False)
+        local_ids = rows.tokens - self._token_ranges[self.tp.rank].start
+        x: Array = table.take(local_ids, 0, mode="clip").astype(F32, copy=False)
         if self.tp.size > 1:
-            x[(own < 0) | (own >= len(table))] = 0
+            x[(local_ids < 0) | (local_ids >= len(table))] = 0  # other ranks have these tokens
         if self.tp.rank == 0 and "position" in self.embedding:
             x += self.embedding["position"][rows.positions]
-        if self._style.embedding_scale != 1:
-            x *= self._style.embedding_scale
+        if self._architecture.embedding_scale != 1:
+            x *= self._architecture.embedding_scale
         return self.tp.allreduce(x) if self.tp.size > 1 else x
 
     def run(self, x: Array, rows: TokenBatch) -> Array:
         """Add the branches to x in place, and return x."""
         count = len(x)
         if count > len(self._buffers.x):
-            self._plans, self._buffers = {}, self._allocate(1 << (count - 1).bit_length())
-        if rows.tables is not self._tables or len(self._plans) > MAX_PLANS:
             self._plans = {}
-            self._tables = rows.tables
+            self._buffers = self._allocate(_next_power_of_two(count))
+        # Bound calls refer to the block tables.
+        if rows.block_tables is not self._block_tables or len(self._plans) > MAX_PLANS:
+            self._plans = {}
+            self._block_tables = rows.block_tables
         if count not in self._plans:
             self._plans[count] = [
                 call for branch in self.branches for call in self._bind(branch, count)
             ]
         buffers = self._buffers
-        buffers.x[:count], buffers.slots[:count], buffers.positions[:count] = (
-            x,
-            rows.slots,
-            rows.positions,
-        )
+        buffers.x[:count] = x
+        buffers.slots[:count] = rows.slots
+        buffers.positions[:count] = rows.positions
         for key, rotary in self._rotaries.items():
-            buffers.angles[key][:count, 0], buffers.angles[key][:count, 1] = rotary.at(
-                rows.positions
-            )
+            cos, sin = rotary.at(rows.positions)
+            buffers.angles[key][:count, 0] = cos
+            buffers.angles[key][:count, 1] = sin
         for call in self._plans[count]:
             call()
         x[...] = buffers.x[:count]
         return x
 
-    def score(self, x: Array, rows: TokenBatch) -> Array:
-        """Return the scores of all tokens after each row of `ends`, (ends, tokens)."""
+    def compute_logits(self, x: Array, rows: TokenBatch) -> Array:
+        """Return the logits after each row of `sample_rows`, (ends, vocabulary)."""
         assert self.head is not None
-        last = x[rows.ends]
-        normalised = self._buffers.normalised[: len(rows.ends)]
-        self._bind_norm(normalised, last, self.norm)()
-        scores = memory.empty((len(last), self._token_ranges[-1].stop), F32)
+        hidden = x[rows.sample_rows]
+        count = len(hidden)
+        normalized = self._buffers.normalized[:count]
+        self._bind_norm(normalized, hidden, self.norm)()
+        logits = memory.empty((count, self._token_ranges[-1].stop), F32)
         if self.tp.size == 1:
-            self.head.bind(scores, normalised)()
+            self.head.bind(logits, normalized)()
         else:
-            size = len(last) * max(map(len, self._token_ranges))
-            if self._gathered.size < self.tp.size * size:
-                self._gathered = self.tp.symmetric_empty(
-                    1 << (self.tp.size * size - 1).bit_length()
-                )
-            flat = self._gathered[: self.tp.size * size].reshape(self.tp.size, size)
+            # Each rank computes the logits of its tokens, into its row of an all-gather.
+            rank_size = count * max(map(len, self._token_ranges))
+            total_size = self.tp.size * rank_size
+            if self._gathered.size < total_size:
+                self._gathered = self.tp.symmetric_empty(_next_power_of_two(total_size))
+            gathered = self._gathered[:total_size].reshape(self.tp.size, rank_size)
             parts = [
-                _front(part, len(last), len(tokens))
-                for part, tokens in zip(flat, self._token_ranges, strict=True)
+                _front(part, count, len(tokens))
+                for part, tokens in zip(gathered, self._token_ranges, strict=True)
             ]
-            self.head.bind(parts[self.tp.rank], normalised)()
-            self.tp.allgather(flat)
-            np.concatenate(parts, 1, out=scores)
-        cap = self._style.logit_cap
-        return cap * np.tanh(scores / cap) if cap else scores
+            self.head.bind(parts[self.tp.rank], normalized)()
+            self.tp.allgather(gathered)
+            np.concatenate(parts, 1, out=logits)
+        cap = self._architecture.logit_cap
+        return cap * np.tanh(logits / cap) if cap else logits
 
     # Building the layers.
 
@@ -214,84 +233,80 @@ class ModelRunner:
         Raises: CheckpointError if a lazy parameter cannot be read.
         """
         self.embedding = {
-            key: np.array(x, self._kept) for key, x in self._params("embedding").items()
+            key: np.array(x, self._storage_dtype) for key, x in self._params("embedding").items()
         }
         self.norm = self._norm("head/norm")
         names = [name.rpartition("/")[0] for name in self._layers if name.endswith(("/qkv", "/up"))]
         branches = [self._branch(name, pages, gpt_heads) for name in names]
-        head = (
-            [self._linear("head", max(self._bits, weights.HEAD_BITS))]
-            if "head" in self._layers
-            else []
-        )
-        linears = weights.pack(
-            [linear for branch in branches for linear in (branch.first, branch.second)] + head
-        )
+
+        # All matrices are packed into one buffer, in the order of their use.
+        linears = [linear for branch in branches for linear in (branch.first, branch.second)]
+        has_head = "head" in self._layers
+        if has_head:
+            linears.append(self._linear("head", max(self._bits, weights.HEAD_BITS)))
+        packed = weights.pack(linears)
         self.branches = [
-            branch._replace(first=linears[2 * i], second=linears[2 * i + 1])
+            branch._replace(first=packed[2 * i], second=packed[2 * i + 1])
             for i, branch in enumerate(branches)
         ]
-        self.head = linears[-1] if head else None
-        self.weight_bytes = sum(getattr(linear.weight, "nbytes", 0) for linear in linears)
+        self.head = packed[-1] if has_head else None
+        self.weight_bytes = sum(getattr(linear.weight, "nbytes", 0) for linear in packed)
         self._layers.clear()  # so that the memory of the restored parameters can be freed
 
     def _params(self, name: str) -> Params:
         return self._layers[name][1] if name in self._layers else {}
 
     def _norm(self, name: str) -> Params:
-        """Return copies of a norm's parameters, with the offset of its weights added; nothing if
-        the model has no such norm.
-        """
-        offset = F32(self._style.norm_offset)
-        return {
-            key: np.array(x, F32) + offset if offset else np.array(x, F32)
-            for key, x in self._params(name).items()
-        }
+        """Return copies of a norm's parameters, plus the model's offset; {} if there is none."""
+        offset = F32(self._architecture.norm_offset)
+        params = {key: np.array(x, F32) for key, x in self._params(name).items()}
+        if offset:
+            params = {key: x + offset for key, x in params.items()}
+        return params
 
     def _linear(self, name: str, bits: int, adds_bias: bool = True) -> PackedLinear:
-        """Return a product whose matrix is not packed yet."""
+        """Return a linear layer whose matrix is not packed yet."""
         layer: Layer = self._layers[name][0]
         params = self._params(name)
         shape = layer.parameters[layer.matrix].shape
+        inputs, outputs = shape[::-1] if layer.transposed else shape
         weight = params[layer.matrix]
-        (inputs, outputs) = shape[::-1] if layer.transposed else shape
+        if layer.transposed and not callable(weight):
+            weight = weight.T
         bias = np.array(params["bias"], F32) if adds_bias and "bias" in params else None
-        return PackedLinear(
-            weight.T if layer.transposed and not callable(weight) else weight,
-            bits,
-            inputs,
-            outputs,
-            bias,
-        )
+        return PackedLinear(weight, bits, inputs, outputs, bias)
 
     def _branch(self, name: str, pages: int, gpt_heads: int) -> ResidualBranch:
-        attends = f"{name}/qkv" in self._layers
-        first = self._linear(f"{name}/{'qkv' if attends else 'up'}", self._bits)
-        # the sum has one bias
-        second = self._linear(
-            f"{name}/{'out' if attends else 'down'}", self._bits, self.tp.rank == 0
-        )
-        branch = ResidualBranch(
-            self._norm(f"{name}/norm"), first, second, self._norm(f"{name}/post_norm")
-        )
-        if not attends:
-            return (
-                branch
-                if self._gated
-                else branch._replace(first=first._replace(bias=None), inner=first.bias)
-            )
-        heads: Heads | None = (
-            self._layers[f"{name}/heads"][0].settings["heads"] if self._gated else None
-        )
-        count, width, dtype = (
-            (heads.kv_heads, heads.width, self._kept)
-            if heads
-            else (gpt_heads, second.inputs // gpt_heads, F32)
-        )
+        """Return a branch whose matrices are not packed yet, with its KV cache."""
+        is_attention = f"{name}/qkv" in self._layers
+        first_name, second_name = ("qkv", "out") if is_attention else ("up", "down")
+        first = self._linear(f"{name}/{first_name}", self._bits)
+        # The ranks' outputs are summed, so only one adds the bias.
+        second = self._linear(f"{name}/{second_name}", self._bits, adds_bias=self.tp.rank == 0)
+        norm = self._norm(f"{name}/norm")
+        post_norm = self._norm(f"{name}/post_norm")
+        branch = ResidualBranch(norm, first, second, post_norm)
+        if not is_attention:
+            if self._is_llama:
+                return branch
+            return branch._replace(first=first._replace(bias=None), inner=first.bias)
+
+        heads: Heads | None = None
+        if self._is_llama:
+            heads_layer, _ = self._layers[f"{name}/heads"]
+            heads = heads_layer.settings["heads"]
+        if heads:
+            kv_heads = heads.kv_heads
+            head_width = heads.width
+            dtype = self._storage_dtype
+        else:
+            kv_heads = gpt_heads
+            head_width = second.inputs // gpt_heads
+            dtype = np.dtype(F32)
         norms = self._norm(f"{name}/head_norm")
         return branch._replace(
-            keys=memory.empty((pages, count, width, PAGE), dtype),
-            values=memory.empty((pages, count, PAGE, padded(width)), dtype),
+            keys=memory.empty((pages, kv_heads, head_width, PAGE), dtype),
+            values=memory.empty((pages, kv_heads, PAGE, padded(head_width)), dtype),
             heads=heads,
             head_norms=np.stack([norms["query"], norms["key"]]) if norms else None,
         )
@@ -299,65 +314,60 @@ class ModelRunner:
     # Binding the calls.
 
     def _allocate(self, rows: int) -> _Buffers:
-        """Return buffers for so many rows. Collective over the tensor-parallel ranks."""
-        x, normalised, summands = (memory.empty((rows, self._width), F32) for _ in range(3))
-        wide = memory.empty(
-            (rows * max((branch.first.outputs for branch in self.branches), default=0),), F32
-        )
-        narrow = memory.empty(
-            (rows * max((branch.second.inputs for branch in self.branches), default=0),), F32
-        )
-        shared = self.tp.size > 1 and x.nbytes > MAX_INLINE_BYTES
-        symmetric = self.tp.symmetric_empty(x.size).reshape(x.shape) if shared else summands
+        """Return buffers for `rows` rows. Collective over the tensor-parallel ranks."""
+        x = memory.empty((rows, self._width), F32)
+        normalized = memory.empty((rows, self._width), F32)
+        summands = memory.empty((rows, self._width), F32)
+        max_wide = max((branch.first.outputs for branch in self.branches), default=0)
+        max_narrow = max((branch.second.inputs for branch in self.branches), default=0)
+        wide = memory.empty((rows * max_wide,), F32)
+        narrow = memory.empty((rows * max_narrow,), F32)
+        symmetric = summands
+        if self.tp.size > 1 and x.nbytes > MAX_INLINE_BYTES:
+            symmetric = self.tp.symmetric_empty(x.size).reshape(x.shape)
         angles = {
             key: np.empty((rows, 2, len(rotary.frequencies)), F32)
             for key, rotary in self._rotaries.items()
         }
         slots, positions = np.empty((2, rows), np.int64)
+        moments = np.empty((2, rows), F32)
         return _Buffers(
-            x,
-            normalised,
-            np.empty((2, rows), F32),
-            wide,
-            narrow,
-            summands,
-            symmetric,
-            slots,
-            positions,
-            angles,
+            x, normalized, moments, wide, narrow, summands, symmetric, slots, positions, angles
         )
 
     def _bind(self, branch: ResidualBranch, rows: int) -> Iterator[Call]:
         """Yield the calls that add a branch to the first rows of the buffer x."""
         buffers = self._buffers
         x = buffers.x[:rows]
-        normalised = buffers.normalised[:rows]
+        normalized = buffers.normalized[:rows]
         wide = _front(buffers.wide, rows, branch.first.outputs)
         narrow = _front(buffers.narrow, rows, branch.second.inputs)
-        out = (buffers.summands if x.nbytes <= MAX_INLINE_BYTES else buffers.symmetric)[:rows]
-        yield self._bind_norm(normalised, x, branch.norm)
-        yield branch.first.bind(wide, normalised)
-        if branch.inner is None:
-            attends = branch.keys is not None
-            yield (
-                self._bind_attention(narrow, wide, branch)
-                if attends
-                else generation.bind_gate(narrow, wide, self._style.gelu)
-            )
+        out_buffer = buffers.summands if x.nbytes <= MAX_INLINE_BYTES else buffers.symmetric
+        out = out_buffer[:rows]
+
+        yield self._bind_norm(normalized, x, branch.norm)
+        yield branch.first.bind(wide, normalized)
+        if branch.keys is not None:
+            yield self._bind_attention(narrow, wide, branch)
             yield branch.second.bind(out, narrow)
-        else:
+        elif branch.inner is None:
+            yield generation.bind_gate(narrow, wide, self._architecture.gelu)
+            yield branch.second.bind(out, narrow)
+        else:  # GELU works in place, with `narrow` as scratch space
             yield partial(ops.bias_gelu_into.unchecked, wide, narrow, branch.inner, self.tanh_gelu)
             yield branch.second.bind(out, wide)
         if self.tp.size > 1:
             yield partial(self.tp.allreduce, out)
         if branch.post_norm:
-            yield self._bind_norm(normalised, out, branch.post_norm)
-        yield generation.bind_add(x, normalised if branch.post_norm else out)
+            yield self._bind_norm(normalized, out, branch.post_norm)
+            yield generation.bind_add(x, normalized)
+        else:
+            yield generation.bind_add(x, out)
 
     def _bind_norm(self, y: Array, x: Array, norm: Params) -> Call:
-        mean, inverse = self._buffers.moments[:, : len(x)]
+        mean, inverse_std = self._buffers.moments[:, : len(x)]
         return generation.bind_norm(
-            y, mean, inverse, x, norm["weight"], norm.get("bias"), self._style.epsilon
+            y, mean, inverse_std, x, norm["weight"], norm.get("bias"), self._architecture.epsilon
         )
 
     def _bind_attention(self, y: Array, x: Array, branch: ResidualBranch) -> Call:
@@ -365,14 +375,19 @@ class ModelRunner:
         heads = branch.heads
         rows = len(x)
         cache = (branch.keys, branch.values)
-        places = (buffers.slots[:rows], buffers.positions[:rows], self._tables)
+        addresses = (buffers.slots[:rows], buffers.positions[:rows], self._block_tables)
         if heads is None:
-            return partial(ops.paged_attention_into.unchecked, y, *cache, x, *places)
+            return partial(ops.paged_attention_into.unchecked, y, *cache, x, *addresses)
         angles = buffers.angles[id(heads.rotary)][:rows]
-        settings = heads.scale / sqrt(heads.width), heads.window, heads.cap, self._style.epsilon
+        scale = heads.scale / sqrt(heads.width)
+        settings = (scale, heads.window, heads.cap, self._architecture.epsilon)
         return generation.bind_grouped_attention(
-            y, *cache, heads.grouped(x), *places, angles, branch.head_norms, *settings
+            y, *cache, heads.grouped(x), *addresses, angles, branch.head_norms, *settings
         )
+
+
+def _next_power_of_two(n: int) -> int:
+    return 1 << (n - 1).bit_length()
 
 
 def _front(flat: Array, *shape: int) -> Array:

@@ -1,5 +1,6 @@
-"""Text generation for many requests at once: each forward pass computes the next token of all
-running sequences.
+"""Text generation for many requests at once.
+
+Each forward pass computes the next token of all running sequences.
 
 On a pipeline of P stages the sequences form P groups. In each step a stage computes another group
 and sends its activations to the next stage. So all stages are always busy, and a group's tokens
@@ -14,6 +15,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from hpcai.core.integers import ceil_div
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
@@ -31,15 +33,18 @@ from hpcai.ops.packed import PAGE
 class GenerationRequest(NamedTuple):
     """A request for text.
 
-    prompt: tokens, at least one. most: the maximum number of new tokens. temperature, top_k, top_p,
-    seed: see SamplingParams.
-    stop: sequences of tokens; the output ends with the first one that it contains. ignore_eos:
-    continue after the model's end-of-text token. top_logprobs: how many of the likeliest tokens
-    each output lists. json_schema: the text of a schema, if the output is to be JSON.
+    Attributes:
+        prompt: its tokens, at least one.
+        max_tokens: the maximum number of new tokens.
+        temperature: see SamplingParams, as for top_k, top_p and seed.
+        stop: sequences of tokens; the output ends with the first one that it contains.
+        ignore_eos: continue after the model's end-of-text token.
+        top_logprobs: how many of the likeliest tokens each output lists.
+        json_schema: the text of a schema, if the output is to be JSON.
     """
 
     prompt: tuple[int, ...]
-    most: int
+    max_tokens: int
     temperature: float = 0.0
     top_k: int = 0
     top_p: float = 1.0
@@ -53,9 +58,14 @@ class GenerationRequest(NamedTuple):
 class TokenOutput(NamedTuple):
     """A new token of a request.
 
-    ended: the finish reason, "stop" or "length"; "refused", with a `message`, if the JSON schema
-    cannot be followed further; "" if more follows. logprob: at temperature 1. likeliest: (token,
-    logprob) for the request's top_logprobs.
+    Attributes:
+        id: of the request.
+        token: the new token.
+        ended: the finish reason: "stop", "length", or "refused" if the JSON schema cannot be
+            followed further. "" if more tokens follow.
+        logprob: of the token, at temperature 1.
+        likeliest: (token, logprob) for the request's top_logprobs.
+        message: why the request was refused.
     """
 
     id: int
@@ -72,7 +82,7 @@ class Engine:
     All ranks of the restored model's mesh make the same calls in the same order.
 
     An output depends only on its own request: not on other requests, their order, or how a prompt
-    is cut into batches. On one mesh its scores have the same bits; on another mesh they differ by
+    is cut into batches. On one mesh its logits have the same bits; on another mesh they differ by
     rounding.
 
     Texts take pages of the KV cache as they grow. When it is full, the youngest requests pause
@@ -85,7 +95,7 @@ class Engine:
         *,
         slots: int = 64,
         cache_tokens: int | None = None,
-        most_rows: int = 256,
+        max_num_batched_tokens: int = 256,
         quantize: str = "",
         speculate: int = 0,
     ):
@@ -95,13 +105,13 @@ class Engine:
             restored: a language model; it may be dropped afterwards.
             slots: how many sequences are computed together.
             cache_tokens: positions in the KV cache, for all sequences; None: a quarter of `slots`
-                whole contexts, or as many as fit into memory. If not even one context fits, the
+                full contexts, or as many as fit into memory. If not even one context fits, the
                 context is shorter.
-            most_rows: the most tokens in a batch. Larger batches read long prompts faster, and
-                delay other requests.
+            max_num_batched_tokens: the limit of a batch. Larger batches read long prompts faster,
+                and delay other requests.
             quantize: "bf16", "int8" or "int4" rounds the matrices; "" keeps them.
-            speculate: the most guessed tokens that a step checks; see Sequence.guess. Outputs stay
-                the same.
+            speculate: the maximum number of draft tokens that a step verifies; see
+                Sequence.propose. Outputs stay the same.
         Raises: UsageError for another model, and for invalid options.
         """
         described = restored.described
@@ -117,19 +127,29 @@ class Engine:
             )
         self._eos = tuple((token,) for token in described.inputs.eos_token_ids)
         self.grammars = JsonGrammars()  # replaced by a caller that has the tokenizer
-        most_pages = memory_check.cache_pages(described, restored.mesh, quantize)
-        self.context = min(self.context, most_pages * PAGE)
-        self.pp, context_pages = restored.mesh.pp, -(-self.context // PAGE)
-        if cache_tokens is None:
-            cache_tokens = min(slots * self.context // 4, most_pages * PAGE)
-        self.pages = max(context_pages, -(-cache_tokens // PAGE))
-        self._runner = ModelRunner(restored, self.pages, quantize)
+        self.pp = restored.mesh.pp
+        self._tp = restored.mesh.tp
         self._width = described.transformer.width
-        self._tp, self.weight_bytes = restored.mesh.tp, self._runner.weight_bytes
+
+        max_cache_tokens = memory_check.cache_pages(described, restored.mesh, quantize) * PAGE
+        self.context = min(self.context, max_cache_tokens)
+        if cache_tokens is None:
+            cache_tokens = min(slots * self.context // 4, max_cache_tokens)
+        context_pages = ceil_div(self.context, PAGE)
+        self.pages = max(context_pages, ceil_div(cache_tokens, PAGE))
+
+        self._runner = ModelRunner(restored, self.pages, quantize)
+        self.weight_bytes = self._runner.weight_bytes
+        max_rows = max(max_num_batched_tokens, slots)
         self._scheduler = Scheduler(
-            slots, self.pages, context_pages, max(most_rows, slots), self.pp.size, speculate
+            slots,
+            self.pages,
+            context_pages,
+            max_rows,
+            groups=self.pp.size,
+            max_draft_tokens=speculate,
         )
-        # the batch of each stage
+        # The batch in each pipeline stage.
         self._batches = deque[ScheduledBatch | None]([None] * self.pp.size, self.pp.size)
         self._received: Array | None = None
 
@@ -148,56 +168,61 @@ class Engine:
         """The number of pages of the KV cache that are in use."""
         return self.pages - self.free
 
-    def submit(self, id: int, asked: GenerationRequest) -> None:
+    def submit(self, id: int, request: GenerationRequest) -> None:
         """Add a request; `step` returns its tokens under this id.
 
         Raises: UsageError for an invalid request.
         """
-        if id in self._scheduler.running or any(
-            sequence.id == id for sequence in self._scheduler.waiting
-        ):
+        scheduler = self._scheduler
+        if id in scheduler.running or any(sequence.id == id for sequence in scheduler.waiting):
             raise UsageError(f"request {id} is under way already")
-        self._check(asked)
-        params = SamplingParams(asked.temperature, asked.top_k, asked.top_p, asked.seed)
-        stop = asked.stop if asked.ignore_eos else asked.stop + self._eos
-        sequence = Sequence(id, asked.prompt, asked.most, params, stop)
-        sequence.top_logprobs = min(asked.top_logprobs, self.vocabulary)
-        sequence.matcher = self.grammars.matcher(asked.json_schema) if asked.json_schema else None
-        self._scheduler.waiting.append(sequence)
+        self._check(request)
+        params = SamplingParams(request.temperature, request.top_k, request.top_p, request.seed)
+        stop = request.stop if request.ignore_eos else request.stop + self._eos
+        sequence = Sequence(id, request.prompt, request.max_tokens, params, stop)
+        sequence.top_logprobs = min(request.top_logprobs, self.vocabulary)
+        if request.json_schema:
+            sequence.matcher = self.grammars.matcher(request.json_schema)
+        scheduler.waiting.append(sequence)
 
     def cancel(self, id: int) -> None:
         """Drop a request and free its pages at once. Unknown ids are ignored."""
         self._scheduler.remove(id)
 
     def step(self) -> list[TokenOutput]:
-        """Compute one batch, and return the new tokens: at most one a request, and one more for
-        each right guess.
+        """Compute one batch, and return the new tokens. Collective.
 
-        Collective.
+        A request gets at most one token, and one more for each draft token that was right.
         """
+        # Every batch moves on by one stage.
         self._batches.appendleft(self._scheduler.schedule())
         batch = self._batches[self.pp.rank]
-        finished = self._batches[-1]
-        x = self._forward(batch) if batch is not None and len(batch.rows.tokens) else None
-        last = self.pp.rank == self.pp.size - 1
+        x = None
+        if batch is not None and len(batch.rows.tokens):
+            x = self._forward(batch)
         if self.pp.size > 1:
-            self._exchange(None if last else x)
+            is_last_stage = self.pp.rank == self.pp.size - 1
+            self._exchange(None if is_last_stage else x)
+
+        # All stages append the tokens of the batch that has left the last stage.
+        finished = self._batches[-1]
         if finished is None or not finished.sequences:
             return []
-        outputs = list[TokenOutput]()
+        sampled = self._sample(finished.sequences, x)
         rows = finished.rows
-        wrong = set[int]()
-        for sequence, end, sampled in zip(
-            finished.sequences, rows.ends, self._sample(finished.sequences, x), strict=True
+        outputs = list[TokenOutput]()
+        rejected = set[int]()
+        for sequence, row, (tokens, logprobs) in zip(
+            finished.sequences, rows.sample_rows, sampled, strict=True
         ):
-            position = int(rows.positions[end])
-            if not self._is_running(sequence) or sequence.id in wrong:
+            if not self._is_running(sequence) or sequence.id in rejected:
                 continue
-            if sequence.tokens[position] != rows.tokens[end]:
-                wrong.add(sequence.id)
+            position = int(rows.positions[row])
+            if sequence.tokens[position] != rows.tokens[row]:
+                rejected.add(sequence.id)  # this draft token was wrong, so the later ones are void
                 continue
-            sequence.computed = position + 1
-            outputs.append(self._append(sequence, *sampled))
+            sequence.num_computed = position + 1
+            outputs.append(self._append(sequence, tokens, logprobs))
         return outputs
 
     def room(self, prompt: int) -> int:
@@ -208,15 +233,13 @@ class Engine:
         return self.context - prompt + 1
 
     def _forward(self, batch: ScheduledBatch) -> Array:
-        """Return this stage's activations; on the last stage the scores of the next tokens."""
+        """Return this stage's activations; on the last stage the logits of the next tokens."""
         x = self._runner.embed(batch.rows) if self.pp.rank == 0 else self._received
         assert x is not None
         x = self._runner.run(x, batch.rows)
-        return (
-            self._runner.score(x, batch.rows)
-            if self.pp.rank == self.pp.size - 1 and batch.sequences
-            else x
-        )
+        if self.pp.rank == self.pp.size - 1 and batch.sequences:
+            return self._runner.compute_logits(x, batch.rows)
+        return x
 
     def _exchange(self, x: Array | None) -> None:
         """Send x to the next stage, and receive this stage's input for the next step."""
@@ -228,23 +251,21 @@ class Engine:
         if sent is not None:
             sent.wait()
 
-    def _sample(self, sequences: list[Sequence], scores: Array | None) -> list[list[list[float]]]:
-        """Return for each sequence tokens and their log probabilities: the next token, then the
-        likeliest ones.
+    def _sample(self, sequences: list[Sequence], logits: Array | None) -> list[list[list[float]]]:
+        """Return, on all stages, the tokens and the log probabilities of each sequence.
 
-        On all stages.
+        The first token is the sampled one; the likeliest ones follow, if the request asks for them.
         """
-        sampled = np.zeros(
-            (len(sequences), 2, 1 + max(sequence.top_logprobs for sequence in sequences))
-        )
+        max_top_logprobs = max(sequence.top_logprobs for sequence in sequences)
+        sampled = np.zeros((len(sequences), 2, 1 + max_top_logprobs))
         if self.pp.rank == self.pp.size - 1:
-            assert scores is not None
+            assert logits is not None
+            # The tensor-parallel ranks divide the rows.
             rank = self._tp.rank
             ranks = self._tp.size
-            # the ranks share the rows
-            own = slice(rank * len(sequences) // ranks, (rank + 1) * len(sequences) // ranks)
-            if sequences[own]:
-                _sample_into(sampled[own], sequences[own], scores[own])
+            local = slice(rank * len(sequences) // ranks, (rank + 1) * len(sequences) // ranks)
+            if sequences[local]:
+                _sample_into(sampled[local], sequences[local], logits[local])
             if ranks > 1:
                 self._tp.allreduce(sampled)
         if self.pp.size > 1:
@@ -258,74 +279,70 @@ class Engine:
     def _append(
         self, sequence: Sequence, tokens: list[float], logprobs: list[float]
     ) -> TokenOutput:
-        (token, logprob), *likeliest = zip(
-            map(int, tokens[: 1 + sequence.top_logprobs]), logprobs, strict=False
-        )
+        """Add a result of `_sample` to its sequence, and remove the sequence if it has finished."""
+        token = int(tokens[0])
+        likeliest: tuple[tuple[int, float], ...] = ()
+        if sequence.top_logprobs:
+            top = slice(1, 1 + sequence.top_logprobs)
+            likeliest = tuple(zip(map(int, tokens[top]), logprobs[top], strict=True))
         finish_reason = sequence.append(token)
         if finish_reason:
             self._scheduler.remove(sequence.id)
         message = sequence.matcher.error if sequence.matcher else ""
-        return TokenOutput(sequence.id, token, finish_reason, logprob, tuple(likeliest), message)
+        return TokenOutput(sequence.id, token, finish_reason, logprobs[0], likeliest, message)
 
     def _check(self, request: GenerationRequest) -> None:
         """Raise UsageError for the first invalid field of a request."""
-        extremes = min(request.prompt, default=0), max(request.prompt, default=0)
-        outside = next((token for token in extremes if not 0 <= token < self.vocabulary), None)
-        prompt = counted(len(request.prompt), "token")
-        fitting = self.room(len(request.prompt))
-        hint = f"; {fitting} would" if fitting > 0 else ""
-        problems = [
-            (not request.prompt, "the prompt is empty; it needs at least one token"),
-            (
-                outside is not None,
-                f"the prompt has the token {outside}; expected tokens from 0 to "
-                f"{self.vocabulary - 1}",
-            ),
-            (request.most < 1, f"expected at least 1 new token, got {request.most}"),
-            (
-                request.most > fitting,
-                f"a prompt of {prompt} and {request.most} new ones do not fit the model's context "
-                f"of {self.context}{hint}",
-            ),
-            (
-                not 0 <= request.temperature < inf,
-                f"temperature is {request.temperature}; expected a finite number from 0",
-            ),
-            (
-                request.top_k < 0,
-                f"top_k is {request.top_k}; expected at least 1, or 0 for all tokens",
-            ),
-            (
-                not 0 <= request.top_p <= 1,
-                f"top_p is {request.top_p}; expected a number from 0 to 1",
-            ),
-            (
-                not 0 <= request.top_logprobs <= sampling.MAX_TOP_LOGPROBS,
-                f"top_logprobs is {request.top_logprobs}; expected 0 to "
-                f"{sampling.MAX_TOP_LOGPROBS}",
-            ),
-            (not all(request.stop), "a stop sequence is empty"),
-        ]
-        if problem := next((message for failed, message in problems if failed), ""):
-            raise UsageError(problem)
+        if not request.prompt:
+            raise UsageError("the prompt is empty; it needs at least one token")
+        for token in (min(request.prompt), max(request.prompt)):
+            if not 0 <= token < self.vocabulary:
+                raise UsageError(
+                    f"the prompt has the token {token}; expected tokens from 0 to "
+                    f"{self.vocabulary - 1}"
+                )
+        if request.max_tokens < 1:
+            raise UsageError(f"expected at least 1 new token, got {request.max_tokens}")
+        room = self.room(len(request.prompt))
+        if request.max_tokens > room:
+            prompt = counted(len(request.prompt), "token")
+            hint = f"; {room} would" if room > 0 else ""
+            raise UsageError(
+                f"a prompt of {prompt} and {request.max_tokens} new ones do not fit the model's "
+                f"context of {self.context}{hint}"
+            )
+        if not 0 <= request.temperature < inf:
+            raise UsageError(
+                f"temperature is {request.temperature}; expected a finite number from 0"
+            )
+        if request.top_k < 0:
+            raise UsageError(f"top_k is {request.top_k}; expected at least 1, or 0 for all tokens")
+        if not 0 <= request.top_p <= 1:
+            raise UsageError(f"top_p is {request.top_p}; expected a number from 0 to 1")
+        if not 0 <= request.top_logprobs <= sampling.MAX_TOP_LOGPROBS:
+            raise UsageError(
+                f"top_logprobs is {request.top_logprobs}; expected 0 to {sampling.MAX_TOP_LOGPROBS}"
+            )
+        if not all(request.stop):
+            raise UsageError("a stop sequence is empty")
         try:
             random.check_seed(request.seed)
         except (TypeError, ValueError) as error:
             raise UsageError(str(error)) from None
 
 
-def _sample_into(sampled: Array, sequences: list[Sequence], scores: Array) -> None:
+def _sample_into(sampled: Array, sequences: list[Sequence], logits: Array) -> None:
     """Write each sequence's tokens and log probabilities; see Engine._sample."""
     positions = [len(sequence.tokens) for sequence in sequences]
     allowed = {
         i: sequence.matcher.allowed for i, sequence in enumerate(sequences) if sequence.matcher
     }
-    tokens, logprobs = sampling.sample_tokens(
-        scores, [sequence.params for sequence in sequences], positions, allowed
-    )
-    sampled[:, 0, 0], sampled[:, 1, 0] = tokens, logprobs
+    params = [sequence.params for sequence in sequences]
+    tokens, logprobs = sampling.sample_tokens(logits, params, positions, allowed)
+    sampled[:, 0, 0] = tokens
+    sampled[:, 1, 0] = logprobs
     for i, sequence in enumerate(sequences):
-        if count := sequence.top_logprobs:
-            sampled[i, :, 1 : 1 + count] = sampling.likeliest_tokens(
-                scores[i], count, tokens[i], logprobs[i]
-            )
+        count = sequence.top_logprobs
+        if count:
+            top = sampling.likeliest_tokens(logits[i], count, tokens[i], logprobs[i])
+            sampled[i, :, 1 : 1 + count] = top

@@ -1,6 +1,4 @@
-"""Reads files of any size in parts, encoded for a restored model: whatever --data data-files and
-token-files read.
-"""
+"""Reads the sources data-files and token-files in parts, encoded for a restored model."""
 
 from __future__ import annotations
 
@@ -38,7 +36,10 @@ Unseen = dict[str, list[str]]
 class FileRows(NamedTuple):
     """The samples to predict.
 
-    is_subset: whether they are only some of their files' samples. memory: of each rank.
+    Attributes:
+        samples: their index.
+        is_subset: whether they are only some of their files' samples.
+        memory: the bytes that each rank may use.
     """
 
     samples: SourceIndex
@@ -55,10 +56,10 @@ def find_rows(place: str, restored: Restored, subset: str, ranks: LoaderRanks) -
     """
     memory = memory_limit(None, ranks)
     options = ReadOptions(memory // 2, as_table=True)
-    if context := restored.inputs.context:
-        options = options._replace(
-            context=context, token_dtype=encoders.token_dtype(restored.inputs.classes)
-        )
+    context = restored.inputs.context
+    if context:
+        token_dtype = encoders.token_dtype(restored.inputs.classes)
+        options = options._replace(context=context, token_dtype=token_dtype)
     choose = (lambda found: [ALL]) if subset == "all" else listing.each_split
     indexes = build_splits(listing.places_of(place), options, Storage(), ranks, choose)
     first = next(iter(indexes.values()))
@@ -69,25 +70,25 @@ def find_rows(place: str, restored: Restored, subset: str, ranks: LoaderRanks) -
             "the model was trained on samples after transforms, but these files are predicted as "
             "they are"
         )
-    for warning in warnings if ranks.rank == 0 else ():
-        log.warn(warning)
+    if ranks.rank == 0:
+        for warning in warnings:
+            log.warn(warning)
     index = first if subset == "all" else ranks.share(lambda: _split(indexes, subset, restored))
-    return FileRows(index, index.original_starts is not None, memory)
+    return FileRows(index, is_subset=index.original_starts is not None, memory=memory)
 
 
 def _split(indexes: Mapping[str, SourceIndex], subset: str, restored: Restored) -> SourceIndex:
+    """Return the "train" or "test" samples, held out as the model's training held them out."""
     record = restored.encoding.get(held_out.FILES, {})
     name = next(iter(indexes.values())).name
     if subset == "test" and held_out.has_test_files(indexes):
         return indexes.get("test") or indexes["validation"]
     if not indexes.keys() & {"train", ALL}:
         raise DataError(f"{name}: expected samples for training, got only {name_list([*indexes])}")
-    has_own_validation = len(indexes.keys() & {"test", "validation"}) == 2
-    validation = (
-        Validation(*record["validation"])
-        if record.get("validation") and not has_own_validation
-        else None
-    )
+    has_validation_files = "test" in indexes and "validation" in indexes
+    validation = None
+    if record.get("validation") and not has_validation_files:
+        validation = Validation(*record["validation"])
     train, test, *_ = held_out.divide(indexes, validation)
     if subset == "test" and record.get("test") != held_out.identity_of(test):
         raise DataError(
@@ -101,9 +102,11 @@ class FileParts:
     """Cuts the samples into parts of whole blocks, so that each block is read by one replica.
 
     Args:
-        labelled: whether to read labels, if the files have them.
-        keep: columns, or patterns of their names, whose cells the chunks carry.
-        part_size: about the samples of a part.
+        rows: the samples.
+        restored: the model.
+        labeled: whether to read labels, if the files have them.
+        keep: columns, or patterns of their names, whose cells go into the chunks.
+        part_size: the approximate number of samples in a part.
         by_position: returns the model's inputs for samples in an array, if its inputs have no
             names.
 
@@ -115,7 +118,7 @@ class FileParts:
         self,
         rows: FileRows,
         restored: Restored,
-        labelled: bool,
+        labeled: bool,
         keep: Sequence[str],
         part_size: int,
         by_position: Callable[[Array], Array],
@@ -131,38 +134,43 @@ class FileParts:
         self._targets: Callable[[Columns], Array] | None = None
         self._table = encoders.TableInputs(self.spec)
         self._inputs: list[str] = []
+
+        # Encode the first sample now, so that files that do not fit the model fail early.
         first = self._source.values(np.arange(1))
         if not self.spec.context:
-            self._choose_columns(first, labelled)
+            self._choose_columns(first, labeled)
         self._source.encoded(functools.partial(self._encode, {}), first, np.arange(1))
         self.kept = {name: column[:0] for name, column in self._kept_cells(np.arange(1)).items()}
 
     def _source_of(self, names: Sequence[str] | None) -> FileSource:
+        """Return a source of the samples with these columns; None means all."""
         index = copy.copy(self.rows.samples)
         if names is not None:
             index.columns = tuple(column for column in index.columns if column.name in names)
             index.partitions = tuple(column for column in index.partitions if column.name in names)
         return FileSource(Feed(index, LoaderRanks(), self.rows.memory, cache=False))
 
-    def _choose_columns(self, first: Columns, labelled: bool) -> None:
+    def _choose_columns(self, first: Columns, labeled: bool) -> None:
+        """Find the columns of the label and of the inputs, from the first sample."""
         spec = self.spec
         where = self.rows.samples.name
         label = _label_among([*first], spec, where)
-        if spec.label.get("kind") == "numbers" and labelled:
+        if spec.label.get("kind") == "numbers" and labeled:
             raise UsageError(
                 f"{where}: labels of several columns are read only from a table; give csv:PATH, "
                 "or --no-labels"
             )
-        if label and labelled and spec.classes:
+        if label and labeled and spec.classes:
             classes = spec.class_names or [*range(spec.classes)]
             has_names = any(isinstance(name, str) for name in classes)
             stated = fitting.stated_classes(self.rows.samples, label) if has_names else ()
             self._targets = encoders.ClassTargets(label, classes, stated)
-        elif label and labelled:
+        elif label and labeled:
             self._targets = encoders.NumberTargets(label, spec)
-        if label and self._targets and (marks := spec.encoding.get("missing")):
+        missing_marks = spec.encoding.get("missing")
+        if label and self._targets and missing_marks:
             self._targets = functools.partial(
-                encoders.without_missing_labels, label, marks, self._targets
+                encoders.without_missing_labels, label, missing_marks, self._targets
             )
         if not spec.inputs:
             self._inputs = encoders.input_columns(first, label, where)
@@ -213,16 +221,13 @@ class FileParts:
 
         def take(index: Array) -> tuple[Array, Array | None]:
             ids = begin + index
-            return self._source.encoded(
-                functools.partial(self._encode, unseen), self._source.values(ids), ids
-            )
+            encode = functools.partial(self._encode, unseen)
+            return self._source.encoded(encode, self._source.values(ids), ids)
 
         ids = np.arange(begin, end)
-        numbers = (
-            self.rows.samples.original_numbers(ids)
-            if self.rows.is_subset and not self.spec.context
-            else None
-        )
+        numbers = None
+        if self.rows.is_subset and not self.spec.context:
+            numbers = self.rows.samples.original_numbers(ids)
         return Chunk(end - begin, take, unseen, numbers, self._kept_cells(ids))
 
 
@@ -238,17 +243,15 @@ def _as_written(values: Array, column: FileColumn) -> Any:
 
 
 def _label_among(names: Sequence[str], spec: DataSpec, where: str) -> str | None:
-    """Return the label's column: the model's, or if that has no name the one that training would
-    take; None if there is none.
+    """Return the name of the label's column, or None if there is none.
+
+    If the model's label has no name, it is the column that training would choose.
     """
     if spec.target:
         [position] = column_positions([spec.target], names)
         return names[position] if position >= 0 else None
-    others = [
-        name
-        for name, position in zip(names, column_positions(names, spec.inputs), strict=True)
-        if position < 0
-    ]
+    positions = column_positions(names, spec.inputs)
+    others = [name for name, position in zip(names, positions, strict=True) if position < 0]
     if max(column_positions(LABELS, others)) < 0:
         return None
     return choose_label(others, None, where).name

@@ -16,14 +16,15 @@ from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 
 LAYOUT: Any = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
-"""JSON on one line. With a free choice of blanks, small models write blanks without end."""
+"""JSON on one line. With flexible whitespace, small models write whitespace without end."""
 
 
 class JsonMatcher:
-    """Follows one text.
+    """Tracks which tokens the schema allows next in one text.
 
-    allowed: whether each token may come next, (vocabulary,) bool. error: why none may; usually
-    empty.
+    Attributes:
+        allowed: whether each token may come next, (vocabulary,) bool.
+        error: why no token may; usually empty.
     """
 
     def __init__(self, matcher: Any):
@@ -38,14 +39,16 @@ class JsonMatcher:
     def _update(self) -> None:
         self.allowed: Array = np.frombuffer(self._matcher.compute_logit_bias(), np.uint8) > 0
         reason = " ".join(self._matcher.get_error().split())[:300]
-        self.error = reason and f"the JSON schema cannot be followed: {reason}"
+        self.error = f"the JSON schema cannot be followed: {reason}" if reason else ""
 
 
 class JsonGrammars:
     """Compiles JSON schemas for one model.
 
-    tokenizer: the content of its tokenizer.json. vocabulary: the number of its scores. end_tokens:
-    one of them follows the JSON.
+    Args:
+        tokenizer: the content of its tokenizer.json.
+        vocabulary: the number of its logits.
+        end_tokens: one of them follows the JSON.
     """
 
     def __init__(self, tokenizer: bytes = b"", vocabulary: int = 0, end_tokens: Sequence[int] = ()):

@@ -1,6 +1,4 @@
-"""Compares the memory that a language model needs with the memory that is free, before any weight
-is downloaded or read.
-"""
+"""Checks that a language model fits into memory, before any weight is downloaded or read."""
 
 from __future__ import annotations
 
@@ -11,6 +9,7 @@ from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import memory
+from hpcai.core.integers import ceil_div
 from hpcai.core.text import counted
 from hpcai.errors import UsageError
 from hpcai.inference.weights import BITS, HEAD_BITS, bits_of
@@ -26,27 +25,30 @@ def free_for_a_rank(mesh: Mesh) -> tuple[int, int]:
 
     Collective.
     """
-    shared = min(
-        [1 << 62, *filter(None, [memory.machine()]), *(free for _, free in memory.control_groups())]
-    )
+    node_limits = [1 << 62]
+    machine_free = memory.machine()
+    if machine_free:
+        node_limits.append(machine_free)
+    node_limits += [free for _, free in memory.control_groups()]
+    node_free = min(node_limits)
+
     world = mesh.world
     on_node = world.layout.nodes[world.layout.node_of(world.rank)]
     ranks = max(len(on_node), launch().local_size)  # with those of other replicas
-    return world.allreduce_object(
-        (max(0, min(shared // ranks, memory.limit() or shared)), ranks), min
-    )
+    rank_free = max(0, min(node_free // ranks, memory.limit() or node_free))
+    return world.allreduce_object((rank_free, ranks), min)
 
 
 def engine_bytes(described: StoredModel, quantize: str) -> int:
-    """Return the bytes of an Engine's weights on all ranks of a replica together, without the
-    scales of quantized matrices.
-    """
-    in_blocks = sum(
+    """Return the bytes of an Engine's weights on all ranks of a replica, without their scales."""
+    block_weights = sum(
         prod(shape) for name, shape in described.shapes.items() if name.startswith("block")
     )
+    table_weights = described.transformer.tokens * described.transformer.width
     bits = bits_of(quantize)
-    table = described.transformer.tokens * described.transformer.width
-    return int(in_blocks * bits + table * (max(bits, HEAD_BITS) + (16 if quantize else 32))) // 8
+    head_bits = max(bits, HEAD_BITS)
+    embedding_bits = 16 if quantize else 32
+    return int(block_weights * bits + table_weights * (head_bits + embedding_bits)) // 8
 
 
 def require(
@@ -57,37 +59,43 @@ def require(
     Collective. quantize: as for `restore`.
     """
     parameters = sum(map(prod, described.shapes.values()))
-    parts = mesh.tp.size * mesh.pp.size
+    shards = mesh.tp.size * mesh.pp.size
 
-    def needed(form: str | None) -> int:
-        restored = (
-            0 if form is not None and isinstance(source, PretrainedReader) else 4 * parameters
-        )
-        return restored + (0 if form is None else engine_bytes(described, form))
+    def needed_bytes(quantize: str | None) -> int:
+        if quantize is None:
+            return 4 * parameters
+        if isinstance(source, PretrainedReader):  # an Engine reads one parameter at a time
+            return engine_bytes(described, quantize)
+        return 4 * parameters + engine_bytes(described, quantize)
 
-    (free, ranks), total = free_for_a_rank(mesh), needed(quantize)
-    if total <= free * parts:
+    rank_free, node_ranks = free_for_a_rank(mesh)
+    available = rank_free * shards
+    needed = needed_bytes(quantize)
+    if needed <= available:
         return
-    nodes = -(-total // max(1, free * ranks))
-    fitting = [
-        f"--quantize {form}"
-        for form in BITS
-        if quantize is not None and needed(form) <= free * parts
-    ][:1]
-    fitting.append(
-        f"{nodes} such nodes with --mesh pp={nodes}" if nodes > 1 else f"--mesh pp={ranks}"
-    )
-    fitting.append(f"a model of {parameters * free * parts // total:,} parameters")
+
+    remedies = []
+    if quantize is not None:
+        fitting = [name for name in BITS if needed_bytes(name) <= available]
+        if fitting:
+            remedies.append(f"--quantize {fitting[0]}")
+    nodes = ceil_div(needed, max(1, rank_free * node_ranks))
+    if nodes > 1:
+        remedies.append(f"{nodes} such nodes with --mesh pp={nodes}")
+    else:
+        remedies.append(f"--mesh pp={node_ranks}")
+    remedies.append(f"a model of {parameters * available // needed:,} parameters")
+    needed_gb = node_ranks * needed / shards / 1e9
+    free_gb = node_ranks * rank_free / 1e9
     raise UsageError(
         f"{source.path} does not fit into memory: for {parameters:,} parameters "
-        f"{counted(ranks, 'rank needs', 'ranks need')} {ranks * total / parts / 1e9:,.1f} GB on a "
-        f"node, and {ranks * free / 1e9:,.1f} GB are free. What would fit: {', or '.join(fitting)}"
+        f"{counted(node_ranks, 'rank needs', 'ranks need')} {needed_gb:,.1f} GB on a node, and "
+        f"{free_gb:,.1f} GB are free. What would fit: {', or '.join(remedies)}"
     )
 
 
 def cache_pages(described: StoredModel, mesh: Mesh, quantize: str) -> int:
-    """Return how many pages of the KV cache fit beside an Engine's weights, which are not packed
-    yet.
+    """Return how many pages of the KV cache fit beside the weights that an Engine is yet to pack.
 
     Collective.
     """
@@ -96,9 +104,8 @@ def cache_pages(described: StoredModel, mesh: Mesh, quantize: str) -> int:
     layers = ceil(model.layers / mesh.pp.size)
     heads = ceil(model.kv_heads / mesh.tp.size)
     page_bytes = layers * heads * PAGE * (model.head_width + padded(model.head_width)) * itemsize
-    packed = (
-        0
-        if described.quantized
-        else engine_bytes(described, quantize) // (mesh.tp.size * mesh.pp.size)
-    )
-    return max(1, int(CACHE_SHARE * (free_for_a_rank(mesh)[0] - packed) // page_bytes))
+    weight_bytes = 0
+    if not described.quantized:
+        weight_bytes = engine_bytes(described, quantize) // (mesh.tp.size * mesh.pp.size)
+    rank_free, _ = free_for_a_rank(mesh)
+    return max(1, int(CACHE_SHARE * (rank_free - weight_bytes) // page_bytes))

@@ -1,5 +1,4 @@
-"""Metrics of a model on test data besides loss and accuracy: for each class, or for regression in
-the target's unit.
+"""Test metrics besides loss and accuracy: for each class, or for regression in the target's unit.
 
 Each rank counts its own predictions, and the counts of all ranks are combined afterwards. Counts of
 classes are summed. Regression errors are merged as moments, to avoid cancellation of sums of
@@ -10,6 +9,7 @@ Source: Chan, Golub & LeVeque, The American Statistician 37(3), 1983,
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Iterable
 from typing import Any, NamedTuple
@@ -26,11 +26,13 @@ MAX_CONFUSION_CLASSES = 100
 """With more classes than this there is no confusion matrix, only metrics of each class."""
 
 MAX_LISTED = 1000
-"""With more classes than this the summary lists the worst ones; with more outputs, the first ones.
-"""
+"""The summary lists at most this many classes (the worst ones) or outputs (the first ones)."""
 
-MAX_SHOWN, WORST_SHOWN = 20, 5
-"""With up to MAX_SHOWN classes all are printed; with more, the WORST_SHOWN worst ones."""
+MAX_SHOWN = 20
+"""Up to this many classes are all printed."""
+
+WORST_SHOWN = 5
+"""Of more classes, this many worst ones are printed."""
 
 MAX_NAME_LENGTH = 24
 
@@ -38,8 +40,12 @@ MAX_NAME_LENGTH = 24
 class RegressionMoments(NamedTuple):
     """Moments of n samples for each of k outputs, arrays of (k,) f64.
 
-    mean, spread: the mean of the targets, and the sum of their squared deviations from it;
-    absolute, squared: sums of absolute and squared errors.
+    Attributes:
+        n: the number of samples.
+        mean: of the targets.
+        spread: the sum of the targets' squared deviations from their mean.
+        absolute: the sum of absolute errors.
+        squared: the sum of squared errors.
     """
 
     n: int
@@ -53,36 +59,39 @@ class RegressionMoments(NamedTuple):
         n = self.n + other.n
         delta = other.mean - self.mean
         return RegressionMoments(
-            n,
-            self.mean + delta * (other.n / n),
-            self.spread + other.spread + delta**2 * (self.n * other.n / n),
-            self.absolute + other.absolute,
-            self.squared + other.squared,
+            n=n,
+            mean=self.mean + delta * (other.n / n),
+            spread=self.spread + other.spread + delta**2 * (self.n * other.n / n),
+            absolute=self.absolute + other.absolute,
+            squared=self.squared + other.squared,
         )
 
 
 class MetricAccumulator:
     """This rank's counts during an evaluation.
 
-    weight: (1,) the total weight of the targets if targets have weights, else (0,). counts:
-    (classes, predicted classes) int64; with more than MAX_CONFUSION_CLASSES classes (3, classes):
-    correct, predicted and true samples of each class; None without classification. moments: None
-    without regression.
+    Args:
+        model: the model that is evaluated.
+        classes: their number in the data; 0 for regression.
+        context: of a language model, for which only the loss is counted.
+
+    Attributes:
+        weight: (1,) the total weight of the targets if targets have weights, else (0,).
+        counts: the confusion matrix, (classes, predicted classes) int64. With more than
+            MAX_CONFUSION_CLASSES classes (3, classes): the correct, predicted and true samples of
+            each class. None without classification.
+        moments: None without regression.
     """
 
     def __init__(self, model: Model, classes: int, context: int = 0):
-        """classes: of the data, 0 for regression.
-
-        context: of a text, for which only the loss is counted.
-        """
         self.classes = classes
         self.loss = model.loss
         self.predicts = not context and (model.loss.counts or not is_external(model))
-        square = self.classes <= MAX_CONFUSION_CLASSES
         self.counts: Array | None = None
-        if self.classes and self.predicts and model.loss.counts:
-            self.counts = np.zeros((self.classes if square else 3, self.classes), np.int64)
-        self.weight = np.zeros(int(model.loss.is_weighted))
+        if classes and self.predicts and model.loss.counts:
+            rows = classes if classes <= MAX_CONFUSION_CLASSES else 3
+            self.counts = np.zeros((rows, classes), np.int64)
+        self.weight = np.zeros(1 if model.loss.is_weighted else 0)
         self.moments: RegressionMoments | None = None
 
     def add(self, y: Array, target: Array | None) -> None:
@@ -97,9 +106,9 @@ class MetricAccumulator:
         if self.counts is not None and target.ndim == 1 and y.shape == (len(target), self.classes):
             self._count(np.asarray(y).argmax(1), target)
         elif not self.classes and len(y) == len(target) and y.size == target.size:
-            part = _batch_moments(
-                *(np.asarray(array, np.float64).reshape(len(y), -1) for array in (y, target))
-            )
+            outputs = np.asarray(y, np.float64).reshape(len(y), -1)
+            targets = np.asarray(target, np.float64).reshape(len(y), -1)
+            part = _batch_moments(outputs, targets)
             self.moments = part if self.moments is None else self.moments.merge(part)
 
     def _count(self, predicted: Array, target: Array) -> None:
@@ -118,77 +127,89 @@ def _batch_moments(y: Array, target: Array) -> RegressionMoments:
     mean = target.mean(0)
     errors = y - target
     return RegressionMoments(
-        len(y), mean, ((target - mean) ** 2).sum(0), np.abs(errors).sum(0), (errors**2).sum(0)
+        n=len(y),
+        mean=mean,
+        spread=((target - mean) ** 2).sum(0),
+        absolute=np.abs(errors).sum(0),
+        squared=(errors**2).sum(0),
     )
 
 
 def regression_metrics(
     parts: Iterable[RegressionMoments | None], unit: Any
 ) -> tuple[dict[str, float | None], list[dict[str, float | None]]]:
-    """Return mean absolute error, root mean square error and R2 of all ranks' parts: as means over
-    outputs, and for each output.
+    """Return MAE, RMSE and R2 of all ranks' parts: their means over outputs, and for each output.
 
-    unit: the size of 1 in the targets, in the target's unit, or a tuple with that of each target.
     R2 is that of sklearn.metrics.r2_score, relative to the mean of these targets. If all targets
     are equal, R2 is 1 for an exact model and else 0; for fewer than two samples it is None.
+
+    Args:
+        parts: each rank's moments, or None if it has no samples.
+        unit: the factor from standardized targets to the target's unit, or a tuple with that of
+            each target.
     """
-    total: RegressionMoments | None = None
-    for part in parts:
-        total = part if total is None else total if part is None else total.merge(part)
-    if total is None:
+    present = [part for part in parts if part is not None]
+    if not present:
         return {}, []
+    total = functools.reduce(RegressionMoments.merge, present)
     with np.errstate(over="ignore", invalid="ignore", divide="ignore"):
         unit = np.asarray(unit)
         mae = unit * total.absolute / total.n
         rmse = unit * np.sqrt(total.squared / total.n)
-        r2 = np.where(
-            total.spread > 0,
-            1 - total.squared / total.spread,
-            np.where(total.squared == 0, 1.0, 0.0),
-        )
+        r2_if_constant = np.where(total.squared == 0, 1.0, 0.0)
+        r2 = np.where(total.spread > 0, 1 - total.squared / total.spread, r2_if_constant)
+
+    def record(mae: float, rmse: float, r2: float) -> dict[str, float | None]:
+        return {"test_mae": mae, "test_rmse": rmse, "test_r2": r2 if total.n > 1 else None}
+
     per_output = np.stack([mae, rmse, r2], 1)
-    records = [
-        {"test_mae": row[0], "test_rmse": row[1], "test_r2": row[2] if total.n > 1 else None}
-        for row in [per_output.mean(0).tolist(), *per_output.tolist()]
-    ]
-    return records[0], records[1:]
+    return record(*per_output.mean(0).tolist()), [record(*row) for row in per_output.tolist()]
 
 
 def class_metrics(total: Array | None, names: list[str]) -> dict[str, Any]:
-    """Return the summary's metrics of classes, from all ranks' counts: `classes`, and `confusion`
-    if it is small.
+    """Return the summary's metrics of classes, from the sum of all ranks' counts.
 
-    classes: name, precision, recall, f1 and support of each, as in
-    sklearn.metrics.precision_recall_fscore_support with zero_division=0, in the order of the
-    labels; of more than MAX_LISTED classes, those with the lowest f1 and some support.
-    confusion: rows are classes, columns are predicted classes.
+    Returns: a dict with these keys, or an empty one without samples.
+        classes: name, precision, recall, f1 and support of each class, in the order of the labels,
+            as in sklearn.metrics.precision_recall_fscore_support with zero_division=0. Of more than
+            MAX_LISTED classes, those with the lowest f1 and some support.
+        confusion: rows are classes, columns are predicted classes. Only if it is small.
     """
     if total is None:
         return {}
-    square = total.shape[0] == total.shape[1]
-    correct, predicted, support = (
-        (total.diagonal(), total.sum(0), total.sum(1)) if square else total
-    )
+    is_confusion_matrix = total.shape[0] == total.shape[1]
+    if is_confusion_matrix:
+        correct = total.diagonal()
+        predicted = total.sum(0)
+        support = total.sum(1)
+    else:
+        correct, predicted, support = total
     if not support.sum():
         return {}
     precision = correct / np.maximum(predicted, 1)
     recall = correct / np.maximum(support, 1)
     f1 = 2 * correct / np.maximum(predicted + support, 1)
-    listed = (
-        range(len(names)) if len(names) <= MAX_LISTED else _worst_classes(f1, support, MAX_LISTED)
-    )
-    columns = zip(precision.tolist(), recall.tolist(), f1.tolist(), support.tolist(), strict=True)
-    per_class = [
-        dict(zip(("precision", "recall", "f1", "support"), row, strict=True)) for row in columns
+    listed: Iterable[int] = range(len(names))
+    if len(names) > MAX_LISTED:
+        listed = _worst_classes(f1, support, MAX_LISTED)
+    entries = [
+        {
+            "name": names[i],
+            "precision": precision[i].item(),
+            "recall": recall[i].item(),
+            "f1": f1[i].item(),
+            "support": support[i].item(),
+        }
+        for i in listed
     ]
-    summary: dict[str, Any] = {"classes": [{"name": names[i]} | per_class[i] for i in listed]}
-    return summary | ({"confusion": total.tolist()} if square else {})
+    summary: dict[str, Any] = {"classes": entries}
+    if is_confusion_matrix:
+        summary["confusion"] = total.tolist()
+    return summary
 
 
 def _worst_classes(f1: Array, support: Array, count: int) -> list[int]:
-    """Return the `count` classes with the lowest f1 among the classes with support; on a tie,
-    larger support first.
-    """
+    """Return the `count` classes with support and the lowest f1; on a tie, larger support first."""
     order = np.lexsort((-support, f1))
     return [int(i) for i in order if support[i]][:count]
 
@@ -206,38 +227,37 @@ def format_class_table(summary: dict[str, Any], classes: int) -> str:
     if show_all:
         shown = list(range(len(listed)))
     else:
-        f1, support = (np.array([entry[key] for entry in listed]) for key in ("f1", "support"))
+        f1 = np.array([entry["f1"] for entry in listed])
+        support = np.array([entry["support"] for entry in listed])
         shown = _worst_classes(f1, support, WORST_SHOWN)
-    rows = [
-        [
-            "class",
-            "precision",
-            "recall",
-            "f1",
-            "support",
-            *["mostly taken for"] * (confusion is not None),
-        ]
-    ]
+
+    header = ["class", "precision", "recall", "f1", "support"]
+    aligned_columns = len(header)
+    if confusion is not None:
+        header.append("mostly taken for")
+    rows = [header]
     for i in shown:
         entry = listed[i]
-        cells = [f"{entry[key]:.4f}" for key in ("precision", "recall", "f1")]
-        taken_for = [_most_confused_with(confusion[i], i, listed)] if confusion is not None else []
-        rows.append([shorten_name(entry["name"]), *cells, f"{entry['support']:,}", *taken_for])
-    widths = [max(map(len, column)) for column in zip(*(row[:5] for row in rows), strict=True)]
+        ratios = [f"{entry[key]:.4f}" for key in ("precision", "recall", "f1")]
+        row = [shorten_name(entry["name"]), *ratios, f"{entry['support']:,}"]
+        if confusion is not None:
+            row.append(_most_confused_with(confusion[i], i, listed))
+        rows.append(row)
+
+    widths = [max(len(row[column]) for row in rows) for column in range(aligned_columns)]
     lines = [_format_row(row, widths) for row in rows]
     if not show_all:
-        lines.insert(
-            0, f"  the {counted(len(shown), 'worst class', 'worst classes')} of {classes:,}, by f1:"
-        )
+        worst = counted(len(shown), "worst class", "worst classes")
+        lines.insert(0, f"  the {worst} of {classes:,}, by f1:")
     return "\n".join(lines)
 
 
 def _format_row(row: list[str], widths: list[int]) -> str:
-    cells = [
-        row[0].ljust(widths[0]),
-        *(cell.rjust(width) for cell, width in zip(row[1:5], widths[1:], strict=True)),
-        *row[5:],
-    ]
+    """Align the name to the left and the numbers to the right. Further cells stay as they are."""
+    cells = list(row)
+    cells[0] = row[0].ljust(widths[0])
+    for column in range(1, len(widths)):
+        cells[column] = row[column].rjust(widths[column])
     return f"  {'  '.join(cells)}".rstrip()
 
 
@@ -245,7 +265,10 @@ def _most_confused_with(row: list[int], i: int, listed: list[dict[str, Any]]) ->
     """Return the wrong class that was predicted most often, and how often."""
     wrong = [0 if j == i else count for j, count in enumerate(row)]
     largest = max(wrong)
-    return f"{shorten_name(listed[wrong.index(largest)]['name'])} ({largest:,})" if largest else ""
+    if not largest:
+        return ""
+    name = listed[wrong.index(largest)]["name"]
+    return f"{shorten_name(name)} ({largest:,})"
 
 
 def shorten_name(name: str) -> str:
@@ -255,8 +278,7 @@ def shorten_name(name: str) -> str:
 
 
 def escape_mathtext(text: str) -> str:
-    """Escape a text so that matplotlib draws it literally: matplotlib reads text between two $ as a
-    formula.
+    """Escape each $, since matplotlib reads the text between two of them as a formula.
 
     >>> escape_mathtext("$ 0 - $ 10")
     '\\\\$ 0 - \\\\$ 10'
@@ -274,13 +296,14 @@ def format_regression(record: dict[str, Any], target: str) -> str:
     """
     if record.get("test_mae") is None:
         return ""
-    r2 = record["test_r2"]
-    fit = "" if r2 is None else f", R2 {r2:.4f}" if math.isfinite(r2) else ", R2 not finite"
     name = f" {shorten_name(target)}" if target else ""
-    return (
-        f"test{name}: MAE {format_amount(record['test_mae'])}, RMSE "
-        f"{format_amount(record['test_rmse'])}{fit}"
-    )
+    mae = format_amount(record["test_mae"])
+    rmse = format_amount(record["test_rmse"])
+    text = f"test{name}: MAE {mae}, RMSE {rmse}"
+    r2 = record["test_r2"]
+    if r2 is not None:
+        text += f", R2 {r2:.4f}" if math.isfinite(r2) else ", R2 not finite"
+    return text
 
 
 def format_amount(value: float | None) -> str:

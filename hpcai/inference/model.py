@@ -38,11 +38,10 @@ from hpcai.parallel.pipeline import Pipeline, Stages
 from hpcai.parallel.stages import divide
 
 MAX_DENSITY = 1 / 8
-"""The largest fraction of non-zero weights for which the sparse kernel is used
-(bench/results/smaller.md).
+"""The largest fraction of non-zero weights for which the sparse kernel is used.
 
 At this density it is several times as fast as the dense kernel for one row, and equally fast for
-many rows.
+many rows (bench/results/smaller.md).
 """
 
 MIN_SPARSE_WEIGHTS = 1 << 15
@@ -55,15 +54,19 @@ For smaller matrices the call costs more than it saves.
 class Restored(NamedTuple):
     """A checkpoint's model, ready to compute. Any mesh may have written the checkpoint.
 
-    model: this rank's part of the model. params: each layer's parameters by name, f32 or f64,
-    read-only; the matrices of a quantized model are functions (nn.layers.Multiply). encoding: how
-    training prepared the data: `shape`, `classes`, `scale`, `shift`, `context`, `features` and
-    `class_weights` as in data.Dataset; for tables also `columns`, and `label`, which names the
-    classes or gives the unit of a regression target. identity: the options that define the model,
-    such as layers and width. path, digest: of the checkpoint; a pretrained model that an Engine
-    loads has no digest, which would take a pass over its files.
-    mesh: the ranks that share the model. stages: this rank's layers as parallel.pipeline takes
-    them.
+    Attributes:
+        model: this rank's part of the model.
+        params: each layer's parameters by name, f32 or f64, read-only. The matrices of a quantized
+            model are functions (nn.layers.Multiply).
+        encoding: how training prepared the data: `shape`, `classes`, `scale`, `shift`, `context`,
+            `features` and `class_weights` as in data.Dataset. For tables also `columns`, and
+            `label`, which names the classes or gives the unit of a regression target.
+        identity: the options that define the model, such as layers and width.
+        digest: of the checkpoint. Empty for a pretrained model that an Engine loads, since it would
+            take a pass over the files.
+        path: of the checkpoint.
+        mesh: the ranks that share the model.
+        stages: this rank's layers, as parallel.pipeline takes them.
     """
 
     model: Model
@@ -98,8 +101,9 @@ class Restored(NamedTuple):
 
 @dataclass(frozen=True)
 class LazyParameter:
-    """A parameter that is read whenever numpy converts it to an array, so that a model is never in
-    memory in f32.
+    """A parameter that is read whenever numpy converts it to an array.
+
+    An Engine thus quantizes a model without ever holding all of it in f32.
     """
 
     read: Callable[[], Array]
@@ -129,81 +133,106 @@ def restore(
             of these. Of several checkpoints the newest complete one is read. Or a folder of
             transformers, or the name of a model on the hub. Or a checkpoint that was opened, on all
             ranks.
-        mesh: the ranks that share the model, by data, tensors and stages. None: one process has the
-            whole model, no MPI.
-        model: the whole model, if it is not one of hpcai's own; or a function that returns it for
-            the encoding.
-        quantize: that of the Engine which gets the model; None if no Engine does. An Engine reads a
-            pretrained model's parameters itself, one at a time.
+        mesh: the ranks that share the model, by data, tensor and pipeline parallelism. None: one
+            process has the full model, without MPI.
+        model: the full model, if it is not built into hpcai; or a function that returns it for the
+            encoding.
+        quantize: the option of the Engine that will get the model; None if no Engine will. An
+            Engine reads a pretrained model's parameters itself, one at a time.
     Raises: CheckpointError if there is no checkpoint, it is damaged, or has another model;
         UsageError if the model cannot be divided as the mesh says, or a language model does not fit
         into memory. On all ranks alike.
-    Cost: a rank reads only its own part, but all levels of a quantised model.
+    Cost: a rank reads only its own part, but all levels of a quantized model.
     """
     mesh = mesh or meshes.mesh(threads.alone(), meshes.Sizes())
-    source = (
-        path if isinstance(path, CheckpointReader) else mesh.world.on_root(lambda: _open(str(path)))
-    )
-    if "inputs" not in source.meta:
-        source.meta = mesh.world.on_root(lambda: older.completed(source.meta, source.path))
-    described = source.described
-    if described.is_language and mesh.tp.size > 1:
-        splitting.require_tp(described.transformer, mesh.tp.size)
-    if described.is_language and not described.quantized:
-        memory_check.require(
-            source, mesh.world.on_root(lambda: adapters.merged_model(source)), mesh, quantize
-        )
+    source = _open_on_all(path, mesh)
+    _require_fits(source, mesh, quantize)
+    for_engine = quantize is not None
     if isinstance(source, PretrainedReader):
-        # refuse before a download
-        _build_model(source.path, described.with_context(mesh.tp.size), mesh)
-        source = mesh.world.on_root(source.fetch, slow=True)
-        if (
-            quantize is not None
-            and launch().rank == 0
-            and (ignored := config.not_applied(source.folder))
-        ):
-            message = f"generation_config.json has {', '.join(ignored)}, which hpcai does not apply"
-            log.warn(message)
-        described = source.described  # the files may show that the head is not tied
+        source = _download(source, mesh, for_engine)
+    is_pretrained = isinstance(source, PretrainedReader)
+
+    described = source.described  # after the download, which may show that the head is not tied
     encoding = source.meta["inputs"] | (source.meta.get("encoding") or {})
-    if described.is_language and (quantize is not None or isinstance(source, PretrainedReader)):
+    if described.is_language and (for_engine or is_pretrained):
         described = _with_even_context(described, mesh.tp.size)
         encoding |= {"context": described.inputs.context, "shape": list(described.inputs.shape)}
     _require_tensor_parallel(source.path, described, mesh.tp.size)
-    whole = (
-        model(encoding) if callable(model) else model or _build_model(source.path, described, mesh)
-    )
+
+    if callable(model):
+        full_model = model(encoding)
+    else:
+        full_model = model or _build_model(source.path, described, mesh)
     if described.quantized:
-        return _restore_quantised(source, whole, encoding, mesh)
-    identity = dict(described.identity)
+        return _restore_quantized(source, full_model, encoding, mesh)
+
+    # A model that was trained in 16 bits computes in f32, and rounds as it did in training.
     dtype = np.dtype(np.float64 if described.dtype == "f64" else np.float32)
-    stored = np.dtype(DTYPES[described.dtype])
-    if stored.itemsize == 2:
-        whole = rounding.rounding(whole, stored)
-    x = np.zeros((1, *described.inputs.shape), np.int64 if described.inputs.context else dtype)
-    stages, _ = divide(whole, mesh, x, dtype, timed=not described.is_language)
-    if quantize is not None and isinstance(source, PretrainedReader):
-        lazy = _lazy_parameters(source, stages.model, whole)
-        return Restored(stages.model, lazy, encoding, identity, "", source.path, mesh, stages)
-    flat = mesh.world.on_all(lambda: _read_parameters(source, stages.model, whole, dtype))
-    if stored.itemsize == 2:
-        ops.cast_into(flat, ops.cast_into(np.empty(flat.size, stored), flat))
-    params = models.per_layer(stages.model, flat)
-    digest = mesh.world.on_root(lambda: source.digest)
+    training_dtype = np.dtype(DTYPES[described.dtype])
+    is_half_precision = training_dtype.itemsize == 2
+    if is_half_precision:
+        full_model = rounding.rounding(full_model, training_dtype)
+    example_dtype = np.int64 if described.inputs.context else dtype
+    example = np.zeros((1, *described.inputs.shape), example_dtype)
+    stages, _ = divide(full_model, mesh, example, dtype, timed=not described.is_language)
+
+    params: Sequence[Params]
+    if for_engine and is_pretrained:
+        params = _lazy_parameters(source, stages.model, full_model)
+        digest = ""
+    else:
+        flat = mesh.world.on_all(lambda: _read_parameters(source, stages.model, full_model, dtype))
+        if is_half_precision:
+            ops.cast_into(flat, ops.cast_into(np.empty(flat.size, training_dtype), flat))
+        params = models.per_layer(stages.model, flat)
+        digest = mesh.world.on_root(lambda: source.digest)
+    identity = dict(described.identity)
     return Restored(stages.model, params, encoding, identity, digest, source.path, mesh, stages)
 
 
+def _open_on_all(path: str | CheckpointReader, mesh: Mesh) -> CheckpointReader:
+    """Return the same checkpoint on all ranks, with complete metadata. Collective."""
+    if isinstance(path, CheckpointReader):
+        source = path
+    else:
+        source = mesh.world.on_root(lambda: _open(str(path)))
+    if "inputs" not in source.meta:
+        source.meta = mesh.world.on_root(lambda: older.completed(source.meta, source.path))
+    return source
+
+
+def _require_fits(source: CheckpointReader, mesh: Mesh, quantize: str | None) -> None:
+    """Raise UsageError if a language model does not fit the mesh or the memory. Collective."""
+    described = source.described
+    if not described.is_language:
+        return
+    if mesh.tp.size > 1:
+        splitting.require_tp(described.transformer, mesh.tp.size)
+    if not described.quantized:
+        merged = mesh.world.on_root(lambda: adapters.merged_model(source))
+        memory_check.require(source, merged, mesh, quantize)
+
+
+def _download(source: PretrainedReader, mesh: Mesh, for_engine: bool) -> PretrainedReader:
+    """Fetch the weights of a pretrained model, if hpcai can build that model. Collective."""
+    _build_model(source.path, source.described.with_context(mesh.tp.size), mesh)
+    source = mesh.world.on_root(source.fetch, slow=True)
+    if for_engine and launch().rank == 0:
+        ignored = config.not_applied(source.folder)
+        if ignored:
+            log.warn(f"generation_config.json has {', '.join(ignored)}, which hpcai does not apply")
+    return source
+
+
 def _open(path: str) -> CheckpointReader:
-    """Open a checkpoint, and check the base model of a LoRA run, so that the other ranks need not."""
+    """Open a checkpoint, and check a LoRA run's base model, so that other ranks need not."""
     source = finding.newest(path)
     adapters.merged_identity(source)
     return source
 
 
 def _with_even_context(described: StoredModel, tp: int) -> StoredModel:
-    """Return a language model with a context that `tp` divides, since ranks split the rows of a
-    window evenly.
-    """
+    """Return a language model whose context `tp` divides, since ranks split a window evenly."""
     context = described.transformer.context
     if described.transformer.family == "gpt" and context % tp == 0:
         return described
@@ -227,96 +256,80 @@ def _require_tensor_parallel(path: str, described: StoredModel, tp: int) -> None
         )
 
 
-def _restore_quantised(
-    source: CheckpointReader, whole: Model, encoding: dict[str, Any], mesh: Mesh
+def _restore_quantized(
+    source: CheckpointReader, full_model: Model, encoding: dict[str, Any], mesh: Mesh
 ) -> Restored:
     """Return this rank's part of a quantized model. Every rank reads all levels.
 
     Raises: UsageError, CheckpointError.
     """
     described = source.described
-    x = np.zeros((1, *encoding["shape"]), np.int64 if encoding["context"] else np.float32)
-    stages, _ = divide(whole, mesh, x, np.dtype(np.float32))
+    example = np.zeros((1, *encoding["shape"]), np.int64 if encoding["context"] else np.float32)
+    stages, _ = divide(full_model, mesh, example, np.dtype(np.float32))
     params = mesh.world.on_all(
-        lambda: quantised.per_layer(stages.model, whole, weights.arrays_of(source), described.group)
+        lambda: quantised.per_layer(
+            stages.model, full_model, weights.arrays_of(source), described.group
+        )
     )
+    identity = dict(described.identity)
     return Restored(
-        stages.model,
-        params,
-        encoding,
-        dict(described.identity),
-        source.digest,
-        source.path,
-        mesh,
-        stages,
+        stages.model, params, encoding, identity, source.digest, source.path, mesh, stages
     )
 
 
 def _build_model(path: str, described: StoredModel, mesh: Mesh) -> Model:
-    """Build the whole model, or this rank's tensor-parallel part of it, from the options in the
-    checkpoint.
-    """
+    """Build all layers of the checkpoint's model, with this rank's tensor-parallel part of each."""
     if not described.is_builtin:
         raise CheckpointError(
             f"{path} has {described.name}, a model that is not hpcai's own; give that model too"
         )
     model = described.build(tensor.split(mesh.tp))
     class_weights = described.inputs.class_weights
-    return (
-        model
-        if class_weights is None
-        else model._replace(loss=losses.softmax_cross_entropy(class_weights))
-    )
+    if class_weights is None:
+        return model
+    return model._replace(loss=losses.softmax_cross_entropy(class_weights))
 
 
 def _read_parameters(
-    source: CheckpointReader, model: Model, whole: Model, dtype: np.dtype
+    source: CheckpointReader, model: Model, full_model: Model, dtype: np.dtype
 ) -> Array:
-    """Return the parameters of `model`, a part of `whole`, from the checkpoint.
+    """Return the parameters of `model`, a part of `full_model`, from the checkpoint.
 
     Raises: CheckpointError.
     """
-    local = FlatLayout(
-        model.layout.size, tuple(boxes.part(*piece) for piece in models.pieces(model, whole))
-    )
+    parts = tuple(boxes.part(*piece) for piece in models.pieces(model, full_model))
+    local = FlatLayout(model.layout.size, parts)
     shapes = adapters.merged_model(source).shapes
-    if mismatch := next(
-        (part.name for part in local.parts if shapes.get(part.name) != part.shape), None
-    ):
-        raise CheckpointError(
-            f"{source.path} has no parameter {mismatch} as model {whole.name} has it"
-        )
+    for part in local.parts:
+        if shapes.get(part.name) != part.shape:
+            raise CheckpointError(
+                f"{source.path} has no parameter {part.name} as model {full_model.name} has it"
+            )
     flat = np.zeros(local.size, dtype)
     adapters.fill_merged(flat, local, [slice(0, local.size)], source)
     return flat
 
 
-def _lazy_parameters(source: CheckpointReader, model: Model, whole: Model) -> list[Params]:
-    """Return each layer's parameters as LazyParameter. model: a part of `whole`."""
+def _lazy_parameters(source: CheckpointReader, model: Model, full_model: Model) -> list[Params]:
+    """Return each layer's parameters as LazyParameter. model: a part of `full_model`."""
 
     def read(piece: tuple[Any, ...], shape: tuple[int, ...]) -> Array:
+        name, full_shape, box, _ = piece
         x = np.zeros(shape, np.float32)
-        format.fill(
-            x.reshape(-1),
-            "params",
-            FlatLayout(x.size, (boxes.part(piece[0], piece[1], piece[2], 0),)),
-            [slice(0, x.size)],
-            source,
-        )
+        layout = FlatLayout(x.size, (boxes.part(name, full_shape, box, 0),))
+        format.fill(x.reshape(-1), "params", layout, [slice(0, x.size)], source)
         return x
 
-    pieces = zip(models.parameters(model).items(), models.pieces(model, whole), strict=True)
+    pieces = zip(models.parameters(model).items(), models.pieces(model, full_model), strict=True)
     lazy: dict[str, Any] = {
         name: LazyParameter(partial(read, piece, parameter.shape))
         for (name, parameter), piece in pieces
     }
-    return [
-        {
-            key: lazy[f"{layer.shares_parameters_with or layer.name}.{key}"]
-            for key in layer.parameters
-        }
-        for layer in model.layers
-    ]
+    per_layer: list[Params] = []
+    for layer in model.layers:
+        owner = layer.shares_parameters_with or layer.name
+        per_layer.append({key: lazy[f"{owner}.{key}"] for key in layer.parameters})
+    return per_layer
 
 
 def uses_sparse_kernel(weight: Any) -> bool:
@@ -331,15 +344,9 @@ def uses_sparse_kernel(weight: Any) -> bool:
 
 
 def with_sparse_kernels(restored: Restored) -> Restored:
-    """Return the model for forward passes only, with the sparse kernel for the matrices where it
-    pays.
-    """
-    return restored._replace(
-        params=[
-            _sparse_layer(*pair)
-            for pair in zip(restored.model.layers, restored.params, strict=True)
-        ]
-    )
+    """Return the model for forward passes only, with the sparse kernel wherever it is faster."""
+    layers = zip(restored.model.layers, restored.params, strict=True)
+    return restored._replace(params=[_sparse_layer(layer, params) for layer, params in layers])
 
 
 def _sparse_layer(layer: Layer, params: Any) -> Any:
@@ -352,10 +359,10 @@ def _sparse_layer(layer: Layer, params: Any) -> Any:
 def sparse_multiply(weight: Array) -> Multiply:
     """Return a function that multiplies rows by a matrix (k, n) that is mostly zero."""
     packed = pack_pruned(weight)
-    (k, n) = weight.shape
+    k, n = weight.shape
 
     def multiply(x: Array, bias: Array | None) -> Array:
-        # checks would go through the packed matrix in each call
+        # Unchecked, since the checks would read the whole packed matrix in each call.
         rows = np.ascontiguousarray(x).reshape(len(x), k)
         return ops.pruned_product_into.unchecked(buffer((len(x), n), x), rows, *packed, bias)
 

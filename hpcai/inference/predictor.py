@@ -1,4 +1,4 @@
-"""Forward passes and the evaluation loop, on the weights of a training replica or of a checkpoint."""
+"""Forward passes and the evaluation loop, on the weights of a replica or of a checkpoint."""
 
 from __future__ import annotations
 
@@ -37,8 +37,13 @@ class Tally(NamedTuple):
 
     Only ranks of the last pipeline stage see losses and predictions.
 
-    targets: their number. weight: of all targets; the mean loss is loss / weight. counts, moments:
-    see MetricAccumulator.
+    Attributes:
+        targets: their number.
+        loss: the sum of their losses.
+        correct: the number of correct predictions.
+        weight: of all targets; the mean loss is loss / weight.
+        counts: see MetricAccumulator.
+        moments: see MetricAccumulator.
     """
 
     targets: int = 0
@@ -54,8 +59,10 @@ class Predictor(NamedTuple):
 
     All methods are collective among the ranks of one replica.
 
-    pipeline: runs this rank's stages, on the host or a GPU. params: of each layer. tp: the
-    tensor-parallel ranks.
+    Attributes:
+        pipeline: runs this rank's stages, on the host or a GPU.
+        params: of each layer.
+        tp: the tensor-parallel ranks.
     """
 
     pipeline: Pipeline
@@ -70,34 +77,33 @@ class Predictor(NamedTuple):
         """
         comm = threads.alone()
         stages = Stages(model, (slice(0, len(model.layers)),), ((),), ((),))
-        return cls(
-            Pipeline(stages, comm, flat.dtype, namespace(flat)), models.per_layer(model, flat), comm
-        )
+        pipeline = Pipeline(stages, comm, flat.dtype, namespace(flat))
+        return cls(pipeline, models.per_layer(model, flat), comm)
 
     def forward(
         self,
         batches: Sequence[tuple[Array, Array | None]],
         on_scores: Callable[[Array, Array | None], None] = lambda y, target: None,
     ) -> tuple[float, int]:
-        """Run batches (x, target) through the model.
+        """Run batches through the model, and return the sum of losses and the number correct.
 
-        Return the sum of losses and the number of correct predictions.
+        Both are 0 except on the last stage.
 
-        Both are 0 except on the last stage, and batches without a target add nothing.
-        on_scores(y, target): called on the last stage for each batch. Each tensor-parallel rank has
-        some columns of y.
+        Args:
+            batches: pairs (x, target). A batch without a target adds nothing to the sums.
+            on_scores: called as on_scores(y, target) on the last stage, for each batch. Each
+                tensor-parallel rank has some columns of y.
         """
         plan = schedules.forwards(
             self.pipeline.comm.size, len(batches), len(self.pipeline.stages.spans)
         )
-        micros = [MicroBatch(x, target, 0) for x, target in batches]
-        return self.pipeline.run(plan, micros, self.params, None, 0.0, None, seen=on_scores)
+        micro_batches = [MicroBatch(x, target, 0) for x, target in batches]
+        return self.pipeline.run(plan, micro_batches, self.params, None, 0.0, None, seen=on_scores)
 
     def scores(self, x: Array) -> Iterator[Array]:
-        """Yield the last layer's output for BATCH_SIZE samples at a time, on the last stage; other
-        stages yield nothing.
+        """Yield the last layer's output in batches, since all of it may not fit into memory.
 
-        The scores of all samples at once may not fit into memory.
+        Only the last pipeline stage yields anything.
         """
         outputs = list[Array]()
         for begin in range(0, len(x), BATCH_SIZE):
@@ -107,8 +113,7 @@ class Predictor(NamedTuple):
                 yield np.array(gather_columns(self.tp, outputs.pop()))
 
     def scores_at(self, window: Array, position: int, vocabulary: int) -> Array:
-        """Return a language model's scores for the token after `position`, (vocabulary,) f64 on the
-        host, on all ranks.
+        """Return the logits of the token after `position`: (vocabulary,) f64, on all ranks' hosts.
 
         window: (1, context) tokens on the host.
         """
@@ -116,9 +121,8 @@ class Predictor(NamedTuple):
         scores = np.zeros((1, vocabulary))
 
         def keep(y: Array, target: Array | None) -> None:
-            scores[:] = gather_columns(
-                self.tp, np.asarray(to_host(y[position : position + 1]), np.float64), vocabulary
-            )
+            local_logits = np.asarray(to_host(y[position : position + 1]), np.float64)
+            scores[:] = gather_columns(self.tp, local_logits, vocabulary)
 
         self.forward([(to_library(window, self.pipeline.xp), None)], keep)
         pp.broadcast(scores, pp.size - 1)
@@ -134,9 +138,11 @@ class Predictor(NamedTuple):
 
         No scores are kept.
 
-        batches: as many on each rank of the replica. They are read one at a time; a pipeline of
-        several stages reads ahead, so there they must not share a buffer. metrics: receives the
-        predictions. on_scores(y): called on the last stage with all columns of each batch's scores.
+        Args:
+            batches: as many on each rank of the replica. They are read one at a time; a pipeline of
+                several stages reads ahead, so there they must not share a buffer.
+            metrics: receives the predictions.
+            on_scores: called on the last stage with all columns of each batch's scores.
         """
 
         def count(y: Array, target: Array | None) -> None:
@@ -147,14 +153,15 @@ class Predictor(NamedTuple):
         # All batches at once would keep all inputs in memory. Twice as many as there are stages
         # keep a pipeline busy.
         stages = self.pipeline.comm.size
+        group_size = 2 * stages if stages > 1 else 1
         remaining = iter(batches)
         targets = 0
         loss = 0.0
         correct = 0.0
-        while group := list(itertools.islice(remaining, 2 * stages if stages > 1 else 1)):
+        while group := list(itertools.islice(remaining, group_size)):
             group_loss, group_correct = self.forward(group, count)
-            loss = loss + float(group_loss)
-            correct = correct + float(group_correct)
+            loss += float(group_loss)
+            correct += float(group_correct)
             targets += sum(target.size for _, target in group if target is not None)
             group.clear()  # before the next group is read
         weight = float(metrics.weight[0]) if len(metrics.weight) else targets
@@ -174,6 +181,6 @@ def gather_columns(tp: Communicator, y: Array, columns: int | None = None) -> Ar
     widths = np.diff(np.arange(tp.size + 1) * columns // tp.size)
     parts = np.empty((tp.size, len(y), widths.max()), y.dtype)
     parts[tp.rank, :, : y.shape[1]] = y
-    return np.concatenate(
-        [part[:, :width] for part, width in zip(tp.allgather(parts), widths, strict=True)], 1
-    )
+    gathered = tp.allgather(parts)
+    unpadded = [part[:, :width] for part, width in zip(gathered, widths, strict=True)]
+    return np.concatenate(unpadded, 1)

@@ -1,6 +1,4 @@
-"""Dynamic batching for models of rows, such as classifiers: waiting requests are computed in one
-batch.
-"""
+"""Dynamic batching for models of rows, such as classifiers: waiting requests share one batch."""
 
 from __future__ import annotations
 
@@ -12,16 +10,20 @@ import numpy as np
 from hpcai.core.xp import Array
 
 MAX_BATCH_ROWS = 1024
-"""The most rows in a batch. A longer request takes several steps."""
+"""The maximum number of rows in a batch. A longer request takes several steps."""
 
 
 class RowModel(NamedTuple):
     """A model of rows as the HTTP routes see it.
 
-    read(inputs): returns the rows in a request's arrays, or raises DataError. inputs, outputs: the
-    metadata of the arrays of a request and of a response. classes: their names, in the order of the
-    probabilities. unseen(inputs): returns, by column, the categories that the training data did not
-    have.
+    Attributes:
+        name: of the model.
+        version: of the model.
+        read: returns the rows in a request's arrays, or raises DataError.
+        inputs: the metadata of a request's arrays.
+        outputs: the metadata of a response's arrays.
+        classes: their names, in the order of the probabilities.
+        unseen: returns, by column, a request's categories that the training data did not have.
     """
 
     name: str
@@ -60,14 +62,15 @@ class RowOutput(NamedTuple):
 
 
 def _finiteness(y: Array) -> Array:
-    """Return 0 for each row of finite numbers, else NaN: a label is wrong if its probabilities are
+    """Return 0 for each row of finite numbers, else NaN.
+
+    This stands in for an output that was not requested: a label is wrong if its probabilities are
     not finite.
     """
-    return (
-        np.where(np.isfinite(y.reshape(len(y), -1)).all(1), 0.0, np.nan)
-        if y.dtype.kind == "f"
-        else y
-    )
+    if y.dtype.kind != "f":
+        return y
+    is_finite = np.isfinite(y.reshape(len(y), -1)).all(1)
+    return np.where(is_finite, 0.0, np.nan)
 
 
 class RowEngine:
@@ -76,7 +79,9 @@ class RowEngine:
     compute(x): returns the outputs by name; collective over the ranks that share the model.
     """
 
-    used = free = 0
+    # The pages of the KV cache, which the server's metrics ask of every engine.
+    used = 0
+    free = 0
 
     def __init__(self, compute: Callable[[Array], Mapping[str, Array]]):
         self.compute = compute
@@ -92,7 +97,9 @@ class RowEngine:
     def submit(self, id: int, request: RowRequest | Array) -> None:
         """Add a request. A plain array of rows requests all outputs."""
         rows, outputs = request if isinstance(request, RowRequest) else (request, ())
-        self._waiting[id], self._requested[id], self._done[id] = rows, outputs, []
+        self._waiting[id] = rows
+        self._requested[id] = outputs
+        self._done[id] = []
 
     def cancel(self, id: int) -> None:
         """Drop a request."""
@@ -100,9 +107,7 @@ class RowEngine:
             by_id.pop(id, None)
 
     def step(self) -> list[RowOutput]:
-        """Compute one batch with the rows of as many requests as fit, and return the outputs of
-        finished requests.
-        """
+        """Compute one batch of as many waiting rows as fit; return the requests that finish."""
         batch = dict[int, Array]()
         budget = MAX_BATCH_ROWS
         for id, x in self._waiting.items():
@@ -114,19 +119,16 @@ class RowEngine:
         finished = list[RowOutput]()
         for id, x in batch.items():
             requested = self._requested[id] or outputs
-            sliced = {name: y[offset : offset + len(x)] for name, y in outputs.items()}
-            self._done[id].append(
-                {name: y if name in requested else _finiteness(y) for name, y in sliced.items()}
-            )
+            part = {}
+            for name, y in outputs.items():
+                rows = y[offset : offset + len(x)]
+                part[name] = rows if name in requested else _finiteness(rows)
+            self._done[id].append(part)
             offset += len(x)
             self._waiting[id] = self._waiting[id][len(x) :]
             if not len(self._waiting[id]):
                 parts = self._done[id]
-                finished.append(
-                    RowOutput(
-                        id,
-                        {name: np.concatenate([part[name] for part in parts]) for name in outputs},
-                    )
-                )
+                joined = {name: np.concatenate([part[name] for part in parts]) for name in outputs}
+                finished.append(RowOutput(id, joined))
                 self.cancel(id)
         return finished

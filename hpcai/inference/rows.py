@@ -31,16 +31,14 @@ A table is cut by its own reader.
 """
 
 MEASURED_WINDOWS = 64
-"""The windows of token files from which the bytes of a token are estimated."""
+"""The number of windows of token files from which the bytes per token are estimated."""
 
 Subset = Literal["all", "test", "train"]
-"""All rows, the rows that training on this data held out for testing, or the rows that it trained
-on.
-"""
+"""All rows, those that training on this data held out for testing, or those that it trained on."""
 
 
 class CsvStyle(NamedTuple):
-    """The delimiter and the decimal mark of a CSV file, and its encoding if it is not plain UTF-8."""
+    """A CSV file's delimiter and decimal mark, and its encoding if it is not plain UTF-8."""
 
     delimiter: str = ","
     decimal: str = "."
@@ -50,11 +48,14 @@ class CsvStyle(NamedTuple):
 class PartedData(NamedTuple):
     """Data that is read part by part.
 
-    parts: yields the function that reads each part, in the same order on all ranks. identity:
-    distinguishes this data from other data, as JSON. numbered: whether parts carry their row
-    numbers. bytes_per_token: the mean, for text. kept: the columns of a table that go into the
-    output, as Arrow arrays without rows. style: how a CSV file is written. would_read: whether a
-    file at this resolved path would be read as samples.
+    Attributes:
+        parts: yields the function that reads each part, in the same order on all ranks.
+        identity: distinguishes this data from other data, as JSON.
+        numbered: whether parts include their row numbers.
+        bytes_per_token: the mean, for text.
+        kept: the columns of a table that go into the output, as Arrow arrays without rows.
+        style: how a CSV file is written.
+        would_read: whether a file at this resolved path would be read as samples.
     """
 
     parts: Callable[[], Iterator[ReadChunk]]
@@ -69,8 +70,13 @@ class PartedData(NamedTuple):
 class RowSelection(NamedTuple):
     """The rows to read.
 
-    labeled: whether to read labels, if there are any. folder: of data files. keep: the columns of a
-    table that go into the output. decimal, encoding: as the options of training.
+    Attributes:
+        subset: "all", "test" or "train".
+        labelled: whether to read labels, if there are any.
+        folder: of data files.
+        keep: the columns of a table that go into the output.
+        decimal: as the option of training.
+        encoding: as the option of training.
     """
 
     subset: Subset = "all"
@@ -84,9 +90,7 @@ class RowSelection(NamedTuple):
 def open_on_all(
     comm: Communicator, data: Any, restored: Restored, selection: RowSelection
 ) -> PartedData:
-    """As `open_data`, but collective, so that the ranks scan files together and raise the same
-    errors.
-    """
+    """As `open_data`, but collective: the ranks scan files together and raise the same errors."""
     if isinstance(data, str):
         spec = comm.on_root(lambda: _full_name(data, restored, selection))
         if sources.is_loaded(spec):
@@ -95,23 +99,21 @@ def open_on_all(
 
 
 def _full_name(data: str, restored: Restored, selection: RowSelection) -> str:
-    """Return a name with its kind.
+    """Return the name of a data set as KIND:PLACE.
 
     Files are read for the model's kind of samples, and split as its training split them.
     """
     spec = sources.with_kind(data, "csv") or data
     kind, _, place = spec.partition(":")
-    if kind == "data-files" and spec != data and restored.inputs.context:
+    is_guessed = spec != data
+    if kind == "data-files" and is_guessed and restored.inputs.context:
         return f"token-files:{place}"
-    if kind == "csv" and selection.subset == "test" and "files" in restored.encoding:
-        return f"data-files:{place}"
-    is_guessed_table = kind == "csv" and spec != data
-    if (
-        is_guessed_table
-        and "files" in restored.encoding
-        and sources.forms_for(restored.encoding) == ("arrays", "images")
-    ):
-        return f"data-files:{place}"
+    trained_on_files = "files" in restored.encoding
+    if kind == "csv" and trained_on_files:
+        if selection.subset == "test":
+            return f"data-files:{place}"
+        if is_guessed and sources.forms_for(restored.encoding) == ("arrays", "images"):
+            return f"data-files:{place}"
     return spec
 
 
@@ -119,36 +121,24 @@ def _open_files(
     spec: str, restored: Restored, selection: RowSelection, comm: Communicator | None = None
 ) -> PartedData:
     """Open a source of the loader. Collective."""
-    # here, since other data need none of the loader's modules
+    # Imported here, since other data needs none of the loader's modules.
     from hpcai.data.loading import held_out
     from hpcai.data.loading.ranks import CommunicatorRanks, LoaderRanks
     from hpcai.inference import file_rows
 
-    is_text = sources.require(spec).form == "text"
+    form = sources.require(spec).form
+    is_text = form == "text"
     if is_text or not DataSpec.parse(restored.encoding).inputs:
-        _require_form(spec.partition(":")[0], sources.require(spec).form, restored)
+        _require_form(spec.partition(":")[0], form, restored)
     _require_no_table_options(selection if is_text else selection._replace(keep=()))
     ranks = LoaderRanks() if comm is None else CommunicatorRanks(comm)
     place = sources.place_of(spec, selection.folder)
     if is_text:
-        ranks.on_root(
-            lambda: text.require_one_vocabulary(
-                [Path(place, text.FILE), finding.find_file(restored.path, text.FILE)]
-            )
-        )
+        ranks.on_root(lambda: _require_same_tokenizer(place, restored))
     rows = file_rows.find_rows(place, restored, selection.subset, ranks)
 
-    def by_position(x: Array) -> Array:
-        if (
-            restored.encoding.get("own_model")
-            and x.dtype.kind in "iu"
-            and x.dtype != np.uint8
-            and x.ndim > 1
-        ):
-            return x.astype(np.int64)  # as in training, where they may be ids
-        return _open_arrays("the samples", {"x": x}, restored, selection)[1](np.arange(len(x)))[0]
-
-    size = max(1, PART_SIZE // (restored.inputs.context or 1))
+    by_position = partial(_encode_unnamed, restored, selection)
+    size = _part_size(restored)
     files = ranks.on_all(
         lambda: file_rows.FileParts(
             rows, restored, selection.labelled, selection.keep, size, by_position
@@ -162,54 +152,69 @@ def _open_files(
         [*files.kept],
         size,
     ]
-    bytes_per_token = (
-        ranks.on_root(lambda: _bytes_per_token(next(files.parts())(), restored)) if is_text else 1.0
-    )
-    would_read = partial(_is_listed, place, rows.samples.format.suffixes)
+    bytes_per_token = 1.0
+    if is_text:
+        bytes_per_token = ranks.on_root(lambda: _bytes_per_token(next(files.parts())(), restored))
     return PartedData(
         files.parts,
         identity,
-        rows.is_subset and not is_text,
-        bytes_per_token,
-        files.kept,
-        would_read=would_read,
+        numbered=rows.is_subset and not is_text,
+        bytes_per_token=bytes_per_token,
+        kept=files.kept,
+        would_read=partial(_is_listed, place, rows.samples.format.suffixes),
     )
+
+
+def _require_same_tokenizer(place: str, restored: Restored) -> None:
+    """Raise if token files were written with another vocabulary than the model's."""
+    model_tokenizer = finding.find_file(restored.path, text.FILE)
+    text.require_one_vocabulary([Path(place, text.FILE), model_tokenizer])
+
+
+def _encode_unnamed(restored: Restored, selection: RowSelection, x: Array) -> Array:
+    """Return the model's inputs for samples whose features have no names."""
+    may_be_ids = x.dtype.kind in "iu" and x.dtype != np.uint8 and x.ndim > 1
+    if may_be_ids and restored.encoding.get("own_model"):
+        return x.astype(np.int64)  # as in training
+    _, take = _open_arrays("the samples", {"x": x}, restored, selection)
+    inputs, _ = take(np.arange(len(x)))
+    return inputs
+
+
+def _part_size(restored: Restored) -> int:
+    """Return the number of samples in a part; those of a language model are windows."""
+    return max(1, PART_SIZE // (restored.inputs.context or 1))
 
 
 def _is_listed(place: str, suffixes: tuple[str, ...], path: Path) -> bool:
-    """Return whether a folder or pattern takes a file at this path for samples."""
+    """Return whether a file at this path would be among the samples of a folder or pattern."""
     root = Path(place).resolve()
-    return path.name.lower().endswith(suffixes) and (
-        path.is_relative_to(root) or fnmatch(str(path), str(root))
-    )
+    if not path.name.lower().endswith(suffixes):
+        return False
+    return path.is_relative_to(root) or fnmatch(str(path), str(root))
 
 
 def _bytes_per_token(first: Chunk, restored: Restored) -> float:
     """Return the mean length of the tokens in the first windows, as training estimates it."""
-    tokens = first.take(np.arange(min(first.rows, MEASURED_WINDOWS)))[0].reshape(-1)
+    first_windows, _ = first.take(np.arange(min(first.rows, MEASURED_WINDOWS)))
+    tokens = first_windows.reshape(-1)
     decoded = load_tokenizer(restored.path, restored.inputs.classes).decode(tokens.tolist())
     return max(1, len(decoded.encode())) / len(tokens)
 
 
 def open_data(data: Any, restored: Restored, selection: RowSelection) -> PartedData:
-    """Open some data for a model.
+    """Open data for a model.
 
     Args:
         data: the name of a data set, as --data of training takes it; or arrays: x, or a pair (x,
             y). x may be a DataFrame.
+        restored: the model.
+        selection: the rows and columns to read.
     Raises: UsageError for an unknown name, or another kind of data than the model's; DataError for
         data that is absent, damaged, or does not fit; the message names the column or array.
     """
     if not isinstance(data, str):
-        x, y = data if isinstance(data, tuple) and len(data) == 2 else (data, None)
-        if restored.encoding.get("columns") and is_frame(frame := as_frame(x)):
-            return _open_frame(frame, y, restored, selection)
-        _require_no_table_options(selection)
-        named = {"x": as_samples("data", x, restored.encoding)}
-        named |= {} if y is None else {"y": as_array("data", "y", y)}
-        return PartedData(
-            _split_into_parts(*_open_arrays("data", named, restored, selection), restored)
-        )
+        return _open_in_memory(data, restored, selection)
     spec = _full_name(data, restored, selection)
     if sources.is_loaded(spec):
         return _open_files(spec, restored, selection)
@@ -223,16 +228,13 @@ def open_data(data: Any, restored: Restored, selection: RowSelection) -> PartedD
             "answers them"
         )
     _require_form(kind, source.form, restored)
-    identity = [
-        spec,
-        selection.subset,
-        selection.labelled,
-        [_file_identity(path) for path in paths],
-    ]
+    file_identities = [_file_identity(path) for path in paths]
+    identity = [spec, selection.subset, selection.labelled, file_identities]
     if source.form == "table":
         files, warnings = sources.table_files(spec, folder)
-        for warning in warnings if restored.mesh.world.rank == 0 else ():
-            log.warn(warning)
+        if restored.mesh.world.rank == 0:
+            for warning in warnings:
+                log.warn(warning)
         table = _open_table(_one_or_all(files), restored, selection)
         return table._replace(identity=[*identity, *table.identity])
     _require_no_table_options(selection)
@@ -243,10 +245,25 @@ def open_data(data: Any, restored: Restored, selection: RowSelection) -> PartedD
     elif source.form == "sparse":
         count, take = _open_matrix(str(paths[0]), source.read_raw(paths[0]), restored, selection)
     else:
-        count, take = _open_archive(
-            f"{kind}:{paths[0]}", source.read_raw(paths[0]), restored, selection
-        )
+        archive = source.read_raw(paths[0])
+        count, take = _open_archive(f"{kind}:{paths[0]}", archive, restored, selection)
     return PartedData(_split_into_parts(count, take, restored), identity)
+
+
+def _open_in_memory(data: Any, restored: Restored, selection: RowSelection) -> PartedData:
+    """Open x or a pair (x, y), where x is an array or a DataFrame."""
+    is_pair = isinstance(data, tuple) and len(data) == 2
+    x, y = data if is_pair else (data, None)
+    if restored.encoding.get("columns"):
+        frame = as_frame(x)
+        if is_frame(frame):
+            return _open_frame(frame, y, restored, selection)
+    _require_no_table_options(selection)
+    named = {"x": as_samples("data", x, restored.encoding)}
+    if y is not None:
+        named["y"] = as_array("data", "y", y)
+    count, take = _open_arrays("data", named, restored, selection)
+    return PartedData(_split_into_parts(count, take, restored))
 
 
 def _one_or_all(files: Mapping[str, Sequence[Path]]) -> Any:
@@ -282,9 +299,8 @@ def _require_form(kind: str, form: sources.Form, restored: Restored) -> None:
     """Raise UsageError if the model cannot take the samples of a source of this kind and form."""
     trained_on = sources.forms_for(restored.encoding)
     if form not in trained_on:
-        kinds = [
-            name for name in sources.kinds(sources.names_with_form(*trained_on)) if name != "chat"
-        ]
+        all_kinds = sources.kinds(sources.names_with_form(*trained_on))
+        kinds = [name for name in all_kinds if name != "chat"]
         names = "arrays or images" if "arrays" in trained_on else " or ".join(kinds)
         raise UsageError(
             f"the model of {restored.path} was trained on {names}, and cannot take {kind}"
@@ -295,7 +311,7 @@ def _split_into_parts(
     count: int, take: Take, restored: Restored
 ) -> Callable[[], Iterator[ReadChunk]]:
     """Return the parts of `count` samples in memory."""
-    size = max(1, PART_SIZE // (restored.inputs.context or 1))
+    size = _part_size(restored)
 
     def read(begin: int) -> Chunk:
         return Chunk(min(size, count - begin), lambda index: take(begin + index))
@@ -321,7 +337,6 @@ def _open_table(source: Any, restored: Restored, selection: RowSelection) -> Par
     from hpcai.data.table import apply, csv_text, formats  # here, since they import Arrow
 
     encoding = DataSpec.parse(restored.encoding).table_encoding() or restored.encoding
-    subset, labelled, _, keep, decimal, text_encoding = selection
     if encoding["label"] is None or encoding["columns"] is None:
         raise CheckpointError(
             f"{restored.path} does not describe the columns of its data, which were too many"
@@ -329,27 +344,27 @@ def _open_table(source: Any, restored: Restored, selection: RowSelection) -> Par
     table = apply.Table(
         source,
         encoding,
-        labelled,
-        subset=subset,
-        keep=keep,
-        decimal=decimal,
-        text_encoding=text_encoding,
+        selection.labelled,
+        subset=selection.subset,
+        keep=selection.keep,
+        decimal=selection.decimal,
+        text_encoding=selection.encoding,
     )
+
+    # An output with kept columns is written in the style of the input.
     dialect = table.table.dialect
-    marks = {notation.decimal for notation in table.notations.values()}
     style = CsvStyle()
-    if keep and dialect and dialect.delimiter != csv_text.SPACES and not dialect.is_arff:
-        style = CsvStyle(
-            dialect.delimiter,
-            "," if "," in marks and dialect.delimiter != "," else ".",
-            dialect.encoding,
-        )
-    # another version may cut the parts differently
-    cut = [csv_text.BLOCK_BYTES, csv_text.BLOCK_DIVISOR, formats.BLOCK_ROWS]
+    if selection.keep and dialect and dialect.delimiter != csv_text.SPACES and not dialect.is_arff:
+        marks = {notation.decimal for notation in table.notations.values()}
+        has_decimal_comma = "," in marks and dialect.delimiter != ","
+        style = CsvStyle(dialect.delimiter, "," if has_decimal_comma else ".", dialect.encoding)
+
+    # The block sizes belong to the identity, since another version may cut the parts differently.
+    block_sizes = [csv_text.BLOCK_BYTES, csv_text.BLOCK_DIVISOR, formats.BLOCK_ROWS]
     return PartedData(
         table.parts,
-        [table.kept, decimal, text_encoding, cut],
-        subset != "all",
+        identity=[table.kept, selection.decimal, selection.encoding, block_sizes],
+        numbered=selection.subset != "all",
         kept=table.no_rows,
         style=style,
     )
@@ -370,14 +385,16 @@ def _open_frame(frame: Any, y: Any, restored: Restored, selection: RowSelection)
 
 def _selected_rows(rows: int, selection: RowSelection) -> Array:
     """Return the sorted numbers of the test rows or of the training rows."""
-    return np.sort(hold_out(rows)[selection.subset == "test"])
+    train_rows, test_rows = hold_out(rows)
+    return np.sort(test_rows if selection.subset == "test" else train_rows)
 
 
 def _open_images(dataset: Dataset, restored: Restored, selection: RowSelection) -> tuple[int, Take]:
     """Return the rows of a data set whose labels are the classes' numbers: digits or MNIST."""
-    sides = ("train", "test") if selection.subset == "all" else (selection.subset,)
+    splits = ("train", "test") if selection.subset == "all" else (selection.subset,)
     named = {
-        key: np.concatenate([getattr(dataset, f"{key}_{side}") for side in sides]) for key in "xy"
+        key: np.concatenate([getattr(dataset, f"{key}_{split}") for split in splits])
+        for key in "xy"
     }
     named["x"] = named["x"].reshape(-1, *dataset.shape)
     return _open_arrays(dataset.name, named, restored, selection)
@@ -387,8 +404,8 @@ def _open_archive(
     name: str, named: dict[str, Array], restored: Restored, selection: RowSelection
 ) -> tuple[int, Take]:
     if "x_train" in named:
-        sides = ("train", "test") if selection.subset == "all" else (selection.subset,)
-        named = {key: np.concatenate([named[f"{key}_{side}"] for side in sides]) for key in "xy"}
+        splits = ("train", "test") if selection.subset == "all" else (selection.subset,)
+        named = {key: np.concatenate([named[f"{key}_{split}"] for split in splits]) for key in "xy"}
     elif selection.subset != "all":
         selected = _selected_rows(len(named["x"]), selection)
         named = {key: array[selected] for key, array in named.items()}
@@ -406,15 +423,12 @@ def _open_arrays(
     x = named["x"]
     shape = tuple(encoding["shape"])
     if x.ndim < 1 or (x.shape[1:] or (1,)) != shape or x.dtype.kind not in "buif":
+        expected = ", ".join(map(str, shape))
         raise DataError(
-            f"{name}: x is {x.dtype} of shape {x.shape}; the model takes numbers, (n, "
-            f"{', '.join(map(str, shape))})"
+            f"{name}: x is {x.dtype} of shape {x.shape}; the model takes numbers, (n, {expected})"
         )
-    if (
-        x.dtype == np.uint8
-        and encoding["scale"] == 1
-        and not {"largest", "columns", "input_columns"} & set(encoding)
-    ):
+    describes_inputs = any(key in encoding for key in ("largest", "columns", "input_columns"))
+    if x.dtype == np.uint8 and encoding["scale"] == 1 and not describes_inputs:
         raise DataError(
             f"{name}: x is uint8, but the model was trained on other numbers; if these are the "
             "same, give x as float32"
@@ -427,11 +441,13 @@ def _open_arrays(
     rows = arrays.flat_rows(name, "x", x)
     if "scales" in encoding:
         rows = arrays.apply_scales(x.reshape(rows.shape), encoding)
+    # `batch_into` reads only the shape and the scaling of this data set.
     dataset = Dataset(name, rows, rows, rows, rows, shape, 0, encoding["scale"], encoding["shift"])
 
     def take(index: Array) -> tuple[Array, Array | None]:
         buffer = np.empty((len(index), rows.shape[1]), restored.dtype)
-        return batch_into(buffer, rows, index, dataset), None if target is None else target[index]
+        inputs = batch_into(buffer, rows, index, dataset)
+        return inputs, None if target is None else target[index]
 
     return len(rows), take
 
@@ -449,33 +465,36 @@ def _open_matrix(
 ) -> tuple[int, Take]:
     matrix.require_features(name, restored.inputs.features)
     target = _encode_targets(name, matrix.labels, restored.encoding) if selection.labelled else None
-    selected = (
-        np.arange(len(matrix.labels))
-        if selection.subset == "all"
-        else _selected_rows(len(matrix.labels), selection)
-    )
+    if selection.subset == "all":
+        selected = np.arange(len(matrix.labels))
+    else:
+        selected = _selected_rows(len(matrix.labels), selection)
     rows = SparseRows(matrix, selected)
-    return len(selected), lambda index: (
-        rows.take(index)[0],
-        None if target is None else target[selected[index]],
-    )
+
+    def take(index: Array) -> tuple[Array, Array | None]:
+        inputs, _ = rows.take(index)
+        return inputs, None if target is None else target[selected[index]]
+
+    return len(selected), take
 
 
 def _open_text(path: Path, restored: Restored, selection: RowSelection) -> PartedData:
     tokenizer = load_tokenizer(restored.path, restored.inputs.classes)
     context = restored.inputs.context
     content = text.content(path)
-    cut = text.first_test_byte(content, tokenizer)
-    content = {"all": content, "train": content[:cut], "test": content[cut:]}[selection.subset]
+    test_start = text.first_test_byte(content, tokenizer)
+    if selection.subset == "train":
+        content = content[:test_start]
+    elif selection.subset == "test":
+        content = content[test_start:]
     tokens = text.encoded(path, content, tokenizer)
-    if (largest := int(tokens.max(initial=0))) >= restored.inputs.classes:
+    largest = int(tokens.max(initial=0))
+    if largest >= restored.inputs.classes:
         raise DataError(
             f"{path} has the token {largest:,}, but the model of {restored.path} has "
             f"{restored.inputs.classes:,} tokens; put the model's own {text.FILE} beside it"
         )
     count = max(0, len(tokens) - 1) // context
     bytes_per_token = len(content) / max(1, len(tokens))
-    return PartedData(
-        _split_into_parts(count, lambda index: windows(tokens, index, context), restored),
-        bytes_per_token=bytes_per_token,
-    )
+    parts = _split_into_parts(count, lambda index: windows(tokens, index, context), restored)
+    return PartedData(parts, bytes_per_token=bytes_per_token)

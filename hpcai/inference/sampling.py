@@ -1,9 +1,10 @@
-"""Sampling of the next token from the scores of all tokens.
+"""Sampling of the next token from logits.
 
-A token is drawn by a race: each gets a random time, exponentially distributed with its probability
-as rate, and the first wins. The times depend only on the request's seed and the position, so no
-other request changes a text. On another mesh the scores differ by rounding; the text then changes
-only if the two best tokens are nearly tied, as with greedy decoding.
+Sampling uses the Gumbel-max trick, in its exponential form: the token with the largest quotient of
+its probability and an exponential random number is taken. The random numbers depend only on the
+request's seed and the position, so no other request changes a text. On another mesh the logits
+differ by rounding; the text then changes only if the two best tokens are nearly tied, as with
+greedy decoding.
 """
 
 from __future__ import annotations
@@ -23,16 +24,19 @@ SAMPLE_TEMPERATURE = 0.8
 """The temperature of `sample_text`. Values below 1 make likely tokens more likely."""
 
 MAX_TOP_LOGPROBS = 20
-"""The most tokens whose log probabilities a request can ask for at each position."""
+"""The maximum number of log probabilities that a request can ask for at each position."""
 
 
 class SamplingParams(NamedTuple):
-    """How to draw a token.
+    """How to sample a token.
 
-    temperature: the scores are divided by it; 0 takes the token with the highest score. top_k: draw
-    only from the k tokens with the highest scores; 0 means all. top_p: draw only from the likeliest
-    tokens whose probabilities add up to p. The likeliest token always counts, and so do tokens that
-    tie with the last one.
+    The likeliest token is always a candidate, and so are tokens that tie with the last candidate.
+
+    Attributes:
+        temperature: divides the logits; 0 takes the token with the highest logit.
+        top_k: sample only from the k likeliest tokens; 0 means all.
+        top_p: sample only from the likeliest tokens whose probabilities add up to p.
+        seed: of the random numbers.
     """
 
     temperature: float = 0.0
@@ -42,53 +46,61 @@ class SamplingParams(NamedTuple):
 
 
 def sample_tokens(
-    scores: Array,
+    logits: Array,
     row_params: Sequence[SamplingParams],
     positions: Sequence[int],
     allowed: Mapping[int, Array] | None = None,
 ) -> tuple[Array, Array]:
-    """Return a token for each row of scores, and its log probability at temperature 1.
+    """Return a token for each row of logits, and its log probability at temperature 1.
 
-    positions: of the new tokens. allowed: for some rows, whether each token may be taken; it does
-    not change the probability.
+    Args:
+        logits: (rows, vocabulary).
+        row_params: how to sample each row.
+        positions: of the new tokens in their sequences.
+        allowed: for some rows, a mask of the tokens that may be sampled. It does not change the
+            returned log probabilities.
     """
-    tokens = scores.argmax(1)
+    tokens = logits.argmax(1)
     for i, (params, position) in enumerate(zip(row_params, positions, strict=True)):
         if allowed and i in allowed:
-            row = np.where(allowed[i], scores[i], -np.inf)
-            tokens[i] = (
-                draw_token(row, params, position) if params.temperature > 0 else row.argmax()
-            )
+            masked = np.where(allowed[i], logits[i], -np.inf)
+            is_random = params.temperature > 0
+            tokens[i] = draw_token(masked, params, position) if is_random else masked.argmax()
         elif params.temperature > 0:
-            tokens[i] = draw_token(scores[i], params, position)
-    top = ops.row_max_into(np.empty(len(scores), scores.dtype), scores)
-    sums, picked = np.empty((2, len(scores)))
-    ops.exponentials_into(np.empty_like(scores), sums, picked, scores, top, tokens)
-    return tokens, picked - np.log(sums)
+            tokens[i] = draw_token(logits[i], params, position)
+
+    # The log-softmax at the sampled tokens.
+    row_max = ops.row_max_into(np.empty(len(logits), logits.dtype), logits)
+    exp_sums, shifted_logits = np.empty((2, len(logits)))
+    ops.exponentials_into(np.empty_like(logits), exp_sums, shifted_logits, logits, row_max, tokens)
+    return tokens, shifted_logits - np.log(exp_sums)
 
 
-def likeliest_tokens(scores: Array, count: int, token: int, logprob: float) -> Array:
+def likeliest_tokens(logits: Array, count: int, token: int, logprob: float) -> Array:
     """Return (2, count): the likeliest tokens of a row in order, and their log probabilities.
 
-    logprob: that of `token`.
+    `logprob` is the known log probability of `token`, which spares a second softmax.
     """
-    best = np.sort(np.argpartition(scores, -count)[-count:])
-    best = best[np.argsort(-scores[best], kind="stable")]
-    return np.stack([best, scores[best].astype(np.float64) - scores[token] + logprob])
+    top = np.sort(np.argpartition(logits, -count)[-count:])  # sorted, so that ties go by token
+    top = top[np.argsort(-logits[top], kind="stable")]
+    logprobs = logits[top].astype(np.float64) - logits[token] + logprob
+    return np.stack([top, logprobs])
 
 
-def draw_token(scores: Array, params: SamplingParams, position: int) -> int:
-    """Return the token that wins the race for this position."""
+def draw_token(logits: Array, params: SamplingParams, position: int) -> int:
+    """Sample the token at `position` from one row of logits, at a temperature above 0."""
     with np.errstate(over="ignore"):  # at a tiny temperature
-        p = np.exp((scores - scores.max()) / np.float64(params.temperature))
-    if 0 < params.top_k < len(p):
-        p[p < np.partition(p, -params.top_k)[-params.top_k]] = 0
+        probs = np.exp((logits - logits.max()) / np.float64(params.temperature))  # not normalized
+    if 0 < params.top_k < len(probs):
+        kth_largest = np.partition(probs, -params.top_k)[-params.top_k]
+        probs[probs < kth_largest] = 0
     if params.top_p < 1:
-        descending = np.sort(p)[::-1]
-        last = np.searchsorted(np.cumsum(descending), params.top_p * p.sum())
-        p[p < descending[min(last, len(p) - 1)]] = 0
-    times = random.generator(params.seed, position).standard_exponential(len(p))
-    return int((p / np.maximum(times, np.finfo(np.float64).tiny)).argmax())
+        descending = np.sort(probs)[::-1]
+        last_kept = np.searchsorted(np.cumsum(descending), params.top_p * probs.sum())
+        threshold = descending[min(last_kept, len(probs) - 1)]
+        probs[probs < threshold] = 0
+    noise = random.generator(params.seed, position).standard_exponential(len(probs))
+    return int((probs / np.maximum(noise, np.finfo(np.float64).tiny)).argmax())
 
 
 def sample_text(
@@ -108,6 +120,6 @@ def sample_text(
         recent = tokens[-context:]
         window = np.zeros((1, context), np.int64)
         window[0, : len(recent)] = recent  # a prediction does not see the padding after it
-        scores = predictor.scores_at(window, len(recent) - 1, vocabulary) / SAMPLE_TEMPERATURE
-        tokens.append(int(np.argmax(scores + rng.gumbel(size=len(scores)))))
+        logits = predictor.scores_at(window, len(recent) - 1, vocabulary) / SAMPLE_TEMPERATURE
+        tokens.append(int(np.argmax(logits + rng.gumbel(size=len(logits)))))
     return tokenizer.decode(tokens[len(prompt) :])

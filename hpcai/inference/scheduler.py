@@ -1,10 +1,11 @@
-"""Continuous batching: a request waits, gets a slot and pages of the KV cache, and then adds tokens
-to the batches.
+"""Continuous batching: which tokens of which requests go into the next forward pass.
+
+A request waits, gets a slot and pages of the KV cache, and then adds tokens to the batches.
 
 A request is admitted when its prompt fits, and takes more pages as its text grows. If none is free,
 the youngest running request is preempted: it gives up its pages, waits at the head of the queue,
 and later computes its tokens again. Requests are admitted in their order and the cache holds a
-whole context, so the oldest request is never preempted, and every request finishes.
+full context, so the oldest request is never preempted, and every request finishes.
 
 Every rank schedules for itself from the same calls, so the ranks need not communicate about it.
 Source: Kwon et al., "Efficient Memory Management for Large Language Model Serving with
@@ -33,16 +34,21 @@ SPECULATE_HELP = (
 )
 
 NGRAMS = (4, 3, 2)
-"""The lengths of the endings that a guess looks for in the earlier tokens."""
+"""The lengths of the suffixes that prompt lookup searches for, longest first."""
 
 
 class Sequence:
     """A request in the engine.
 
-    tokens: the prompt, then the output. computed: how many of them have been in a batch. generated:
-    the length of the output.
-    capacity: how many positions its pages have. top_logprobs: see GenerationRequest. matcher:
-    constrains the output, if it is to be JSON.
+    Attributes:
+        tokens: the prompt, then the output.
+        num_computed: how many of the tokens have been in a batch.
+        num_generated: the length of the output.
+        slot: its row of the block tables, while it runs.
+        pages: its pages of the KV cache.
+        capacity: how many positions these pages have.
+        top_logprobs: see GenerationRequest.
+        matcher: constrains the output, if it is to be JSON.
     """
 
     def __init__(
@@ -58,23 +64,24 @@ class Sequence:
         self.stop = stop
         self.max_tokens = max_tokens
         self.tokens = list(prompt)
-        self.computed = 0
-        self.generated = 0
+        self.num_computed = 0
+        self.num_generated = 0
         self.slot = -1
         self.pages = list[int]()
         self.capacity = 0
         self.top_logprobs = 0
         self.matcher: JsonMatcher | None = None
-        # the position after each n-gram's last occurrence
-        self._followers, self._indexed = dict[tuple[int, ...], int](), 0
+        # The position after each n-gram's last occurrence, among the first `_indexed` tokens.
+        self._ngram_ends = dict[tuple[int, ...], int]()
+        self._indexed = 0
 
     @property
     def cache_length(self) -> int:
-        """The most positions of the cache that the sequence needs.
+        """The maximum number of positions that the sequence needs in the KV cache.
 
         The last token needs none, as nothing follows it.
         """
-        return len(self.tokens) - self.generated + self.max_tokens - 1
+        return len(self.tokens) - self.num_generated + self.max_tokens - 1
 
     def restarted(self) -> Sequence:
         """Return the same request with the same output so far, but with nothing in the cache.
@@ -83,66 +90,59 @@ class Sequence:
         the pipeline.
         """
         sequence = copy.copy(self)
-        sequence.computed = 0
+        sequence.num_computed = 0
         sequence.slot = -1
         sequence.pages = []
         sequence.capacity = 0
         return sequence
 
-    def guess(self, most: int) -> list[int]:
-        """Return up to `most` likely next tokens: those that followed the sequence's last tokens
-        before.
+    def propose(self, max_drafts: int) -> list[int]:
+        """Return draft tokens: those that followed an earlier occurrence of the last tokens.
 
-        Only for greedy text.
+        There are none unless decoding is greedy and unconstrained.
 
         Source: Saxena, "Prompt Lookup Decoding", 2023.
         """
         tokens = self.tokens
-        most = min(most, self.max_tokens - self.generated - 1)
-        if most < 1 or self.params.temperature or self.matcher:
+        count = min(max_drafts, self.max_tokens - self.num_generated - 1)
+        if count < 1 or self.params.temperature or self.matcher:
             return []
         for end in range(self._indexed, len(tokens)):
-            self._followers.update((tuple(tokens[end - n : end]), end) for n in NGRAMS if n <= end)
+            for n in NGRAMS:
+                if n <= end:
+                    self._ngram_ends[tuple(tokens[end - n : end])] = end
         self._indexed = len(tokens)
-        start = next(
-            (
-                self._followers[ending]
-                for n in NGRAMS
-                if (ending := tuple(tokens[-n:])) in self._followers
-            ),
-            None,
-        )
-        return (
-            []
-            if start is None
-            else list(itertools.islice(itertools.cycle(tokens[start : start + most]), most))
-        )
+
+        for n in NGRAMS:
+            start = self._ngram_ends.get(tuple(tokens[-n:]))
+            if start is not None:
+                # A continuation that reaches the end of the text is repeated.
+                continuation = itertools.cycle(tokens[start : start + count])
+                return list(itertools.islice(continuation, count))
+        return []
 
     def append(self, token: int) -> str:
         """Add the next token.
 
-        Return the finish reason: "stop", "length", "refused", or "" if the sequence continues.
+        Returns: the finish reason: "stop", "length", "refused", or "" if the sequence continues.
         """
         self.tokens.append(token)
-        self.generated += 1
+        self.num_generated += 1
         if self.matcher is not None:
-            # first, since a schema that spells out the end-of-text token forces that token
+            # Before the stop check: a schema that spells out the end-of-text token forces it.
             self.matcher.append(token)
             if self.matcher.error:
                 return "refused"
-        if any(
-            len(end) <= self.generated and tuple(self.tokens[-len(end) :]) == end
-            for end in self.stop
-        ):
-            return "stop"
-        return "length" if self.generated == self.max_tokens else ""
+        for stop in self.stop:
+            if len(stop) <= self.num_generated and tuple(self.tokens[-len(stop) :]) == stop:
+                return "stop"
+        return "length" if self.num_generated == self.max_tokens else ""
 
 
 class ScheduledBatch(NamedTuple):
-    """The rows of one forward pass, and the sequences that get their next token from it, in the
-    order of `rows.ends`.
+    """The rows of one forward pass, and the sequences that get their next token from it.
 
-    A sequence appears once more for each guessed token.
+    The sequences are in the order of `rows.sample_rows`. One appears again for each draft token.
     """
 
     rows: TokenBatch
@@ -150,13 +150,16 @@ class ScheduledBatch(NamedTuple):
 
 
 class Scheduler:
-    """The running and then the waiting sequences, oldest first.
+    """Keeps the running and the waiting sequences, oldest first, and forms batches of their tokens.
 
-    The running ones form `groups` groups, which take turns.
-
-    slots: how many sequences may run. pages: of the cache. context_pages: of a whole context.
-    max_rows: of a batch. guesses: a batch is filled with guessed tokens up to 1 + guesses rows,
-    since so few rows take hardly longer than one.
+    Args:
+        slots: how many sequences may run.
+        pages: of the KV cache.
+        context_pages: of a full context.
+        max_rows: of a batch.
+        groups: the running sequences form this many groups, which take turns.
+        max_draft_tokens: a batch is filled with draft tokens up to 1 + max_draft_tokens rows, since
+            so few rows take hardly longer than one.
     """
 
     def __init__(
@@ -166,29 +169,31 @@ class Scheduler:
         context_pages: int,
         max_rows: int,
         groups: int,
-        guesses: int = 0,
+        max_draft_tokens: int = 0,
     ):
         self.waiting = deque[Sequence]()
         self.running: dict[int, Sequence] = {}
         self.free_slots = list(reversed(range(slots)))
         self.free_pages = list(reversed(range(pages)))
-        self.tables = np.zeros((slots, context_pages), np.int32)
+        self.block_tables = np.zeros((slots, context_pages), np.int32)
         self.max_rows = max_rows
         self.groups = groups
-        self.guesses = guesses
+        self.max_draft_tokens = max_draft_tokens
         self.turns = itertools.cycle(range(groups))
 
     def remove(self, id: int) -> None:
         """Drop a sequence, and free its slot and pages."""
-        if sequence := self.running.pop(id, None):
+        sequence = self.running.pop(id, None)
+        if sequence:
             self.free_slots.append(sequence.slot)
             self.free_pages += reversed(sequence.pages)
         else:
             self.waiting = deque(other for other in self.waiting if other.id != id)
 
     def schedule(self) -> ScheduledBatch:
-        """Return the next batch, which may be empty: one row for each decoding sequence, then
-        chunks of prompts (prefill).
+        """Return the next batch, which may be empty.
+
+        It has one row for each decoding sequence, then chunks of prompts (prefill).
         """
         turn = next(self.turns)
         self._grow()
@@ -196,26 +201,30 @@ class Scheduler:
         group = [
             sequence for sequence in self.running.values() if sequence.slot % self.groups == turn
         ]
-        decoding = [sequence for sequence in group if len(sequence.tokens) - sequence.computed == 1]
+        decoding = [
+            sequence for sequence in group if len(sequence.tokens) - sequence.num_computed == 1
+        ]
         prefilling = (
-            sequence for sequence in group if len(sequence.tokens) - sequence.computed > 1
+            sequence for sequence in group if len(sequence.tokens) - sequence.num_computed > 1
         )
         budget = self.max_rows
         scheduled = list[tuple[Sequence, int]]()
         for sequence in itertools.chain(decoding, prefilling):
-            if count := min(budget, len(sequence.tokens) - sequence.computed):
+            count = min(budget, len(sequence.tokens) - sequence.num_computed)
+            if count:
                 scheduled.append((sequence, count))
                 budget -= count
-        return self._batch(scheduled, min(budget, 1 + self.guesses - (self.max_rows - budget)))
+        rows = self.max_rows - budget
+        draft_budget = min(budget, 1 + self.max_draft_tokens - rows)
+        return self._batch(scheduled, draft_budget)
 
     def _grow(self) -> None:
         """Give each running sequence the pages for its tokens.
 
         Preempt the youngest sequences if too few are free.
         """
-        for sequence in [
-            other for other in self.running.values() if len(other.tokens) > other.capacity
-        ]:
+        outgrown = [other for other in self.running.values() if len(other.tokens) > other.capacity]
+        for sequence in outgrown:
             while sequence.id in self.running and not self._reserve(sequence, len(sequence.tokens)):
                 self._preempt_youngest()
 
@@ -231,7 +240,8 @@ class Scheduler:
         """
         while self.waiting and self.free_slots:
             growing = sum(other.capacity < other.cache_length for other in self.running.values())
-            if len(self.waiting[0].tokens) > (len(self.free_pages) - growing) * PAGE:
+            available_positions = (len(self.free_pages) - growing) * PAGE
+            if len(self.waiting[0].tokens) > available_positions:
                 return
             sequence = self.waiting.popleft()
             sequence.slot = self.free_slots.pop()
@@ -239,40 +249,53 @@ class Scheduler:
             self.running[sequence.id] = sequence
 
     def _reserve(self, sequence: Sequence, positions: int) -> bool:
-        """Give a sequence pages until it has so many positions.
+        """Give a sequence pages until it has room for `positions` tokens.
 
-        Return False, and give none, if too few are free.
+        Returns: False, without giving any, if too few are free.
         """
         if positions > sequence.capacity + len(self.free_pages) * PAGE:
             return False
         while sequence.capacity < positions:
             page = self.free_pages.pop()
-            self.tables[sequence.slot, len(sequence.pages)] = page
+            self.block_tables[sequence.slot, len(sequence.pages)] = page
             sequence.pages.append(page)
             sequence.capacity += PAGE
         return True
 
-    def _batch(self, scheduled: Iterable[tuple[Sequence, int]], spare: int) -> ScheduledBatch:
-        """Return the batch for so many tokens of each sequence, and up to `spare` guessed tokens."""
+    def _batch(
+        self, scheduled: Iterable[tuple[Sequence, int]], draft_budget: int
+    ) -> ScheduledBatch:
+        """Build the batch of (sequence, number of tokens), with up to `draft_budget` drafts."""
         tokens = list[int]()
         slots = list[int]()
         positions = list[int]()
-        ends = list[int]()
+        sample_rows = list[int]()
         sequences = list[Sequence]()
         for sequence, count in scheduled:
-            tokens += sequence.tokens[sequence.computed : sequence.computed + count]
-            slots += [sequence.slot] * count
-            positions += range(sequence.computed, sequence.computed + count)
-            sequence.computed += count
-            if sequence.computed == len(sequence.tokens):
-                guessed = sequence.guess(spare)
-                if guessed and not self._reserve(sequence, sequence.computed + len(guessed)):
-                    del guessed[sequence.capacity - sequence.computed :]  # a guess preempts nobody
-                ends += range(len(tokens) - 1, len(tokens) + len(guessed))
-                sequences += [sequence] * (1 + len(guessed))
-                tokens += guessed
-                slots += [sequence.slot] * len(guessed)
-                positions += range(sequence.computed, sequence.computed + len(guessed))
-                spare -= len(guessed)
-        columns = [np.array(column, np.int64) for column in (tokens, slots, positions, ends)]
-        return ScheduledBatch(TokenBatch._make([*columns, self.tables]), sequences)
+            start = sequence.num_computed
+            sequence.num_computed += count
+            new_tokens = sequence.tokens[start : sequence.num_computed]
+
+            # A sequence that has caught up samples after its last token, and after each draft.
+            if sequence.num_computed == len(sequence.tokens):
+                drafts = sequence.propose(draft_budget)
+                if drafts and not self._reserve(sequence, sequence.num_computed + len(drafts)):
+                    del drafts[sequence.capacity - sequence.num_computed :]  # drafts preempt nobody
+                draft_budget -= len(drafts)
+                new_tokens += drafts
+                last_row = len(tokens) + count - 1
+                sample_rows += range(last_row, last_row + 1 + len(drafts))
+                sequences += [sequence] * (1 + len(drafts))
+
+            tokens += new_tokens
+            slots += [sequence.slot] * len(new_tokens)
+            positions += range(start, start + len(new_tokens))
+
+        rows = TokenBatch(
+            np.array(tokens, np.int64),
+            np.array(slots, np.int64),
+            np.array(positions, np.int64),
+            np.array(sample_rows, np.int64),
+            self.block_tables,
+        )
+        return ScheduledBatch(rows, sequences)

@@ -24,26 +24,25 @@ def scores(restored: Restored, x: Array) -> Array:
     batches = list(restored.predictor.scores(rows))
     comm = restored.mesh.pp
     outputs = outputs_of(restored.encoding)
-    y = (
-        np.concatenate(batches)
-        if batches
-        else np.zeros((len(rows) * (restored.encoding["context"] or 1), outputs), restored.dtype)
-    )
+    if batches:
+        y = np.concatenate(batches)
+    else:  # only the last stage has the scores
+        y = np.zeros((len(rows) * (restored.encoding["context"] or 1), outputs), restored.dtype)
     return y if comm.size == 1 else comm.broadcast(np.ascontiguousarray(y), comm.size - 1)
 
 
 def class_names(restored: Restored) -> list[str] | None:
     """Return the names of the classes in the order of the scores; None for regression."""
     classes = restored.encoding["classes"]
+    if not classes:
+        return None
     label = restored.encoding.get("label") or {}
     names = [str(value) for value in label.get("values", [])]
-    return names + [str(i) for i in range(len(names), classes)] if classes else None
+    return names + [str(i) for i in range(len(names), classes)]
 
 
 def predictions(restored: Restored, y: Array) -> Array:
-    """Return for each row of scores its label as in the data set, or its regression target in the
-    data's unit: (n,).
-    """
+    """Return each row's label as in the data set, or its regression target in the data's unit."""
     return decoded(y, restored.encoding["classes"], restored.encoding.get("label"))
 
 
@@ -68,6 +67,5 @@ def _preprocess(restored: Restored, x: Array) -> Array:
         numbers = [column for column in columns if column["kind"] == "number"]
         x = np.array(x, np.float64)
         x[:, : len(numbers)] = scale_of(numbers).apply(x[:, : len(numbers)])
-    return (apply_scales(x, encoding) * encoding["scale"] + encoding["shift"]).astype(
-        restored.dtype
-    )
+    scaled = apply_scales(x, encoding) * encoding["scale"] + encoding["shift"]
+    return scaled.astype(restored.dtype)

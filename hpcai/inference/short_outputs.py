@@ -1,6 +1,4 @@
-"""The engine behind the released path `hpcai.serve.engine`, whose programs unpack an output into
-four names.
-"""
+"""The engine behind the released path `hpcai.serve.engine`, whose outputs unpack to four names."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""How ranks can share a language model that is only run: the sizes of tp that it allows, and the
-default mesh of generation.
-"""
+"""How ranks can share a language model for inference: allowed sizes of tp, and the default mesh."""
 
 from __future__ import annotations
 
@@ -17,16 +15,13 @@ def require_tp(model: Transformer, tp: int) -> None:
     if model.family == "llama":
         expected = f"at most tp={allowed[-1]}, since each rank needs a key-value head of its own"
     else:
-        expected = (
-            f"tp={' or '.join(map(str, allowed))}, since the ranks divide the model's heads and "
-            "hidden units evenly"
-        )
+        sizes = " or ".join(map(str, allowed))
+        expected = f"tp={sizes}, since the ranks divide the model's heads and hidden units evenly"
     raise UsageError(f"--mesh: expected {expected}, got tp={tp}; give the other ranks to pp or dp")
 
 
 def default_mesh(described: StoredModel, ranks: int) -> str:
-    """Return the mesh for generating one text: the largest tp that the model allows, and pp for the
-    remaining ranks.
+    """Return the mesh for generating one text: the largest allowed tp, and pp for the other ranks.
 
     If the model has too few layers for that, some ranks repeat the work of others, as dp.
     """

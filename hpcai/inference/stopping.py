@@ -26,16 +26,20 @@ class StopChecker:
         Of several stop sequences the first complete one counts.
         """
         text = self._held + piece
-        matches = [
-            (start + len(stop), start) for stop in self.sequences if (start := text.find(stop)) >= 0
-        ]
+        matches = []
+        for stop in self.sequences:
+            start = text.find(stop)
+            if start >= 0:
+                matches.append((start + len(stop), start))
         if matches:
+            _, start = min(matches)  # the match that ends first
             self.stopped = True
             self._held = ""
-            return text[: min(matches)[1]]
-        held = max((self._overlap(text, stop) for stop in self.sequences), default=0)
-        self._held = text[len(text) - held :]
-        return text[: len(text) - held]
+            return text[:start]
+        overlap = max((self._overlap(text, stop) for stop in self.sequences), default=0)
+        split = len(text) - overlap
+        self._held = text[split:]
+        return text[:split]
 
     def end(self) -> str:
         """Return the text that was held back; call this when no more text follows."""
@@ -45,12 +49,8 @@ class StopChecker:
 
     @staticmethod
     def _overlap(text: str, sequence: str) -> int:
-        """Return the length of the longest ending of the text that begins this sequence."""
-        return next(
-            (
-                n
-                for n in range(min(len(sequence) - 1, len(text)), 0, -1)
-                if text.endswith(sequence[:n])
-            ),
-            0,
-        )
+        """Return the length of the longest suffix of the text that is a prefix of the sequence."""
+        for length in range(min(len(sequence) - 1, len(text)), 0, -1):
+            if text.endswith(sequence[:length]):
+                return length
+        return 0

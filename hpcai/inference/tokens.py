@@ -19,11 +19,9 @@ def load_tokenizer(checkpoint: str, vocabulary: int) -> Tokens:
         tokenizers is missing.
     """
     path = finding.find_file(checkpoint, FILE)
-    return (
-        _byte_tokenizer(checkpoint, vocabulary)
-        if path is None
-        else of_file(path, vocabulary=vocabulary)
-    )
+    if path is None:
+        return _byte_tokenizer(checkpoint, vocabulary)
+    return of_file(path, vocabulary=vocabulary)
 
 
 def load_bundled_tokenizer(source: CheckpointReader, vocabulary: int) -> Tokens:
@@ -31,7 +29,8 @@ def load_bundled_tokenizer(source: CheckpointReader, vocabulary: int) -> Tokens:
 
     Raises: as `load_tokenizer`; OSError.
     """
-    if FILE not in (files := source.store.files(source.name)):
+    files = source.store.files(source.name)
+    if FILE not in files:
         return _byte_tokenizer(source.path, vocabulary)
     config = source.store.read(source.name, CONFIG_FILE) if CONFIG_FILE in files else b""
     return of_content(
@@ -48,10 +47,8 @@ def load_bundled_template(source: CheckpointReader) -> chat.ChatTemplate | None:
     Raises: as `chat.of_files`; OSError.
     """
     names = set(chat.FILES).intersection(source.store.files(source.name))
-    return chat.of_files(
-        {name: source.store.read(source.name, name) for name in names},
-        lambda name: f"{source.path}/{name}",
-    )
+    contents = {name: source.store.read(source.name, name) for name in names}
+    return chat.of_files(contents, lambda name: f"{source.path}/{name}")
 
 
 def _byte_tokenizer(checkpoint: str, vocabulary: int) -> Tokens:

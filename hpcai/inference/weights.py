@@ -1,6 +1,4 @@
-"""The matrices of a language model, packed for generation: in f32, or rounded to bf16, int8 or int4
-while they are packed.
-"""
+"""A language model's matrices, packed for generation: in f32, or rounded to bf16, int8 or int4."""
 
 from __future__ import annotations
 
@@ -22,7 +20,7 @@ BITS = {"bf16": 16, "int8": 8, "int4": 4}
 """The values of --quantize, and the bits of a weight."""
 
 HEAD_BITS = 8
-"""The fewest bits of the last matrix, whose errors go straight into the scores."""
+"""The minimum bits of the output head, whose rounding errors go straight into the logits."""
 
 HELP = (
     "round the model's matrices to bf16, int8 or int4 while loading: faster and smaller; int4 "
@@ -64,30 +62,23 @@ def pack(linears: Sequence[PackedLinear]) -> list[PackedLinear]:
     fetch the next product's weights.
     """
     shapes = [_packed_shape(linear) for linear in linears]
-    flat = memory.empty((sum(map(prod, shapes)),), np.uint8)
+    free = memory.empty((sum(map(prod, shapes)),), np.uint8)
     packed = []
     for linear, shape in zip(linears, shapes, strict=True):
-        part = flat[: prod(shape)].reshape(shape)
-        flat = flat[prod(shape) :]
-        if callable(linear.weight):
-            packed.append(linear)
-        elif linear.bits == 32:
-            packed.append(
-                linear._replace(
-                    weight=ops.pack_into(
-                        part.view(np.float32), np.asarray(linear.weight, np.float32)
-                    )
-                )
-            )
-        else:
-            packed.append(
-                linear._replace(
-                    weight=ops.pack_lowbit_into(
-                        part, np.asarray(linear.weight, np.float32), linear.bits
-                    )
-                )
-            )
+        out = free[: prod(shape)].reshape(shape)
+        free = free[prod(shape) :]
+        packed.append(linear if callable(linear.weight) else _pack_into(out, linear))
     return packed
+
+
+def _pack_into(out: Array, linear: PackedLinear) -> PackedLinear:
+    """Return the layer with its matrix packed into the bytes `out`."""
+    matrix = np.asarray(linear.weight, np.float32)  # this reads a lazy parameter
+    if linear.bits == 32:
+        weight = ops.pack_into(out.view(np.float32), matrix)
+    else:
+        weight = ops.pack_lowbit_into(out, matrix, linear.bits)
+    return linear._replace(weight=weight)
 
 
 def _packed_shape(linear: PackedLinear) -> tuple[int, ...]:

@@ -1,5 +1,6 @@
-"""Reinforcement learning on several ranks: gymnasium's environments and coupled solvers, PPO and
-evolution strategies.
+"""Reinforcement learning on several ranks: PPO and evolution strategies.
+
+Environments are gymnasium's, or coupled solvers.
 """
 
 from hpcai.rl.agent import Agent

@@ -6,6 +6,7 @@ One rank reads and writes.
 from __future__ import annotations
 
 import dataclasses
+import itertools
 from pathlib import Path
 from typing import Any
 
@@ -34,8 +35,13 @@ FIXED = "fixed."
 class LearnerState:
     """The state of a training run, the same on all ranks. It does not include episodes under way.
 
-    moments: Adam's, in the agent's layout. updates: of the optimizer. samples: how many the agent's
-    statistics describe.
+    Attributes:
+        algorithm: its name.
+        seed: of the run.
+        agent: the networks and their history.
+        moments: Adam's, in the agent's layout.
+        updates: the number of optimizer steps.
+        samples: the number of samples behind the agent's statistics.
     """
 
     algorithm: str
@@ -51,10 +57,12 @@ class LearnerState:
         fixed = {FIXED + name: array for name, array in agent.fixed_arrays().items()}
         shapes = _shapes(agent) + [[name, [array.size]] for name, array in fixed.items()]
         layout = _layout(shapes)
-        own = {"params": agent.flat} | {
-            f"optimizer.{name}": array for name, array in self.moments.items()
+        state = {"params": agent.flat}
+        state |= {f"optimizer.{name}": array for name, array in self.moments.items()}
+        # All arrays are padded to one layout, which ends with the fixed arrays.
+        arrays = {
+            name: np.pad(array, (0, layout.size - array.size)) for name, array in state.items()
         }
-        arrays = {name: np.pad(array, (0, layout.size - array.size)) for name, array in own.items()}
         views = arena.views(arrays["params"], layout)
         for name, array in fixed.items():
             views[name][...] = array
@@ -64,17 +72,18 @@ class LearnerState:
             "seed": self.seed,
             "parameters": shapes,
         }
-        counters = {
+        reinforcement = {
             "steps": agent.steps,
             "updates": self.updates,
             "samples": self.samples,
             "history": agent.history[-MAX_RECORDS:],
+            "layers": _kinds(agent),
+            "spaces": agent.describe_spaces(),
         }
-        described = {"layers": _kinds(agent), "spaces": agent.describe_spaces()}
-        return Checkpoint(arrays, {"identity": identity, "reinforcement": counters | described})
+        return Checkpoint(arrays, {"identity": identity, "reinforcement": reinforcement})
 
     def capture(self, step: int) -> Capture:
-        """Return the whole checkpoint of `step` iterations."""
+        """Return the full checkpoint after `step` iterations."""
         arrays, meta = self.snapshot()
         layout = format.whole_layout(_layout(meta["identity"]["parameters"]))
         runs = [ArrayRun(name, 0, array) for name, array in arrays.items()]
@@ -87,16 +96,16 @@ class LearnerState:
         """
         identity = saved.meta["identity"]
         counters = saved.meta["reinforcement"]
-        for name, theirs, own in (
+        for name, got, expected in (
             ("algorithm", identity["model"], self.algorithm),
             ("seed", identity["seed"], self.seed),
         ):
-            if theirs != own:
+            if got != expected:
                 raise CheckpointError(
-                    f"expected a checkpoint with the {name} {own}, got {theirs} in {path}; give "
+                    f"expected a checkpoint with the {name} {expected}, got {got} in {path}; give "
                     "another run_dir"
                 )
-        _fill(self.agent, saved, path)
+        _load_into(self.agent, saved, path)
         for name, array in self.moments.items():
             array[...] = saved.arrays[f"optimizer.{name}"][: array.size]
         self.updates = counters["updates"]
@@ -115,49 +124,53 @@ def _kinds(agent: Agent) -> list[str]:
     return [f"{role}: {', '.join(network.kinds)}" for role, network in agent.networks.items()]
 
 
-def _fill(agent: Agent, saved: Checkpoint, path: str, takes_bounds: bool = False) -> None:
-    """Make the agent that of the checkpoint.
+def _load_into(
+    agent: Agent, saved: Checkpoint, path: str, has_default_bounds: bool = False
+) -> None:
+    """Load a checkpoint's parameters, spaces and history into the agent.
 
-    takes_bounds: whether its own bounds of actions are only a default.
+    has_default_bounds: the agent's action bounds are only a default, which the checkpoint replaces.
+    Raises: CheckpointError if the checkpoint has other networks or spaces.
     """
-    own = _shapes(agent)
-    theirs = [
-        pair for pair in saved.meta["identity"]["parameters"] if not pair[0].startswith(FIXED)
+    _require_same_networks(agent, saved, path)
+    record = saved.meta["reinforcement"]
+    if "spaces" in record:  # a checkpoint without spaces has no fixed arrays either
+        try:
+            agent.take_spaces(record["spaces"], has_default_bounds)
+        except ValueError as error:
+            raise CheckpointError(
+                f"expected the checkpoint's {error}; give the spaces of the run in {path}"
+            ) from None
+        agent.take_fixed_arrays(_fixed_arrays(agent, saved, path))
+    elif has_default_bounds:
+        log.warn(
+            f"{path} lacks the bounds of actions, so they are -1 and 1; if its run had an "
+            "action_space, give it again"
+        )
+    agent.flat[...] = saved.arrays["params"][: agent.flat.size]
+    agent.steps = record["steps"]
+    agent.history = list(record["history"])
+
+
+def _require_same_networks(agent: Agent, saved: Checkpoint, path: str) -> None:
+    """Raise CheckpointError at the first parameter or layer that differs from the agent's."""
+    saved_shapes = [
+        [name, shape]
+        for name, shape in saved.meta["identity"]["parameters"]
+        if not name.startswith(FIXED)
     ]
-    if own != theirs:
-        expected, got = next(
-            pair
-            for pair in zip([*own, "nothing"], [*theirs, "nothing"], strict=False)
-            if pair[0] != pair[1]
-        )
-        raise CheckpointError(
-            f"expected a checkpoint with the parameter {expected}, got {got} in {path}; give the "
-            "networks and spaces of its run"
-        )
+    for expected, got in itertools.zip_longest(_shapes(agent), saved_shapes, fillvalue="nothing"):
+        if expected != got:
+            raise CheckpointError(
+                f"expected a checkpoint with the parameter {expected}, got {got} in {path}; give "
+                "the networks and spaces of its run"
+            )
     for expected, got in zip(_kinds(agent), saved.meta["reinforcement"]["layers"], strict=True):
         if expected != got:
             raise CheckpointError(
                 f"expected a checkpoint with the {expected}, got the {got} in {path}; give the "
                 "networks of its run"
             )
-    if "spaces" in saved.meta["reinforcement"]:
-        # the first version stored neither these nor fixed arrays
-        try:
-            agent.take_spaces(saved.meta["reinforcement"]["spaces"], takes_bounds)
-        except ValueError as error:
-            raise CheckpointError(
-                f"expected the checkpoint's {error}; give the spaces of the run in {path}"
-            ) from None
-        agent.take_fixed_arrays(_fixed_arrays(agent, saved, path))
-    elif takes_bounds:
-        warning = (
-            f"{path} lacks the bounds of actions, so they are -1 and 1; if its run had an "
-            "action_space, give it again"
-        )
-        log.warn(warning)
-    agent.flat[...] = saved.arrays["params"][: agent.flat.size]
-    agent.steps = saved.meta["reinforcement"]["steps"]
-    agent.history = list(saved.meta["reinforcement"]["history"])
 
 
 def _fixed_arrays(agent: Agent, saved: Checkpoint, path: str) -> dict[str, Array]:
@@ -193,30 +206,32 @@ def load(path: str | Path, env: Any, policy: Any = None, value: Any = None) -> A
         path: a run's folder, or one checkpoint.
         env: a gymnasium environment or vector environment with the spaces of the run. For a solver
             without an action_space, the agent keeps the bounds of the run.
-        policy, value: the networks that the run was given, if they were layers, models or modules.
+        policy: the policy that the run was given, if it was a list of layers, a model or a module.
+        value: the value network, likewise.
     Raises: CheckpointError if there is no checkpoint, it is damaged, or it belongs to other
         networks or spaces; UsageError.
     """
     if not hasattr(env, "action_space"):
         raise UsageError(f"env: expected a gymnasium environment, got {type(env).__name__}")
     saved, path = read(finding.newest(str(path)))
-
-    def hidden(role: str) -> list[int] | None:
-        widths = [
-            shape[0]
-            for name, shape in saved.meta["identity"]["parameters"]
-            if name.startswith(role) and len(shape) == 1
-        ]
-        return widths[:-1] if widths else None
-
-    spaces = [
-        getattr(env, f"single_{name}", getattr(env, name))
-        for name in ("observation_space", "action_space")
-    ]
-    policy = (hidden("policy.") or []) if policy is None else policy
-    value = hidden("value.") if value is None else value
-    agent = Agent(spaces[0], spaces[1], policy, value, 0)
-    first = env.envs[0] if isinstance(env, Environments) else env
-    _fill(agent, saved, path, getattr(first, "has_default_bounds", False))
+    if policy is None:
+        policy = _hidden_widths(saved, "policy") or []
+    if value is None:
+        value = _hidden_widths(saved, "value")
+    observation_space = getattr(env, "single_observation_space", env.observation_space)
+    action_space = getattr(env, "single_action_space", env.action_space)
+    agent = Agent(observation_space, action_space, policy, value, seed=0)
+    first_env = env.envs[0] if isinstance(env, Environments) else env
+    _load_into(agent, saved, path, getattr(first_env, "has_default_bounds", False))
     agent.store_modules()
     return agent
+
+
+def _hidden_widths(saved: Checkpoint, role: str) -> list[int] | None:
+    """Return the hidden widths of a stored MLP, from its biases; None if there is none."""
+    bias_sizes = [
+        shape[0]
+        for name, shape in saved.meta["identity"]["parameters"]
+        if name.startswith(f"{role}.") and len(shape) == 1
+    ]
+    return bias_sizes[:-1] if bias_sizes else None

@@ -13,6 +13,7 @@ import numpy as np
 from hpcai.comm import job, votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core.arguments import integer, require
+from hpcai.core.integers import ceil_div
 from hpcai.core.text import counted, one_line, short_repr
 from hpcai.core.xp import Array
 from hpcai.coupling.channel import Channel
@@ -24,8 +25,7 @@ MAX_COUNT = 1 << 16
 
 
 class Environments(gymnasium.vector.VectorEnv):
-    """A gymnasium vector environment whose environments are spread over the ranks of a
-    communicator.
+    """A gymnasium vector environment that is spread over the ranks of a communicator.
 
     `reset` and `step` are collective: all ranks give the actions of all environments, and get all
     results. Results equal those of gymnasium's SyncVectorEnv on any number of ranks. The step after
@@ -54,32 +54,38 @@ class Environments(gymnasium.vector.VectorEnv):
         **options: Any,
     ):
         self.channel = source if isinstance(source, Channel) else None
-        if self.channel is not None and (
-            count not in (None, self.channel.count) or comm not in (None, self.channel.comm)
-        ):
-            raise UsageError(
-                "a channel has its own number of groups and its own ranks; leave count and comm out"
-            )
-        comm = self.channel.comm if self.channel is not None else job.default(comm)
-        self.num_envs = self.channel.count if self.channel is not None else count  # type: ignore[assignment]
-        self._make = comm.on_all(lambda: _maker(source, self.num_envs, comm.size, options))
+        if self.channel is None:
+            comm = job.default(comm)
+        else:
+            if count not in (None, self.channel.count) or comm not in (None, self.channel.comm):
+                raise UsageError(
+                    "a channel has its own number of groups and its own ranks; leave count and "
+                    "comm out"
+                )
+            comm = self.channel.comm
+            count = self.channel.count
+        self.num_envs = count  # type: ignore[assignment]
+        self._make = comm.on_all(lambda: _env_factory(source, self.num_envs, comm.size, options))
         self.envs: list[Any] = []
         self._reserved = False
         self.spread_over(comm)
-        first = self.envs[0]
-        kinds = [(self.num_envs, env.observation_space, env.action_space) for env in self.envs]
-        reference = comm.broadcast_object(kinds[0])
-        if other := votes.first(comm, next((kind for kind in kinds if kind != reference), None)):
+
+        specs = [(self.num_envs, env.observation_space, env.action_space) for env in self.envs]
+        reference = comm.broadcast_object(specs[0])
+        local_mismatch = next((spec for spec in specs if spec != reference), None)
+        mismatch = votes.first(comm, local_mismatch)
+        if mismatch:
             raise UsageError(
                 "expected the same count and spaces for all environments and ranks, got "
-                f"{reference} and {other}"
+                f"{reference} and {mismatch}"
             )
+
+        first = self.envs[0]
+        batch_space = gymnasium.vector.utils.batch_space
         self.single_observation_space = first.observation_space
         self.single_action_space = first.action_space
-        self.observation_space = gymnasium.vector.utils.batch_space(
-            first.observation_space, self.num_envs
-        )
-        self.action_space = gymnasium.vector.utils.batch_space(first.action_space, self.num_envs)
+        self.observation_space = batch_space(first.observation_space, self.num_envs)
+        self.action_space = batch_space(first.action_space, self.num_envs)
         self.metadata = {
             **first.metadata,
             "autoreset_mode": gymnasium.vector.AutoresetMode.NEXT_STEP,
@@ -87,11 +93,12 @@ class Environments(gymnasium.vector.VectorEnv):
         self.render_mode = first.render_mode
 
     def spread_over(self, comm: Communicator) -> None:
-        """Make this rank's environments anew, for these ranks. Collective."""
-        self.comm, self.local = comm, range(self.num_envs)[comm.chunk(self.num_envs)]
+        """Divide the environments among these ranks, and create this rank's anew. Collective."""
+        self.comm = comm
+        self.local = range(self.num_envs)[comm.chunk(self.num_envs)]
         for env in self.envs:
             env.close()
-        self.envs = comm.on_all(lambda: [self._make(number) for number in self.local])
+        self.envs = comm.on_all(lambda: [self._make(env_id) for env_id in self.local])
         self._ended = [False] * len(self.envs)
         self._finished = list[tuple[int, Transition]]()
         self._observations: list[Any] | None = None
@@ -110,13 +117,17 @@ class Environments(gymnasium.vector.VectorEnv):
                 environments.
         """
         self.require_free()
-        seeds = (
-            [None if seed is None else int(seed) + i for i in range(self.num_envs)]
-            if np.ndim(seed) == 0
-            else list(seed)
-        )
-        options = None if options is None else dict(options)
-        mask = np.asarray((options or {}).pop("reset_mask", np.ones(self.num_envs, bool)))
+        seeds: list[Any]
+        if seed is None:
+            seeds = [None] * self.num_envs
+        elif np.ndim(seed) == 0:
+            seeds = [int(seed) + i for i in range(self.num_envs)]
+        else:
+            seeds = list(seed)
+        mask = np.ones(self.num_envs, bool)
+        if options is not None:
+            options = dict(options)
+            mask = np.asarray(options.pop("reset_mask", mask))
         if len(seeds) != self.num_envs or mask.shape != (self.num_envs,):
             raise UsageError(
                 f"expected seeds and a reset_mask of length {self.num_envs}, got {len(seeds)} and "
@@ -125,40 +136,36 @@ class Environments(gymnasium.vector.VectorEnv):
         if self._observations is None and not mask.all():
             raise UsageError("expected a reset of all environments before a reset with reset_mask")
         self.drain()
-        for index, number in enumerate(self.local):
-            if mask[number]:
-                self.start_reset(index, seeds[number], options)
+        for index, env_id in enumerate(self.local):
+            if mask[env_id]:
+                self.start_reset(index, seeds[env_id], options)
         observations, *_, infos = self._gather_results()
         return observations, infos
 
     def step(self, actions: Any) -> tuple[Any, Array, Array, Array, dict[str, Any]]:
-        """Step all environments, and return observations, rewards, terminations, truncations and
-        infos.
+        """Step all environments. Collective.
 
-        Collective.
+        Returns: observations, rewards, terminations, truncations and infos.
         """
         self.require_free()
         if self._observations is None:
             raise UsageError("expected a call of reset before step")
         try:
-            each = list(gymnasium.vector.utils.iterate(self.action_space, actions))
+            env_actions = list(gymnasium.vector.utils.iterate(self.action_space, actions))
         except (TypeError, KeyError, IndexError):
-            each = []
-        if len(each) != self.num_envs:
+            env_actions = []
+        if len(env_actions) != self.num_envs:
             raise UsageError(
                 f"expected a batch of {counted(self.num_envs, 'action')}, got {short_repr(actions)}"
             )
-        for index, number in enumerate(self.local):
-            self.start_step(index, each[number])
+        for index, env_id in enumerate(self.local):
+            self.start_step(index, env_actions[env_id])
         return self._gather_results()
 
     def render(self) -> tuple[Any, ...]:
         """Return the frames of all environments. Collective."""
-        return tuple(
-            frame
-            for part in self.comm.allgather_object([env.render() for env in self.envs])
-            for frame in part
-        )
+        frames_by_rank = self.comm.allgather_object([env.render() for env in self.envs])
+        return tuple(frame for frames in frames_by_rank for frame in frames)
 
     def close_extras(self, **options: Any) -> None:
         """Close this rank's environments, and the channel."""
@@ -168,37 +175,37 @@ class Environments(gymnasium.vector.VectorEnv):
             self.channel.close()
 
     def _gather_results(self) -> tuple[Any, Array, Array, Array, dict[str, Any]]:
-        own = [(self.local[index], transition) for index, transition in self.drain()]
+        """Wait for this rank's steps, and return the results of all ranks, as `step` does."""
+        local_results = [(self.local[index], transition) for index, transition in self.drain()]
+        results = dict[int, Transition]()
+        for rank_results in self.comm.allgather_object(local_results):
+            results.update(rank_results)
+
+        # An environment that a reset_mask leaves out keeps its last observation.
         self._observations = self._observations or [None] * self.num_envs
         rewards = np.zeros(self.num_envs)
-        (terminated, truncated) = np.zeros((2, self.num_envs), bool)
-        results = dict(pair for part in self.comm.allgather_object(own) for pair in part)
+        terminations = np.zeros(self.num_envs, bool)
+        truncations = np.zeros(self.num_envs, bool)
         infos = dict[str, Any]()
-        for number in sorted(results):
-            (
-                self._observations[number],
-                rewards[number],
-                terminated[number],
-                truncated[number],
-                info,
-            ) = results[number]
-            infos = self._add_info(infos, info, number)
-        batch: Any = gymnasium.vector.utils.create_empty_array(
-            self.single_observation_space, self.num_envs
-        )
-        batch = gymnasium.vector.utils.concatenate(
-            self.single_observation_space, self._observations, batch
-        )
-        return batch, rewards, terminated, truncated, infos
+        for env_id in sorted(results):
+            observation, reward, terminated, truncated, info = results[env_id]
+            self._observations[env_id] = observation
+            rewards[env_id] = reward
+            terminations[env_id] = terminated
+            truncations[env_id] = truncated
+            infos = self._add_info(infos, info, env_id)
+
+        space = self.single_observation_space
+        batch: Any = gymnasium.vector.utils.create_empty_array(space, self.num_envs)
+        batch = gymnasium.vector.utils.concatenate(space, self._observations, batch)
+        return batch, rewards, terminations, truncations, infos
 
     # This rank's environments, each at its own pace. An index counts from this rank's first
     # environment.
 
     @contextlib.contextmanager
     def reserved(self) -> Iterator[None]:
-        """Within this context an algorithm steps the environments, and `reset` and `step` would
-        disturb its episodes.
-        """
+        """Reserve the environments for an algorithm, whose episodes `step` would disturb."""
         self._reserved = True
         self._observations = None
         try:
@@ -209,10 +216,8 @@ class Environments(gymnasium.vector.VectorEnv):
     def require_free(self) -> None:
         """Raise UsageError if the environments are closed or reserved."""
         if self.closed or self._reserved:
-            raise UsageError(
-                f"these environments are {'closed' if self.closed else 'in training'}; make other "
-                "ones"
-            )
+            status = "closed" if self.closed else "in training"
+            raise UsageError(f"these environments are {status}; make other ones")
 
     def start_reset(
         self, index: int, seed: int | None = None, options: dict[str, Any] | None = None
@@ -226,9 +231,7 @@ class Environments(gymnasium.vector.VectorEnv):
             self._finished.append((index, (observation, 0.0, False, False, info)))
 
     def start_step(self, index: int, action: Any) -> None:
-        """Start a step of one of this rank's environments; after an episode's end, start a new
-        episode instead.
-        """
+        """Start a step of one of this rank's environments, or a reset if its episode has ended."""
         if self._ended[index]:
             self.start_reset(index)
         elif self.channel is not None:
@@ -238,50 +241,54 @@ class Environments(gymnasium.vector.VectorEnv):
             self._finished.append((index, self.envs[index].step(action)))
 
     def finished(self, wait: bool = True) -> list[tuple[int, Transition]]:
-        """Return the index and the result of each step that has finished; with `wait` at least one,
-        if a step is under way.
+        """Return the index and the result of each step that has finished.
 
-        A solver's observation is valid until its environment starts again.
+        With `wait`, block until there is one, if any step is under way. A solver's observation is
+        valid until its environment starts again.
         """
         while self.channel is not None and self._running:
             for group in self.channel.ready(wait):
                 index = group - self.local.start
-                if (transition := self.envs[index].finish()) is not None:
+                transition = self.envs[index].finish()
+                if transition is not None:
                     self._running.remove(index)
                     self._finished.append((index, transition))
             if self._finished or not wait:
                 break
         finished = self._finished
         self._finished = []
-        for index, transition in finished:
-            self._ended[index] = transition[2] or transition[3]
+        for index, (_, _, terminated, truncated, _) in finished:
+            self._ended[index] = terminated or truncated
         return finished
 
     def drain(self) -> list[tuple[int, Transition]]:
-        """Wait for all steps under way on this rank, and return their results as `finished` does."""
-        return [pair for finished in iter(self.finished, []) for pair in finished]
+        """Wait for all steps under way on this rank; return their results as `finished` does."""
+        results = []
+        while finished := self.finished():
+            results += finished
+        return results
 
-    def gather(self, own: Array) -> Array:
-        """Return the rows of all environments, given a row for each of this rank's environments.
-
-        Collective.
-        """
+    def gather(self, local_rows: Array) -> Array:
+        """All-gather an array that has a row for each of this rank's environments. Collective."""
         if self.comm.size == 1:
-            return own.copy()
-        padded = np.empty(
-            (self.comm.size, -(-self.num_envs // self.comm.size), *own.shape[1:]), own.dtype
-        )
-        padded[self.comm.rank, : len(own)] = own
+            return local_rows.copy()
+        row_shape = local_rows.shape[1:]
+        max_rows = ceil_div(self.num_envs, self.comm.size)
+        padded = np.empty((self.comm.size, max_rows, *row_shape), local_rows.dtype)
+        padded[self.comm.rank, : len(local_rows)] = local_rows
         self.comm.allgather(padded)
         if self.num_envs % self.comm.size == 0:
-            return padded.reshape(self.num_envs, *own.shape[1:])
-        chunks = [self.comm.chunk(self.num_envs, rank) for rank in range(self.comm.size)]
-        return np.concatenate(
-            [rows[: chunk.stop - chunk.start] for rows, chunk in zip(padded, chunks, strict=True)]
-        )
+            return padded.reshape(self.num_envs, *row_shape)
+        unpadded = []
+        for rank, rows in enumerate(padded):
+            chunk = self.comm.chunk(self.num_envs, rank)
+            unpadded.append(rows[: chunk.stop - chunk.start])
+        return np.concatenate(unpadded)
 
 
-def _maker(source: Any, count: Any, ranks: int, options: dict[str, Any]) -> Callable[[int], Any]:
+def _env_factory(
+    source: Any, count: Any, ranks: int, options: dict[str, Any]
+) -> Callable[[int], Any]:
     """Return the function that makes an environment from its number. Raises: UsageError."""
     require(count=(count, integer(1, MAX_COUNT)))
     if count < ranks:
@@ -298,7 +305,7 @@ def _maker(source: Any, count: Any, ranks: int, options: dict[str, Any]) -> Call
         )
     function = functools.partial(gymnasium.make, source) if isinstance(source, str) else source
 
-    def make(number: int) -> Any:
+    def make(env_id: int) -> Any:
         try:
             env = function(**options)
         except gymnasium.error.Error as error:

@@ -1,6 +1,4 @@
-"""The buffers and frozen parameters of a network that is a PyTorch module, as an agent's checkpoint
-has them: flat, in f32.
-"""
+"""A PyTorch module's buffers and frozen parameters, flat and in f32 for an agent's checkpoint."""
 
 from __future__ import annotations
 
@@ -46,10 +44,10 @@ class FixedArrays:
         Other modules' arrays are ignored.
         """
         changed = {}
-        for name, present in self._access.read(arrays).items():
-            if not np.array_equal(_as_floats(present), arrays[name]):
-                # an equal tensor of f64 keeps its precision
-                changed[name] = _from_floats(arrays[name], present)
+        for name, current in self._access.read(arrays).items():
+            # Writing an equal tensor of f64 would round it to f32.
+            if not np.array_equal(_as_floats(current), arrays[name]):
+                changed[name] = _from_floats(arrays[name], current)
         self._access.write(changed)
 
 
@@ -58,11 +56,11 @@ def _is_stored_as_bytes(array: Array) -> bool:
 
 
 def _as_floats(array: Array) -> Array:
-    """Return floats in the precision in which an agent computes, and other types byte by byte,
-    which is exact.
-    """
+    """Return an array as flat f32: floats by value, other types byte by byte, which is exact."""
     flat = array.reshape(-1)
-    return (flat.view(np.uint8) if _is_stored_as_bytes(array) else flat).astype(np.float32)
+    if _is_stored_as_bytes(array):
+        flat = flat.view(np.uint8)
+    return flat.astype(np.float32)
 
 
 def _from_floats(values: Array, like: Array) -> Array:

@@ -1,4 +1,4 @@
-"""What all learning algorithms share: their options, and their iterations as the steps of a `Run`."""
+"""What all learning algorithms share: their options, and a `Run` whose steps are iterations."""
 
 from __future__ import annotations
 
@@ -28,25 +28,27 @@ from hpcai.run.run import Run
 from hpcai.run.state import Capture
 
 LAST_EPISODES = 100
-"""The line at the end of a run tells of the last iterations that have at least so many episodes
-together.
-"""
+"""The final line of a run covers its last iterations, until they have this many episodes."""
+
+STORED_OPTION_NAMES = {"micro_batches": "grains"}
+"""The settings that have another key in a run's events and summary, which programs read."""
 
 
 class LoopOptions(NamedTuple):
     """The options of a run, for all algorithms.
 
-    seed: decides initial parameters, episodes and all other random numbers.
-    run_dir: the folder for checkpoints and metrics, or a URL for checkpoints; by default nothing is
-    written.
-    resume: "auto" continues from the newest checkpoint in run_dir, if there is one, with new
-    episodes.
-    checkpoint_every: iterations between checkpoints; the end and the signals USR1, TERM and INT
-    write one too.
-    elastic: "shrink" continues without ranks that fail, under mpirun --with-ft ulfm.
-    after_iteration: a function of the Agent, called on all ranks; the run stops if it returns True
-    on any rank.
-    quiet: print no progress.
+    Attributes:
+        seed: decides initial parameters, episodes and all other random numbers.
+        run_dir: the folder for checkpoints and metrics, or a URL for checkpoints; by default
+            nothing is written.
+        resume: "auto" continues from the newest checkpoint in run_dir, if there is one, with new
+            episodes.
+        checkpoint_every: iterations between checkpoints; the end and the signals USR1, TERM and
+            INT write one too.
+        elastic: "shrink" continues without ranks that fail, under mpirun --with-ft ulfm.
+        after_iteration: a function of the Agent, called on all ranks; the run stops if it returns
+            True on any rank.
+        quiet: print no progress.
     """
 
     seed: int = 0
@@ -59,8 +61,13 @@ class LoopOptions(NamedTuple):
 
 
 class IterationReport(NamedTuple):
-    """An iteration's environment steps, the returns of its episodes, its number of dropped
-    episodes, and further metrics.
+    """What happened in one iteration, on all ranks together.
+
+    Attributes:
+        steps: the number of environment steps.
+        returns: of the episodes that ended.
+        dropped: the number of dropped episodes.
+        metrics: the algorithm's own metrics.
     """
 
     steps: int
@@ -82,9 +89,16 @@ def train(
     iterations: Iterations,
     keywords: dict[str, Any],
 ) -> Agent:
-    """Check the settings, and run an algorithm to its end.
+    """Check the settings, and run an algorithm to its end. Collective.
 
-    Collective. checks: each setting with its reader.
+    Args:
+        algorithm: its name in checkpoints.
+        envs: the environments.
+        steps: the number of environment steps at which training ends.
+        checks: each setting of the algorithm, as its value and its validator.
+        new_agent: returns an untrained agent for a seed.
+        iterations: the algorithm.
+        keywords: the fields of LoopOptions that the user gave.
     """
     if not isinstance(envs, Environments):
         raise UsageError(
@@ -92,15 +106,14 @@ def train(
             f"{short_repr(envs)}"
         )
     try:
-        options = envs.comm.on_all(lambda: _checked(envs, steps, checks, keywords))
-        agent = envs.comm.on_all(lambda: new_agent(int(options.seed)))
-        settings = _settings(algorithm, steps, checks, options)
-        envs.comm.require_same(**settings, **_networks(agent))
-        _take_from_root(envs.comm, agent)
+        options = envs.comm.on_all(lambda: _validate(envs, steps, checks, keywords))
+        seed = int(options.seed)
+        agent = envs.comm.on_all(lambda: new_agent(seed))
+        settings = _shared_settings(algorithm, steps, checks, options)
+        envs.comm.require_same(**settings, **_describe_networks(agent))
+        _broadcast_agent(envs.comm, agent)
         moments = {name: np.zeros_like(agent.flat) for name in ("mean", "square")}
-        learner = _Learner(
-            LearnerState(algorithm, int(options.seed), agent, moments), envs, iterations
-        )
+        learner = _Learner(LearnerState(algorithm, seed, agent, moments), envs, iterations)
         with contextlib.ExitStack() as stack:
             stack.enter_context(blas.one_thread())
             for network in agent.networks.values():
@@ -114,9 +127,8 @@ def train(
                 raise
             _finish(agent, envs, options.quiet)
     except HpcaiError as error:
-        error.everywhere = not isinstance(
-            error, (StallError, RankFailed, RanksLost)
-        ) and job.has_all(envs.comm)
+        is_comm_failure = isinstance(error, (StallError, RankFailed, RanksLost))
+        error.everywhere = not is_comm_failure and job.has_all(envs.comm)
         raise
     return agent
 
@@ -133,14 +145,14 @@ def _run(learner: _Learner, steps: int, options: LoopOptions, settings: dict[str
         quiet=bool(options.quiet),
     )
     run.state = learner
-    run.options = settings
+    run.options = {STORED_OPTION_NAMES.get(name, name): value for name, value in settings.items()}
 
     def iterate(number: int, comm: Communicator) -> None:
         metrics = learner.iterate()
         if comm.rank == 0:  # all ranks have these numbers, and their mean would be rounded
             run.log(**metrics)
-        stops = options.after_iteration is not None and options.after_iteration(agent)
-        if stops or agent.steps >= steps:
+        user_stops = options.after_iteration is not None and options.after_iteration(agent)
+        if user_stops or agent.steps >= steps:
             run.request_stop()
 
     with run:
@@ -149,9 +161,9 @@ def _run(learner: _Learner, steps: int, options: LoopOptions, settings: dict[str
             learner.state.restore(*resumed)
         elif steps == 0:
             run.saved_step = -1  # the untrained agent gets a checkpoint too
-        run.repeat(
-            iterate, None if agent.steps < steps else run.step, elastic=options.elastic == "shrink"
-        )
+        # The number of iterations is not known in advance: `iterate` requests the stop.
+        last_iteration = None if agent.steps < steps else run.step
+        run.repeat(iterate, last_iteration, elastic=options.elastic == "shrink")
 
 
 class _Learner:
@@ -162,45 +174,47 @@ class _Learner:
         self.envs = envs
         self._iterations = iterations
         self._reports: Iterator[IterationReport] | None = None
-        self._remembered: Checkpoint | None = None
+        self._snapshot: Checkpoint | None = None
 
     def iterate(self) -> dict[str, float]:
-        """Make an iteration, add it to the agent's history, and return its metrics. Collective."""
+        """Run an iteration, add it to the agent's history, and return its metrics. Collective."""
         if self._reports is None:
             self._reports = self._iterations(self.state)
         report = next(self._reports)
         agent = self.state.agent
         agent.steps += report.steps
-        mean = float(np.mean(report.returns)) if report.returns else None
+        mean_return = float(np.mean(report.returns)) if report.returns else None
         record = {
             "iteration": agent.iterations + 1,
             "steps": agent.steps,
             "episodes": len(report.returns),
+            "return": mean_return,
+            "dropped": report.dropped,
         }
-        agent.history.append(record | {"return": mean, "dropped": report.dropped} | report.metrics)
+        agent.history.append(record | report.metrics)
 
         metrics: dict[str, float] = {"env_steps": agent.steps}
-        if mean is not None:
-            metrics |= {"return": mean, "episodes": len(report.returns)}
+        if mean_return is not None:
+            metrics |= {"return": mean_return, "episodes": len(report.returns)}
         if report.dropped:
             metrics["dropped"] = report.dropped
         return metrics | report.metrics
 
     def capture(self, step: int) -> Capture:
-        """As RunState.capture. Rank 0 writes all."""
+        """As RunState.capture. Rank 0 writes everything."""
         if self.envs.comm.rank == 0:
             return self.state.capture(step)
         return Capture(Manifest("agent", step, {}, []), [])
 
     def remember(self) -> None:
         """As RecoverableState.remember."""
-        self._remembered = self.state.snapshot()
+        self._snapshot = self.state.snapshot()
 
     def recover(self, comm: Communicator, survivors: Sequence[int]) -> None:
         """As RecoverableState.recover. The next iteration begins new episodes."""
-        assert self._remembered is not None
+        assert self._snapshot is not None
         self._reports = None
-        self.state.restore(self._remembered)
+        self.state.restore(self._snapshot)
         self.envs.spread_over(comm)
 
 
@@ -209,10 +223,10 @@ def _finish(agent: Agent, envs: Environments, quiet: bool) -> None:
     envs.drain()
     if envs.comm.rank == 0 and agent.history and not quiet:
         with unfailing("stdout"):
-            print(_result(agent), flush=True)
+            print(_summary_line(agent), flush=True)
 
 
-def _result(agent: Agent) -> str:
+def _summary_line(agent: Agent) -> str:
     """Return a line about the last episodes."""
     episodes = 0
     dropped = 0
@@ -224,19 +238,19 @@ def _result(agent: Agent) -> str:
             total += record["episodes"] * record["return"]
         if episodes >= LAST_EPISODES:
             break
-    text = (
-        f"mean return {total / episodes:.4g} of {counted(episodes, 'episode')}"
-        if episodes
-        else "no episode ended"
-    )
+    if episodes:
+        text = f"mean return {total / episodes:.4g} of {counted(episodes, 'episode')}"
+    else:
+        text = "no episode ended"
     if dropped:
         text += f", {dropped} dropped"
     return f"step {agent.steps:,}: {text}"
 
 
-def _checked(
+def _validate(
     envs: Environments, steps: int, checks: dict[str, tuple[Any, Reader]], keywords: dict[str, Any]
 ) -> LoopOptions:
+    """Check all arguments of a run, and return its options. Raises: UsageError."""
     for name in keywords.keys() - set(LoopOptions._fields):
         raise UsageError(
             f"there is no option {name}{did_you_mean(name, [*checks, *LoopOptions._fields])}"
@@ -253,9 +267,8 @@ def _checked(
             "after_iteration: expected a function of the agent, got "
             f"{short_repr(options.after_iteration)}"
         )
-    if not isinstance(options.run_dir, (str, os.PathLike)) and (
-        options.run_dir is not None or options.resume == "auto"
-    ):
+    needs_run_dir = options.run_dir is not None or options.resume == "auto"
+    if needs_run_dir and not isinstance(options.run_dir, (str, os.PathLike)):
         raise UsageError(
             "run_dir: expected the folder or URL of the run's checkpoints, got "
             f"{short_repr(options.run_dir)}"
@@ -269,20 +282,15 @@ def _checked(
     return options
 
 
-def _settings(
+def _shared_settings(
     algorithm: str, steps: int, checks: dict[str, tuple[Any, Reader]], options: LoopOptions
 ) -> dict[str, Any]:
     """Return the settings that all ranks must share, as JSON values."""
-    given = (
-        {"algorithm": algorithm, "steps": steps}
-        | {name: value for name, (value, _) in checks.items()}
-        | options._asdict()
-    )
-    return {
-        name: _as_json(value)
-        for name, value in given.items()
-        if name not in ("after_iteration", "quiet")
-    }
+    settings = {"algorithm": algorithm, "steps": steps}
+    settings |= {name: value for name, (value, _) in checks.items()}
+    settings |= options._asdict()
+    del settings["after_iteration"], settings["quiet"]
+    return {name: _as_json(value) for name, value in settings.items()}
 
 
 def _as_json(value: Any) -> Any:
@@ -293,10 +301,10 @@ def _as_json(value: Any) -> Any:
     return "a function" if callable(value) else str(value)
 
 
-def _networks(agent: Agent) -> dict[str, Any]:
+def _describe_networks(agent: Agent) -> dict[str, Any]:
     """Return what the networks of all ranks must share."""
     return {
-        "networks": [slot[:2] for slot in agent.layout.slots],
+        "networks": [(slot.name, slot.shape) for slot in agent.layout.slots],
         "layers": [network.kinds for network in agent.networks.values()],
         "buffers and frozen parameters": {
             name: array.size for name, array in agent.fixed_arrays().items()
@@ -304,16 +312,16 @@ def _networks(agent: Agent) -> dict[str, Any]:
     }
 
 
-def _take_from_root(comm: Communicator, agent: Agent) -> None:
-    """Make the agent equal to rank 0's: a module has other initial values on each rank, and a Dict
-    may have another order.
+def _broadcast_agent(comm: Communicator, agent: Agent) -> None:
+    """Make every rank's agent equal to rank 0's. Collective.
 
-    Collective.
+    A PyTorch module has other initial values on each rank, and a Dict space may have another order.
+
     Raises: UsageError if the spaces differ.
     """
     comm.broadcast(agent.flat)
     agent.take_fixed_arrays(comm.on_root(agent.fixed_arrays))
-    left_out = [name for of_module in agent.fixed for name in of_module.left_out]
+    left_out = [name for fixed in agent.fixed for name in fixed.left_out]
     if left_out and comm.rank == 0:
         log.warn(
             f"ranks do not share {name_list(left_out)}, and checkpoints lack it; keep such state "

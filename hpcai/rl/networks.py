@@ -1,6 +1,4 @@
-"""The networks of an agent: hpcai's models and PyTorch's modules, on parameters that lie in the
-agent's flat buffer.
-"""
+"""An agent's networks: hpcai models or PyTorch modules, with parameters in its flat buffer."""
 
 from __future__ import annotations
 
@@ -28,12 +26,16 @@ Passes = tuple[Callable[[Array], Array], Callable[[Array], object]]
 
 
 class Network(NamedTuple):
-    """A network's layout, its initial values, and the kinds of its layers, by which a checkpoint
-    recognizes it.
+    """A policy or value network, independent of the library that computes it.
 
-    bind(params, grads): returns the passes on these flat arrays; with grads None only forward may
-    be called. one_thread: a context in which its library sums in a fixed order. store(params):
-    copies trained values into the user's object.
+    Attributes:
+        layout: of its parameters in a flat array.
+        initial: their initial values.
+        kinds: of its layers, by which a checkpoint recognizes it.
+        bind: bind(params, grads) returns the passes on these flat arrays. If grads is None, only
+            forward may be called.
+        one_thread: a context in which its library sums in a fixed order.
+        store: store(params) copies trained values into the user's object.
     """
 
     layout: arena.Layout
@@ -61,7 +63,7 @@ def network(role: str, source: Any, inputs: tuple[int, ...], outputs: int, seed:
 
         built = Network(*modules.on_flat_arrays(source))
     elif isinstance(source, models.Model) and not is_external(source):
-        built = _of_model(source, seed)
+        built = _from_model(source, seed)
     else:
         raise UsageError(
             f"{role}: expected hidden widths from 1 to {MAX_WIDTH:,} such as (64, 64), a list of "
@@ -72,16 +74,14 @@ def network(role: str, source: Any, inputs: tuple[int, ...], outputs: int, seed:
         f"{role}: expected a network from {(2, *inputs)} to {(2, outputs)} for 2 observations"
     )
     try:
-        shape = built.bind(built.initial, np.zeros_like(built.initial))[0](
-            np.zeros((2, *inputs), np.float32)
-        ).shape
+        forward, _ = built.bind(built.initial, np.zeros_like(built.initial))
+        shape = forward(np.zeros((2, *inputs), np.float32)).shape
     except (TypeError, ValueError, RuntimeError) as error:
         raise UsageError(f"{expected}, got the error: {one_line(error)}") from None
-    if shape != (2, outputs) or not built.layout.size:
-        raise UsageError(
-            f"{expected}, got "
-            f"{f'outputs of shape {shape}' if built.layout.size else 'no parameters'}"
-        )
+    if not built.layout.size:
+        raise UsageError(f"{expected}, got no parameters")
+    if shape != (2, outputs):
+        raise UsageError(f"{expected}, got outputs of shape {shape}")
     return built
 
 
@@ -93,29 +93,34 @@ def _mlp(
     A small last layer makes all actions about equally likely at first (arXiv:2006.05990).
     """
     widths = [prod(inputs), *hidden, outputs]
-    parts = [layers.flatten(inputs)] * (len(inputs) != 1)
-    for number, (before, after) in enumerate(itertools.pairwise(widths), 1):
-        gain = last_gain if number > len(hidden) else 1.0
-        weight = Parameter((before, after), gain / sqrt(before), "normal")
-        parts.append(
-            layers.product(f"linear{number}", weight, Parameter((after,), gain / sqrt(before)))
-        )
-        parts += [layers.relu(f"relu{number}")] * (number <= len(hidden))
-    return parts
+    mlp = []
+    if len(inputs) != 1:
+        mlp.append(layers.flatten(inputs))
+    for number, (fan_in, fan_out) in enumerate(itertools.pairwise(widths), 1):
+        is_last = number > len(hidden)
+        gain = last_gain if is_last else 1.0
+        weight = Parameter((fan_in, fan_out), gain / sqrt(fan_in), "normal")
+        bias = Parameter((fan_out,), gain / sqrt(fan_in))
+        mlp.append(layers.product(f"linear{number}", weight, bias))
+        if not is_last:
+            mlp.append(layers.relu(f"relu{number}"))
+    return mlp
 
 
-def _of_model(model: models.Model, seed: int) -> Network:
+def _from_model(model: models.Model, seed: int) -> Network:
+    is_plain_mlp = all(
+        layer.kind in ("linear", "relu") and not layer.transposed for layer in model.layers
+    )
+
     def bind(flat: Array, flat_grads: Array | None) -> Passes:
         params = models.per_layer(model, flat)
         caches = models.caches(model)
         grads = [] if flat_grads is None else models.per_layer(model, flat_grads)
-        if flat_grads is None and all(
-            layer.kind in ("linear", "relu") and not layer.transposed for layer in model.layers
-        ):
+        if flat_grads is None and is_plain_mlp:
             return functools.partial(_mlp_forward, params), lambda dy: None
-        return lambda x: models.forward(model, params, caches, x), lambda dy: models.backward(
-            model, params, grads, caches, dy
-        )
+        forward = functools.partial(models.forward, model, params, caches)
+        backward = functools.partial(models.backward, model, params, grads, caches)
+        return forward, backward
 
     kinds = [
         layer.name if layer.kind in ("", "fork", "join") else layer.kind for layer in model.layers
@@ -124,9 +129,11 @@ def _of_model(model: models.Model, seed: int) -> Network:
 
 
 def _mlp_forward(params: Sequence[Params], x: Array) -> Array:
-    """Apply linear layers and ReLUs without checks and caches, which take most of the time for the
-    few rows of a step.
+    """Apply linear layers and ReLUs, without checks and caches.
+
+    These would take most of the time for the few rows of an environment step.
     """
     for arrays in params:
-        x = np.dot(x, arrays["weight"]) + arrays["bias"] if arrays else np.maximum(x, 0)
+        is_linear = bool(arrays)  # a ReLU has no parameters
+        x = np.dot(x, arrays["weight"]) + arrays["bias"] if is_linear else np.maximum(x, 0)
     return x

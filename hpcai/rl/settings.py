@@ -26,10 +26,12 @@ def rate_at(lr: Rate, iteration: int) -> float:
 
 
 def require_memory(nbytes: int, subject: str, advice: str) -> None:
-    """Raise UsageError if this process cannot get so many bytes."""
-    if nbytes > (free := memory.available()):
-        needs = math.ceil(nbytes / 2**20)
-        has = free // 2**20
+    """Raise UsageError if this process cannot allocate `nbytes`."""
+    free = memory.available()
+    if nbytes > free:
+        needed_mib = math.ceil(nbytes / 2**20)
+        free_mib = free // 2**20
         raise UsageError(
-            f"{subject} needs {needs:,} MiB on each rank, but {has:,} MiB are free; {advice}"
+            f"{subject} needs {needed_mib:,} MiB on each rank, but {free_mib:,} MiB are free; "
+            f"{advice}"
         )

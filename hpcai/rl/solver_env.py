@@ -16,7 +16,7 @@ Transition = tuple[Any, Any, bool, bool, dict[str, Any]]
 """The result of a step in gymnasium: observation, reward, terminated, truncated, info."""
 
 MAX_RESETS = 10
-"""A reset that is dropped is tried with another seed, so many times in all."""
+"""A dropped reset is retried with another seed, up to this many attempts in all."""
 
 
 class SolverEnv(gymnasium.Env):
@@ -28,7 +28,8 @@ class SolverEnv(gymnasium.Env):
     diverges, the step is truncated, its observation is zero, and `info["dropped"]` has the reason.
 
     Args:
-        channel, group: the channel, and one of this rank's groups; by default the first.
+        channel: the connection with the solver.
+        group: one of this rank's groups; by default the first.
         action_space: a Box with the bounds of the solver's action, a Discrete for one integer, or a
             Dict of these by name. By default all actions lie between -1 and 1.
     Raises: UsageError if the space does not fit the solver's arrays.
@@ -41,29 +42,28 @@ class SolverEnv(gymnasium.Env):
             raise UsageError(
                 "expected a solver with an action, got one that declares only observations"
             )
-        self.observation_space = _joined(
-            {name: _observed(array) for name, array in channel.observations.items()}
+        self.observation_space = _single_or_dict(
+            {name: _observation_space(array) for name, array in channel.observations.items()}
         )
         self.has_default_bounds = action_space is None
         if action_space is None:
-            action_space = _joined(
-                {name: _default_action(array) for name, array in channel.actions.items()}
+            action_space = _single_or_dict(
+                {name: _default_action_space(array) for name, array in channel.actions.items()}
             )
         self.action_space = action_space
-        self._named = isinstance(action_space, gymnasium.spaces.Dict)
-        parts = (
-            dict(action_space.items())
-            if self._named
-            else {next(iter(channel.actions)): action_space}
-        )
-        if parts.keys() != channel.actions.keys() or not all(
-            _fits(parts[name], channel.actions[name]) for name in parts
-        ):
+        self._has_named_actions = isinstance(action_space, gymnasium.spaces.Dict)
+        if self._has_named_actions:
+            parts = dict(action_space.items())
+        else:
+            parts = {next(iter(channel.actions)): action_space}
+        same_names = parts.keys() == channel.actions.keys()
+        if not same_names or not all(_fits(parts[name], channel.actions[name]) for name in parts):
             expected = ", ".join(map(str, channel.actions.values()))
             raise UsageError(
                 f"action_space: expected a space for the {expected}, got {short_repr(action_space)}"
             )
-        self._resets = self._drops = 0
+        self._resets = 0  # attempts of the reset under way
+        self._drops = 0  # dropped steps in a row
 
     def reset(
         self, *, seed: int | None = None, options: dict[str, Any] | None = None
@@ -94,7 +94,7 @@ class SolverEnv(gymnasium.Env):
     def start_step(self, action: Any) -> None:
         """Start a step, and return at once."""
         arrays = self.channel.actions
-        actions = dict(action) if self._named else {next(iter(arrays)): action}
+        actions = dict(action) if self._has_named_actions else {next(iter(arrays)): action}
         for name in actions.keys() & arrays.keys():
             if np.ndim(actions[name]) == 0:  # from a Discrete space
                 actions[name] = np.reshape(actions[name], (1,) * len(arrays[name].shape))
@@ -114,7 +114,8 @@ class SolverEnv(gymnasium.Env):
             return None
         was_reset = self._resets > 0
         self._resets = 0
-        self._drops = self._drops if was_reset else self._drops + 1 if report.dropped else 0
+        if not was_reset:
+            self._drops = self._drops + 1 if report.dropped else 0
         if self._drops > MAX_RESETS:
             raise NonFiniteError(
                 f"{MAX_RESETS} episodes in a row have failed in their first step; {report.dropped}"
@@ -124,41 +125,38 @@ class SolverEnv(gymnasium.Env):
                 f"expected the status RUNNING from solver group {self.group} after a reset, got "
                 "an episode's end"
             )
-        arrays = report.observations or {
-            name: np.zeros(a.shape, a.dtype) for name, a in self.channel.observations.items()
-        }
+        arrays = report.observations
+        if not arrays:  # the step was dropped
+            declared = self.channel.observations
+            arrays = {name: np.zeros(array.shape, array.dtype) for name, array in declared.items()}
         observation = arrays if len(arrays) > 1 else next(iter(arrays.values()))
+        reward = 0.0 if was_reset else report.reward
         info = {"dropped": report.dropped} if report.dropped else {}
-        return (
-            observation,
-            0.0 if was_reset else report.reward,
-            report.terminated,
-            report.truncated,
-            info,
-        )
+        return observation, reward, report.terminated, report.truncated, info
 
     def _wait(self) -> Transition:
-        while (transition := self.finish()) is None:
-            pass
-        observation = transition[0]
-        copied = (
-            {name: array.copy() for name, array in observation.items()}
-            if isinstance(observation, dict)
-            else observation.copy()
-        )
-        return (copied, *transition[1:])
+        """Return the result of the last start, with an observation that stays valid."""
+        transition = None
+        while transition is None:
+            transition = self.finish()
+        observation, reward, terminated, truncated, info = transition
+        if isinstance(observation, dict):
+            observation = {name: array.copy() for name, array in observation.items()}
+        else:
+            observation = observation.copy()
+        return observation, reward, terminated, truncated, info
 
 
-def _joined(spaces: dict[str, Any]) -> Any:
+def _single_or_dict(spaces: dict[str, Any]) -> Any:
     return gymnasium.spaces.Dict(spaces) if len(spaces) > 1 else next(iter(spaces.values()))
 
 
-def _observed(array: SolverArray) -> Any:
+def _observation_space(array: SolverArray) -> Any:
     limits: Any = np.finfo(array.dtype) if array.dtype.kind == "f" else np.iinfo(array.dtype)
     return gymnasium.spaces.Box(limits.min, limits.max, array.shape, array.dtype.type)
 
 
-def _default_action(array: SolverArray) -> Any:
+def _default_action_space(array: SolverArray) -> Any:
     if array.dtype.kind != "f":
         raise UsageError(
             f"expected an action_space for the {array}, such as gymnasium.spaces.Discrete(3), got "

@@ -1,6 +1,4 @@
-"""gymnasium's spaces as rows of numbers: observations for a network, and a network's outputs as
-actions.
-"""
+"""gymnasium's spaces: observations as a network's input rows, and its outputs as actions."""
 
 from __future__ import annotations
 
@@ -50,12 +48,14 @@ def is_batch(space: Any, observations: Any) -> bool:
     """
     if isinstance(space, (Dict, Tuple)):
         try:
-            return all([is_batch(space[key], observations[key]) for key in _keys(space)])  # noqa: C419 (checks all parts)
+            # A list, so that the shape of every part is checked.
+            batched = [is_batch(space[key], observations[key]) for key in _keys(space)]
         except (KeyError, IndexError, TypeError):
             raise UsageError(
                 f"expected an observation with the parts {_keys(space)}, got "
                 f"{short_repr(observations)}"
             ) from None
+        return all(batched)
     shape = np.shape(observations)
     if space.shape not in (shape, shape[1:]):
         raise UsageError(
@@ -69,14 +69,16 @@ def _keys(space: Any) -> list[Any]:
 
 
 class Categorical:
-    """The distribution over a Discrete space: a network's outputs are logits, and a sample is a row
-    with the action's index.
+    """The action distribution of a Discrete space.
+
+    The network's outputs are logits, and a sample is a row with the action's index. Sampling uses
+    the Gumbel-max trick.
     """
 
     def __init__(self, space: Any):
         self.outputs = int(space.n)
         self.columns = 1
-        self.deviations = 0
+        self.num_stds = 0
         self._start = int(space.start)
 
     def noise(self, rng: np.random.Generator, shape: tuple[int, ...]) -> Array:
@@ -99,28 +101,28 @@ class Categorical:
         """Return the log-probability of each sample, and the arrays that `gradient` needs."""
         shifted = np.ascontiguousarray(outputs.T)  # numpy reduces along a short last dim slowly
         shifted = shifted - shifted.max(0)
-        logs = shifted - np.log(np.exp(shifted).sum(0))
+        logprobs = shifted - np.log(np.exp(shifted).sum(0))
         chosen = samples[:, 0].astype(np.intp), np.arange(len(samples))
-        return logs[chosen], (logs, chosen)
+        return logprobs[chosen], (logprobs, chosen)
 
     def gradient(
         self, saved: Any, weights: Array, entropy_weight: float, d_log_std: Array
     ) -> Array:
-        """Return the gradient for the outputs of the sum over rows of weights * log-probability +
-        entropy_weight * entropy.
-        """
-        logs, chosen = saved
-        probabilities = np.exp(logs)
+        """Return the gradient of sum(weights * logprobs + entropy_weight * entropy) for outputs."""
+        logprobs, chosen = saved
+        probabilities = np.exp(logprobs)
         gradient = probabilities * -weights
         gradient[chosen] += weights
         if entropy_weight:
-            gradient -= entropy_weight * probabilities * (logs - (probabilities * logs).sum(0))
+            negative_entropy = (probabilities * logprobs).sum(0)
+            gradient -= entropy_weight * probabilities * (logprobs - negative_entropy)
         return np.ascontiguousarray(gradient.T)
 
 
 class Gaussian:
-    """The distribution over a Box or a Dict of Boxes: a network's outputs are means, and the
-    deviations are parameters.
+    """The action distribution of a Box or a Dict of Boxes.
+
+    The network's outputs are means; the logarithms of the standard deviations are parameters.
 
     Samples from -1 to 1 span the bounds of an action, if both are finite. Actions are clipped to
     their bounds.
@@ -130,18 +132,17 @@ class Gaussian:
         self._boxes: dict[Any, Any] = (
             dict(space.items()) if isinstance(space, Dict) else {None: space}
         )
-        self._low = np.concatenate([box.low.ravel() for box in self._boxes.values()]).astype(
-            np.float64
-        )
-        self._high = np.concatenate([box.high.ravel() for box in self._boxes.values()]).astype(
-            np.float64
-        )
+        boxes = self._boxes.values()
+        self._low = np.concatenate([box.low.ravel() for box in boxes]).astype(np.float64)
+        self._high = np.concatenate([box.high.ravel() for box in boxes]).astype(np.float64)
         bounded = np.isfinite(self._low) & np.isfinite(self._high)
         low = np.where(bounded, self._low, -1)
         high = np.where(bounded, self._high, 1)
-        self._centre = high / 2 + low / 2
+        self._center = high / 2 + low / 2
         self._radius = high / 2 - low / 2
-        self.outputs = self.columns = self.deviations = self._low.size
+        self.outputs = self._low.size
+        self.columns = self._low.size
+        self.num_stds = self._low.size
 
     def noise(self, rng: np.random.Generator, shape: tuple[int, ...]) -> Array:
         """Return the random numbers of `shape` samples."""
@@ -153,46 +154,37 @@ class Gaussian:
 
     def actions(self, samples: Array) -> Any:
         """Return samples as a batch of the environment's actions."""
-        values = np.minimum(
-            np.maximum(samples * self._radius + self._centre, self._low), self._high
-        )
+        scaled = samples * self._radius + self._center
+        values = np.minimum(np.maximum(scaled, self._low), self._high)
         actions = {}
         start = 0
         for name, box in self._boxes.items():
-            actions[name] = (
-                values[:, start : start + box.low.size]
-                .reshape(len(values), *box.shape)
-                .astype(box.dtype)
-            )
+            columns = values[:, start : start + box.low.size]
+            actions[name] = columns.reshape(len(values), *box.shape).astype(box.dtype)
             start += box.low.size
-        return actions.get(None, actions)
+        return actions.get(None, actions)  # a plain Box has the name None
 
     def action(self, actions: Any, row: int) -> Any:
         """Return one action of a batch."""
-        return (
-            {name: batch[row] for name, batch in actions.items()}
-            if isinstance(actions, dict)
-            else actions[row]
-        )
+        if isinstance(actions, dict):
+            return {name: batch[row] for name, batch in actions.items()}
+        return actions[row]
 
     def log_probability(self, outputs: Array, log_std: Array, samples: Array) -> tuple[Array, Any]:
-        """Return the log-probability of each sample up to a constant, and the arrays that
-        `gradient` needs.
-        """
-        precision = np.exp(-log_std)
-        standard = (samples - outputs) * precision
-        return -0.5 * np.square(standard).sum(1) - log_std.sum(), (standard, precision)
+        """Return each sample's log-probability up to a constant, and what `gradient` needs."""
+        inverse_std = np.exp(-log_std)
+        z = (samples - outputs) * inverse_std
+        logprobs = -0.5 * np.square(z).sum(1) - log_std.sum()
+        return logprobs, (z, inverse_std)
 
     def gradient(
         self, saved: Any, weights: Array, entropy_weight: float, d_log_std: Array
     ) -> Array:
-        """Return the gradient as `Categorical.gradient` does, and write the gradient for log_std."""
-        standard, precision = saved
-        weighted = standard * weights[:, None]
-        d_log_std[...] = (
-            (weighted * standard).sum(0) - weights.sum() + entropy_weight * len(weights)
-        )
-        return weighted * precision
+        """Return the gradient as `Categorical.gradient` does, and write that for log_std."""
+        z, inverse_std = saved
+        weighted = z * weights[:, None]
+        d_log_std[...] = (weighted * z).sum(0) - weights.sum() + entropy_weight * len(weights)
+        return weighted * inverse_std
 
 
 def distribution(space: Any) -> Categorical | Gaussian:

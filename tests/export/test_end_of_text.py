@@ -81,7 +81,7 @@ def test_the_end_of_text_is_that_of_transformers_and_goes_along(tmp_path, config
     back = tmp_path / "back"
     assert main(["--from", "hf-gpt2", str(folder), "--output", str(run)]) == 0
     assert weights.read(str(run)).inputs["eos_token_ids"] == ends
-    assert "".join(hpcai.complete(run, "ab", most=5)) == ("" if END in ends else "!!!!!")
+    assert "".join(hpcai.complete(run, "ab", max_tokens=5)) == ("" if END in ends else "!!!!!")
     assert main([str(run), "--to", "hf-gpt2", "--output", str(back)]) == 0
     assert gpt2.read(back).inputs["eos_token_ids"] == ends
 

@@ -46,7 +46,7 @@ def generated(path, mesh, prompts, most):
             restore(str(path), ranks, quantize=""),
             slots=len(prompts),
             cache_tokens=2048,
-            most_rows=32,
+            max_num_batched_tokens=32,
         )
         outputs = []
         for i, prompt in enumerate(prompts):

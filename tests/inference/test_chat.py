@@ -79,8 +79,8 @@ def test_an_answer_has_no_blank_before_its_first_word(run, tmp_path):
     copy = shutil.copytree(run, tmp_path / "run")
     question = [{"role": "user", "content": "hi"}]
     words.save(str(copy / "tokenizer.json"))
-    continued = "".join(hpcai.complete(copy, "u:hi\na:", most=3, temperature=1))
-    assert " " + "".join(hpcai.complete(copy, question, most=3, temperature=1)) == continued
+    continued = "".join(hpcai.complete(copy, "u:hi\na:", max_tokens=3, temperature=1))
+    assert " " + "".join(hpcai.complete(copy, question, max_tokens=3, temperature=1)) == continued
     assert continued.startswith(" w")
     serving = pytest.importorskip("hpcai.serve.chat", exc_type=ImportError)
     model = serving.LanguageModel(
@@ -105,9 +105,9 @@ def test_the_command_keeps_the_conversation(run, capsys, monkeypatch):
     with open(read) as lines:
         monkeypatch.setattr(sys, "stdin", lines)
         generate.main([run, "--chat", "--system", "be", "--most", "5", "--temperature", "1"])
-    first = "".join(hpcai.complete(run, "s:be\nu:one\na:", most=5, temperature=1))
+    first = "".join(hpcai.complete(run, "s:be\nu:one\na:", max_tokens=5, temperature=1))
     second = "".join(
-        hpcai.complete(run, f"s:be\nu:one\na:{first}\nu:zwö\na:", most=5, temperature=1)
+        hpcai.complete(run, f"s:be\nu:one\na:{first}\nu:zwö\na:", max_tokens=5, temperature=1)
     )
     assert capsys.readouterr().out == f"{first}\n{second}\n"
     generate.main(

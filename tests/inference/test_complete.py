@@ -30,7 +30,7 @@ def run(tmp_path_factory):
 
 
 def test_text_follows_a_prompt_in_pieces_that_are_whole_characters(run):
-    pieces = list(hpcai.complete(run, "am See. Z", most=12))
+    pieces = list(hpcai.complete(run, "am See. Z", max_tokens=12))
     assert "".join(pieces) == "ürich liegt"
     assert pieces[0] == "ü"
 
@@ -43,21 +43,21 @@ def test_text_ends_before_a_stop_and_at_the_context(run):
 
 def test_a_stop_may_be_one_text_and_the_answer_fills_the_context(run):
     whole = "".join(hpcai.complete(run, "Z"))
-    assert "".join(hpcai.complete(run, "Z", most=32)) == whole
+    assert "".join(hpcai.complete(run, "Z", max_tokens=32)) == whole
     assert "".join(hpcai.complete(run, "Z", stop="xyz")) == whole
     with pytest.raises(UsageError, match="do not fit the model's context of 32; 32 would"):
-        hpcai.complete(run, "Z", most=33)
+        hpcai.complete(run, "Z", max_tokens=33)
     with pytest.raises(UsageError, match="stop sequence is empty"):
         hpcai.complete(run, "Z", stop="")
 
 
 def test_ranks_write_the_same_text(run):
-    expected = "".join(hpcai.complete(run, "Z", most=20, temperature=0.9, seed=3))
+    expected = "".join(hpcai.complete(run, "Z", max_tokens=20, temperature=0.9, seed=3))
     for mesh in ("", "pp=2", "dp=2"):
         texts = hpcai.run_threads(
             2,
             lambda comm, mesh=mesh: "".join(
-                hpcai.complete(run, "Z", comm, most=20, temperature=0.9, seed=3, mesh=mesh)
+                hpcai.complete(run, "Z", comm, max_tokens=20, temperature=0.9, seed=3, mesh=mesh)
             ),
         )
         assert texts == [expected, expected]

@@ -60,7 +60,7 @@ def answers(engine, batch, order=None, at_once=None):
 
 def alone(batch):
     """The answers of a model that computes each request by itself, its prompt in one pass."""
-    engine = Engine(random_gpt.restored(), slots=1, most_rows=CONTEXT)
+    engine = Engine(random_gpt.restored(), slots=1, max_num_batched_tokens=CONTEXT)
     return answers(engine, batch)
 
 
@@ -71,15 +71,15 @@ def known():
 
 
 @pytest.mark.parametrize(
-    "slots, most_rows, at_once", [(64, 256, None), (7, 7, None), (16, 20, 1), (3, 1000, 2)]
+    "slots, max_num_batched_tokens, at_once", [(64, 256, None), (7, 7, None), (16, 20, 1), (3, 1000, 2)]
 )
 def test_an_output_has_the_same_bits_in_any_batch_order_and_chunking(
-    known, slots, most_rows, at_once
+    known, slots, max_num_batched_tokens, at_once
 ):
     batch, expected = known
     order = np.random.default_rng(slots).permutation(len(batch)).tolist()
     engine = Engine(
-        random_gpt.restored(), slots=slots, most_rows=most_rows, cache_tokens=slots * CONTEXT // 2
+        random_gpt.restored(), slots=slots, max_num_batched_tokens=max_num_batched_tokens, cache_tokens=slots * CONTEXT // 2
     )
     assert answers(engine, batch, order, at_once) == expected
 
@@ -114,9 +114,9 @@ def test_batching_changes_no_bit_on_a_mesh_either(known, mesh):
     shape = random_gpt.SHAPE._replace(width=48, heads=6, tokens=258)
 
     def program(mesh, *settings):
-        slots, most_rows, order = settings
+        slots, max_num_batched_tokens, order = settings
         return answers(
-            Engine(random_gpt.restored(mesh, shape), slots=slots, most_rows=most_rows), batch, order
+            Engine(random_gpt.restored(mesh, shape), slots=slots, max_num_batched_tokens=max_num_batched_tokens), batch, order
         )
 
     by_mesh = [
@@ -206,7 +206,7 @@ def test_cancelled_requests_free_their_pages_at_once_and_change_nothing(known, m
     expected = known[1][:30]
 
     def program(mesh):
-        engine = Engine(random_gpt.restored(mesh), slots=8, most_rows=16)
+        engine = Engine(random_gpt.restored(mesh), slots=8, max_num_batched_tokens=16)
         generated = [[] for _ in batch]
         for i, request in enumerate(batch):
             engine.submit(i, request)

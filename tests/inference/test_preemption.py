@@ -96,7 +96,7 @@ def test_a_preempted_request_has_the_outputs_of_an_undisturbed_one(
 
     def program(mesh, cache_tokens, cancelled=None):
         engine = Engine(
-            MODELS[model](mesh), slots=15, cache_tokens=cache_tokens, most_rows=15, **options
+            MODELS[model](mesh), slots=15, cache_tokens=cache_tokens, max_num_batched_tokens=15, **options
         )
         return outputs_of(engine, requests, cancelled)
 
@@ -104,7 +104,7 @@ def test_a_preempted_request_has_the_outputs_of_an_undisturbed_one(
     assert not preempted
     actual, *others = trained.on_mesh(axes, lambda mesh: program(mesh, 7 * PAGE, cancelled))
     assert any(
-        sequence.generated and bool(sequence.matcher) == bool(schema) for sequence in preempted
+        sequence.num_generated and bool(sequence.matcher) == bool(schema) for sequence in preempted
     )
     assert all(other == actual for other in others)
     for id, outputs in enumerate(actual):
@@ -137,7 +137,7 @@ def check_pages(scheduler, pages):
         scheduler.free_pages + [page for sequence in running for page in sequence.pages]
     ) == [*range(pages)]
     for sequence in running:
-        assert scheduler.tables[sequence.slot, : len(sequence.pages)].tolist() == sequence.pages
+        assert scheduler.block_tables[sequence.slot, : len(sequence.pages)].tolist() == sequence.pages
         assert sequence.capacity - 2 * PAGE < len(sequence.tokens) <= sequence.capacity
     ids = [sequence.id for sequence in (*running, *scheduler.waiting)]
     assert ids == sorted(ids)
@@ -147,7 +147,7 @@ def test_the_oldest_text_always_advances_however_many_arrive(preempted):
     for seed in range(20):
         rng = np.random.default_rng(seed)
         pages, slots, groups = rng.integers([4, 3, 1], [10, 9, 4]).tolist()
-        scheduler = Scheduler(slots, pages, 4, slots + 8, groups, guesses=seed % 2 * PAGE)
+        scheduler = Scheduler(slots, pages, 4, slots + 8, groups, max_draft_tokens=seed % 2 * PAGE)
         progress = []
         for step in range(300):
             length = int(rng.integers(1, 2 * PAGE))
@@ -164,7 +164,7 @@ def test_the_oldest_text_always_advances_however_many_arrive(preempted):
                 for slot, position in zip(batch.rows.slots, batch.rows.positions, strict=True)
             )
             oldest = next(iter(scheduler.running.values()))
-            progress.append((oldest.id, oldest.computed))
+            progress.append((oldest.id, oldest.num_computed))
             for sequence in dict.fromkeys(batch.sequences):
                 if sequence.append(0):
                     scheduler.remove(sequence.id)

@@ -122,7 +122,7 @@ def test_other_requests_and_guesses_change_no_bit(quantize, mesh):
         return [
             answers(Engine(restored, slots=1, quantize=quantize), batch),
             answers(
-                Engine(restored, slots=9, most_rows=13, quantize=quantize), batch, range(14, -1, -1)
+                Engine(restored, slots=9, max_num_batched_tokens=13, quantize=quantize), batch, range(14, -1, -1)
             ),
             answers(Engine(restored, slots=2, quantize=quantize, speculate=5), batch),
         ]
@@ -146,7 +146,7 @@ def test_right_guesses_save_steps():
 
 def test_a_guess_continues_the_longest_ending_that_occurred_before():
     def guess(tokens, most=3, temperature=0.0, max_tokens=9):
-        return Sequence(0, tokens, max_tokens, SamplingParams(temperature), ()).guess(most)
+        return Sequence(0, tokens, max_tokens, SamplingParams(temperature), ()).propose(most)
 
     assert guess([1, 2, 3, 4, 5, 6, 9, 2, 3, 7, 1, 2, 3]) == [4, 5, 6]
     assert guess([1, 2, 1, 2], 5) == [1, 2, 1, 2, 1]
@@ -183,6 +183,6 @@ def test_more_ranks_than_key_value_heads_form_a_pipeline(tmp_path, clean_environ
     )
 
     def text(comm):
-        return "".join(hpcai.complete(tmp_path / "run", "to be", comm, most=8, temperature=0))
+        return "".join(hpcai.complete(tmp_path / "run", "to be", comm, max_tokens=8, temperature=0))
 
     assert threads.run(4, text) == 4 * threads.run(1, text)

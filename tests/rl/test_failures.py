@@ -73,8 +73,8 @@ def test_evolution_stops_on_all_ranks_at_a_reward_that_is_not_finite():
 
 
 def test_more_pieces_than_samples_give_the_gradient_of_one_piece():
-    whole = train("ppo", SPACES, grains=1)
-    pieces = train("ppo", SPACES, grains=32)
+    whole = train("ppo", SPACES, micro_batches=1)
+    pieces = train("ppo", SPACES, micro_batches=32)
     np.testing.assert_allclose(pieces.flat, whole.flat, atol=3e-5)  # a tenth of one step of Adam
 
 

@@ -21,7 +21,7 @@ ALGORITHMS = {
         envs, 80 * iterations, rollout=16, batch=32, epochs=2, **more
     ),
     "overlap": lambda envs, **more: rl.ppo(
-        envs, 240, rollout=16, batch=32, epochs=2, overlap=True, grains=3, **more
+        envs, 240, rollout=16, batch=32, epochs=2, overlap=True, micro_batches=3, **more
     ),
     "evolution": lambda envs, iterations=3, **more: rl.evolution_strategies(
         envs, 60 * iterations, population=6, **more
@@ -112,10 +112,10 @@ def test_the_gradient_is_that_of_the_loss(name):
         entropy=0.1,
         max_grad_norm=0,
         action_std=1,
-        grains=3,
+        micro_batches=3,
         overlap=False,
     )
-    samples = tuple(array.astype(np.float32) for array in (x, actions, old, advantages, returns))
+    samples = policy_gradient.PpoSamples._make(array.astype(np.float32) for array in (x, actions, old, advantages, returns))
     grads = policy_gradient._Gradients(agent, environments, settings).compute(samples, np.arange(n))
     for slot in (slot for slot in agent.layout.slots if slot.name in arrays):
         for i in range(slot.stop - slot.start):

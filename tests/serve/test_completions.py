@@ -28,7 +28,7 @@ def engine_request(**fields):
 
 def test_fields_are_left_out_as_openai_documents():
     request = engine_request()
-    assert (request.prompt, request.most, request.temperature, request.top_k, request.top_p) == (
+    assert (request.prompt, request.max_tokens, request.temperature, request.top_k, request.top_p) == (
         tuple(b"abc"),
         16,
         1.0,
@@ -49,8 +49,8 @@ def test_fields_are_left_out_as_openai_documents():
         ({"top_k": -1}, "top_k", 0),
         ({"top_k": 5}, "top_k", 5),
         ({"seed": 0}, "seed", 0),
-        ({"max_tokens": 1}, "most", 1),
-        ({"max_tokens": None}, "most", 28),  # all of the context, and one that is not read again
+        ({"max_tokens": 1}, "max_tokens", 1),
+        ({"max_tokens": None}, "max_tokens", 28),  # all of the context, and one that is not read again
         ({"ignore_eos": True}, "ignore_eos", True),
         ({"stop_token_ids": [0, 9]}, "stop", ((0,), (9,))),
     ],
@@ -65,7 +65,7 @@ def test_a_field_has_its_value(fields, name, value):
 def test_each_prompt_has_its_own_texts_token_limit_and_seeds():
     tokenized = tokenize(prompt=["a", "bcdef"], n=3, max_tokens=None, seed=0, stop=["x", "y"])
     assert [
-        (bytes(request.prompt), request.most, request.seed) for request in tokenized.requests
+        (bytes(request.prompt), request.max_tokens, request.seed) for request in tokenized.requests
     ] == [
         *((b"a", 30, seed) for seed in range(3)),
         *((b"bcdef", 26, seed) for seed in range(3)),

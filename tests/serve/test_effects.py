@@ -47,7 +47,7 @@ def likelihoods(ready, text, temperature=1.0):
 
 def test_greedy_decoding_writes_the_requested_number_of_tokens(ready):
     for most in (1, 7):
-        text = "ab" + written(ready, most=most)
+        text = "ab" + written(ready, max_tokens=most)
         assert len(text) == 2 + most
         assert [*likelihoods(ready, text).argmax(1)[1:]] == [*text[2:].encode()]
     assert len(written(ready)) == CONTEXT - 2 + 1
@@ -59,7 +59,7 @@ def test_greedy_decoding_writes_the_requested_number_of_tokens(ready):
 def test_top_k_limits_the_candidates(ready, options, allowed):
     ranks = []
     for seed in range(20):
-        text = "ab" + written(ready, most=15, temperature=2.0, seed=seed, **options)
+        text = "ab" + written(ready, max_tokens=15, temperature=2.0, seed=seed, **options)
         p = likelihoods(ready, text)[1:]
         ranks += [
             int((row > row[token] * (1 + 1e-4)).sum())
@@ -73,7 +73,7 @@ def test_top_p_limits_the_candidates(ready, top_p):
     """The likelier ones together must lack something to it."""
     before = []
     for seed in range(20):
-        text = "ab" + written(ready, most=15, temperature=1.0, top_p=top_p, seed=seed)
+        text = "ab" + written(ready, max_tokens=15, temperature=1.0, top_p=top_p, seed=seed)
         p = likelihoods(ready, text)[1:]
         before += [
             row[row > row[token] * (1 + 1e-4)].sum()
@@ -85,7 +85,7 @@ def test_top_p_limits_the_candidates(ready, top_p):
 @pytest.mark.parametrize("temperature", [0.3, 1.0, 3.0])
 def test_tokens_are_drawn_by_their_probabilities_at_the_temperature(ready, temperature):
     drawn = [
-        written(ready, most=1, temperature=temperature, top_k=8, seed=seed) for seed in range(200)
+        written(ready, max_tokens=1, temperature=temperature, top_k=8, seed=seed) for seed in range(200)
     ]
     p = likelihoods(ready, "abx", temperature)[1]
     best = np.argsort(-p)[:8]
@@ -95,7 +95,7 @@ def test_tokens_are_drawn_by_their_probabilities_at_the_temperature(ready, tempe
 
 
 def test_the_seed_decides_and_a_text_ends_before_the_first_stop(ready, capsys, monkeypatch):
-    options = {"most": 20, "temperature": 1.0}
+    options = {"max_tokens": 20, "temperature": 1.0}
     texts = [written(ready, seed=seed, **options) for seed in (1, 1, 2)]
     assert texts[0] == texts[1] != texts[2]
     first = texts[0][5:7]
@@ -108,7 +108,7 @@ def test_the_seed_decides_and_a_text_ends_before_the_first_stop(ready, capsys, m
         [ready[0], "--prompt", "ab", "--most", "20", "--temperature", "1.5", "--seed", "7", *more]
     )
     expected = written(
-        ready, most=20, temperature=1.5, seed=7, top_k=4, top_p=0.9, stop=[first, later]
+        ready, max_tokens=20, temperature=1.5, seed=7, top_k=4, top_p=0.9, stop=[first, later]
     )
     assert capsys.readouterr().out == f"{expected}\n"
 
@@ -117,9 +117,9 @@ def test_the_command_writes_the_likeliest_text_unless_asked_otherwise(ready, cap
     monkeypatch.setattr(generate, "run_command", lambda program, work: work())
     for seed in "1", "2":
         generate.main([ready[0], "--prompt", "ab", "--most", "20", "--seed", seed])
-        assert capsys.readouterr().out == f"{written(ready, most=20)}\n"
+        assert capsys.readouterr().out == f"{written(ready, max_tokens=20)}\n"
 
 
 def test_a_text_that_ends_with_the_beginning_of_a_stop_is_whole(ready):
-    text = written(ready, most=6)
-    assert written(ready, most=6, stop=[f"{text[-2:]}##", f"{text[-1]}##"]) == text
+    text = written(ready, max_tokens=6)
+    assert written(ready, max_tokens=6, stop=[f"{text[-2:]}##", f"{text[-1]}##"]) == text

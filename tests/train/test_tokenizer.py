@@ -57,7 +57,7 @@ def test_a_run_on_tokens_is_scored_by_bytes_and_resumes(words, tmp_path, capsys)
     assert "tokens/s" in capsys.readouterr().out
     summary = hpcai.predictions(run, text, rows="test").summary
     assert summary["bits_per_byte"] == pytest.approx(first.summary["bits_per_byte"], rel=1e-6)
-    completion = "".join(hpcai.complete(run, "to be", most=4))
+    completion = "".join(hpcai.complete(run, "to be", max_tokens=4))
     assert len(load_tokenizer(run, 280).encode(completion)) <= 4
     more = hpcai.fit(data=text, run_dir=run, resume="auto", **SMALL | {"steps": 20})
     assert more.summary["steps"] == 20
