@@ -41,6 +41,7 @@ autodoc_typehints_format = "short"
 autodoc_class_signature = "mixed"
 autodoc_preserve_defaults = True
 python_maximum_signature_line_length = 100
+toc_object_entries_show_parents = "hide"
 
 smartquotes = False
 
