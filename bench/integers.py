@@ -131,8 +131,8 @@ def products(
     real8 = quantised.dequantise(levels8, scale)
     real4 = quantised.dequantise(levels4, groups, GROUP)
     scales = scale.reshape(-1)
-    ours8 = quantised.multiplying(levels8, scales, INPUTS)
-    ours4 = quantised.multiplying_int4(levels4, groups, GROUP)
+    ours8 = quantised.int8_matmul(levels8, scales, INPUTS)
+    ours4 = quantised.int4_matmul(levels4, groups, GROUP)
     sparse90 = sparse_multiply(pruned)
     return {
         "f32": (lambda x: ops.matmul_into(np.empty((len(x), n), np.float32), x, whole), whole),

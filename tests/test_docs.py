@@ -55,7 +55,7 @@ INNER = {
     "nn.losses.with_sample_weights",
     *(f"nn.grouped.{name}" for name in ("attention", "capped", "gate", "head_norm", "scaled")),
     "nn.layers.product",
-    "nn.layers.product_gelu",
+    "nn.layers.matmul_gelu",
     "nn.models.default_loss",
     "nn.teacher.taught",
     "compress.codec.opened",

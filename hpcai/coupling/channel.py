@@ -1,6 +1,4 @@
-"""The channel: the solver groups of a learner rank, their steps, and the replacement of groups that
-fail.
-"""
+"""The learner's side: its solver groups, their steps, and the replacement of groups that fail."""
 
 from __future__ import annotations
 
@@ -31,7 +29,7 @@ from hpcai.coupling.protocol import TAG, VERSION
 from hpcai.errors import LaunchError, RankFailed, RanksLost, StallError, UsageError
 
 MAX_STARTS = 5
-"""A group is given up if so many of its replacements in a row fail before their first command."""
+"""A group is given up if this many replacements in a row fail before their first command."""
 
 MAX_RANKS = 1 << 20
 
@@ -39,9 +37,12 @@ MAX_RANKS = 1 << 20
 class GroupReport(NamedTuple):
     """A group's answer to a reset or a step.
 
-    observations: the whole arrays by name, read-only and valid until the group's next command.
-    reward: the sum over the group's ranks. terminated, truncated: as in gymnasium. dropped: empty,
-    or why the episode is dropped; then truncated is true, and there are no observations.
+    Attributes:
+        observations: the full arrays by name, read-only and valid until the group's next command.
+        reward: the sum over the group's ranks.
+        terminated, truncated: as in gymnasium.
+        dropped: empty, or why the episode is dropped. Then `truncated` is true, and there are no
+            observations.
     """
 
     group: int
@@ -55,7 +56,7 @@ class GroupReport(NamedTuple):
 class Channel:
     """The learner's connection with groups of solver ranks.
 
-    Making it is collective over the learner's ranks and the solvers.
+    Construction is collective over the learner's ranks and the solvers.
 
     Each learner rank has its own groups, `groups` of `count`. Commands return at once, so the
     groups compute while the learner does. `observations` and `actions` describe the solver's arrays
@@ -99,7 +100,7 @@ class Channel:
         self.dropped = 0
         self._links: dict[int, Link | None] = {}
         self._spares: list[Link] = []
-        # None, or once the group has answered: "" or its failure
+        # The groups with a command under way: None while computing, then "" or the failure.
         self._running: dict[int, str | None] = {}
         self._episodes = dict[int, int]()
         self._in_episode = set[int]()
@@ -125,9 +126,11 @@ class Channel:
             learners = comm.allgather_object(self.MPI.COMM_WORLD.rank)
             ranks = comm.on_all(lambda: self._plan(learners, solvers, spares, command, count))
             comm.require_same(group_size=group_size, solvers=ranks, spares=spares, count=self.count)
-            own = comm.on_all(lambda: self._connect(ranks, spares))
-            first = comm.broadcast_object(own)
-            if differing := votes.first(comm, None if own == first else (comm.rank, own)):
+            local_arrays = comm.on_all(lambda: self._connect(ranks, spares))
+            first = comm.broadcast_object(local_arrays)
+            mismatch = None if local_arrays == first else (comm.rank, local_arrays)
+            differing = votes.first(comm, mismatch)
+            if differing:
                 rank, theirs = differing
                 layout.require_equal(
                     first, theirs, "the groups of learner rank 0", f"those of rank {rank}"
@@ -167,14 +170,15 @@ class Channel:
         Raises: UsageError.
         """
         self._require_idle(group)
-        if (link := self._links[group]) is None or group not in self._in_episode:
+        link = self._links[group]
+        if link is None or group not in self._in_episode:
             raise UsageError(
                 f"expected a reset of solver group {group} before a step, since it is in no episode"
             )
         if not isinstance(actions, Mapping) or actions.keys() != self.actions.keys():
-            given = list(actions) if isinstance(actions, Mapping) else type(actions).__name__
+            got = list(actions) if isinstance(actions, Mapping) else type(actions).__name__
             raise UsageError(
-                f"expected a dict with the actions {list(self.actions)}, got {short_repr(given)}"
+                f"expected a dict with the actions {list(self.actions)}, got {short_repr(got)}"
             )
         for name, action in actions.items():
             values = np.asarray(action)
@@ -204,11 +208,10 @@ class Channel:
             --with-ft ulfm.
         """
         if not self._running or (group is not None and group not in self._running):
-            raise UsageError(
-                "expected reset or send before receive, got no command for "
-                f"{'any group' if group is None else group}"
-            )
-        group = self.ready(wait=True)[0] if group is None else group
+            which = "any group" if group is None else group
+            raise UsageError(f"expected reset or send before receive, got no command for {which}")
+        if group is None:
+            group = self.ready(wait=True)[0]
         protocol.wait_until(lambda: self._has_answered(group))
         failure = self._running.pop(group)
         link = self._links[group]
@@ -234,10 +237,10 @@ class Channel:
             self._in_episode.remove(group)
         return GroupReport(
             group,
-            dict(link.observed),
-            reward,
-            status == protocol.TERMINATED,
-            status == protocol.TRUNCATED,
+            observations=dict(link.observed),
+            reward=reward,
+            terminated=status == protocol.TERMINATED,
+            truncated=status == protocol.TRUNCATED,
         )
 
     def close(self) -> None:
@@ -277,8 +280,11 @@ class Channel:
 
     def _has_answered(self, group: int) -> bool:
         if self._running[group] is None:
+            link = self._links[group]
+            assert link is not None
             try:
-                self._running[group] = "" if self._links[group].done() else None  # type: ignore[union-attr]
+                if link.done():
+                    self._running[group] = ""
             except GroupFailed as failure:
                 self._running[group] = str(failure)
         return self._running[group] is not None
@@ -288,7 +294,7 @@ class Channel:
         self._in_episode.remove(group)
         self.dropped += 1
         _warn(message)
-        return GroupReport(group, {}, 0.0, False, True, message)
+        return GroupReport(group, {}, reward=0.0, terminated=False, truncated=True, dropped=message)
 
     # Groups that start and fail.
 
@@ -300,13 +306,13 @@ class Channel:
         Raises: UsageError.
         """
         others = set(range(self.MPI.COMM_WORLD.size)) - set(learners)
-        ranks: list[Any] = (
-            sorted(others)
-            if solvers is None
-            else list(solvers)
-            if isinstance(solvers, Iterable)
-            else [None]
-        )
+        ranks: list[Any]
+        if solvers is None:
+            ranks = sorted(others)
+        elif isinstance(solvers, Iterable):
+            ranks = list(solvers)
+        else:
+            ranks = [None]  # refused below
         self._uninvited = sorted(others.intersection(ranks) or others)
         require(
             group_size=(self.group_size, integer(1, MAX_RANKS)),
@@ -330,9 +336,10 @@ class Channel:
                 f"{counted(len(ranks), 'solver rank')}"
             )
         require(count=(1 if count is None else count, integer(1, MAX_RANKS)))
-        self.count = (
-            len(ranks) // self.group_size - spares * self.comm.size if ranks else count or 0
-        )
+        if ranks:
+            self.count = len(ranks) // self.group_size - spares * self.comm.size
+        else:
+            self.count = count or 0
         if count not in (None, self.count):
             raise UsageError(
                 f"count: expected the job's {counted(max(0, self.count), 'group')}, got {count}; "
@@ -357,9 +364,9 @@ class Channel:
         self._uninvited = []
         if ranks:
             self._invite(members)
-        links = [
-            self._join(group, members[group]) if ranks else self._spawn(group) for group in numbers
-        ]
+            links = [self._join(group, members[group]) for group in numbers]
+        else:
+            links = [self._spawn(group) for group in numbers]
         for link in links:
             try:
                 link.greet(self.limit)
@@ -368,10 +375,8 @@ class Channel:
                     f"{link.name} failed before its first exchange: {failure}"
                 ) from None
             layout.require_equal(links[0].arrays, link.arrays, links[0].name, link.name)
-        self._links, self._spares = (
-            dict(zip(self.groups, links, strict=False)),
-            links[len(self.groups) :],
-        )
+        self._links = dict(zip(self.groups, links, strict=False))
+        self._spares = links[len(self.groups) :]
         return links[0].arrays
 
     def _invite(self, members: dict[int, list[int]]) -> None:
@@ -400,16 +405,17 @@ class Channel:
         except self.MPI.Exception:
             raise RankFailed("a solver rank died before it connected") from None
         if not accepted:
-            # MPI still owns the requests' buffers
-            self._uninvited, self._unanswered = list(requests), requests
+            self._uninvited = list(requests)
+            self._unanswered = requests  # MPI still owns the requests' buffers
             raise StallError(
                 f"the ranks {name_list(absent())} of the job did not call hpcai_connect within "
-                f"{self.timeout_s:g} s; if they are no solver ranks, give solvers="
+                f"{self.timeout_s:g} s; if they are not solver ranks, give solvers="
             )
-        for version in {int(version[0]) for version in versions.values()} - {VERSION}:
+        other_versions = {int(version[0]) for version in versions.values()} - {VERSION}
+        if other_versions:
             raise UsageError(
-                f"expected a solver with protocol {VERSION}, got {version}; compile it with this "
-                "version's hpcai.h"
+                f"expected a solver with protocol {VERSION}, got {other_versions.pop()}; compile "
+                "it with this version's hpcai.h"
             )
 
     def _join(self, group: int, ranks: list[int]) -> Link:
@@ -417,8 +423,8 @@ class Channel:
         with deadlines.collective_deadline(
             f"the connection with solver group {group}", 1, self.timeout_s
         ):
-            together = world.Create_group(world.Get_group().Incl([world.rank, *ranks]), TAG + 1)
-        return self._new_link(together, group, spawned=False)
+            comm = world.Create_group(world.Get_group().Incl([world.rank, *ranks]), TAG + 1)
+        return self._new_link(comm, group, spawned=False)
 
     def _new_link(self, comm: Any, group: int, spawned: bool) -> Link:
         self._connected = [link for link in self._connected if not link.ended]
@@ -427,17 +433,17 @@ class Channel:
 
     def _spawn(self, group: int) -> Link:
         """Start a group by `command`. Raises: LaunchError."""
-        (program, *arguments), info = self._command, self.MPI.Info.Create({"wdir": os.getcwd()})
+        program, *arguments = self._command
+        info = self.MPI.Info.Create({"wdir": os.getcwd()})
         try:
             with deadlines.collective_deadline(
                 f"the start of solver group {group}", RanksLost.exit_code, self.timeout_s
             ):
                 intercomm = self.MPI.COMM_SELF.Spawn(program, arguments, self.group_size, info)
             link = self._new_link(intercomm, group, spawned=True)
+            invitation = np.array([VERSION, group, ulfm.enabled()], np.int64).view(np.uint8)
             for rank in range(self.group_size):
-                intercomm.Send(
-                    np.array([VERSION, group, ulfm.enabled()], np.int64).view(np.uint8), rank, TAG
-                )
+                intercomm.Send(invitation, rank, TAG)
         except self.MPI.Exception as error:
             reason = error.Get_error_string().splitlines()[0]
             raise LaunchError(
@@ -450,29 +456,38 @@ class Channel:
 
     def _replace(self, group: int) -> Link:
         """Return a spare or a new group in place of a failed one. Raises: RanksLost."""
-        reason = (
-            "there is no spare group left, and no command to start one; give spares= or command="
-        )
-        link = self._spares.pop(0) if self._spares else None
-        for _ in range(MAX_STARTS if self._command and link is None else 0):
+        if self._spares:
+            link = self._spares.pop(0)
+        elif self._command:
+            link = self._respawn(group)
+        else:
+            raise RanksLost(
+                f"solver group {group} has failed, and there is no spare group left, and no "
+                "command to start one; give spares= or command="
+            )
+        link.name = f"solver group {group}"
+        self._links[group] = link
+        return link
+
+    def _respawn(self, group: int) -> Link:
+        """Start a new group by `command`, in up to MAX_STARTS attempts. Raises: RanksLost."""
+        for _ in range(MAX_STARTS):
+            link = None
             try:
                 link = self._spawn(group)
                 link.greet(self.limit)
                 layout.require_equal(
                     self._arrays, link.arrays, "the first groups", f"the new {link.name}"
                 )
-                break
+                return link
             except (GroupFailed, LaunchError, UsageError) as failure:
+                reason = str(failure)
                 if link is not None:
-                    self._give_up(link, str(failure))
-                link, reason = (
-                    None,
-                    f"{MAX_STARTS} new groups failed too, the last because {failure}",
-                )
-        if link is None:
-            raise RanksLost(f"solver group {group} has failed, and {reason}")
-        self._links[group], link.name = link, f"solver group {group}"
-        return link
+                    self._give_up(link, reason)
+        raise RanksLost(
+            f"solver group {group} has failed, and {MAX_STARTS} new groups failed too, the last "
+            f"because {reason}"
+        )
 
     def _give_up(self, link: Link, failure: str) -> None:
         """End a failed group. Raises: RankFailed if the job cannot continue without it."""
@@ -484,26 +499,24 @@ class Channel:
             )
         link.abandon()
 
-    # The end.
+    # Shutdown.
 
     @contextlib.contextmanager
     def _ending_job_on_error(self) -> Iterator[None]:
-        """After an error in the body, have the program's end take the solver ranks along, which
-        would wait for ever.
-        """
+        """If the body raises, end the solver ranks at exit: they would wait forever."""
         try:
             yield
         except BaseException as error:
-            self._abort_code = (
-                getattr(error, "exit_code", 1) if self._uninvited or self._connected else 0
-            )
+            has_solvers = self._uninvited or self._connected
+            self._abort_code = getattr(error, "exit_code", 1) if has_solvers else 0
             self._closed = True
             raise
 
     def _at_uncaught_error(self, *error: Any) -> None:
-        """If the job survives failures, an abort ends only the learner.
+        """End the solver ranks before an uncaught error ends the learner.
 
-        End the solver ranks first, so that the learner's exit code becomes the job's.
+        If the job survives failures, an abort ends only the learner. With the solver ranks gone
+        first, the learner's exit code becomes the job's.
         """
         if os.getpid() == self._pid and not self.MPI.Is_finalized():
             self._dismiss()
@@ -513,9 +526,11 @@ class Channel:
         for link in self._connected:
             if not link.ended:
                 link.abandon()
-        for rank in self._uninvited if getattr(self.comm, "rank", 0) == 0 else ():
-            with contextlib.suppress(self.MPI.Exception):
-                self.MPI.COMM_WORLD.Send(np.zeros(3, np.int64).view(np.uint8), rank, TAG)
+        if getattr(self.comm, "rank", 0) == 0:
+            for rank in self._uninvited:
+                # An invitation with version 0 tells a solver rank to quit.
+                with contextlib.suppress(self.MPI.Exception):
+                    self.MPI.COMM_WORLD.Send(np.zeros(3, np.int64).view(np.uint8), rank, TAG)
         self._closed = True
         self._uninvited = []
 
@@ -542,16 +557,14 @@ def _checked_command(command: Any) -> list[str]:
     """
     if command is None:
         return []
-    if (
-        not isinstance(command, (list, tuple))
-        or not command
-        or not all(isinstance(w, (str, os.PathLike)) for w in command)
-    ):
+    is_list = isinstance(command, (list, tuple))
+    if not (is_list and command and all(isinstance(word, (str, os.PathLike)) for word in command)):
         raise UsageError(
             f"command: expected a list such as ['./solver', 'case.toml'], got {short_repr(command)}"
         )
     program, *arguments = map(os.fspath, command)
-    if (path := shutil.which(program)) is None:
+    path = shutil.which(program)
+    if path is None:
         raise UsageError(f"command: expected an executable program, got {short_repr(program)}")
     return [os.path.abspath(path), *arguments]
 

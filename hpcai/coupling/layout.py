@@ -1,15 +1,15 @@
-"""The arrays of a solver group, from the blocks that its ranks declare: checks, and the arrays'
-positions in the shared file.
-"""
+"""The arrays of a solver group, from the blocks that its ranks declare, and their file layout."""
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Sequence
 from math import prod
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.core.integers import round_up
 from hpcai.core.text import counted, name_list
 from hpcai.coupling import protocol
 from hpcai.errors import UsageError
@@ -22,7 +22,9 @@ Box = tuple[slice, ...]
 class SolverArray(NamedTuple):
     """A whole array of a group.
 
-    shape: as the learner sees it. fortran: whether the first dim is contiguous.
+    Attributes:
+        shape: as the learner sees it.
+        fortran: whether the first dim is contiguous.
     """
 
     name: str
@@ -33,9 +35,8 @@ class SolverArray(NamedTuple):
 
     def __str__(self) -> str:
         role = "action" if self.role == protocol.ACTION else "observation"
-        return (
-            f"{role} {self.name!r} of {self.dtype} {self.shape}{' in Fortran order' * self.fortran}"
-        )
+        order = " in Fortran order" if self.fortran else ""
+        return f"{role} {self.name!r} of {self.dtype} {self.shape}{order}"
 
 
 class GroupLayout(NamedTuple):
@@ -61,9 +62,9 @@ def of_hellos(hellos: Sequence[Any], group: str) -> GroupLayout:
     """
     blocks = [hello["blocks"][: hello["arrays"]] for hello in hellos]
     arrays = [_array(block) for block in blocks[0]]
-    for rank, theirs in enumerate(blocks):
+    for rank, of_rank in enumerate(blocks):
         require_equal(
-            arrays, [_array(block) for block in theirs], f"rank 0 of {group}", f"its rank {rank}"
+            arrays, [_array(block) for block in of_rank], f"rank 0 of {group}", f"its rank {rank}"
         )
     if not any(array.role == protocol.OBSERVATION for array in arrays):
         raise UsageError(
@@ -74,16 +75,16 @@ def of_hellos(hellos: Sequence[Any], group: str) -> GroupLayout:
     end = ALIGN
     for array in arrays:
         offsets.append(end)
-        end += -(-prod(array.shape) * array.dtype.itemsize // ALIGN) * ALIGN
+        end += round_up(prod(array.shape) * array.dtype.itemsize, ALIGN)
     if end > protocol.MAX_BYTES:
         raise UsageError(
             f"expected at most {protocol.MAX_BYTES:,} bytes of arrays from {group}, got {end:,}; "
             "observe less"
         )
-    boxes = [[_box(block) for block in theirs] for theirs in blocks]
+    boxes = [[_box(block) for block in of_rank] for of_rank in blocks]
     for index, array in enumerate(arrays):
         if array.role == protocol.OBSERVATION:
-            senders = _senders([theirs[index] for theirs in boxes], array, group)
+            senders = _senders([of_rank[index] for of_rank in boxes], array, group)
             for rank in set(range(len(boxes))) - set(senders):
                 boxes[rank][index] = None
     return GroupLayout(arrays, offsets, end, boxes)
@@ -92,12 +93,11 @@ def of_hellos(hellos: Sequence[Any], group: str) -> GroupLayout:
 def require_equal(
     expected: Sequence[SolverArray], arrays: Sequence[SolverArray], first: str, second: str
 ) -> None:
-    """Raise UsageError unless two ranks or groups, named `first` and `second`, have the same arrays
-    in the same order.
+    """Raise UsageError unless two ranks or groups have the same arrays in the same order.
+
+    first, second: their names in the message.
     """
-    for one, other in zip(
-        [*expected, "no further array"], [*arrays, "no further array"], strict=False
-    ):
+    for one, other in itertools.zip_longest(expected, arrays, fillvalue="no further array"):
         if one != other:
             raise UsageError(
                 f"expected the same arrays in the same order, got {one} from {first} and {other} "
@@ -110,18 +110,17 @@ def _array(block: Any) -> SolverArray:
     fortran = bool(block["fortran"]) and block["ndim"] > 1
     name = block["name"].decode(errors="replace")
     dtype = protocol.DTYPES[block["dtype"]]
-    return SolverArray(
-        name, shape[::-1] if fortran else shape, dtype, int(block["role"]), bool(fortran)
-    )
+    if fortran:
+        shape = shape[::-1]
+    return SolverArray(name, shape, dtype, int(block["role"]), bool(fortran))
 
 
 def _box(block: Any) -> Box | None:
-    starts, counts = (block[field][: block["ndim"]].tolist() for field in ("start", "count"))
-    return (
-        tuple(slice(start, start + count) for start, count in zip(starts, counts, strict=True))
-        if all(counts)
-        else None
-    )
+    starts = block["start"][: block["ndim"]].tolist()
+    counts = block["count"][: block["ndim"]].tolist()
+    if not all(counts):
+        return None
+    return tuple(slice(start, start + count) for start, count in zip(starts, counts, strict=True))
 
 
 def _senders(boxes: list[Box | None], array: SolverArray, group: str) -> list[int]:
@@ -135,20 +134,22 @@ def _senders(boxes: list[Box | None], array: SolverArray, group: str) -> list[in
             first_ranks.setdefault(tuple((cut.start, cut.stop) for cut in box), rank)
     ranks = list(first_ranks.values())
     bounds = np.array(list(first_ranks), np.int64).reshape(len(ranks), len(array.shape), 2)
+    starts = bounds[..., 0]
+    stops = bounds[..., 1]
     for i, rank in enumerate(ranks):
-        overlaps = np.flatnonzero(
-            ((bounds[:i, :, 0] < bounds[i, :, 1]) & (bounds[i, :, 0] < bounds[:i, :, 1])).all(1)
-        )
+        overlaps_in_dim = (starts[:i] < stops[i]) & (starts[i] < stops[:i])
+        overlaps = np.flatnonzero(overlaps_in_dim.all(1))
         if len(overlaps):
             raise UsageError(
                 f"expected blocks of the {array} that are equal or apart, got an overlap of the "
                 f"ranks {ranks[overlaps[0]]} and {rank} of {group}; leave the halo out of start "
                 "and count"
             )
-    if (covered := int((bounds[..., 1] - bounds[..., 0]).prod(1).sum())) != prod(array.shape):
+    covered = int((stops - starts).prod(1).sum())
+    if covered != prod(array.shape):
+        senders = name_list([str(rank) for rank in ranks]) or "none"
         raise UsageError(
             f"expected blocks that cover the {array}, got {counted(covered, 'element')} from "
-            f"{group}, from its ranks {name_list([str(rank) for rank in ranks]) or 'none'}; check "
-            "start and count"
+            f"{group}, from its ranks {senders}; check start and count"
         )
     return ranks

@@ -24,8 +24,9 @@ COMMAND = struct.Struct("qq")
 REPORT = struct.Struct("qd")
 
 LAST_POLLS = 100
-"""After the timeout, so many polls must find nothing: an answer may have waited while the learner
-was busy.
+"""After the timeout, this many polls must find nothing.
+
+An answer may have been waiting while the learner was busy.
 """
 
 _unfinished: list[Any] = []
@@ -43,13 +44,16 @@ class GroupFailed(Exception):
 
 
 class Link:
-    """A communicator with a solver group, the group's arrays, and the messages of its step under
-    way.
+    """A communicator with a solver group, the group's arrays, and its pending messages.
 
-    Methods that communicate raise GroupFailed. name: the group's in messages. spawned: whether
-    MPI_Comm_spawn started the group.
-    views: the whole arrays by name. observed: read-only views of the observations. command: the
-    last one.
+    Methods that communicate raise GroupFailed.
+
+    Attributes:
+        name: the group's name in messages.
+        spawned: whether MPI_Comm_spawn started the group.
+        views: the full arrays by name.
+        observed: read-only views of the observations.
+        command: the last command.
     """
 
     def __init__(self, comm: Any, name: str, timeout_s: float, spawned: bool):
@@ -84,59 +88,64 @@ class Link:
         self._exchange([], list(hellos.view(np.uint8).reshape(self.size, -1)))
         self.wait()
         group = layout.of_hellos(list(hellos), self.name)
-        attach = np.zeros(self.size, protocol.ATTACH_MESSAGE)
-        mapped = np.zeros((self.size, 2), np.int64)
-        with _shared_file(group.nbytes) as (descriptor, memory):
-            token = memory[:8].view(np.int64)[0] = secrets.randbits(63)
-            inode = os.fstat(descriptor).st_ino if descriptor >= 0 else 0
-            attach[:] = (
-                protocol.ATTACH,
-                os.getpid(),
-                descriptor,
-                inode,
-                group.nbytes,
-                token,
-                limit,
-                0,
-            )
-            for offsets, boxes in zip(attach["offsets"], group.boxes, strict=True):
-                offsets[: len(boxes)] = [
-                    -1 if box is None else at for box, at in zip(boxes, group.offsets, strict=True)
-                ]
-            self._exchange(
-                list(attach.view(np.uint8).reshape(self.size, -1)), list(mapped.view(np.uint8))
-            )
-            self.wait()
+        memory, has_mapped = self._share_memory(group, limit)
         self.arrays = group.arrays
-        wholes = []
-        for array, offset in zip(group.arrays, group.offsets, strict=True):
-            wholes.append(
-                np.ndarray(array.shape[:: -1 if array.fortran else 1], array.dtype, memory, offset)
-            )
-            self.views[array.name] = wholes[-1].T if array.fortran else wholes[-1]
-            if array.role == protocol.OBSERVATION:
-                self.observed[array.name] = self.views[array.name].view()
-                self.observed[array.name].flags.writeable = False
+        full_arrays = self._make_views(group, memory)
         for rank, boxes in enumerate(group.boxes):
-            shares = bool(mapped[rank, 1])
-            blocks = [
-                (a.role, whole[box])
-                for a, whole, box in zip(self.arrays, wholes, boxes, strict=True)
-                if box and not shares
-            ]
-            self._commands.append(
-                _message([block for role, block in blocks if role == protocol.ACTION], self._packed)
-            )
-            self._reports.append(
-                _message(
-                    [block for role, block in blocks if role == protocol.OBSERVATION],
-                    self._unpacked,
-                )
-            )
-            if shares and ulfm.enabled():
+            # Only the blocks of ranks without the shared file travel in messages.
+            blocks: dict[int, list[Array]] = {protocol.ACTION: [], protocol.OBSERVATION: []}
+            if not has_mapped[rank]:
+                for array, full, box in zip(self.arrays, full_arrays, boxes, strict=True):
+                    if box and array.role in blocks:
+                        blocks[array.role].append(full[box])
+            self._commands.append(_message(blocks[protocol.ACTION], self._packed))
+            self._reports.append(_message(blocks[protocol.OBSERVATION], self._unpacked))
+            if has_mapped[rank] and ulfm.enabled():
                 # the rank has opened this process's file, so both see the same process IDs
                 with contextlib.suppress(OSError):
                     self._processes.append(os.pidfd_open(int(hellos["pid"][rank])))
+
+    def _share_memory(self, group: layout.GroupLayout, limit: float) -> tuple[Array, Array]:
+        """Create the file of the group's arrays, and offer it to all ranks by ATTACH messages.
+
+        Returns: the file's bytes, and for each rank whether it has mapped them.
+        """
+        attach = np.zeros(self.size, protocol.ATTACH_MESSAGE)
+        replies = np.zeros((self.size, 2), np.int64)  # status, and whether the file is mapped
+        with _shared_file(group.nbytes) as (descriptor, memory):
+            token = secrets.randbits(63)
+            memory[:8].view(np.int64)[0] = token
+            attach["command"] = protocol.ATTACH
+            attach["pid"] = os.getpid()
+            attach["descriptor"] = descriptor
+            attach["inode"] = os.fstat(descriptor).st_ino if descriptor >= 0 else 0
+            attach["bytes"] = group.nbytes
+            attach["token"] = token
+            attach["limit"] = limit
+            for offsets, boxes in zip(attach["offsets"], group.boxes, strict=True):
+                offsets[: len(boxes)] = [
+                    -1 if box is None else offset
+                    for box, offset in zip(boxes, group.offsets, strict=True)
+                ]
+            self._exchange(
+                list(attach.view(np.uint8).reshape(self.size, -1)), list(replies.view(np.uint8))
+            )
+            self.wait()
+        return memory, replies[:, 1] != 0
+
+    def _make_views(self, group: layout.GroupLayout, memory: Array) -> list[Array]:
+        """Fill `views` and `observed`, and return the arrays in C order."""
+        full_arrays = []
+        for array, offset in zip(group.arrays, group.offsets, strict=True):
+            c_shape = array.shape[::-1] if array.fortran else array.shape
+            full: Array = np.ndarray(c_shape, array.dtype, memory, offset)
+            full_arrays.append(full)
+            self.views[array.name] = full.T if array.fortran else full
+            if array.role == protocol.OBSERVATION:
+                read_only = self.views[array.name].view()
+                read_only.flags.writeable = False
+                self.observed[array.name] = read_only
+        return full_arrays
 
     def start(self, command: int, seed: int = 0) -> None:
         """Send a command with the actions in `views`, and start to receive the reports."""
@@ -152,11 +161,11 @@ class Link:
         rank = 0
         try:
             for rank, message in enumerate(sent):
-                self._pending.append((rank, self.comm.Isend(message, self._peers[rank], TAG), None))
+                request = self.comm.Isend(message, self._peers[rank], TAG)
+                self._pending.append((rank, request, None))
             for rank, message in enumerate(received):
-                self._pending.append(
-                    (rank, self.comm.Irecv(message, self._peers[rank], TAG), message)
-                )
+                request = self.comm.Irecv(message, self._peers[rank], TAG)
+                self._pending.append((rank, request, message))
         except self.MPI.Exception as error:
             raise self._failed(rank, error) from None
 
@@ -175,7 +184,8 @@ class Link:
                 raise self._failed(rank, error) from None
         if waiting and overdue and len(waiting) == len(self._pending):
             if self._polls_overdue > LAST_POLLS:
-                silent = name_list([str(rank) for rank in sorted({entry[0] for entry in waiting})])
+                silent_ranks = sorted({rank for rank, _, _ in waiting})
+                silent = name_list([str(rank) for rank in silent_ranks])
                 raise GroupFailed(
                     f"no answer came within {self.timeout_s:g} s (timeout_s) from its ranks "
                     f"{silent}"
@@ -194,8 +204,9 @@ class Link:
         return GroupFailed(f"its rank {rank} died") if ulfm.is_failure(self.MPI, error) else error
 
     def result(self) -> tuple[int, float]:
-        """After `done`, complete the observations in `views`; return the group's status and the sum
-        of its ranks' rewards.
+        """After `done`, complete the observations in `views`.
+
+        Returns: the group's status, and the sum of its ranks' rewards.
         """
         for in_message, in_array in self._unpacked:
             in_array[...] = in_message
@@ -204,7 +215,7 @@ class Link:
         for message in self._reports:
             rank_status, rank_reward = REPORT.unpack_from(message.data)
             status = max(status, rank_status)
-            reward = reward + rank_reward
+            reward += rank_reward
         return status, reward
 
     def stop(self) -> None:
@@ -212,28 +223,28 @@ class Link:
         self.wait()
         self._forget_processes()  # the ranks may still write their results
         answers = list(np.zeros((self.size, HEADER_BYTES), np.uint8))
-        self._exchange([np.array([protocol.STOP, 0], np.int64).view(np.uint8)] * self.size, answers)
+        stop = np.array([protocol.STOP, 0], np.int64).view(np.uint8)
+        self._exchange([stop] * self.size, answers)
         self.wait()
         self.ended = True
-        if not ulfm.enabled():
-            self.comm.Disconnect() if self.spawned else self.comm.Free()
+        if ulfm.enabled():
+            return
+        if self.spawned:
+            self.comm.Disconnect()
+        else:
+            self.comm.Free()
 
     def abandon(self) -> None:
-        """End the remaining ranks of a failed group: kill those on this node, and tell the others
-        to quit.
-        """
+        """End a failed group's other ranks: kill those on this node, and tell the rest to quit."""
         self.ended = True
         for process in self._processes:
             with contextlib.suppress(OSError):
                 signal.pidfd_send_signal(process, signal.SIGKILL)
         self._forget_processes()
+        quit_command = np.array([protocol.QUIT, 0], np.int64).view(np.uint8)
         for rank in self._peers:
             with contextlib.suppress(self.MPI.Exception):
-                _unfinished.append(
-                    self.comm.Isend(
-                        np.array([protocol.QUIT, 0], np.int64).view(np.uint8), rank, TAG
-                    )
-                )
+                _unfinished.append(self.comm.Isend(quit_command, rank, TAG))
         for _, request, message in self._pending:
             with contextlib.suppress(self.MPI.Exception):
                 if request and message is not None:
@@ -248,21 +259,20 @@ class Link:
 
 
 def _message(blocks: list[Array], parts: Parts) -> Array:
-    """Return the bytes of a header followed by these blocks, and append each block's place in them
-    to `parts`.
-    """
+    """Return a buffer for a header and these blocks; append each block's place in it to `parts`."""
     message = np.zeros(HEADER_BYTES + sum(block.nbytes for block in blocks), np.uint8)
-    at = HEADER_BYTES
+    offset = HEADER_BYTES
     for block in blocks:
-        parts.append((np.ndarray(block.shape, block.dtype, message, at), block))
-        at += block.nbytes
+        parts.append((np.ndarray(block.shape, block.dtype, message, offset), block))
+        offset += block.nbytes
     return message
 
 
 @contextlib.contextmanager
 def _shared_file(nbytes: int) -> Iterator[tuple[int, Array]]:
-    """Yield the descriptor and the bytes of a file in memory, which has no name; -1 and private
-    bytes if it cannot be shared.
+    """Yield the descriptor and the bytes of an anonymous file in memory.
+
+    If memory cannot be shared, yield -1 and private bytes.
     """
     if os.environ.get("HPCAI_NODE") == "0" or not hasattr(os, "memfd_create"):
         yield -1, np.zeros(nbytes, np.uint8)

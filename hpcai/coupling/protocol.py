@@ -68,20 +68,20 @@ are not `within` the limit.
 """
 
 HEADER_BYTES = 16
-"""A command starts with its code and a seed, as two i64; a report with the status as i64 and the
-reward as f64.
-"""
+"""A command starts with its code and a seed (two i64); a report with status (i64), reward (f64)."""
 
-SPIN_S, MAX_SLEEP_S = 0.005, 0.002
-"""A wait yields the core for SPIN_S.
+SPIN_S = 0.005
+"""A wait polls and yields the core for this long, before it begins to sleep."""
 
-It then sleeps for a 64th of the time so far, so it is late by that fraction at most.
-"""
+MAX_SLEEP_S = 0.002
+"""A wait sleeps for a 64th of its time so far, and so is late by at most that; up to this limit."""
 
 
 def within(array: Array, limit: float) -> bool:
     """Return whether no float of the array is NaN or larger in magnitude than the limit."""
-    return array.dtype.kind != "f" or (-limit <= float(array.min()) and float(array.max()) <= limit)
+    if array.dtype.kind != "f":
+        return True
+    return -limit <= float(array.min()) and float(array.max()) <= limit
 
 
 def wait_until(done: Callable[[], object], limit_s: float = float("inf")) -> bool:

@@ -36,19 +36,21 @@ from hpcai.coupling.protocol import (
 from hpcai.errors import StallError, UsageError
 
 END_S = 10
+"""The seconds that MPI_Finalize may take in a job that survives failures."""
 
 WATCHED_STEPS = 100
-"""In so many first steps a solver looks for declared arrays that its program no longer has."""
+"""For this many steps a solver checks whether its program has dropped a declared array."""
 
 
 class Solver:
     """A solver rank's connection with the learner.
 
-    Making it is collective over the solver's ranks and the learner's.
+    Construction is collective over the solver's ranks and the learner's.
 
-    comm: the mpi4py communicator of this rank's group, to use instead of MPI.COMM_WORLD. group: the
-    group's number. seed: that of the last RESET.
-
+    Attributes:
+        comm: the mpi4py communicator of this rank's group, to use instead of MPI.COMM_WORLD.
+        group: the group's number.
+        seed: that of the last RESET.
     Raises: StallError if no learner makes a `Channel` within $HPCAI_TIMEOUT_S (300 s); UsageError
         in a job of one rank.
     """
@@ -64,16 +66,13 @@ class Solver:
         advice = "start the job as mpirun -n 1 python learner.py : -n 4 python solver.py"
         if not self._spawned and source.size == 1:
             raise UsageError(f"expected a learner in the job, got a job of one rank; {advice}")
-        if not protocol.wait_until(
-            lambda: source.Iprobe(MPI.ANY_SOURCE, TAG, status), timeouts.timeout_s()
-        ):
-            raise StallError(
-                f"no learner has made a channel within {timeouts.timeout_s():g} s; {advice}"
-            )
+        timeout_s = timeouts.timeout_s()
+        if not protocol.wait_until(lambda: source.Iprobe(MPI.ANY_SOURCE, TAG, status), timeout_s):
+            raise StallError(f"no learner has made a channel within {timeout_s:g} s; {advice}")
         invitation = np.empty(status.Get_count() // 8, np.int64)
         learner = status.Get_source()
         source.Recv(invitation.view(np.uint8), learner, TAG)
-        version, self.group, self._survives, *members = invitation.tolist()
+        version, self.group, self._survives_failures, *members = invitation.tolist()
         if version == 0:
             # the learner ends with an error; other ranks need a moment to learn that too
             time.sleep(1)
@@ -85,16 +84,12 @@ class Solver:
                 f"expected a learner with protocol {VERSION}, got {version}; install the same "
                 "hpcai for both"
             )
-        self.comm = (
-            MPI.COMM_WORLD
-            if self._spawned
-            else source.Create_group(source.Get_group().Incl(members), TAG + 2)
-        )
-        self._link = (
-            parent
-            if self._spawned
-            else source.Create_group(source.Get_group().Incl([learner, *members]), TAG + 1)
-        )
+        if self._spawned:
+            self.comm = MPI.COMM_WORLD
+            self._link = parent
+        else:
+            self.comm = source.Create_group(source.Get_group().Incl(members), TAG + 2)
+            self._link = source.Create_group(source.Get_group().Incl([learner, *members]), TAG + 1)
         self._link.Set_errhandler(MPI.ERRORS_RETURN)
         self.seed = 0
         self._limit = 0.0
@@ -103,15 +98,15 @@ class Solver:
         self._failed = False
         self._hello = np.zeros(1, protocol.HELLO_MESSAGE)
         self._arrays = dict[str, Array]()
+        # For each role: where each block lies in the shared file or in the role's message.
         self._places: list[dict[str, Array]] = []
         self._watched: set[str] = set()
         self._steps = 0
         self._messages = [np.zeros(HEADER_BYTES, np.uint8)] * 2
         atexit.register(self._at_exit)
-        # at MPI_Finalize
-        MPI.COMM_SELF.Set_attr(
-            MPI.Comm.Create_keyval(delete_fn=lambda *attribute: self._leave()), True
-        )
+        # MPI_Finalize deletes the attributes of MPI_COMM_SELF, which calls this function.
+        keyval = MPI.Comm.Create_keyval(delete_fn=lambda *attribute: self._leave())
+        MPI.COMM_SELF.Set_attr(keyval, True)
 
     def array(
         self,
@@ -134,69 +129,24 @@ class Solver:
                 block is the whole array.
         Raises: UsageError.
         """
-        if (
-            not isinstance(name, str)
-            or not 0 < len(name.encode()) < NAME_BYTES
-            or role not in (OBSERVATION, ACTION)
-        ):
-            raise UsageError(
-                "expected a name of 1 to 31 bytes and OBSERVATION or ACTION, got "
-                f"{short_repr((name, role))}"
-            )
-        if (
-            not isinstance(block, np.ndarray)
-            or block.dtype not in protocol.DTYPES
-            or not 0 < block.ndim <= MAX_DIMS
-        ):
-            got = (
-                f"{block.dtype} {block.shape}"
-                if isinstance(block, np.ndarray)
-                else type(block).__name__
-            )
-            raise UsageError(
-                f"{name}: expected a numpy array of f32, f64, i32 or i64 with 1 to {MAX_DIMS} "
-                f"dims, got {got}"
-            )
-        if role == ACTION and not block.flags.writeable:
-            raise UsageError(
-                f"{name}: expected a writeable array for an action, got a read-only one"
-            )
-        whole = np.atleast_1d(block.shape if shape is None else shape)
-        first = np.atleast_1d(0 if start is None else start)
-        first = np.zeros(block.ndim, int) if start is None else first
-        indices = all(
-            part.shape == (block.ndim,) and part.dtype.kind == "i" for part in (whole, first)
-        )
-        if (
-            not indices
-            or (first < 0).any()
-            or (first + block.shape > whole).any()
-            or (whole < 1).any()
-        ):
-            shape = block.shape if shape is None else shape
-            raise UsageError(
-                f"{name}: expected a block within the shape {shape}, got {block.shape} from {start}"
-            )
-        padded = ([*part, *[0] * (MAX_DIMS - block.ndim)] for part in (whole, first, block.shape))
-        described = np.array(
-            (name.encode(), role, protocol.DTYPES.index(block.dtype), block.ndim, 0, *padded),
-            protocol.BLOCK,
-        )
+        _check_array(name, role, block)
+        declaration = _declaration(name, role, block, shape, start)
         blocks = self._hello["blocks"][0]
-        if name in self._arrays and blocks[list(self._arrays).index(name)] != described:
-            raise UsageError(
-                f"{name}: expected the role, dtype, shape and start of its first declaration"
-            )
-        if name not in self._arrays:
+        if name in self._arrays:
+            if blocks[list(self._arrays).index(name)] != declaration:
+                raise UsageError(
+                    f"{name}: expected the role, dtype, shape and start of its first declaration"
+                )
+            if role == OBSERVATION:  # a program that declares it anew may give a copy each time
+                self._watched.discard(name)
+        else:
             if self._places or len(self._arrays) == MAX_ARRAYS:
                 raise UsageError(
                     f"{name}: expected at most {MAX_ARRAYS} arrays, all declared before the first "
                     "exchange"
                 )
-            blocks[len(self._arrays)] = described
+            blocks[len(self._arrays)] = declaration
             self._watched.add(name)
-        elif role == OBSERVATION:  # a program that declares it anew may give a copy each time
-            self._watched.discard(name)
         self._arrays[name] = block.view()
 
     def exchange(self, reward: float = 0.0, status: int = protocol.RUNNING) -> int:
@@ -222,9 +172,10 @@ class Solver:
         if self._places:
             for name, place in self._places[OBSERVATION].items():
                 place[...] = self._arrays[name]
-                status = status if protocol.within(place, self._limit) else protocol.DIVERGED
+                if not protocol.within(place, self._limit):
+                    status = protocol.DIVERGED
             struct.pack_into("qd", self._messages[OBSERVATION].data, 0, status, reward)
-            command = self._ask(self._messages[OBSERVATION], self._messages[ACTION])
+            command = self._request(self._messages[OBSERVATION], self._messages[ACTION])
         else:
             command = self._greet()
         if command == protocol.STEP:
@@ -234,22 +185,23 @@ class Solver:
             if self._steps <= WATCHED_STEPS:
                 self._warn_of_copies()
         elif command == protocol.STOP:
-            self._tell(protocol.RUNNING)
-            if not self._survives:
-                self._link.Disconnect() if self._spawned else self._link.Free()
+            self._send_last_report(protocol.RUNNING)
+            if not self._survives_failures:
+                if self._spawned:
+                    self._link.Disconnect()
+                else:
+                    self._link.Free()
         return command
 
     def _warn_of_copies(self) -> None:
-        """Warn once of each block whose memory only this object holds: the program cannot change
-        it, or read an action in it.
+        """Warn once about each block whose memory only this object still holds.
+
+        The program can neither change such a block nor read an action in it.
         """
         for name in sorted(self._watched):
             view = self._arrays[name]
-            if (
-                not view.size
-                or not isinstance(view.base, np.ndarray)
-                or not view.base.flags.owndata
-            ):
+            base_owns_data = isinstance(view.base, np.ndarray) and view.base.flags.owndata
+            if not view.size or not base_owns_data:
                 continue
             own_references = sum(other.base is view.base for other in self._arrays.values())
             if sys.getrefcount(view.base) == own_references + 1:  # the argument is a reference too
@@ -261,7 +213,7 @@ class Solver:
                         f"in {name}[...] = values"
                     )
 
-    def _ask(self, sent: Array, received: Array) -> int:
+    def _request(self, sent: Array, received: Array) -> int:
         """Send a message and receive the answer; return its command."""
         try:
             for request in (self._link.Isend(sent, 0, TAG), self._link.Irecv(received, 0, TAG)):
@@ -271,93 +223,140 @@ class Solver:
         command, seed = struct.unpack_from("qq", received.data)
         if command == protocol.QUIT:
             self._quit("")
-        self.seed = seed if command == protocol.RESET else self.seed
+        if command == protocol.RESET:
+            self.seed = seed
         return int(command)
 
     def _greet(self) -> int:
         """Declare the arrays, map the learner's file if possible, and return the first command."""
-        self._hello["status"], self._hello["pid"], self._hello["arrays"] = (
-            protocol.HELLO,
-            os.getpid(),
-            len(self._arrays),
-        )
+        self._hello["status"] = protocol.HELLO
+        self._hello["pid"] = os.getpid()
+        self._hello["arrays"] = len(self._arrays)
         attach = np.zeros(1, protocol.ATTACH_MESSAGE)
-        if self._ask(self._hello.view(np.uint8), attach.view(np.uint8)) == protocol.STOP:
+        if self._request(self._hello.view(np.uint8), attach.view(np.uint8)) == protocol.STOP:
             return protocol.STOP
-        memory = _mapped(attach[0])
-        self._places = [{}, {}]
+        memory = _map_shared_file(attach[0])
         self._limit = float(attach["limit"][0])
-        declared = zip(
-            self._arrays.items(),
-            self._hello["blocks"][0],
-            attach["offsets"][0].tolist(),
-            strict=False,
-        )
-        own = [
+        self._place_blocks(attach["offsets"][0].tolist(), memory)
+        reply = np.array([protocol.RUNNING, memory is not None], np.int64).view(np.uint8)
+        return self._request(reply, self._messages[ACTION])
+
+    def _place_blocks(self, offsets: list[int], memory: Array | None) -> None:
+        """Give each block that this rank exchanges a place: in the shared file, else in a message.
+
+        offsets: of each array in the file; -1 if another rank sends this rank's block.
+        """
+        self._places = [{}, {}]
+        declared = zip(self._arrays.items(), self._hello["blocks"][0], offsets, strict=False)
+        exchanged = [
             (name, array, block, offset) for (name, array), block, offset in declared if offset >= 0
         ]
         for role in (OBSERVATION, ACTION):
-            nbytes = sum(
-                array.nbytes
-                for _, array, block, _ in own
-                if block["role"] == role and memory is None
-            )
-            self._messages[role] = np.zeros(HEADER_BYTES + nbytes, np.uint8)
-        ends = [HEADER_BYTES] * 2
-        for name, array, block, offset in own:
-            role = block["role"]
+            nbytes = HEADER_BYTES
             if memory is None:
-                self._places[role][name] = np.ndarray(
-                    array.shape, array.dtype, self._messages[role], ends[role]
+                nbytes += sum(
+                    array.nbytes for _, array, block, _ in exchanged if block["role"] == role
                 )
+            self._messages[role] = np.zeros(nbytes, np.uint8)
+        ends = [HEADER_BYTES] * 2
+        for name, array, block, offset in exchanged:
+            role = block["role"]
+            place: Array
+            if memory is None:
+                place = np.ndarray(array.shape, array.dtype, self._messages[role], ends[role])
                 ends[role] += array.nbytes
             else:
                 box = tuple(
                     slice(start, start + count)
                     for start, count in zip(block["start"], array.shape, strict=False)
                 )
-                self._places[role][name] = np.ndarray(
-                    block["shape"][: array.ndim], array.dtype, memory, offset
-                )[box]
-        return self._ask(
-            np.array([protocol.RUNNING, memory is not None], np.int64).view(np.uint8),
-            self._messages[ACTION],
-        )
+                place = np.ndarray(block["shape"][: array.ndim], array.dtype, memory, offset)[box]
+            self._places[role][name] = place
 
     def _leave(self) -> None:
         """Tell the learner if this rank ends before a STOP."""
         if not self._stopped and os.getpid() == self._pid and not self.MPI.Is_finalized():
             self._failed = True
-            self._tell(protocol.GONE)
+            self._send_last_report(protocol.GONE)
 
-    def _tell(self, status: int) -> None:
+    def _send_last_report(self, status: int) -> None:
         """Send this rank's last report."""
         self._stopped = True
         with contextlib.suppress(self.MPI.Exception):
             self._link.Send(np.array([status, 0], np.int64).view(np.uint8), 0, TAG)
 
     def _at_exit(self) -> None:
-        """Leave.
+        """Tell the learner that this rank ends.
 
         If the job survives failures, hide the exit code of a failure, at which mpirun would end the
-        job; and bound mpi4py's MPI_Finalize, which sometimes hangs after a failure
+        job; and limit the time of mpi4py's MPI_Finalize, which sometimes hangs after a failure
         (open-mpi/ompi#11404).
         """
         self._leave()
-        if self._survives and os.getpid() == self._pid:
-            deadlines.quit() if self._failed else signal.alarm(END_S)
+        if self._survives_failures and os.getpid() == self._pid:
+            if self._failed:
+                deadlines.quit()
+            else:
+                signal.alarm(END_S)
 
     def _quit(self, message: str) -> NoReturn:
         """End the process at once: MPI_Finalize would wait for ranks that have failed."""
         sys.stderr.write(message if self.comm.rank == 0 else "")
-        time.sleep(bool(message))  # the launcher drops the output of other ranks at the first exit
-        raise SystemExit(deadlines.quit(int(bool(message))))
+        if message:
+            time.sleep(1)  # the launcher drops the output of other ranks at the first exit
+        raise SystemExit(deadlines.quit(1 if message else 0))
 
 
-def _mapped(attach: Any) -> Array | None:
-    """Return the bytes of the learner's file; None if this process does not see it, as on another
-    node.
-    """
+def _check_array(name: Any, role: Any, block: Any) -> None:
+    """Raise UsageError unless a block can be declared with this name and role."""
+    is_name = isinstance(name, str) and 0 < len(name.encode()) < NAME_BYTES
+    if not is_name or role not in (OBSERVATION, ACTION):
+        raise UsageError(
+            "expected a name of 1 to 31 bytes and OBSERVATION or ACTION, got "
+            f"{short_repr((name, role))}"
+        )
+    is_array = isinstance(block, np.ndarray)
+    if not is_array or block.dtype not in protocol.DTYPES or not 0 < block.ndim <= MAX_DIMS:
+        got = f"{block.dtype} {block.shape}" if is_array else type(block).__name__
+        raise UsageError(
+            f"{name}: expected a numpy array of f32, f64, i32 or i64 with 1 to {MAX_DIMS} dims, "
+            f"got {got}"
+        )
+    if role == ACTION and not block.flags.writeable:
+        raise UsageError(f"{name}: expected a writeable array for an action, got a read-only one")
+
+
+def _declaration(
+    name: str, role: int, block: Array, shape: Sequence[int] | None, start: Sequence[int] | None
+) -> Array:
+    """Return the block's entry in the HELLO message. Raises: UsageError if it is out of bounds."""
+    if shape is None:
+        shape = block.shape
+    full_shape = np.atleast_1d(shape)
+    first = np.zeros(block.ndim, int) if start is None else np.atleast_1d(start)
+    are_indices = all(
+        part.shape == (block.ndim,) and part.dtype.kind == "i" for part in (full_shape, first)
+    )
+    is_inside = are_indices and (
+        (first >= 0).all() and (first + block.shape <= full_shape).all() and (full_shape >= 1).all()
+    )
+    if not is_inside:
+        raise UsageError(
+            f"{name}: expected a block within the shape {shape}, got {block.shape} from {start}"
+        )
+    declaration = np.zeros((), protocol.BLOCK)
+    declaration["name"] = name.encode()
+    declaration["role"] = role
+    declaration["dtype"] = protocol.DTYPES.index(block.dtype)
+    declaration["ndim"] = block.ndim
+    declaration["shape"][: block.ndim] = full_shape
+    declaration["start"][: block.ndim] = first
+    declaration["count"][: block.ndim] = block.shape
+    return declaration
+
+
+def _map_shared_file(attach: Any) -> Array | None:
+    """Map the learner's file; return None if this process cannot see it, as on another node."""
     path = f"/proc/{attach['pid']}/fd/{attach['descriptor']}"
     with contextlib.suppress(OSError):
         if (os.stat(path).st_ino, os.stat(path).st_size) == (attach["inode"], attach["bytes"]):

@@ -1,3 +1,1 @@
-"""Embedding tables whose rows are sharded over ranks: lookups, sparse updates, and checkpoints for
-any number of ranks.
-"""
+"""Embedding tables whose rows are sharded over ranks: lookups, sparse updates and checkpoints."""

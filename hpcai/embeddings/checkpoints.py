@@ -32,9 +32,7 @@ KEEP = 2
 
 
 class TableShard(NamedTuple):
-    """A rank's part of a table of this shape: the ids of its rows, their values, and their
-    optimizer state.
-    """
+    """A rank's part of a table: the ids of its rows, their values, and their optimizer state."""
 
     shape: tuple[int, int]
     rows: slice
@@ -56,8 +54,7 @@ class TableCheckpoints:
         self.dtype = first.values.dtype
         self.state_arrays = [f"optimizer.{key}" for key in first.state]
         self.continued: dict[str, int] = {}
-        """For each store, the last step that these tables have written to it or were restored from.
-        """
+        """For each store, the last step that these tables wrote to it or were restored from."""
 
     def save(
         self, run_dir: str | Path, step: int, info: Mapping[str, Any], dense: Mapping[str, Array]
@@ -74,8 +71,9 @@ class TableCheckpoints:
     def restore(
         self, run_dir: str | Path, dense: Mapping[str, Array]
     ) -> tuple[int, dict[str, Any]] | None:
-        """Fill the shards and `dense` from the newest intact checkpoint, and return its step and
-        info; None if there is none.
+        """Fill the shards and `dense` from the newest intact checkpoint.
+
+        Returns: its step and info; None if there is no checkpoint.
         """
         store = self._open(run_dir, dense)
         restored = finding.search(store, "", lambda reader: self.read(reader, dense), self.comm)
@@ -119,47 +117,40 @@ class TableCheckpoints:
 
     def _open(self, run_dir: str | Path, dense: Mapping[str, Array]) -> Store:
         """Check the arguments, and return the store."""
-
-        def check() -> Store:
-            if not isinstance(run_dir, (str, os.PathLike)) or not str(run_dir):
-                raise UsageError(f"run_dir: expected a folder or a URL, got {short_repr(run_dir)}")
-            if (
-                naming.NAMED.fullmatch(last := naming.split(str(run_dir))[1])
-                or last == "checkpoints"
-            ):
-                raise UsageError(
-                    f"run_dir: expected the folder above checkpoints/step-N, got {run_dir}"
-                )
-            if not isinstance(dense, Mapping):
-                raise UsageError(
-                    f"dense: expected a dict of numpy arrays, got {type(dense).__name__}"
-                )
-            for name, array in dense.items():
-                if not isinstance(name, str) or not 0 < len(name) <= 200 or name in self.shards:
-                    raise UsageError(
-                        f"dense: expected a name that no table has, got {short_repr(name)}"
-                    )
-                if (
-                    not isinstance(array, np.ndarray)
-                    or array.dtype != self.dtype
-                    or not array.flags.writeable
-                ):
-                    got = (
-                        f"{'read-only ' * (not array.flags.writeable)}{array.dtype}"
-                        if isinstance(array, np.ndarray)
-                        else type(array).__name__
-                    )
-                    raise UsageError(
-                        f"dense[{name!r}]: expected a writeable numpy array of {self.dtype}, got "
-                        f"{got}"
-                    )
-            return storage.open_store(f"{str(run_dir).rstrip('/')}/checkpoints")
-
-        store = self.comm.on_all(check)
+        store = self.comm.on_all(lambda: self._checked_store(run_dir, dense))
         self.comm.require_same(
             run_dir=str(run_dir), dense={name: array.shape for name, array in dense.items()}
         )
         return store
+
+    def _checked_store(self, run_dir: str | Path, dense: Mapping[str, Array]) -> Store:
+        if not isinstance(run_dir, (str, os.PathLike)) or not str(run_dir):
+            raise UsageError(f"run_dir: expected a folder or a URL, got {short_repr(run_dir)}")
+        _, folder = naming.split(str(run_dir))
+        if naming.NAMED.fullmatch(folder) or folder == "checkpoints":
+            raise UsageError(
+                f"run_dir: expected the folder above checkpoints/step-N, got {run_dir}"
+            )
+        if not isinstance(dense, Mapping):
+            raise UsageError(f"dense: expected a dict of numpy arrays, got {type(dense).__name__}")
+        for name, array in dense.items():
+            self._check_dense(name, array)
+        return storage.open_store(f"{str(run_dir).rstrip('/')}/checkpoints")
+
+    def _check_dense(self, name: Any, array: Any) -> None:
+        if not isinstance(name, str) or not 0 < len(name) <= 200 or name in self.shards:
+            raise UsageError(f"dense: expected a name that no table has, got {short_repr(name)}")
+        if not isinstance(array, np.ndarray):
+            got = type(array).__name__
+        elif not array.flags.writeable:
+            got = f"read-only {array.dtype}"
+        elif array.dtype != self.dtype:
+            got = str(array.dtype)
+        else:
+            return
+        raise UsageError(
+            f"dense[{name!r}]: expected a writeable numpy array of {self.dtype}, got {got}"
+        )
 
     def _layout(self, dense: Mapping[str, Array]) -> arena.Layout:
         tables = {name: shard.shape for name, shard in self.shards.items()}
@@ -175,19 +166,16 @@ class TableCheckpoints:
         }
 
     def _prepare(self, retention: Retention) -> None:
-        """Set aside the checkpoints that these tables do not continue: `restore` would take them
-        for newer ones.
-        """
+        """Set aside checkpoints that these tables do not continue, which `restore` would prefer."""
         store = retention.store
         last = self.continued.get(_address(retention.store), -1)
         try:
             store.probe()
             store.discard()
-            if others := [name for name in store.names() if naming.step_of(name) > last]:
-                log.notice(
-                    "moved checkpoints that this run does not continue to "
-                    f"{store.set_aside(others)}"
-                )
+            others = [name for name in store.names() if naming.step_of(name) > last]
+            if others:
+                folder = store.set_aside(others)
+                log.notice(f"moved checkpoints that this run does not continue to {folder}")
             retention.scan()
         except OSError as error:
             raise CheckpointError(
@@ -196,33 +184,30 @@ class TableCheckpoints:
 
     def _table_runs(self, layout: arena.Layout) -> Iterator[ArrayRun]:
         """Yield this rank's rows and their optimizer state, as views."""
+        names = ["params", *self.state_arrays]
         for slot, shard in zip(layout.slots, self.shards.values(), strict=False):
-            for array, values in zip(
-                ["params", *self.state_arrays], [shard.values, *shard.state.values()], strict=True
-            ):
-                yield ArrayRun(
-                    array, slot.start + shard.rows.start * shard.shape[1], values.reshape(-1)
-                )
+            start = slot.start + shard.rows.start * shard.shape[1]
+            for name, values in zip(names, [shard.values, *shard.state.values()], strict=True):
+                yield ArrayRun(name, start, values.reshape(-1))
 
     def _other_runs(self, layout: arena.Layout, dense: Mapping[str, Array]) -> Iterator[ArrayRun]:
         """Yield the dense arrays, and zeros wherever else the format expects elements."""
         slots = layout.slots[len(self.shards) :]
-        yield from (ArrayRun("params", slot.start, dense[slot.name].reshape(-1)) for slot in slots)
+        for slot in slots:
+            yield ArrayRun("params", slot.start, dense[slot.name].reshape(-1))
         for array in ("params", *self.state_arrays):
-            for part in arena.gaps(layout) + [
-                slice(slot.start, slot.stop) for slot in slots if array != "params"
-            ]:
+            unused = list(arena.gaps(layout))
+            if array != "params":  # dense arrays have no optimizer state here
+                unused += [slice(slot.start, slot.stop) for slot in slots]
+            for part in unused:
                 yield ArrayRun(array, part.start, np.zeros(part.stop - part.start, self.dtype))
 
     def _require_same_tables(self, reader: CheckpointReader, layout: arena.Layout) -> None:
-        own = self._identity(layout)
-        theirs = reader.meta["identity"]
-        pairs = [(field, own[field], theirs[field]) for field in ("dtype", "optimizer")]
-        arrays = (
-            [f"{name} {tuple(shape)}" for name, shape in side["parameters"]] + ["(none further)"]
-            for side in (own, theirs)
-        )
-        pairs += [("array", expected, got) for expected, got in zip(*arrays, strict=False)]
+        current = self._identity(layout)
+        stored = reader.meta["identity"]
+        pairs = [(field, current[field], stored[field]) for field in ("dtype", "optimizer")]
+        for expected, got in zip(_array_labels(current), _array_labels(stored), strict=False):
+            pairs.append(("array", expected, got))
         for field, expected, got in pairs:
             if expected != got:
                 raise CheckpointError(
@@ -231,8 +216,13 @@ class TableCheckpoints:
                 )
 
 
+def _array_labels(identity: Mapping[str, Any]) -> list[str]:
+    """Return each array's name and shape, and an end marker, so that a longer list differs."""
+    return [f"{name} {tuple(shape)}" for name, shape in identity["parameters"]] + ["(none further)"]
+
+
 def _address(store: Store) -> str:
-    """Return a text that is equal for two ways to write the same folder."""
+    """Return the canonical path or URL of a store."""
     path = store.path("")
     return path if "://" in path else os.path.realpath(path)
 

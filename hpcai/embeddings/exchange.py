@@ -1,6 +1,4 @@
-"""The exchange of rows between all ranks, with a number of its own for each table and pair of
-ranks.
-"""
+"""An all-to-all of rows, with a separate count for each table and pair of ranks."""
 
 from __future__ import annotations
 
@@ -18,13 +16,12 @@ from hpcai.core.xp import Array
 def exchange_rows(
     comm: Communicator, arrays: Sequence[Array], sent: Array, received: Array
 ) -> list[Array]:
-    """Send rows of each array to each rank, and return for each array the rows that arrive, in rank
-    order.
+    """Send rows of each array to each rank; return each array's received rows, in rank order.
 
     Collective.
 
     Args:
-        comm: carries no other messages.
+        comm: must not be used for other messages.
         arrays: of one dtype; each has the rows for rank 0 first, then those for rank 1, and so on.
         sent, received: (ranks, arrays) numbers of rows; `received` is the result of `alltoall` on
             `sent`.

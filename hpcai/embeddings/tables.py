@@ -39,16 +39,21 @@ MAX_ROWS = 1 << 40
 MAX_WIDTH = 1 << 16
 
 BLOCK_ELEMENTS = 1 << 16
-"""Each block of about so many initial values has a random stream of its own, so that a rank draws
-only its own blocks.
+"""Each block of about this many initial values has its own random stream.
+
+So a rank draws only its own blocks.
 """
 
-FAILED, LOOKUP = -1, -2
-"""The codes of a call that ranks compare. The code of an update is its learning rate."""
+FAILED = -1
+LOOKUP = -2
+"""The codes by which ranks compare their calls. The code of an update is its learning rate."""
 
 
 class _Routed(NamedTuple):
-    """The ids that a rank sends for one table, in rising order, and an array that belongs to them."""
+    """The ids that a rank sends for one table, in ascending order, and their values.
+
+    values: in a lookup, the position of each requested id among `ids`; in an update, the gradients.
+    """
 
     ids: Array
     values: Array
@@ -58,14 +63,14 @@ def _collective(method: Callable[P, T]) -> Callable[P, T]:
     """Mark a method's errors as raised on all ranks, so that an uncaught error is printed once."""
 
     @functools.wraps(method)
-    def marking(*args: P.args, **keywords: P.kwargs) -> T:
+    def wrapper(*args: P.args, **keywords: P.kwargs) -> T:
         try:
             return method(*args, **keywords)
         except (UsageError, CheckpointError, NonFiniteError) as error:
             error.everywhere = job.has_all(getattr(args[0], "comm", None))
             raise
 
-    return marking
+    return wrapper
 
 
 class Embeddings:
@@ -75,7 +80,7 @@ class Embeddings:
 
     Args:
         shapes: each table's name, with its numbers of rows and columns.
-        optimizer: one of `hpcai.optim` that treats each element on its own; default `sgd()`.
+        optimizer: an elementwise optimizer of `hpcai.optim`; default `sgd()`.
         seed: the initial values depend on the seed and the table's name, not on the number of
             ranks.
         std: the standard deviation of the normal initial values, for all tables or by name.
@@ -114,16 +119,16 @@ class Embeddings:
         comm: Any = None,
     ):
         self.comm = job.default(comm)
-        own_comm = self.comm.split(0)  # so that rows never meet the program's messages
-        assert own_comm is not None
-        self._comm = own_comm
+        private_comm = self.comm.split(0)  # so that rows never meet the program's messages
+        assert private_comm is not None
+        self._comm = private_comm
         self._optimizer = sgd() if optimizer is None else optimizer
         self._reproducible = bool(reproducible)
         self.steps = 0
-        self._shapes, stds, self._dtype = own_comm.on_all(
-            lambda: _checked(shapes, self._optimizer, seed, std, dtype)
+        self._shapes, stds, self._dtype = private_comm.on_all(
+            lambda: _check_arguments(shapes, self._optimizer, seed, std, dtype)
         )
-        own_comm.require_same(
+        private_comm.require_same(
             "give all ranks the same tables",
             shapes=self._shapes,
             optimizer=self._optimizer.name,
@@ -132,15 +137,14 @@ class Embeddings:
             dtype=self._dtype.name,
             reproducible=self._reproducible,
         )
-        self._bounds = {
-            name: np.array(
-                [own_comm.chunk(rows, rank).start for rank in range(own_comm.size)] + [rows]
-            )
-            for name, (rows, _) in self._shapes.items()
-        }
+        # For each table: each rank's first row, and then the number of rows.
+        self._bounds = {}
+        for name, (rows, _) in self._shapes.items():
+            starts = [private_comm.chunk(rows, rank).start for rank in range(private_comm.size)]
+            self._bounds[name] = np.array([*starts, rows])
         self._require_memory()
         self._shards = {name: self._new_shard(name, int(seed), stds[name]) for name in self._shapes}
-        self._checkpoints = TableCheckpoints(own_comm, self._shards, self._optimizer.name)
+        self._checkpoints = TableCheckpoints(private_comm, self._shards, self._optimizer.name)
 
     @_collective
     def lookup(self, ids: Mapping[str, Any]) -> dict[str, Array]:
@@ -152,7 +156,7 @@ class Embeddings:
                 are copied.
         Returns: for each of these tables a numpy array of the ids' shape, with a further axis for
             the columns.
-        Raises: UsageError (an unknown table, an id that is no row).
+        Raises: UsageError (an unknown table, an id out of range).
         Cost: an all-to-all of counts and two exchanges for all tables together; each distinct id
             and its row travel once.
         """
@@ -164,12 +168,11 @@ class Embeddings:
 
         routed, sent, received, requested = self._send_ids(distinct, lambda: LOOKUP)
         rows = [
-            shard.values.take(own, 0)
-            for shard, own in zip(self._shards.values(), requested, strict=True)
+            shard.values.take(local_rows, 0)
+            for shard, local_rows in zip(self._shards.values(), requested, strict=True)
         ]
-        answers = dict(
-            zip(self._shards, exchange_rows(self._comm, rows, received, sent), strict=True)
-        )
+        replies = exchange_rows(self._comm, rows, received, sent)
+        answers = dict(zip(self._shards, replies, strict=True))
         return {name: answers[name].take(routed[name].values, 0) for name in ids}
 
     @_collective
@@ -194,9 +197,8 @@ class Embeddings:
             require(lr=(lr, number(0)))
             checked = self._checked_ids(ids)
             if not isinstance(gradients, Mapping) or gradients.keys() != ids.keys():
-                got = (
-                    list(gradients) if isinstance(gradients, Mapping) else type(gradients).__name__
-                )
+                is_dict = isinstance(gradients, Mapping)
+                got = list(gradients) if is_dict else type(gradients).__name__
                 raise UsageError(
                     f"gradients: expected a dict with the keys of ids, {list(ids)}, got {got}"
                 )
@@ -209,9 +211,9 @@ class Embeddings:
         arrived = exchange_rows(
             self._comm, [table.values for table in routed.values()], sent, received
         )
-        for shard, own, gradient in zip(self._shards.values(), requested, arrived, strict=True):
-            if len(own):
-                self._update_rows(shard, *_sum_by_id(own, gradient), float(lr))
+        for shard, rows, gradient in zip(self._shards.values(), requested, arrived, strict=True):
+            if len(rows):
+                self._update_rows(shard, *_sum_by_id(rows, gradient), float(lr))
         self.steps += 1
 
     def shard(self, name: str) -> tuple[slice, Array]:
@@ -255,8 +257,9 @@ class Embeddings:
     def restore(
         self, run_dir: str | Path, dense: Mapping[str, Array] | None = None
     ) -> dict[str, Any] | None:
-        """Read rows, optimizer state and `steps` from the newest intact checkpoint, which any
-        number of ranks may have written.
+        """Read rows, optimizer state and `steps` from the newest intact checkpoint.
+
+        Any number of ranks may have written it.
 
         Args:
             run_dir: as for `save`.
@@ -286,31 +289,31 @@ class Embeddings:
 
         Raises: CheckpointError for other tables or settings.
         """
-        own = self.state_dict()
-        expected = _described(own)
-        got = _described(state)
+        current = self.state_dict()
+        expected = _describe_state(current)
+        got = _describe_state(state)
         for name in expected | got:
             if expected.get(name) != got.get(name):
                 raise CheckpointError(
                     f"{name}: expected {expected.get(name, 'nothing')} in the tables' state, got "
                     f"{got.get(name, 'nothing')}; give the settings of their run"
                 )
-        for name, arrays in own["tables"].items():
+        for name, arrays in current["tables"].items():
             for key, array in arrays.items():
                 array[...] = state["tables"][name][key]
         self.steps = int(state["steps"])
 
     def _require_memory(self) -> None:
         copies = 1 + len(self._optimizer.init(np.zeros(1, self._dtype)))
-        own = sum(
+        local_elements = sum(
             int(np.diff(self._bounds[name])[self._comm.rank]) * width
             for name, (_, width) in self._shapes.items()
         )
-        needed = self._comm.split_by_node().allreduce_object(
-            own * copies * self._dtype.itemsize, operator.add
-        )
+        local_bytes = local_elements * copies * self._dtype.itemsize
+        needed = self._comm.split_by_node().allreduce_object(local_bytes, operator.add)
         free = available()
-        if shortage := votes.first(self._comm, (needed, free) if needed > free else None):
+        shortage = votes.first(self._comm, (needed, free) if needed > free else None)
+        if shortage:
             nbytes, limit = shortage
             raise UsageError(
                 f"expected tables that fit into a node's {limit:,} free bytes, got {nbytes:,} "
@@ -319,22 +322,15 @@ class Embeddings:
 
     def _new_shard(self, name: str, seed: int, std: float) -> TableShard:
         shape = self._shapes[name]
-        own = self._comm.chunk(shape[0])
-        block_rows = BLOCK_ELEMENTS // shape[1]
-        values = np.zeros((own.stop - own.start, shape[1]), self._dtype)
-        for first in range(own.start - own.start % block_rows, own.stop, block_rows) if std else ():
-            stream = generator(
-                seed, ((zlib.crc32(name.encode()) << 32) + first // block_rows) % 2**64
-            )
-            block = stream.standard_normal(
-                (min(block_rows, own.stop - first), shape[1]), np.float32
-            )[max(0, own.start - first) :]
-            values[max(0, first - own.start) :][: len(block)] = block * std
+        local_rows = self._comm.chunk(shape[0])
+        values = np.zeros((local_rows.stop - local_rows.start, shape[1]), self._dtype)
+        if std:
+            _fill_normal(values, local_rows, name, seed, std)
         state = {
             key: array.reshape(values.shape)
             for key, array in self._optimizer.init(values.reshape(-1)).items()
         }
-        return TableShard(shape, own, values, state)
+        return TableShard(shape, local_rows, values, state)
 
     def _require_table(self, name: Any) -> None:
         if name not in self._shapes:
@@ -351,9 +347,9 @@ class Embeddings:
                 f"ids: expected a dict with an array for each table, got {type(ids).__name__}"
             )
         checked = dict.fromkeys(self._shapes, np.zeros(0, np.int64))
-        for name, given in ids.items():
+        for name, value in ids.items():
             self._require_table(name)
-            array = _as_array(f"ids[{name!r}]", given, "iu", "integers")
+            array = _as_array(f"ids[{name!r}]", value, "iu", "integers")
             rows = self._shapes[name][0]
             if array.size and not 0 <= array.min() <= array.max() < rows:
                 wrong = array.min() if array.min() < 0 else array.max()
@@ -364,11 +360,11 @@ class Embeddings:
             checked[name] = array.astype(np.int64, copy=False)
         return checked
 
-    def _routed_gradient(self, name: str, ids: Array, given: Any) -> _Routed:
+    def _routed_gradient(self, name: str, ids: Array, value: Any) -> _Routed:
         shape = (*ids.shape, self._shapes[name][1])
-        gradient = _as_array(
-            f"gradients[{name!r}]", [] if given is None else given, "iuf", "numbers"
-        )
+        if value is None:
+            value = []
+        gradient = _as_array(f"gradients[{name!r}]", value, "iuf", "numbers")
         if gradient.shape != shape and (gradient.size or ids.size):
             raise UsageError(
                 f"gradients[{name!r}]: expected the shape {shape}, got {gradient.shape}"
@@ -394,7 +390,7 @@ class Embeddings:
     ) -> tuple[dict[str, _Routed], Array, Array, list[Array]]:
         """Check a call by `route`, and send its ids to their owners.
 
-        The counts carry the call's code, so checks cost no message.
+        The call's code is sent along with the counts, so checks cost no message.
 
         Returns: the result of `route`; the (ranks, tables) numbers of ids sent and received; for
             each table the requested indices into this rank's rows.
@@ -405,23 +401,21 @@ class Embeddings:
             routed = route()
             header[:, 0] = code()
             for column, (name, table) in enumerate(routed.items(), 1):
-                header[:, column] = (
-                    np.diff(table.ids.searchsorted(self._bounds[name]))
-                    if self._comm.size > 1
-                    else len(table.ids)
-                )
+                if self._comm.size > 1:
+                    header[:, column] = np.diff(table.ids.searchsorted(self._bounds[name]))
+                else:
+                    header[:, column] = len(table.ids)
         except HpcaiError as error:
             failure = error
         sent = header[:, 1:].astype(np.int64)
         codes = self._comm.alltoall(header)[:, 0]
         if (codes == FAILED).any():
-            raise self._comm.broadcast_object(failure, int(np.argmax(codes == FAILED)))  # type: ignore[misc]
+            first_error = self._comm.broadcast_object(failure, int(np.argmax(codes == FAILED)))
+            raise first_error  # type: ignore[misc]
         if (codes != codes[0]).any():
             rank = int(np.argmax(codes != codes[0]))
-            first, other = (
-                "lookup" if code == LOOKUP else f"update with lr={code}"
-                for code in codes[[0, rank]]
-            )
+            first = _call_name(codes[0])
+            other = _call_name(codes[rank])
             raise UsageError(
                 f"expected the same call on all ranks, got {first} on rank 0 and {other} on rank "
                 f"{rank}"
@@ -430,28 +424,18 @@ class Embeddings:
         arrived = exchange_rows(
             self._comm, [table.ids for table in routed.values()], sent, received
         )
-        return (
-            routed,
-            sent,
-            received,
-            [
-                ids - shard.rows.start
-                for ids, shard in zip(arrived, self._shards.values(), strict=True)
-            ],
-        )
+        requested = [
+            ids - shard.rows.start
+            for ids, shard in zip(arrived, self._shards.values(), strict=True)
+        ]
+        return routed, sent, received, requested
 
     def _update_rows(self, shard: TableShard, rows: Array, gradient: Array, lr: float) -> None:
         arrays = [shard.values, *shard.state.values()]
         copies = [array.take(rows, 0) for array in arrays]
-        params, *state = (copy.reshape(-1) for copy in copies)
-        self._optimizer.update(
-            params,
-            gradient.reshape(-1),
-            dict(zip(shard.state, state, strict=True)),
-            self.steps,
-            lr,
-            1.0,
-        )
+        params, *state_arrays = (copy.reshape(-1) for copy in copies)
+        state = dict(zip(shard.state, state_arrays, strict=True))
+        self._optimizer.update(params, gradient.reshape(-1), state, self.steps, lr, 1.0)
         for array, copy in zip(arrays, copies, strict=True):
             array[rows] = copy
 
@@ -476,7 +460,24 @@ class TablesState:
         return info
 
 
-def _checked(
+def _call_name(code: float) -> str:
+    return "lookup" if code == LOOKUP else f"update with lr={code}"
+
+
+def _fill_normal(values: Array, rows: slice, table: str, seed: int, std: float) -> None:
+    """Fill `values`, these rows of a table, with normal numbers that depend on no rank count."""
+    width = values.shape[1]
+    block_rows = BLOCK_ELEMENTS // width
+    table_key = zlib.crc32(table.encode()) << 32
+    for first in range(rows.start - rows.start % block_rows, rows.stop, block_rows):
+        stream = generator(seed, (table_key + first // block_rows) % 2**64)
+        block = stream.standard_normal((min(block_rows, rows.stop - first), width), np.float32)
+        block = block[max(0, rows.start - first) :]  # the first block may begin on another rank
+        offset = max(0, first - rows.start)
+        values[offset : offset + len(block)] = block * std
+
+
+def _check_arguments(
     shapes: Any, optimizer: Any, seed: Any, std: Any, dtype: Any
 ) -> tuple[dict[str, tuple[int, int]], dict[str, float], np.dtype]:
     """Return the shapes, each table's standard deviation, and the dtype. Raises: UsageError."""
@@ -490,12 +491,9 @@ def _checked(
             f"std: expected a number, or a dict with the keys {list(shapes)}, got {list(stds)}"
         )
     for name, shape in shapes.items():
-        if not (
-            isinstance(name, str)
-            and 0 < len(name) <= 200
-            and isinstance(shape, (tuple, list))
-            and len(shape) == 2
-        ):
+        is_name = isinstance(name, str) and 0 < len(name) <= 200
+        is_pair = isinstance(shape, (tuple, list)) and len(shape) == 2
+        if not (is_name and is_pair):
             raise UsageError(
                 f"shapes: expected a name with (rows, columns), got {short_repr(name)} with "
                 f"{short_repr(shape)}"
@@ -508,9 +506,10 @@ def _checked(
         )
         require(std=(stds[name], number(0, 1e30)))
     require(seed=(seed, integer(0, 2**64 - 1)))
-    if not isinstance(optimizer, Optimizer) or (
-        optimizer.name in OPTIMIZERS and optimizer.name not in ELEMENTWISE
-    ):
+    is_supported = isinstance(optimizer, Optimizer) and (
+        optimizer.name in ELEMENTWISE or optimizer.name not in OPTIMIZERS
+    )
+    if not is_supported:
         got = optimizer.name if isinstance(optimizer, Optimizer) else short_repr(optimizer)
         raise UsageError(
             "optimizer: expected one that treats each element on its own, such as "
@@ -522,7 +521,7 @@ def _checked(
     return sizes, {name: float(stds[name]) for name in sizes}, np.dtype(dtype)
 
 
-def _described(state: Mapping[str, Any]) -> dict[str, str]:
+def _describe_state(state: Mapping[str, Any]) -> dict[str, str]:
     """Return the optimizer of a `state_dict`, and the dtype and shape of each array."""
     described = {"optimizer": state["optimizer"]}
     for name, arrays in state["tables"].items():
@@ -532,20 +531,20 @@ def _described(state: Mapping[str, Any]) -> dict[str, str]:
     return described
 
 
-def _is_dtype(given: Any, kind: type) -> bool:
+def _is_dtype(value: Any, kind: type) -> bool:
     try:
-        return bool(np.dtype(given) == kind)
+        return bool(np.dtype(value) == kind)
     except (TypeError, ValueError):
         return False
 
 
-def _as_array(argument: str, given: Any, kinds: str, expected: str) -> Array:
+def _as_array(argument: str, value: Any, kinds: str, expected: str) -> Array:
     try:
-        array = foreign.as_numpy(given)
+        array = foreign.as_numpy(value)
     except (TypeError, ValueError, RuntimeError) as error:
         # RuntimeError: PyTorch's, for a tensor that requires a gradient
         raise UsageError(
-            f"{argument}: expected an array of {expected}, got {type(given).__name__} ({error})"
+            f"{argument}: expected an array of {expected}, got {type(value).__name__} ({error})"
         ) from None
     if array.size and array.dtype.kind not in kinds:
         raise UsageError(f"{argument}: expected an array of {expected}, got {array.dtype}")
@@ -553,18 +552,18 @@ def _as_array(argument: str, given: Any, kinds: str, expected: str) -> Array:
 
 
 def _distinct(ids: Array) -> tuple[Array, Array]:
-    """Return the distinct ids in rising order, and the position of each id among them."""
+    """Return the distinct ids in ascending order, and the position of each id among them."""
     distinct, positions = np.unique(ids, return_inverse=True)
     return distinct, positions.reshape(ids.shape)
 
 
 def _sum_by_id(ids: Array, rows: Array) -> tuple[Array, Array]:
-    """Return the distinct ids in rising order, and the sum of each id's rows.
+    """Return the distinct ids in ascending order, and the sum of each id's rows.
 
     The sums are taken in f64, in the rows' order.
     """
-    (distinct, positions), width = _distinct(ids), rows.shape[1]
-    sums = np.bincount(
-        (positions[:, None] * width + np.arange(width)).reshape(-1), rows.reshape(-1)
-    )
+    distinct, positions = _distinct(ids)
+    width = rows.shape[1]
+    flat_positions = (positions[:, None] * width + np.arange(width)).reshape(-1)
+    sums = np.bincount(flat_positions, rows.reshape(-1))
     return distinct, sums.astype(rows.dtype, copy=False).reshape(-1, width)

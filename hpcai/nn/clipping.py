@@ -23,17 +23,19 @@ from hpcai.nn.layers import buffer
 BLOCK_ELEMENTS = 1 << 17
 """Norms are computed for as many samples at a time as keep temporary arrays near this size."""
 
-ROUNDING = 1000
-"""A squared norm from Gram matrices counts as at least this many rounding errors of its terms,
-which may cancel each other.
+MIN_ROUNDING_ERRORS = 1000
+"""A lower bound of squared norms from Gram matrices, in rounding errors of their terms.
+
+The terms may cancel, and a norm that comes out too small would weaken the clipping.
 """
 
 
 class OuterProducts(NamedTuple):
     """Sample i's gradient of an (m, n) matrix is left[i]^T right[i].
 
-    left: (samples, rows, m); or (samples, rows) integers, which stand for one-hot rows. right:
-    (samples, rows, n).
+    Attributes:
+        left: (samples, rows, m); or (samples, rows) integers, which stand for one-hot rows.
+        right: (samples, rows, n).
     """
 
     left: Array
@@ -41,9 +43,7 @@ class OuterProducts(NamedTuple):
 
 
 class Convolved(NamedTuple):
-    """Sample i's gradient of a convolution's weight, from its image x[i] and its output's gradient
-    dy[i].
-    """
+    """Sample i's gradient of a convolution's weight, given by input x[i] and gradient dy[i]."""
 
     x: Array
     dy: Array
@@ -54,71 +54,77 @@ class Convolved(NamedTuple):
 
 
 PerSample = Array | Convolved | list[OuterProducts]
-"""The gradients of one parameter: (samples, ...) if they are no larger than activations, else a
-term for each of its uses.
+"""The per-sample gradients of one parameter.
+
+An array (samples, ...) if they are no larger than activations; else factors, one term for each use
+of the parameter.
 """
 
 
 def squared_norms(gradients: PerSample) -> Array:
     """Return the squared norm of each sample's gradient, (samples,)."""
     if isinstance(gradients, Convolved):
-        return _of_convolution(gradients)
+        return _convolution_squared_norms(gradients)
     if not isinstance(gradients, list):
-        return _squares(gradients.reshape(len(gradients), -1))
+        return _sum_of_squares(gradients.reshape(len(gradients), -1))
     left, right = gradients[0]
     if len(gradients) == 1 and left.ndim == 3:
-        (_, rows, m), n = left.shape, right.shape[2]
+        _, rows, m = left.shape
+        n = right.shape[2]
         if rows == 1:
-            return _squares(left[:, 0]).astype(np.float64) * _squares(right[:, 0])
+            return _sum_of_squares(left[:, 0]).astype(np.float64) * _sum_of_squares(right[:, 0])
         if m * n <= rows * (m + n):  # the gradients of a few samples cost less than Gram matrices
             products = (
                 left[block].swapaxes(1, 2) @ right[block] for block in _blocks(len(right), m * n)
             )
             return np.concatenate([squared_norms(product) for product in products])
-    blocks = _blocks(len(right), max(term.right.shape[1] for term in gradients) ** 2)
-    return np.concatenate(
-        [_from_grams([OuterProducts(a[block], b[block]) for a, b in gradients]) for block in blocks]
-    )
+    max_rows = max(term.right.shape[1] for term in gradients)
+    norms = []
+    for block in _blocks(len(right), max_rows**2):
+        terms = [OuterProducts(term.left[block], term.right[block]) for term in gradients]
+        norms.append(_gram_squared_norms(terms))
+    return np.concatenate(norms)
 
 
-def _of_convolution(gradients: Convolved) -> Array:
-    """Return the squared norms from one image's gradient at a time, or from Gram matrices if an
-    image has few pixels.
+def _convolution_squared_norms(gradients: Convolved) -> Array:
+    """Return the squared norms of a convolution's per-sample gradients.
+
+    Images of few pixels use Gram matrices; otherwise one image's gradient is computed at a time.
     """
-    x, dy, *settings = gradients
+    x, dy, kernel, pad, stride, groups = gradients
     pixels = dy.shape[1] * dy.shape[2]
-    m = gradients.kernel**2 * x.shape[3] // gradients.groups
+    m = kernel**2 * x.shape[3] // groups
     n = dy.shape[3]
     squares = np.empty(len(x))
-    if gradients.groups == 1 and 2 * pixels * (m + n) < m * n:
+    if groups == 1 and 2 * pixels * (m + n) < m * n:
         for block in _blocks(len(x), pixels * m):
-            fields = ops.im2col_into(
-                buffer((len(x[block]) * pixels, m), x), x[block], *settings[:3]
-            )
-            squares[block] = squared_norms(
-                [OuterProducts(fields.reshape(-1, pixels, m), dy[block].reshape(-1, pixels, n))]
-            )
+            patches = buffer((len(x[block]) * pixels, m), x)
+            ops.im2col_into(patches, x[block], kernel, pad, stride)
+            term = OuterProducts(patches.reshape(-1, pixels, m), dy[block].reshape(-1, pixels, n))
+            squares[block] = squared_norms([term])
         return squares
     weight = buffer((m, n), x)
     bias = buffer((n,), x)
     for i in range(len(x)):
-        ops.conv2d_gradients_into.trusted(weight, bias, dy[i : i + 1], x[i : i + 1], *settings)
+        ops.conv2d_gradients_into.trusted(
+            weight, bias, dy[i : i + 1], x[i : i + 1], kernel, pad, stride, groups
+        )
         squares[i] = np.vdot(weight, weight)
     return squares
 
 
-def _squares(x: Array) -> Array:
+def _sum_of_squares(x: Array) -> Array:
     """Return the sum of squares along the last dim."""
     return (x[..., None, :] @ x[..., None])[..., 0, 0]
 
 
 def _blocks(samples: int, elements: int) -> Iterator[slice]:
-    """Yield slices of the samples. elements: of the temporary array of one sample."""
+    """Yield slices of the samples, each of which needs a temporary array of `elements`."""
     size = max(1, BLOCK_ELEMENTS // elements)
     return (slice(begin, begin + size) for begin in range(0, samples, size))
 
 
-def _from_grams(terms: Sequence[OuterProducts]) -> Array:
+def _gram_squared_norms(terms: Sequence[OuterProducts]) -> Array:
     """Return the squared norms of the terms' sum, from the inner products of all pairs of rows."""
     squares, bound = np.zeros((2, len(terms[0].right)))
     for i, first in enumerate(terms):
@@ -128,19 +134,27 @@ def _from_grams(terms: Sequence[OuterProducts]) -> Array:
             squares += products.sum((1, 2)) * (1 if second is first else 2)
             if second is first:
                 bound += np.sqrt(products.diagonal(0, 1, 2)).sum(1)
-    return np.maximum(squares, ROUNDING * float(np.finfo(terms[0].right.dtype).eps) * bound**2)
+    return np.maximum(
+        squares, MIN_ROUNDING_ERRORS * float(np.finfo(terms[0].right.dtype).eps) * bound**2
+    )
 
 
 def _gram(a: Array, b: Array) -> Array:
     """Return the inner products of the rows of two factors, (samples, rows of a, rows of b)."""
+    a_is_one_hot = a.ndim != 3
     if a.ndim == b.ndim:
-        return a @ b.swapaxes(1, 2) if a.ndim == 3 else a[:, :, None] == b[:, None, :]
-    return np.take_along_axis(a, b[:, None, :], 2) if a.ndim == 3 else _gram(b, a).swapaxes(1, 2)
+        if a_is_one_hot:
+            return a[:, :, None] == b[:, None, :]
+        return a @ b.swapaxes(1, 2)
+    if a_is_one_hot:
+        return _gram(b, a).swapaxes(1, 2)
+    return np.take_along_axis(a, b[:, None, :], 2)
 
 
 def factors(squares: Array, limit: float) -> Array:
-    """Return the factors that shorten gradients of these squared norms to at most `limit`; 0 where
-    a norm is not finite.
+    """Return the factors that clip gradients of these squared norms to the norm `limit`.
+
+    The factor is 0 where a norm is not finite.
 
     >>> factors(np.array([0.0, 1.0, 16.0, np.inf, np.nan]), 2.0)
     array([1. , 1. , 0.5, 0. , 0. ])
@@ -166,11 +180,12 @@ def sum_into(out: Array, gradients: PerSample, weights: Array) -> None:
         np.matmul(weights, gradients[kept].reshape(len(weights), -1), out=out.reshape(-1))
     else:
         for i, (left, right) in enumerate(gradients):
-            term = _product_into(
-                buffer(out.shape, out) if i else out, left[kept], right[kept], weights
-            )
-            if i:
-                out += term
+            if i == 0:
+                _weighted_matmul_into(out, left[kept], right[kept], weights)
+            else:
+                out += _weighted_matmul_into(
+                    buffer(out.shape, out), left[kept], right[kept], weights
+                )
 
 
 def _weighted(x: Array, weights: Array) -> Array:
@@ -178,12 +193,16 @@ def _weighted(x: Array, weights: Array) -> Array:
     return np.multiply(rows, weights[:, None], out=buffer(rows.shape, x)).reshape(x.shape)
 
 
-def _product_into(out: Array, left: Array, right: Array, weights: Array) -> Array:
+def _weighted_matmul_into(out: Array, left: Array, right: Array, weights: Array) -> Array:
     m, n = out.shape
     if left.ndim == 2:
         ops.embed_gradients_into(
             out, None, _weighted(right, weights).reshape(-1, n), left.reshape(-1)
         )
         return out
-    left, right = (_weighted(left, weights), right) if m < n else (left, _weighted(right, weights))
+    # Weight the smaller factor.
+    if m < n:
+        left = _weighted(left, weights)
+    else:
+        right = _weighted(right, weights)
     return ops.matmul_into(out, left.reshape(-1, m).T, right.reshape(-1, n))

@@ -1,5 +1,6 @@
-"""Models whose gradients another library computes, such as JAX or PyTorch; hpcai combines, updates,
-saves and resumes.
+"""Models whose gradients another library computes, such as JAX or PyTorch.
+
+hpcai averages the gradients, updates the parameters, saves and resumes.
 """
 
 from __future__ import annotations
@@ -95,7 +96,8 @@ def external(
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         training = cache.get("moment") is not None
-        cache["call"] = call = _Call(functions, params, x, training)
+        call = _Call(functions, params, x, training)
+        cache["call"] = call
         return _Output.of(call, dtype=next(iter(params.values())).dtype)
 
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
@@ -110,11 +112,8 @@ def external(
 
     trial = None if reduction == "batch" else functools.partial(require_sum, functions)
     layer = Layer(name, specs, forward, backward, gradients)
-    return sequential(
-        name,
-        layer,
-        loss=Loss(name, _evaluate, counts=predict is not None, weigh=weight, trial=trial),
-    )
+    model_loss = Loss(name, _evaluate, counts=predict is not None, weigh=weight, trial=trial)
+    return sequential(name, layer, loss=model_loss)
 
 
 def of_object(flag: str, value: Any) -> Model:
@@ -132,8 +131,8 @@ def of_object(flag: str, value: Any) -> Model:
             for key in ("loss", "predict", "reduction")
             if hasattr(value, key)
         }
+        # A `weight` that is not callable is something else, such as a parameter.
         if callable(getattr(value, "weight", None)):
-            # else it is something else, such as a parameter
             keywords["weight"] = value.weight
         return external(value.parameters, value.loss_and_gradients, **keywords)
     raise UsageError(
@@ -149,36 +148,34 @@ def called_with(flag: str, value: Any, argument: Any, kind: str) -> Any:
 
     Raises: UsageError for a function that requires more arguments.
     """
-    # may be callable too
+    # A model may be callable too.
     is_model = is_module(value) or (
         hasattr(value, "loss_and_gradients") and not inspect.isclass(value)
     )
     if isinstance(value, tuple) or not callable(value) or is_model:
         return value
-    try:
-        required = [
-            parameter
-            for parameter in inspect.signature(value).parameters.values()
-            if parameter.default is parameter.empty
-        ]
-    except (TypeError, ValueError):
-        required = []
-    required = [
-        parameter
-        for parameter in required
-        if parameter.kind
-        in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY)
-    ]
-    allowed = 0 if argument is None else 1
-    if len(required) > allowed or any(
-        parameter.kind is parameter.KEYWORD_ONLY for parameter in required
-    ):
-        offered = "nothing" if not allowed else f"nothing or the {kind}"
-        raise UsageError(
-            f"{flag} takes {', '.join(parameter.name for parameter in required)}, but is called "
-            f"with {offered}"
-        )
+    required = _required_parameters(value)
+    max_required = 0 if argument is None else 1
+    needs_keyword = any(parameter.kind is parameter.KEYWORD_ONLY for parameter in required)
+    if len(required) > max_required or needs_keyword:
+        names = ", ".join(parameter.name for parameter in required)
+        offered = "nothing" if argument is None else f"nothing or the {kind}"
+        raise UsageError(f"{flag} takes {names}, but is called with {offered}")
     return value(argument) if required else value()
+
+
+def _required_parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
+    """Return the parameters that a call must pass; none if the function has no signature."""
+    try:
+        parameters = inspect.signature(function).parameters.values()
+    except (TypeError, ValueError):
+        return []
+    variadic = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
+    return [
+        parameter
+        for parameter in parameters
+        if parameter.default is parameter.empty and parameter.kind not in variadic
+    ]
 
 
 def is_module(value: Any) -> bool:
@@ -190,14 +187,11 @@ PARTS = 4
 """`difference` divides the samples into this many parts."""
 
 TOLERANCE = 5e-3
-"""How far a sum over parts may be off, relative to the parts, since programs may compute with
-bfloat16.
-"""
+"""The relative error allowed in a sum over parts. It is large since programs may use bfloat16."""
 
 
 def require_sum(functions: Functions, params: Params, x: Array, target: Array) -> None:
-    """Raise UsageError unless the loss of these samples and its gradient equal the sums over parts
-    of the samples.
+    """Raise UsageError unless the loss and its gradients are sums over parts of the samples.
 
     Otherwise training would depend on how ranks and micro-batches divide a batch.
     Cost: the loss and gradients of all samples twice.
@@ -207,13 +201,10 @@ def require_sum(functions: Functions, params: Params, x: Array, target: Array) -
         weight = functions.multiplier(target[part])
         if not weight:
             return [np.zeros(()), *(np.zeros_like(value) for value in params.values())]
-        loss, gradients = _call_loss_and_gradients(
-            _Call(functions, params, x[part], True), target[part]
-        )
-        return [
-            np.asarray(weight * loss),
-            *(_scaled(key, gradients, value, weight) for key, value in params.items()),
-        ]
+        call = _Call(functions, params, x[part], training=True)
+        loss, gradients = _call_loss_and_gradients(call, target[part])
+        scaled = [_scaled_gradient(key, gradients, value, weight) for key, value in params.items()]
+        return [np.asarray(weight * loss), *scaled]
 
     try:
         mismatch = difference(summed, len(x))
@@ -221,14 +212,14 @@ def require_sum(functions: Functions, params: Params, x: Array, target: Array) -
         # the function may reject a batch of this size; training will hit and report any other error
         return
     if mismatch is not None:
-        kind = (
-            f"a {functions.reduction} over samples"
-            if functions.weight is targets_in
-            else "a mean by the given weight"
-        )
+        full_loss, loss_in_parts = mismatch
+        if functions.weight is targets_in:
+            kind = f"a {functions.reduction} over samples"
+        else:
+            kind = "a mean by the given weight"
         raise UsageError(
             f"expected a loss that is {kind}, got one whose sum over {counted(len(x), 'sample')} "
-            f"is {mismatch[0]:.6g}, but {mismatch[1]:.6g} in {PARTS} parts, so training would "
+            f"is {full_loss:.6g}, but {loss_in_parts:.6g} in {PARTS} parts, so training would "
             "depend on the number of ranks and micro-batches. If only some targets count, or "
             "classes have weights, give weight=, a function of the targets; for a sum give "
             "reduction='sum'; for a loss of the batch as a whole, such as a contrastive loss, "
@@ -237,32 +228,36 @@ def require_sum(functions: Functions, params: Params, x: Array, target: Array) -
 
 
 def difference(summed: Callable[[slice], list[Array]], count: int) -> tuple[float, float] | None:
-    """Return the loss of `count` samples and the sum of their parts' losses; None if losses and
-    gradients agree.
+    """Compare the loss and gradients of `count` samples with their sums over PARTS parts.
 
-    summed: returns the summed loss of a slice of samples, followed by its gradients.
+    Args:
+        summed: returns the summed loss of a slice of samples, followed by its gradients.
+    Returns: the loss of all samples and the sum of the parts' losses; None if all values agree.
     """
     everything = slice(0, count)
     bounds = [count * i // PARTS for i in range(PARTS + 1)]
     with np.errstate(all="ignore"):
-        whole = summed(everything)
+        full = summed(everything)
         parts = [summed(slice(a, b)) for a, b in itertools.pairwise(bounds) if a < b]
-        if _is_sum(whole, parts) or not _is_sum(whole, [summed(everything)]):
-            # the latter if the loss is random
+        if _is_sum(full, parts):
             return None
-    return float(whole[0]), float(sum(part[0] for part in parts))
+        is_deterministic = _is_sum(full, [summed(everything)])
+        if not is_deterministic:  # a random loss cannot be checked
+            return None
+    return float(full[0]), float(sum(part[0] for part in parts))
 
 
-def _is_sum(whole: list[Array], parts: list[list[Array]]) -> bool:
+def _is_sum(full: list[Array], parts: list[list[Array]]) -> bool:
     """Return whether the loss and all gradients are the sums over the parts, or not finite."""
-    if not all(np.isfinite(value).all() for value in whole):
+    if not all(np.isfinite(value).all() for value in full):
         return True
-    sums = [sum(values) for values in zip(*parts, strict=True)]
-    sizes = [
-        sum(float(np.abs(value).max()) for value in values) for values in zip(*parts, strict=True)
-    ]
-    errors = [float(np.abs(value - total).max()) for value, total in zip(whole, sums, strict=True)]
-    return errors[0] <= TOLERANCE * sizes[0] and max(errors[1:]) <= TOLERANCE * max(sizes[1:])
+    errors = []
+    sizes = []
+    for value, *terms in zip(full, *parts, strict=True):
+        errors.append(float(np.abs(value - sum(terms)).max()))
+        sizes.append(sum(float(np.abs(term).max()) for term in terms))
+    loss_agrees = errors[0] <= TOLERANCE * sizes[0]
+    return loss_agrees and max(errors[1:]) <= TOLERANCE * max(sizes[1:])
 
 
 def is_external(model: Model) -> bool:
@@ -284,11 +279,11 @@ class Functions(NamedTuple):
     weight: Callable[[Array], Any]
 
     def multiplier(self, target: Array) -> float:
-        """Return the factor from the loss of a call to the sum over these targets; 0 if no target
-        counts.
-        """
+        """Return the factor that turns a call's loss into a sum; 0 if no target counts."""
         weight = float(self.weight(target)) if len(target) else 0.0
-        return weight if self.reduction != "sum" else float(weight != 0)
+        if self.reduction == "sum":
+            return 1.0 if weight != 0 else 0.0
+        return weight
 
 
 class _Call:
@@ -309,12 +304,11 @@ class _Output(np.ndarray):
 
     @classmethod
     def of(cls, call: _Call, dtype: np.dtype) -> _Output:
-        predict = None if call.training or not len(call.x) else call.functions.predict
-        predictions = (
-            np.zeros((len(call.x), 1))
-            if predict is None
-            else np.asarray(predict(call.params, call.x))
-        )
+        predict = call.functions.predict
+        if call.training or not len(call.x) or predict is None:
+            predictions = np.zeros((len(call.x), 1))
+        else:
+            predictions = np.asarray(predict(call.params, call.x))
         if predictions.ndim != 2 or len(predictions) != len(call.x):
             raise UsageError(
                 f"predict gave shape {predictions.shape} for {counted(len(call.x), 'sample')}; "
@@ -326,21 +320,19 @@ class _Output(np.ndarray):
 
 
 def _evaluate(dy: Array, y: Array, target: Array, scale: float) -> tuple[float, int]:
-    """Return the sum of the loss over targets and the number of correct predictions, as any loss
-    does.
-    """
+    """Return the summed loss and the number of correct predictions; see `Loss.evaluate`."""
     call = y.call  # type: ignore[attr-defined]  # an array that knows the call that made it
     weight = call.functions.multiplier(target)
     if not call.training:
-        return weight * _loss(call, target) if weight else 0.0, _correct(
-            call, np.asarray(y), target
-        )
+        loss_sum = weight * _loss(call, target) if weight else 0.0
+        return loss_sum, _count_correct(call, np.asarray(y), target)
     if not weight:
         call.gradients = {key: np.zeros_like(value) for key, value in call.params.items()}
         return 0.0, 0
     loss, gradients = _call_loss_and_gradients(call, target)
     call.gradients = {
-        key: _scaled(key, gradients, value, weight * scale) for key, value in call.params.items()
+        key: _scaled_gradient(key, gradients, value, weight * scale)
+        for key, value in call.params.items()
     }
     return weight * loss, 0
 
@@ -350,39 +342,35 @@ def _call_loss_and_gradients(call: _Call, target: Array) -> tuple[float, NamedGr
 
     Raises: UsageError unless the result is a loss and the gradients of all parameters.
     """
-    answer = call.functions.loss_and_gradients(call.params, call.x, target)
-    if (
-        not isinstance(answer, (tuple, list))
-        or len(answer) != 2
-        or not isinstance(answer[1], Mapping)
-    ):
+    result = call.functions.loss_and_gradients(call.params, call.x, target)
+    is_pair = isinstance(result, (tuple, list)) and len(result) == 2
+    if not is_pair or not isinstance(result[1], Mapping):
         raise UsageError(
-            f"loss_and_gradients gave {_shape_of(answer)}; expected (loss, gradients), with "
+            f"loss_and_gradients gave {_type_names(result)}; expected (loss, gradients), with "
             "gradients by name"
         )
+    loss, gradients = result
     for key in call.params:
-        if key not in answer[1]:
-            raise UsageError(
-                f"loss_and_gradients gave no gradient of {key!r}; it gave "
-                f"{', '.join(map(repr, answer[1])) or 'none'}"
-            )
-    if len(answer[1]) > len(call.params):
-        extra = next(key for key in answer[1] if key not in call.params)
+        if key not in gradients:
+            names = ", ".join(map(repr, gradients)) or "none"
+            raise UsageError(f"loss_and_gradients gave no gradient of {key!r}; it gave {names}")
+    if len(gradients) > len(call.params):
+        extra = next(key for key in gradients if key not in call.params)
         known = ", ".join(map(repr, call.params))
         raise UsageError(
             f"loss_and_gradients gave a gradient of {extra!r}, which is not a parameter; "
             f"parameters are {known}"
         )
-    return _number(answer[0], "loss_and_gradients"), answer[1]
+    return _as_float(loss, "loss_and_gradients"), gradients
 
 
-def _shape_of(answer: Any) -> str:
-    if not isinstance(answer, (tuple, list)):
-        return type(answer).__name__
-    return f"({', '.join(type(element).__name__ for element in answer)})"
+def _type_names(result: Any) -> str:
+    if not isinstance(result, (tuple, list)):
+        return type(result).__name__
+    return f"({', '.join(type(element).__name__ for element in result)})"
 
 
-def _number(loss: Any, name: str) -> float:
+def _as_float(loss: Any, name: str) -> float:
     """Return the loss as a float. Raises: UsageError for a value that is not one number."""
     try:
         return float(loss)
@@ -395,11 +383,11 @@ def _number(loss: Any, name: str) -> float:
 
 def _loss(call: _Call, target: Array) -> float:
     if call.functions.loss is not None:
-        return _number(call.functions.loss(call.params, call.x, target), "loss")
+        return _as_float(call.functions.loss(call.params, call.x, target), "loss")
     return _call_loss_and_gradients(call, target)[0]
 
 
-def _scaled(key: str, gradients: NamedGradients, parameter: Array, scale: float) -> Array:
+def _scaled_gradient(key: str, gradients: NamedGradients, parameter: Array, scale: float) -> Array:
     gradient = np.asarray(gradients[key])
     if gradient.shape != parameter.shape:
         raise UsageError(
@@ -413,7 +401,7 @@ def _scaled(key: str, gradients: NamedGradients, parameter: Array, scale: float)
     return np.multiply(gradient, scale, dtype=parameter.dtype, casting="same_kind")
 
 
-def _correct(call: _Call, y: Array, target: Array) -> int:
+def _count_correct(call: _Call, y: Array, target: Array) -> int:
     has_classes = (
         call.functions.predict is not None and target.dtype.kind == "i" and target.ndim == 1
     )

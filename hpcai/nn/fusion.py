@@ -1,5 +1,4 @@
-"""Runs a convolution in one pass with the max pooling and the ReLU that follow it, forward and
-backward.
+"""Fuses a convolution with the max pooling and the ReLU that follow it, forward and backward.
 
 The model keeps its layers, and their caches get the same arrays with the same bits as in separate
 passes. So a pipeline may cut a model anywhere, and a separate backward pass may follow a fused
@@ -27,33 +26,27 @@ def fused(
     A fused convolution does the work of the layers after it, which become the identity.
     """
     convolutions = [i for i in indices if layers[i].kind == "conv2d"]
-    if (
-        not convolutions
-        or indices.step != 1
-        or namespace(like) is not np
-        or not images.convolves_by_kernel(like)
-    ):
+    if not convolutions or indices.step != 1:
+        return layers
+    if namespace(like) is not np or not images.convolves_by_kernel(like):
         return layers
     result = list(layers)
     for i in convolutions:
-        after: dict[str, int] = {}
+        after: dict[str, tuple[Layer, Cache]] = {}
+        stop = i + 1
         for kind in ("max_pool", "relu"):
-            j = i + 1 + len(after)
-            if j in indices and layers[j].kind == kind and _is_fusable(layers[j]):
-                after[kind] = j
+            if stop in indices and layers[stop].kind == kind and _is_fusable(layers[stop]):
+                after[kind] = (layers[stop], caches[stop])
+                stop += 1
         if after and _is_fusable(layers[i]):
-            result[i : i + 1 + len(after)] = _as_one(
-                layers[i], {kind: (layers[j], caches[j]) for kind, j in after.items()}
-            )
+            result[i:stop] = _fuse(layers[i], after)
     return tuple(result)
 
 
 def _is_fusable(layer: Layer) -> bool:
-    functions = (
-        (layer.forward, layer.backward, layer.gradients)
-        if layer.parameters
-        else (layer.forward, layer.backward)
-    )
+    functions: list[object] = [layer.forward, layer.backward]
+    if layer.parameters:
+        functions.append(layer.gradients)
     size = layer.settings.get("size", 2)
     is_unchanged = all(
         isinstance(function, FunctionType) and function in FUSABLE for function in functions
@@ -61,7 +54,7 @@ def _is_fusable(layer: Layer) -> bool:
     return is_unchanged and isinstance(size, int) and 2 <= size <= 16
 
 
-def _as_one(convolution: Layer, after: dict[str, tuple[Layer, Cache]]) -> list[Layer]:
+def _fuse(convolution: Layer, after: dict[str, tuple[Layer, Cache]]) -> list[Layer]:
     """Return the replacements of a convolution and the layers after it.
 
     after: these layers and their caches, by kind.
@@ -71,17 +64,19 @@ def _as_one(convolution: Layer, after: dict[str, tuple[Layer, Cache]]) -> list[L
     )
     size = after["max_pool"][0].settings["size"] if "max_pool" in after else 1
     sizes = kernel, pad, stride, groups, size
-    kept: Cache = {}  # for backward, which empties the caches of the later layers first
+    saved: Cache = {}  # for backward, which empties the caches of the later layers first
 
     @dims(4)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         h, w = ((side + 2 * pad - kernel) // stride + 1 for side in x.shape[1:3])
         if callable(params["weight"]) or min(h, w) < size:
-            for layer, own in ((convolution, cache), *after.values()):
-                x = layer.forward(params, own, x)
+            for layer, layer_cache in ((convolution, cache), *after.values()):
+                x = layer.forward(params, layer_cache, x)
             return x
         outputs = convolution.parameters["bias"].shape[0]
-        cache["x"], y, winner = x, buffer((len(x), h // size, w // size, outputs), x), None
+        cache["x"] = x
+        y = buffer((len(x), h // size, w // size, outputs), x)
+        winner = None
         if "max_pool" in after:
             winner = buffer(y.shape, x, np.uint8)
             after["max_pool"][1].update(input=(len(x), h, w, outputs), winner=winner)
@@ -91,15 +86,15 @@ def _as_one(convolution: Layer, after: dict[str, tuple[Layer, Cache]]) -> list[L
             y, x, contiguous(params["weight"]), params["bias"], *sizes, winner, "relu" in after
         )
 
-    def keep(params: Params, cache: Cache, dy: Array) -> Array:
-        kept.update(cache)
+    def save_cache(params: Params, cache: Cache, dy: Array) -> Array:
+        saved.update(cache)
         return dy
 
     @dims(4)
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
         into = grads["weight"], grads["bias"]
         ops.conv2d_gradients_into(
-            *into, contiguous(dy), cache["x"], *sizes, kept.get("winner"), kept.get("y")
+            *into, contiguous(dy), cache["x"], *sizes, saved.get("winner"), saved.get("y")
         )
 
     @dims(4)
@@ -107,11 +102,11 @@ def _as_one(convolution: Layer, after: dict[str, tuple[Layer, Cache]]) -> list[L
         dx = buffer(cache["x"].shape, dy)
         weight = contiguous(params["weight"])
         return ops.conv2d_backward_into(
-            dx, contiguous(dy), weight, *sizes, kept.get("winner"), kept.get("y")
+            dx, contiguous(dy), weight, *sizes, saved.get("winner"), saved.get("y")
         )
 
     identities = (
-        layer._replace(forward=lambda params, cache, x: x, backward=keep)
+        layer._replace(forward=lambda params, cache, x: x, backward=save_cache)
         for layer, _ in after.values()
     )
     return [

@@ -16,11 +16,11 @@ from hpcai.nn.transformer import Architecture, Transformer
 class Shape(NamedTuple):
     """The sizes of a GPT.
 
+    Attributes:
+        head_width: of each head's queries, keys and values; None: width / heads.
+        hidden_width: the units of the MLP in each block; None: 4 * width.
+        positions: the rows of the position embedding, if there are more than `context`.
     Source: Radford et al., "Language Models are Unsupervised Multitask Learners", 2019.
-
-    head_width: of each head's queries, keys and values (None: width / heads); hidden_width: units
-    of the hidden layer in each block (None: 4 * width); positions: rows of the position embedding,
-    if there are more than `context`.
     """
 
     layers: int = 4
@@ -48,20 +48,23 @@ def describe(shape: Shape | Transformer) -> Transformer:
 
 
 def gpt(shape: Shape | Transformer, seed: int = 0, split: Split = WHOLE) -> Model:
-    """Return a GPT: embeddings, `layers` blocks, a last norm, and a score for each token.
+    """Return a GPT: embeddings, `layers` blocks, a final norm, and a logit for each token.
 
-    A block is attention, then a hidden layer with GELU. Each of the two has a norm before it and is
-    added to its input. seed: of dropout's masks. split: the part of every block that this rank has.
+    A block is attention, then an MLP with GELU. Both are pre-norm residual branches.
+
+    Args:
+        seed: of the dropout masks.
+        split: this rank's tensor-parallel part of every block.
     Raises: UsageError for an invalid shape, or one that `split` does not divide.
     """
     shape = describe(shape)
     shape.check(split.parts)
-    mask = iter(range(2 * shape.layers + 1))
+    dropout_numbers = iter(range(2 * shape.layers + 1))
     positions = shape.architecture.positions or None
 
     def dropout(name: str) -> Layer:
         return sequence.dropout(
-            name, shape.dropout, seed, next(mask), shape.context, shape.width, split
+            name, shape.dropout, seed, next(dropout_numbers), shape.context, shape.width, split
         )
 
     parts = [
@@ -95,15 +98,15 @@ def _attention_branch(shape: Transformer, name: str, dropout, split: Split) -> t
         (3 * local_heads * d, width),
         0.02,
         "normal",
-        (3, shape.heads, d, width),
-        (slice(None), heads),
+        whole=(3, shape.heads, d, width),
+        part=(slice(None), heads),
     )
     bias = Parameter(
         (3 * local_heads * d,),
         0.0,
         "constant",
-        (3, shape.heads, d),
-        (slice(None), heads, slice(None)),
+        whole=(3, shape.heads, d),
+        part=(slice(None), heads, slice(None)),
     )
     out = output_projection(shape.layers, width, split.share(shape.heads * d), shape.heads * d)
     return sequence.residual(
@@ -129,7 +132,7 @@ def _mlp_branch(shape: Transformer, name: str, dropout, split: Split) -> tuple[L
         name,
         sequence.norm(f"{name}/norm", shape.width, shape.norm, split),
         *split.gather(f"{name}/gather"),
-        layers.product_gelu(
+        layers.matmul_gelu(
             f"{name}/up", weight, bias, transposed=True, by_tanh=shape.gelu == "tanh"
         ),
         layers.product(
@@ -146,20 +149,16 @@ def _mlp_branch(shape: Transformer, name: str, dropout, split: Split) -> tuple[L
 def output_projection(
     blocks: int, width: int, shard: slice, inputs: int
 ) -> tuple[Parameter, Parameter]:
-    """Return weight (this rank's rows) and bias of the product that ends a residual branch.
+    """Return the weight (this rank's rows) and bias of a residual branch's output projection.
 
     The standard deviation falls with the number of branches, so that the sum of branches does not
     grow with depth.
     """
-    deviation = 0.02 / sqrt(2 * blocks)
-    weight = Parameter(
-        (shard.stop - shard.start, width), deviation, "normal", (inputs, width), (shard,)
-    )
+    std = 0.02 / sqrt(2 * blocks)
+    weight = Parameter((shard.stop - shard.start, width), std, "normal", (inputs, width), (shard,))
     return weight, Parameter((width,), 0.0, "constant")
 
 
 def check(shape: Shape, parts: int) -> None:
-    """Raise UsageError for an invalid shape, or a shape that cannot be split among `parts`
-    tensor-parallel ranks.
-    """
+    """Raise UsageError unless the shape is valid and `parts` tensor-parallel ranks can split it."""
     describe(shape).check(parts)

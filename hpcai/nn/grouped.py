@@ -1,5 +1,4 @@
-"""The layers of a llama that a gpt lacks: grouped-query attention with rotary positions, gates,
-scaled and capped values.
+"""The layers that a llama adds to a gpt: grouped-query attention, gates, scaling and soft caps.
 
 Before attention a row is (kv_heads, group + 2, d): for each key-value head its `group` queries, its
 key and its value. So ranks split attention between any two key-value heads. A GPU's kernels work on
@@ -9,8 +8,8 @@ uses.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterator
-from functools import cache as remembered
 from math import sqrt
 from typing import Any, NamedTuple
 
@@ -23,20 +22,21 @@ from hpcai.nn.rotary import Rotary
 from hpcai.nn.split import Split
 
 QUERIES_AT_ONCE = 256
-"""On a CPU, attention with a window or a cap keeps the scores of this many queries of a sequence in
-memory.
-"""
+"""On a CPU, attention with a window or a cap holds the logits of this many queries in memory."""
 
 NORMED = {"query": slice(None, -2), "key": slice(-2, -1)}
-"""The parameters of `head_norm`, each with its heads in a group."""
+"""The parameters of `head_norm`, each with the heads of a group that it normalizes."""
 
 
 class Heads(NamedTuple):
     """One rank's attention in one block.
 
-    group: query heads for each key-value head. width: of a head. scale: the factor of scores,
-    besides 1 / sqrt(width). window: a query sees this many keys, its own included; 0: all. cap:
-    scores become cap * tanh(score / cap); 0: they stay.
+    Attributes:
+        group: the query heads for each key-value head.
+        width: of a head.
+        scale: multiplies the logits, in addition to 1 / sqrt(width).
+        window: a query sees this many keys, its own included; 0: all.
+        cap: logits become cap * tanh(logit / cap); 0: no cap.
     """
 
     kv_heads: int
@@ -57,10 +57,11 @@ def attention(name: str, heads: Heads, context: int) -> Layer:
 
     x: (rows, kv_heads * (group + 2) * d); y: (rows, kv_heads * group * d).
     """
-    count = heads.kv_heads * heads.group
-    by_kernel = not heads.cap and not 0 < heads.window < context
+    query_heads = heads.kv_heads * heads.group
+    has_window = 0 < heads.window < context
+    use_kernel = not heads.cap and not has_window
 
-    @remembered
+    @functools.cache
     def angles(dtype: np.dtype, xp: Any) -> list[Array]:
         return [to_library(table, xp) for table in heads.rotary.at(np.arange(context), dtype)]
 
@@ -69,16 +70,18 @@ def attention(name: str, heads: Heads, context: int) -> Layer:
         spans = cache.get("spans")
         qkv = heads.grouped(buffer(x.shape, x))
         ops.rotate_into(qkv, heads.grouped(x), *angles(dtype, namespace(x)), spans, heads.scale)
-        y = buffer((len(x), count * heads.width), x)
-        norms = buffer((len(x) // context, count, context), x, dtype)
-        cache["qkv"], cache["y"], cache["norms"] = qkv, y, norms
+        y = buffer((len(x), query_heads * heads.width), x)
+        norms = buffer((len(x) // context, query_heads, context), x, dtype)
+        cache["qkv"] = qkv
+        cache["y"] = y
+        cache["norms"] = norms
         return ops.gqa_into(y, norms, qkv, spans, heads.window, heads.cap)
 
     def backward_on_gpu(cache: Cache, dy: Array) -> Array:
         qkv = cache["qkv"]
         norms = cache["norms"]
         spans = cache.get("spans")
-        dx = buffer((len(dy), (count + 2 * heads.kv_heads) * heads.width), dy)
+        dx = buffer((len(dy), (query_heads + 2 * heads.kv_heads) * heads.width), dy)
         dqkv = ops.gqa_backward_into(
             heads.grouped(dx), dy, cache["y"], norms, qkv, spans, heads.window, heads.cap
         )
@@ -89,22 +92,25 @@ def attention(name: str, heads: Heads, context: int) -> Layer:
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         if namespace(x) is not np:
             return forward_on_gpu(cache, x)
-        y = buffer((len(x), count * heads.width), x)
-        qkv = buffer((len(x), 3 * count * heads.width), x)
+        y = buffer((len(x), query_heads * heads.width), x)
+        qkv = buffer((len(x), 3 * query_heads * heads.width), x)
         cache["qkv"] = ops.rotary_into(qkv, heads.grouped(x), *angles(x.dtype, np), heads.scale)
-        if not by_kernel:
+        if not use_kernel:
             return _attend(y, qkv, heads, context)
-        cache["y"], cache["norms"] = y, buffer((len(x) // context, count, context), x)
-        return ops.attention_into(y, cache["norms"], qkv, count)
+        cache["y"] = y
+        cache["norms"] = buffer((len(x) // context, query_heads, context), x)
+        return ops.attention_into(y, cache["norms"], qkv, query_heads)
 
     @dims(2)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         if namespace(dy) is not np:
             return backward_on_gpu(cache, dy)
         dqkv = buffer(cache["qkv"].shape, dy)
-        dx = buffer((len(dy), (count + 2 * heads.kv_heads) * heads.width), dy)
-        if by_kernel:
-            ops.attention_backward_into(dqkv, dy, cache["y"], cache["norms"], cache["qkv"], count)
+        dx = buffer((len(dy), (query_heads + 2 * heads.kv_heads) * heads.width), dy)
+        if use_kernel:
+            ops.attention_backward_into(
+                dqkv, dy, cache["y"], cache["norms"], cache["qkv"], query_heads
+            )
         else:
             _attend_backward(dqkv, dy, cache["qkv"], heads, context)
         ops.rotary_backward_into(heads.grouped(dx), dqkv, *angles(dy.dtype, np), heads.scale)
@@ -117,14 +123,18 @@ def attention(name: str, heads: Heads, context: int) -> Layer:
 
 def _by_head(x: Array, heads: Heads, context: int) -> Array:
     """Return a view of rows as (sequences, 1 or 3, heads, context, d)."""
-    count = heads.kv_heads * heads.group
-    kinds = x.shape[1] // (count * heads.width)  # reshape cannot infer it for an empty batch
-    return x.reshape(len(x) // context, context, kinds, count, heads.width).transpose(0, 2, 3, 1, 4)
+    query_heads = heads.kv_heads * heads.group
+    kinds = x.shape[1] // (query_heads * heads.width)  # reshape cannot infer it for an empty batch
+    return x.reshape(len(x) // context, context, kinds, query_heads, heads.width).transpose(
+        0, 2, 3, 1, 4
+    )
 
 
 def _probabilities(q: Array, k: Array, heads: Heads) -> Iterator[tuple[slice, slice, Array, Any]]:
-    """Yield for a sequence some queries, the keys that they see, their probabilities, and the slope
-    of scores by q k^T.
+    """Yield the attention probabilities of one sequence, QUERIES_AT_ONCE queries at a time.
+
+    Yields: the queries, the keys that they see, the probabilities, and the derivative of the logits
+        with respect to q k^T.
     """
     context = q.shape[1]
     window = heads.window or q.shape[1]
@@ -132,21 +142,21 @@ def _probabilities(q: Array, k: Array, heads: Heads) -> Iterator[tuple[slice, sl
         queries = slice(first, min(first + QUERIES_AT_ONCE, context))
         keys = slice(max(0, first + 1 - window), queries.stop)
         slope = 1 / sqrt(heads.width)
-        scores = q[:, queries] @ k[:, keys].transpose(0, 2, 1) * slope
+        logits = q[:, queries] @ k[:, keys].transpose(0, 2, 1) * slope
         if heads.cap:
-            tanh = np.tanh(scores / heads.cap)
-            scores = heads.cap * tanh
+            tanh = np.tanh(logits / heads.cap)
+            logits = heads.cap * tanh
             slope = (1 - tanh * tanh) * slope
         distance = np.arange(context)[queries, None] - np.arange(context)[keys]
-        scores[:, (distance < 0) | (distance >= window)] = -np.inf
-        p = np.exp(scores - scores.max(2, keepdims=True))
+        logits[:, (distance < 0) | (distance >= window)] = -np.inf
+        p = np.exp(logits - logits.max(2, keepdims=True))
         yield queries, keys, p / p.sum(2, keepdims=True), slope
 
 
 def _attend(y: Array, qkv: Array, heads: Heads, context: int) -> Array:
-    for (out,), (q, k, v) in zip(
-        _by_head(y, heads, context), _by_head(qkv, heads, context), strict=True
-    ):
+    outputs = _by_head(y, heads, context)
+    inputs = _by_head(qkv, heads, context)
+    for (out,), (q, k, v) in zip(outputs, inputs, strict=True):
         for queries, keys, p, _ in _probabilities(q, k, heads):
             out[:, queries] = p @ v[:, keys]
     return y
@@ -154,27 +164,26 @@ def _attend(y: Array, qkv: Array, heads: Heads, context: int) -> Array:
 
 def _attend_backward(dqkv: Array, dy: Array, qkv: Array, heads: Heads, context: int) -> None:
     dqkv[...] = 0
-    for (dq, dk, dv), (dout,), (q, k, v) in zip(
-        *(_by_head(x, heads, context) for x in (dqkv, dy, qkv)), strict=True
-    ):
+    sequences = (_by_head(x, heads, context) for x in (dqkv, dy, qkv))
+    for (dq, dk, dv), (dout,), (q, k, v) in zip(*sequences, strict=True):
         for queries, keys, p, slope in _probabilities(q, k, heads):
             dp = dout[:, queries] @ v[:, keys].transpose(0, 2, 1)
-            dscores = p * (dp - (p * dp).sum(2, keepdims=True)) * slope
-            dq[:, queries] = dscores @ k[:, keys]
-            dk[:, keys] += dscores.transpose(0, 2, 1) @ q[:, queries]
+            dlogits = p * (dp - (p * dp).sum(2, keepdims=True)) * slope
+            dq[:, queries] = dlogits @ k[:, keys]
+            dk[:, keys] += dlogits.transpose(0, 2, 1) @ q[:, queries]
             dv[:, keys] += p.transpose(0, 2, 1) @ dout[:, queries]
 
 
 def head_norm(name: str, heads: Heads, epsilon: float, offset: float, split: Split) -> Layer:
-    """RMSNorm of each query and each key; values pass. Factors are offset + weight.
+    """RMSNorm of each query and each key, scaled by offset + weight. Values are unchanged.
 
     Source: Henry et al., arXiv:2010.04245.
     """
 
-    def rows_of(x: Array, key: str) -> Array:
+    def get_rows(x: Array, key: str) -> Array:
         return np.ascontiguousarray(heads.grouped(x)[:, :, NORMED[key]]).reshape(-1, heads.width)
 
-    def put(y: Array, key: str, rows: Array) -> None:
+    def set_rows(y: Array, key: str, rows: Array) -> None:
         target = heads.grouped(y)[:, :, NORMED[key]]
         target[...] = rows.reshape(target.shape)
 
@@ -183,7 +192,8 @@ def head_norm(name: str, heads: Heads, epsilon: float, offset: float, split: Spl
         if namespace(x) is not np:
             y = buffer(x.shape, x)
             inverse = buffer(heads.grouped(x).shape[:3], x, accumulation_dtype(x.dtype))
-            cache["x"], cache["inverse"] = heads.grouped(x), inverse
+            cache["x"] = heads.grouped(x)
+            cache["inverse"] = inverse
             ops.head_norm_into(
                 heads.grouped(y),
                 inverse,
@@ -196,13 +206,16 @@ def head_norm(name: str, heads: Heads, epsilon: float, offset: float, split: Spl
             return y
         y = x.copy()
         for key in NORMED:
-            rows = rows_of(x, key)
-            _, *moments = cache[key] = rows, buffer((len(rows),), x), buffer((len(rows),), x)
-            put(
+            rows = get_rows(x, key)
+            mean = buffer((len(rows),), x)
+            inverse = buffer((len(rows),), x)
+            cache[key] = rows, mean, inverse
+            weight = params[key] + offset
+            set_rows(
                 y,
                 key,
                 ops.layer_norm_into(
-                    buffer(rows.shape, x), *moments, rows, params[key] + offset, None, epsilon
+                    buffer(rows.shape, x), mean, inverse, rows, weight, None, epsilon
                 ),
             )
         return y
@@ -215,7 +228,7 @@ def head_norm(name: str, heads: Heads, epsilon: float, offset: float, split: Spl
             )
         else:
             for key in NORMED:
-                ops.layer_norm_gradients_into(grads[key], None, rows_of(dy, key), *cache[key])
+                ops.layer_norm_gradients_into(grads[key], None, get_rows(dy, key), *cache[key])
         for key in NORMED:
             split.sum_into(grads[key])
 
@@ -230,12 +243,13 @@ def head_norm(name: str, heads: Heads, epsilon: float, offset: float, split: Spl
             return dx
         dx = dy.copy()
         for key in NORMED:
-            rows = rows_of(dy, key)
-            put(
+            rows = get_rows(dy, key)
+            weight = params[key] + offset
+            set_rows(
                 dx,
                 key,
                 ops.layer_norm_backward_into(
-                    buffer(rows.shape, dy), rows, *cache[key], params[key] + offset, False
+                    buffer(rows.shape, dy), rows, *cache[key], weight, False
                 ),
             )
         return dx

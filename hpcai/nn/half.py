@@ -44,7 +44,7 @@ def in_16_bits(model: Model, dtype: np.dtype) -> Model:
         for layer in model.layers
     ]
     if layers and layers[0] is model.layers[0]:
-        layers[0] = _rounding_samples(layers[0], dtype)
+        layers[0] = _with_input_cast(layers[0], dtype)
     return model._replace(layers=tuple(layers), loss=_loss_in_16_bits(model.loss))
 
 
@@ -52,7 +52,9 @@ def _cache_name(layer: Layer) -> str:
     return layer.shares_cache_with or layer.name
 
 
-def _rounding_samples(layer: Layer, dtype: np.dtype) -> Layer:
+def _with_input_cast(layer: Layer, dtype: np.dtype) -> Layer:
+    """Return the model's first layer, which casts the f32 samples to `dtype`."""
+
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         return layer.forward(params, cache, narrowed(x, dtype))
 
@@ -60,16 +62,17 @@ def _rounding_samples(layer: Layer, dtype: np.dtype) -> Layer:
 
 
 def _in_f32(layer: Layer, dtype: np.dtype) -> Layer:
-    """Return the layer between casts."""
+    """Return a layer that computes in f32, with casts of its inputs and results."""
 
     def between_casts(compute: Pass) -> Pass:
-        return lambda params, cache, x: narrowed(
-            compute(_all_widened(params), cache, widened(x)), dtype
-        )
+        def compute_in_f32(params: Params, cache: Cache, x: Array) -> Array:
+            return narrowed(compute(_params_in_f32(params), cache, widened(x)), dtype)
+
+        return compute_in_f32
 
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
         assert layer.gradients is not None
-        layer.gradients(_all_widened(params), grads, cache, widened(dy))
+        layer.gradients(_params_in_f32(params), grads, cache, widened(dy))
 
     return layer._replace(
         forward=between_casts(layer.forward),
@@ -78,25 +81,27 @@ def _in_f32(layer: Layer, dtype: np.dtype) -> Layer:
     )
 
 
-def _all_widened(params: Params) -> Params:
+def _params_in_f32(params: Params) -> Params:
     return {key: widened(value) for key, value in params.items()}
 
 
 def _loss_in_16_bits(loss: Loss) -> Loss:
-    taught = None if loss.taught is None else _taking_16_bits(loss.taught)
-    return loss._replace(evaluate=_taking_16_bits(loss.evaluate), taught=taught)
+    taught = None if loss.taught is None else _with_16_bit_support(loss.taught)
+    return loss._replace(evaluate=_with_16_bit_support(loss.evaluate), taught=taught)
 
 
-def _taking_16_bits(evaluate: Callable[..., tuple[float, int]]) -> Callable[..., tuple[float, int]]:
+def _with_16_bit_support(
+    evaluate: Callable[..., tuple[float, int]],
+) -> Callable[..., tuple[float, int]]:
     if takes_16_bits(evaluate):
         return evaluate
 
-    def in_f32(dy: Array, y: Array, *more: Any) -> tuple[float, int]:
+    def in_f32(dy: Array, y: Array, *args: Any) -> tuple[float, int]:
         if y.dtype not in HALVES:
-            return evaluate(dy, y, *more)
-        wide_dy = buffer(dy.shape, dy, F32)
-        sums = evaluate(wide_dy, widened(y), *more)
-        ops.cast_into(dy, wide_dy)
+            return evaluate(dy, y, *args)
+        dy_f32 = buffer(dy.shape, dy, F32)
+        sums = evaluate(dy_f32, widened(y), *args)
+        ops.cast_into(dy, dy_f32)
         return sums
 
     return in_f32

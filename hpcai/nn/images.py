@@ -21,31 +21,29 @@ from hpcai.nn.layers import (
     supports_16_bits,
 )
 
-MAX_GROUPS, MIN_GROUP_CHANNELS = 8, 4
+MAX_GROUPS = 8
+MIN_GROUP_CHANNELS = 4
 """By default a norm has as many groups as these limits allow."""
 
 
 def group_norm(name: str, channels: int | None = None, groups: int | None = None) -> Layer:
-    """Normalize each group of channels of each image over all pixels; then scale and shift each
-    channel.
+    """Normalize each group of channels of each image; then scale and shift each channel.
 
-    An image's result does not depend on the batch, and so not on the ranks either. channels: None
-    infers them. groups: a divisor of the channels; None: the largest up to 8 that leaves 4 channels
-    in a group, else 1.
+    An image's result does not depend on the batch, and so not on the ranks either.
+
+    Args:
+        channels: None infers them.
+        groups: a divisor of the channels. None: the largest up to 8 that leaves 4 channels in a
+            group, else 1.
     Source: Wu & He, arXiv:1803.08494.
     """
     if channels is None:
         return lazy(name, lambda shape: (group_norm(name, image_channels(name, shape), groups),))
     require_sizes(name, channels=channels)
     if groups is None:
-        groups = max(
-            (
-                n
-                for n in range(1, min(MAX_GROUPS, channels // MIN_GROUP_CHANNELS) + 1)
-                if channels % n == 0
-            ),
-            default=1,
-        )
+        max_groups = min(MAX_GROUPS, channels // MIN_GROUP_CHANNELS)
+        divisors = [n for n in range(1, max_groups + 1) if channels % n == 0]
+        groups = max(divisors, default=1)
     require_sizes(name, groups=groups)
     if channels % groups:
         raise UsageError(
@@ -57,7 +55,9 @@ def group_norm(name: str, channels: int | None = None, groups: int | None = None
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         mean = buffer((len(x), channels), x, accumulation_dtype(x.dtype))
         inverse = buffer(mean.shape, mean)
-        cache["x"], cache["mean"], cache["inverse"] = x, mean, inverse
+        cache["x"] = x
+        cache["mean"] = mean
+        cache["inverse"] = inverse
         return ops.group_norm_into(
             buffer(x.shape, x), mean, inverse, x, params["weight"], params["bias"], groups
         )
@@ -101,7 +101,8 @@ def avg_pool(name: str = "avg_pool", size: int = 2) -> Layer:
 
     @dims(4)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
-        b, h, w, c = cache["input"] = x.shape
+        b, h, w, c = x.shape
+        cache["input"] = x.shape
         return ops.avg_pool_into(buffer((b, h // size, w // size, c), x), x, size, size)
 
     @dims(4)
@@ -118,13 +119,13 @@ def global_avg_pool(name: str = "global_avg_pool") -> Layer:
 
     @dims(4)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
-        b, h, w, c = cache["input"] = x.shape
+        b, h, w, c = x.shape
+        cache["input"] = x.shape
         return ops.avg_pool_into(buffer((b, 1, 1, c), x), x, h, w).reshape(b, c)
 
     @dims(2)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
-        return ops.avg_pool_backward_into(
-            buffer(cache["input"], dy), dy[:, None, None], *cache["input"][1:3]
-        )
+        _, h, w, _ = cache["input"]
+        return ops.avg_pool_backward_into(buffer(cache["input"], dy), dy[:, None, None], h, w)
 
     return supports_16_bits(Layer(name, {}, forward, backward, kind="global_avg_pool"))

@@ -42,9 +42,13 @@ _TAKE_16_BITS: WeakSet[Callable[..., Any]] = WeakSet()
 class Parameter(NamedTuple):
     """The shape and initial values of a parameter.
 
-    initial: "uniform" within +-scale, "normal" with standard deviation `scale`, "constant": all are
-    `scale`, or "given": `values`. If ranks split a parameter, this is `part` of an array of shape
-    `whole`, reshaped to `shape`.
+    Attributes:
+        shape: on this rank.
+        scale: see `initial`.
+        initial: "uniform" within +-scale, "normal" with std `scale`, "constant" with the value
+            `scale`, or "given" in `values`.
+        whole: the shape of the full array, if ranks split it.
+        part: this rank's slices of the full array, which are then reshaped to `shape`.
     """
 
     shape: tuple[int, ...]
@@ -58,19 +62,22 @@ class Parameter(NamedTuple):
 class Layer(NamedTuple):
     """One layer of a model: its parameters, forward and backward.
 
-    forward(params, cache, x) -> y. gradients(params, grads, cache, dy) writes the gradients of the
-    parameters into `grads`; it is None for a layer without parameters. backward(params, cache, dy)
-    -> dx computes the gradient of the input. `gradients` may be called before backward, so that
-    gradients are sent meanwhile, or after it; neither changes dy. `shares_cache_with` and
-    `shares_parameters_with` name another layer, whose cache or parameters this layer uses. matrix:
-    the parameter W of x W, if there is one; in inference its value may be a function (Multiply).
-    transposed: the parameter is W^T.
-
-    kind and settings describe the operation to exporters, as "conv2d" with its kernel and pad. Only
-    layers of a kind that the exporter knows can be written to ONNX.
-
-    build: only for a lazy layer, which lacks sizes. It gets the shape of the layer's input for a
-    batch of one sample, and returns the layers that `sequential` puts in its place.
+    Attributes:
+        forward: (params, cache, x) -> y.
+        backward: (params, cache, dy) -> dx, the gradient of the input.
+        gradients: (params, grads, cache, dy) writes the parameters' gradients into `grads`; None
+            for a layer without parameters. It may be called after backward, or before it, so that
+            the gradients are sent meanwhile. Neither function changes dy.
+        shares_cache_with: the name of another layer, whose cache this layer uses.
+        shares_parameters_with: the name of another layer, whose parameters this layer uses.
+        matrix: the name of the parameter W in x W, if there is one. In inference its value may be a
+            function (Multiply).
+        transposed: whether that parameter is W^T.
+        kind: names the operation for exporters, such as "conv2d". Only layers of a known kind can
+            be written to ONNX.
+        settings: of that operation, such as kernel and pad.
+        build: only for a lazy layer, which lacks sizes. It gets the shape of the layer's input for
+            a batch of one sample, and returns the layers that `sequential` puts in its place.
     """
 
     name: str
@@ -85,29 +92,6 @@ class Layer(NamedTuple):
     kind: str = ""
     settings: Mapping[str, Any] = {}
     build: Callable[[tuple[int, ...]], Sequence[Layer]] | None = None
-
-    @property
-    def twin(self) -> str | None:
-        """An earlier name of `shares_cache_with`."""
-        return self.shares_cache_with
-
-    @property
-    def shares(self) -> str | None:
-        """An earlier name of `shares_parameters_with`."""
-        return self.shares_parameters_with
-
-
-_new: Any = Layer.__new__
-
-
-@wraps(_new)
-def _new_layer(cls: type[Layer], *values: Any, **named: Any) -> Any:
-    """Create a layer; accept the former names of its fields too."""
-    earlier = {"twin": "shares_cache_with", "shares": "shares_parameters_with"}
-    return _new(cls, *values, **{earlier.get(name, name): value for name, value in named.items()})
-
-
-Layer.__new__ = _new_layer  # type: ignore[method-assign, assignment]
 
 
 def mark_16_bits(function: Compute) -> Compute:
@@ -126,10 +110,9 @@ def takes_16_bits(function: Callable[..., Any]) -> bool:
 
 
 def supports_16_bits(layer: Layer) -> Layer:
-    """Declare that on a GPU the layer's x, y, dy, dx and parameters may be 16-bit arrays, beside
-    f32 `grads`.
+    """Declare that the layer takes 16-bit arrays on a GPU, and return it.
 
-    Returns it.
+    This covers x, y, dy, dx and the parameters; `grads` stay f32.
     """
     for function in _functions(layer):
         mark_16_bits(function)
@@ -153,31 +136,27 @@ def lazy(name: str, build: Callable[[tuple[int, ...]], Sequence[Layer]]) -> Laye
     """Return a layer whose sizes `sequential` infers. build: see Layer."""
     require_sizes(name)
 
-    def refuse(*arguments: Any) -> NoReturn:
+    def raise_unbuilt(*arguments: Any) -> NoReturn:
         raise UsageError(
             f"layer {name!r} has no sizes yet; put it into nn.sequential(..., inputs=data.shape)"
         )
 
-    return Layer(name, {}, refuse, refuse, build=build)
+    return Layer(name, {}, raise_unbuilt, raise_unbuilt, build=build)
 
 
-def require_sizes(name: str, least: int = 1, **sizes: Any) -> None:
-    """Raise UsageError unless `name` is a layer's name and all sizes are integers from `least` to
-    below 2**31.
-    """
+def require_sizes(name: str, minimum: int = 1, **sizes: Any) -> None:
+    """Raise UsageError unless `name` is a string and all sizes are integers in [minimum, 2**31)."""
     if not isinstance(name, str):
         raise UsageError(f"expected a layer's name as its first argument, got {described(name)}")
     for key, size in sizes.items():
-        if not isinstance(size, (int, np.integer)) or not least <= size < 2**31:
-            advice = (
-                "; to infer the inputs, give only outputs=N"
-                if key == "outputs" and size is None
-                else ""
+        if not isinstance(size, (int, np.integer)) or not minimum <= size < 2**31:
+            message = (
+                f"layer {name!r}: expected {key} to be an integer from {minimum} to below 2**31, "
+                f"got {described(size)}"
             )
-            raise UsageError(
-                f"layer {name!r}: expected {key} to be an integer from {least} to below 2**31, "
-                f"got {described(size)}{advice}"
-            )
+            if key == "outputs" and size is None:
+                message += "; to infer the inputs, give only outputs=N"
+            raise UsageError(message)
 
 
 def image_channels(name: str, shape: tuple[int, ...]) -> int:
@@ -214,20 +193,22 @@ def product(
     adds_bias: bool = True,
     transposed: bool = False,
 ) -> Layer:
-    """y = x W + b. x: (b, inputs), W: (inputs, outputs). bias: None for y = x W.
+    """y = x W + b, for x (b, inputs) and W (inputs, outputs). See also `matmul_gelu`.
 
-    adds_bias: if ranks split the inputs and sum their products, only one rank adds b. transposed:
-    the parameter is W^T; then its gradient is computed faster if there are more outputs than
-    inputs. See also product_gelu.
+    Args:
+        bias: None for y = x W.
+        adds_bias: whether this rank adds b. If ranks split the inputs and sum their partial
+            results, only one of them does.
+        transposed: whether the parameter is W^T. Its gradient is then faster to compute if there
+            are more outputs than inputs.
     """
     outputs = weight.shape[0 if transposed else 1]
 
     @dims(2)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         cache["x"] = x
-        return multiplied(
-            x, params["weight"], outputs, transposed, params["bias"] if bias and adds_bias else None
-        )
+        b = params["bias"] if bias and adds_bias else None
+        return multiplied(x, params["weight"], outputs, transposed, b)
 
     @dims(2)
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
@@ -258,7 +239,10 @@ def product(
 def multiplied(
     x: Array, weight: Any, outputs: int, transposed: bool = False, bias: Array | None = None
 ) -> Array:
-    """Return x W + b, (len(x), outputs). weight: W, W^T if `transposed`, or a function (Multiply)."""
+    """Return x W + b, (len(x), outputs).
+
+    weight: W, or W^T if `transposed`, or a function (Multiply).
+    """
     if callable(weight):
         return weight(x, bias)
     return ops.matmul_into(
@@ -277,7 +261,7 @@ def _weight_gradient_into(out: Array, x: Array, dy: Array, transposed: bool) -> 
         ops.matmul_into(out, x.T, dy)
 
 
-def product_gelu(
+def matmul_gelu(
     name: str, weight: Parameter, bias: Parameter, transposed: bool = False, by_tanh: bool = False
 ) -> Layer:
     """y = gelu(x W + b), as `product` then `gelu`.
@@ -290,13 +274,14 @@ def product_gelu(
     @dims(2)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         y = multiplied(x, params["weight"], outputs, transposed)
-        cache["x"], cache["slope"] = x, buffer(y.shape, y)
+        cache["x"] = x
+        cache["slope"] = buffer(y.shape, y)
         return ops.bias_gelu_into(y, cache["slope"], params["bias"], by_tanh)
 
-    def before_gelu(cache: Cache, dy: Array) -> Array:
+    def preactivation_gradient(cache: Cache, dy: Array) -> Array:
         """Return the gradient of x W + b.
 
-        The first call computes it, in place of the slope, and the bias's gradient.
+        The first call computes it, overwriting the slope, and also the gradient of the bias.
         """
         if "slope" in cache:
             cache["dbias"] = buffer((outputs,), dy, accumulation_dtype(dy.dtype))
@@ -305,12 +290,14 @@ def product_gelu(
 
     @dims(2)
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
-        _weight_gradient_into(grads["weight"], cache["x"], before_gelu(cache, dy), transposed)
+        _weight_gradient_into(
+            grads["weight"], cache["x"], preactivation_gradient(cache, dy), transposed
+        )
         grads["bias"][...] = cache["dbias"]
 
     @dims(2)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
-        dz = before_gelu(cache, dy)
+        dz = preactivation_gradient(cache, dy)
         return ops.matmul_into(
             buffer(cache["x"].shape, dy), dz, _transposed_if(params["weight"], not transposed)
         )
@@ -386,11 +373,9 @@ def channels_last(name: str, shape: tuple[int, int, int]) -> Layer:
 
 def flatten(shape: tuple[int, ...] | None = None) -> Layer:
     """(b, *shape) becomes (b, k), k the product of `shape`; a view. shape: None infers it."""
-    return (
-        lazy("flatten", lambda batch: (flatten(batch[1:]),))
-        if shape is None
-        else reshape("flatten", (prod(shape),))
-    )
+    if shape is None:
+        return lazy("flatten", lambda batch: (flatten(batch[1:]),))
+    return reshape("flatten", (prod(shape),))
 
 
 def conv2d(
@@ -402,23 +387,26 @@ def conv2d(
     stride: int = 1,
     groups: int = 1,
 ) -> Layer:
-    """Cross-correlation: x (b, h, w, inputs) to (b, h', w', outputs), h' = (h + 2 pad - kernel) //
-    stride + 1.
+    """Cross-correlation of x (b, h, w, inputs), which gives (b, h', w', outputs).
 
-    inputs: None infers them; then samples of (h, w) count as images of one channel. pad: zeros on
-    each side; None: kernel // 2, which keeps h' = h for an odd kernel and stride 1. groups: inputs
-    and outputs are divided into this many groups, and a group of outputs reads only its own inputs.
-    W: (kernel * kernel * inputs / groups, outputs), initialized as in `linear`.
+    h' = (h + 2 pad - kernel) // stride + 1. W is (kernel * kernel * inputs / groups, outputs), and
+    initialized as in `linear`.
+
+    Args:
+        inputs: None infers them; then samples of (h, w) count as images of one channel.
+        pad: zeros on each side. None: kernel // 2, which keeps h' = h for an odd kernel and
+            stride 1.
+        groups: inputs and outputs are divided into this many groups, and a group of outputs reads
+            only its own inputs.
     """
     require_sizes(name, outputs=outputs, kernel=kernel, stride=stride, groups=groups)
     pad = kernel // 2 if pad is None else pad
-    require_sizes(name, 0, pad=pad)
+    require_sizes(name, minimum=0, pad=pad)
 
     def build(shape: tuple[int, ...]) -> tuple[Layer, ...]:
         if len(shape) == 3:
-            return reshape("image", (*shape[1:], 1)), conv2d(
-                name, 1, outputs, kernel, pad, stride, groups
-            )
+            add_channel = reshape("image", (*shape[1:], 1))
+            return add_channel, conv2d(name, 1, outputs, kernel, pad, stride, groups)
         return (conv2d(name, image_channels(name, shape), outputs, kernel, pad, stride, groups),)
 
     if inputs is None or outputs is None:
@@ -437,34 +425,31 @@ def conv2d(
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         cache["x"] = x
         b = len(x)
-        (h, w) = ((side + 2 * pad - kernel) // stride + 1 for side in x.shape[1:3])
+        h, w = ((side + 2 * pad - kernel) // stride + 1 for side in x.shape[1:3])
         if min(h, w) < 1:
             raise ValueError(
                 f"conv2d: expected padded images at least as large as the kernel of {kernel}, got "
                 f"{x.shape[1:3]}"
             )
         if callable(params["weight"]):
-            return by_function(params, x, b * h * w).reshape(b, h, w, outputs)
+            return forward_by_im2col(params, x, b * h * w).reshape(b, h, w, outputs)
         y = buffer((b, h, w, outputs), x)
         return ops.conv2d_into(
             y, x, contiguous(params["weight"]), params["bias"], *sizes, 1, None, False
         )
 
-    def by_function(params: Params, x: Array, pixels: int) -> Array:
-        """Multiply by a weight that is a function.
+    def forward_by_im2col(params: Params, x: Array, pixels: int) -> Array:
+        """Convolve by im2col, for a weight that is a function (Multiply).
 
-        It gives all outputs for each group, which keeps its own.
+        The function computes all outputs for each group's inputs; the group keeps only its own.
         """
         cols = buffer((pixels, fan_in), x)
         y = buffer((pixels, groups, outputs // groups), x)
         for g in range(groups):
-            own = contiguous(x.reshape(*x.shape[:3], groups, x.shape[3] // groups)[:, :, :, g])
-            products = multiplied(
-                ops.im2col_into(cols, own, kernel, pad, stride),
-                params["weight"],
-                outputs,
-                bias=params["bias"],
-            )
+            by_group = x.reshape(*x.shape[:3], groups, x.shape[3] // groups)
+            group_x = contiguous(by_group[:, :, :, g])
+            patches = ops.im2col_into(cols, group_x, kernel, pad, stride)
+            products = multiplied(patches, params["weight"], outputs, bias=params["bias"])
             if groups == 1:
                 return products
             y[:, g] = products.reshape(y.shape)[:, g]
@@ -485,9 +470,9 @@ def conv2d(
         )
 
     shapes = {"weight": Parameter((fan_in, outputs), bound), "bias": Parameter((outputs,), bound)}
-    settings = {"kernel": kernel, "pad": pad, "stride": stride} | (
-        {"groups": groups} if groups > 1 else {}
-    )
+    settings = {"kernel": kernel, "pad": pad, "stride": stride}
+    if groups > 1:
+        settings["groups"] = groups
     FUSABLE.update((forward, backward, gradients))
     return supports_16_bits(
         Layer(
@@ -543,13 +528,10 @@ def dims(count: int) -> Callable[[Compute], Compute]:
         @wraps(compute)
         def checked(*args: Any) -> Any:
             x = args[-1]
-            if (type(x) not in ARRAY_TYPES and namespace(x) is np) or (
-                x.ndim != count if count else x.ndim == 0
-            ):
-                raise TypeError(
-                    f"a layer expected an array of {count or 'one or more'} dims, got "
-                    f"{described(x)}"
-                )
+            is_array = type(x) in ARRAY_TYPES or namespace(x) is not np
+            if not is_array or (x.ndim != count if count else x.ndim == 0):
+                expected = count or "one or more"
+                raise TypeError(f"a layer expected an array of {expected} dims, got {described(x)}")
             return compute(*args)
 
         return checked  # type: ignore[return-value]
@@ -558,7 +540,7 @@ def dims(count: int) -> Callable[[Compute], Compute]:
 
 
 def buffer(shape: tuple[int, ...], like: Array, dtype: Any = None) -> Array:
-    """Return an uninitialized array for a result; dtype: None means that of `like`. See memory.py."""
+    """Return an uninitialized array from the pool (memory.py); by default of `like`'s dtype."""
     dtype = like.dtype if dtype is None else dtype
     xp = namespace(like)
     return memory.empty(shape, dtype) if xp is np else xp.ndarray(shape, dtype)

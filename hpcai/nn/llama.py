@@ -7,6 +7,7 @@ Layers have the names of a gpt's. transformer.py has the settings in which these
 
 from __future__ import annotations
 
+from math import prod
 from typing import NamedTuple
 
 from hpcai.nn import gpt, grouped, layers, losses, sequence
@@ -18,11 +19,14 @@ from hpcai.nn.transformer import Transformer
 
 
 class LlamaShape(NamedTuple):
-    """The sizes of a Llama-type model. Source: Touvron et al., arXiv:2302.13971.
+    """The sizes of a Llama-type model.
 
-    kv_heads: heads of keys and values (None: `heads`); head_width: None is width / heads;
-    hidden_width: units of the gated layer (None: 4 * width); architecture: further settings as a
-    JSON object, as for --architecture.
+    Attributes:
+        kv_heads: the heads of keys and values; None: `heads`.
+        head_width: None: width / heads.
+        hidden_width: the units of the gated MLP; None: 4 * width.
+        architecture: further settings as a JSON object, as for --architecture.
+    Source: Touvron et al., arXiv:2302.13971.
     """
 
     layers: int = 4
@@ -46,109 +50,113 @@ def describe(shape: LlamaShape | Transformer) -> Transformer:
 
 
 def llama(shape: LlamaShape | Transformer, seed: int = 0, split: Split = WHOLE) -> Model:
-    """Return a Llama-type model: embeddings, `layers` blocks, a last norm, and a score for each
-    token.
+    """Return a Llama-type model: embeddings, `layers` blocks, a final norm, and the logits.
 
-    A block is attention, then a gated layer. Each of the two has an RMSNorm before it and is added
-    to its input. seed: of dropout's masks. split: the part of every block that this rank has.
+    A block is attention, then a gated MLP. Both are residual branches that begin with an RMSNorm.
+
+    Args:
+        seed: of the dropout masks.
+        split: this rank's tensor-parallel part of every block.
     Raises: UsageError for an invalid shape, or one that `split` does not divide.
     """
     shape = describe(shape)
     shape.check(split.parts)
-    style = shape.architecture
+    config = shape.architecture
     width = shape.width
     d = shape.head_width
     group = shape.group_size
-    own_heads = split.share(shape.kv_heads)
-    own_units = split.share(shape.hidden_width)
-    mask = iter(range(2 * shape.layers))
+    local_heads = split.share(shape.kv_heads)
+    local_units = split.share(shape.hidden_width)
+    dropout_numbers = iter(range(2 * shape.layers))
 
     def norm(name: str) -> Layer:
-        return sequence.norm(name, width, "rms", split, style.epsilon, style.norm_offset)
+        return sequence.norm(name, width, "rms", split, config.epsilon, config.norm_offset)
 
-    def first_product(name: str, whole: tuple[int, ...], part: tuple[slice, ...]) -> Layer:
-        outputs = (part[-1].stop - part[-1].start) * (whole[0] if whole[1:] else 1)
-        weight = Parameter((outputs, width), 0.02, "normal", (*whole, width), part)
-        bias = (
-            Parameter((outputs,), 0.0, "constant", whole, part)
-            if name.rpartition("/")[2] in style.biases
-            else None
-        )
-        return layers.product(name, weight, bias, transposed=True)
+    def has_bias(name: str) -> bool:
+        return name.rpartition("/")[2] in config.biases
 
-    def last_product(name: str, inputs: int, rows: slice) -> Layer:
+    def column_parallel(name: str, full_shape: tuple[int, ...], part: tuple[slice, ...]) -> Layer:
+        """Return a linear layer that computes `part` of outputs of the shape `full_shape`."""
+        outputs = prod(full_shape[:-1]) * (part[-1].stop - part[-1].start)
+        weight = Parameter((outputs, width), 0.02, "normal", (*full_shape, width), part)
+        bias = Parameter((outputs,), 0.0, "constant", full_shape, part)
+        return layers.product(name, weight, bias if has_bias(name) else None, transposed=True)
+
+    def row_parallel(name: str, inputs: int, rows: slice) -> Layer:
+        """Return a linear layer that computes the partial sum over `rows` of the inputs."""
         weight, bias = gpt.output_projection(shape.layers, width, rows, inputs)
         return layers.product(
-            name,
-            weight,
-            bias if name.rpartition("/")[2] in style.biases else None,
-            split.place == 0,
+            name, weight, bias if has_bias(name) else None, adds_bias=split.place == 0
         )
 
     def branch(name: str, *inner: Layer) -> tuple[Layer, ...]:
         before = [norm(f"{name}/norm"), *split.gather(f"{name}/gather")]
         after = [*split.scatter(f"{name}/scatter")]
-        after += [norm(f"{name}/post_norm")] * style.post_norms
-        after.append(
-            sequence.dropout(
-                f"{name}/dropout", shape.dropout, seed, next(mask), shape.context, width, split
-            )
+        if config.post_norms:
+            after.append(norm(f"{name}/post_norm"))
+        number = next(dropout_numbers)
+        dropout = sequence.dropout(
+            f"{name}/dropout", shape.dropout, seed, number, shape.context, width, split
         )
-        return sequence.residual(name, *before, *inner, *after, in_place=True)
+        return sequence.residual(name, *before, *inner, *after, dropout, in_place=True)
 
-    def rows_of_heads(each: int) -> slice:
-        return slice(own_heads.start * each * d, own_heads.stop * each * d)
+    def local_rows(per_kv_head: int) -> slice:
+        """Return this rank's rows of a matrix with so many heads for each key-value head."""
+        return slice(local_heads.start * per_kv_head * d, local_heads.stop * per_kv_head * d)
+
+    def attention_branch(name: str, heads: grouped.Heads) -> tuple[Layer, ...]:
+        qkv_width = shape.kv_heads * (group + 2) * d
+        inner = [column_parallel(f"{name}/qkv", (qkv_width,), (local_rows(group + 2),))]
+        if config.head_norm:
+            inner.append(
+                grouped.head_norm(
+                    f"{name}/head_norm", heads, config.epsilon, config.norm_offset, split
+                )
+            )
+        inner.append(grouped.attention(f"{name}/heads", heads, shape.context))
+        inner.append(row_parallel(f"{name}/out", shape.heads * d, local_rows(group)))
+        return branch(name, *inner)
+
+    def mlp_branch(name: str) -> tuple[Layer, ...]:
+        return branch(
+            name,
+            column_parallel(f"{name}/up", (2, shape.hidden_width), (slice(None), local_units)),
+            grouped.gate(f"{name}/gate", config.gelu),
+            row_parallel(f"{name}/down", shape.hidden_width, local_units),
+        )
 
     full = grouped.Heads(
-        own_heads.stop - own_heads.start,
-        group,
-        d,
-        rotary(style.rope, d),
-        style.score_scale,
-        0,
-        style.score_cap,
+        kv_heads=local_heads.stop - local_heads.start,
+        group=group,
+        width=d,
+        rotary=rotary(config.rope, d),
+        scale=config.score_scale,
+        window=0,
+        cap=config.score_cap,
     )
     windowed = full._replace(
-        window=style.window,
-        rotary=rotary(style.window_rope, d) if style.window_rope else full.rotary,
+        window=config.window,
+        rotary=rotary(config.window_rope, d) if config.window_rope else full.rotary,
     )
     parts = [
         sequence.embedding(
             "embedding", shape.tokens, width, shape.context, split=split, positions=0
         ),
         *split.scatter("embedding/scatter"),
-        *[grouped.scaled("embedding/scale", style.embedding_scale)] * (style.embedding_scale != 1),
     ]
+    if config.embedding_scale != 1:
+        parts.append(grouped.scaled("embedding/scale", config.embedding_scale))
     for i in range(1, shape.layers + 1):
-        name = f"block{i}/attention"
-        heads = windowed if style.window and i not in style.full_blocks else full
-        parts += branch(
-            name,
-            first_product(
-                f"{name}/qkv", (shape.kv_heads * (group + 2) * d,), (rows_of_heads(group + 2),)
-            ),
-            *[
-                grouped.head_norm(
-                    f"{name}/head_norm", heads, style.epsilon, style.norm_offset, split
-                )
-            ]
-            * style.head_norm,
-            grouped.attention(f"{name}/heads", heads, shape.context),
-            last_product(f"{name}/out", shape.heads * d, rows_of_heads(group)),
-        )
-        name = f"block{i}/hidden"
-        parts += branch(
-            name,
-            first_product(f"{name}/up", (2, shape.hidden_width), (slice(None), own_units)),
-            grouped.gate(f"{name}/gate", style.gelu),
-            last_product(f"{name}/down", shape.hidden_width, own_units),
-        )
+        heads = windowed if config.window and i not in config.full_blocks else full
+        parts += attention_branch(f"block{i}/attention", heads)
+        parts += mlp_branch(f"block{i}/hidden")
     parts += [
         norm("head/norm"),
         *split.gather("head/gather"),
         sequence.unembedding(
             "head", shape.tokens, width, "embedding" if shape.tied else None, split=split
         ),
-        *[grouped.capped("head/cap", style.logit_cap)] * bool(style.logit_cap),
     ]
+    if config.logit_cap:
+        parts.append(grouped.capped("head/cap", config.logit_cap))
     return sequential("llama", *parts, loss=losses.token_cross_entropy(split, shape.tokens))

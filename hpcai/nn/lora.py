@@ -1,5 +1,4 @@
-"""Low-rank adaptation (LoRA): a model's parameters are frozen, and some matrices W get a trained
-term, W + scale * left right.
+"""Low-rank adaptation (LoRA): a frozen model in which some matrices become W + scale * left right.
 
 The adapted model has the factors as its only parameters, so frozen parameters have no gradients and
 no optimizer state, and ranks never send them. The factors follow the stored matrix: `left` has its
@@ -23,16 +22,20 @@ from hpcai.nn.layers import Cache, Layer, Parameter, Params, buffer, multiplied
 from hpcai.nn.models import Model
 from hpcai.nn.split import WHOLE, Split
 
-LEFT, RIGHT = "lora_left", "lora_right"
+LEFT = "lora_left"
+RIGHT = "lora_right"
 """The names of the factors among a layer's parameters."""
 
 
 class Adapters(NamedTuple):
-    """rank: of the trained term; its scale is alpha / rank.
+    """The settings of LoRA.
 
-    targets: patterns for the names of layers, whole or after the last "/"; without any, all linear
-    layers except a language model's head. tokens: those whose rows of the embedding and the head
-    are trained too.
+    Attributes:
+        rank: of the trained term.
+        alpha: the term's scale is alpha / rank.
+        targets: patterns for the names of layers, in full or after the last "/". Empty: all linear
+            layers except a language model's head.
+        tokens: the tokens whose rows of the embedding and the head are trained too.
     """
 
     rank: int
@@ -47,9 +50,8 @@ class Adapters(NamedTuple):
 
     def adapts(self, layer: Layer) -> bool:
         """Return whether this layer gets an adapter."""
-        return _is_linear(layer) and any(
-            _matches(layer, pattern) for pattern in self.targets or ("*",)
-        )
+        patterns = self.targets or ("*",)
+        return _is_linear(layer) and any(_matches(layer, pattern) for pattern in patterns)
 
 
 def _is_linear(layer: Layer) -> bool:
@@ -63,9 +65,7 @@ def _matches(layer: Layer, pattern: str) -> bool:
 
 
 def check(model: Model, adapters: Adapters) -> None:
-    """Raise UsageError for a target that the whole model lacks, and for a rank above that of every
-    adapted matrix.
-    """
+    """Raise UsageError if a target matches no layer, or the rank exceeds that of every matrix."""
     linear = [layer for layer in model.layers if _is_linear(layer)]
     if not linear:
         raise UsageError(
@@ -78,15 +78,12 @@ def check(model: Model, adapters: Adapters) -> None:
                 f"--lora-targets: expected some of {name_list(names)}, or a pattern such as "
                 f"{linear[0].name[:-1]}*, got {pattern}"
             )
-    shapes = [
-        layer.parameters["weight"].whole or layer.parameters["weight"].shape
-        for layer in linear
-        if adapters.adapts(layer)
-    ]
-    most = max(min(prod(shape[:-1]), shape[-1]) for shape in shapes)
-    if adapters.rank > most:
+    weights = [layer.parameters["weight"] for layer in linear if adapters.adapts(layer)]
+    shapes = [weight.whole or weight.shape for weight in weights]
+    max_rank = max(min(prod(shape[:-1]), shape[-1]) for shape in shapes)
+    if adapters.rank > max_rank:
         raise UsageError(
-            f"--lora-rank: expected at most {most}, the largest rank of the matrices, got "
+            f"--lora-rank: expected at most {max_rank}, the largest rank of the matrices, got "
             f"{adapters.rank}"
         )
 
@@ -101,19 +98,18 @@ def adapted(
     """
     values = frozen or [{} for _ in model.layers]
     layers = [
-        _adapted(layer, params, adapters, split)
+        _adapt_layer(layer, params, adapters, split)
         for layer, params in zip(model.layers, values, strict=True)
     ]
     return models.sequential(model.name, *layers, loss=model.loss)
 
 
 def numbered_like(part: Model, whole: Model) -> Model:
-    """Return a part of an adapted model with the numbers that its parameters have in the whole
-    model.
-    """
+    """Return a part of an adapted model, with its parameters numbered as in the whole model."""
     numbers = dict(zip(models.parameters(whole), whole.numbers, strict=True))
     for layer in whole.layers:
-        if owner := layer.shares_parameters_with:
+        owner = layer.shares_parameters_with
+        if owner:
             # the last stage of a pipeline has its own copy of tied rows
             numbers |= {
                 f"{layer.name}.{key}": numbers[f"{owner}.{key}"] for key in layer.parameters
@@ -121,15 +117,15 @@ def numbered_like(part: Model, whole: Model) -> Model:
     return part._replace(numbers=tuple(numbers[name] for name in models.parameters(part)))
 
 
-def _adapted(layer: Layer, frozen: Params, adapters: Adapters, split: Split) -> Layer:
+def _adapt_layer(layer: Layer, frozen: Params, adapters: Adapters, split: Split) -> Layer:
     if adapters.adapts(layer):
         return _with_adapter(layer, frozen, adapters, split)
     if adapters.tokens and token_rows.has_token_rows(layer):
         return token_rows.with_trained_rows(layer, frozen, adapters.tokens, split)
-    return _frozen(layer, frozen)
+    return _freeze(layer, frozen)
 
 
-def _frozen(layer: Layer, frozen: Params) -> Layer:
+def _freeze(layer: Layer, frozen: Params) -> Layer:
     if not layer.parameters:
         return layer
     return layer._replace(
@@ -147,9 +143,8 @@ def _factors(layer: Layer, rank: int) -> dict[str, Parameter]:
     weight = layer.parameters["weight"]
     *rows, columns = weight.whole or weight.shape
     assert len(weight.part) <= len(rows), "ranks split matrices between rows"
-    left = Parameter(
-        (weight.shape[0], rank), 0.0, "constant", weight.whole and (*rows, rank), weight.part
-    )
+    full_shape = weight.whole and (*rows, rank)
+    left = Parameter((weight.shape[0], rank), 0.0, "constant", full_shape, weight.part)
     right = Parameter((rank, columns), 0.0, "constant")
     if layer.transposed:
         return {LEFT: left, RIGHT: right._replace(scale=1 / sqrt(columns), initial="uniform")}
@@ -157,20 +152,17 @@ def _factors(layer: Layer, rank: int) -> dict[str, Parameter]:
 
 
 def _with_adapter(layer: Layer, frozen: Params, adapters: Adapters, split: Split) -> Layer:
-    """Return a linear layer with the term scale * x A B in its product; A: (inputs, rank), B:
-    (rank, outputs).
+    """Return a linear layer that computes x W + scale * x A B.
 
-    If the layer applies a function to its product, its backward must leave the product's gradient
-    in the cache, as "dz".
+    A is (inputs, rank) and B is (rank, outputs). If the layer applies an activation, its backward
+    must leave the gradient of the pre-activation in the cache, as "dz".
     """
     is_split = layer.parameters["weight"].whole is not None
 
     def a_and_b(factors: Params) -> tuple[Array, Array]:
-        return (
-            (factors[RIGHT].T, factors[LEFT].T)
-            if layer.transposed
-            else (factors[LEFT], factors[RIGHT])
-        )
+        if layer.transposed:
+            return factors[RIGHT].T, factors[LEFT].T
+        return factors[LEFT], factors[RIGHT]
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         a, b = a_and_b(params)
@@ -178,33 +170,41 @@ def _with_adapter(layer: Layer, frozen: Params, adapters: Adapters, split: Split
 
         def multiply(x: Array, bias: Array | None) -> Array:
             y = multiplied(x, frozen["weight"], b.shape[1], layer.transposed, bias)
-            cache["lora x"], cache["lora h"] = x, _product(x, a, adapters.scale)
-            return ops.fold_into(y, _product(cache["lora h"], b), "sum")
+            cache["lora x"] = x
+            cache["lora h"] = _matmul(x, a, adapters.scale)
+            return ops.fold_into(y, _matmul(cache["lora h"], b), "sum")
 
-        with_term: dict[str, Any] = {**frozen, "weight": multiply}
-        return layer.forward(with_term, cache, x)
+        adapted_params: dict[str, Any] = {**frozen, "weight": multiply}
+        return layer.forward(adapted_params, cache, x)
 
-    def through_frozen(params: Params, cache: Cache, dy: Array) -> tuple[Array, Array]:
-        """Return the gradients of the product and of x A.
+    def shared_gradients(params: Params, cache: Cache, dy: Array) -> tuple[Array, Array]:
+        """Return dz, the gradient of the pre-activation, and dh, the gradient of x A.
 
         The first call computes them, and the frozen term's gradient of x.
         """
         if "lora dh" not in cache:
             cache["lora dx"] = layer.backward(frozen, cache, dy)
-            cache["lora dh"] = _product(cache.get("dz", dy), a_and_b(params)[1].T, adapters.scale)
+            _, b = a_and_b(params)
+            cache["lora dh"] = _matmul(cache.get("dz", dy), b.T, adapters.scale)
         return cache.get("dz", dy), cache["lora dh"]
 
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
-        (dz, dh), x, h = through_frozen(params, cache, dy), cache["lora x"], cache["lora h"]
-        left, right = ((dz, h), (dh, x)) if layer.transposed else ((x, dh), (h, dz))
-        ops.matmul_into(grads[LEFT], left[0].T, left[1])
-        ops.matmul_into(grads[RIGHT], right[0].T, right[1])
+        dz, dh = shared_gradients(params, cache, dy)
+        x = cache["lora x"]
+        h = cache["lora h"]
+        if layer.transposed:
+            ops.matmul_into(grads[LEFT], dz.T, h)
+            ops.matmul_into(grads[RIGHT], dh.T, x)
+        else:
+            ops.matmul_into(grads[LEFT], x.T, dh)
+            ops.matmul_into(grads[RIGHT], h.T, dz)
         if is_split:  # each rank has the terms of its rows of the matrix
             split.sum_into(grads[RIGHT])
 
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
-        _, dh = through_frozen(params, cache, dy)
-        return ops.fold_into(cache.pop("lora dx"), _product(dh, a_and_b(params)[0].T), "sum")
+        _, dh = shared_gradients(params, cache, dy)
+        a, _ = a_and_b(params)
+        return ops.fold_into(cache.pop("lora dx"), _matmul(dh, a.T), "sum")
 
     factors = _factors(layer, adapters.rank)
     return layer._replace(
@@ -217,6 +217,6 @@ def _with_adapter(layer: Layer, frozen: Params, adapters: Adapters, split: Split
     )
 
 
-def _product(x: Array, matrix: Array, scale: float = 1.0) -> Array:
+def _matmul(x: Array, matrix: Array, scale: float = 1.0) -> Array:
     y = ops.matmul_into(buffer((len(x), matrix.shape[1]), x), x, matrix)
     return y if scale == 1 else ops.scale_into(y, y, scale)

@@ -1,6 +1,4 @@
-"""Losses: each computes the sum over the batch and its gradient in one pass over predictions and
-targets.
-"""
+"""Losses: each computes its sum over the batch and its gradient in one pass."""
 
 from __future__ import annotations
 
@@ -19,18 +17,22 @@ from hpcai.ops.signature import call_converting, converting, require_indices, ta
 
 
 class Loss(NamedTuple):
-    """evaluate(dy, y, target, scale) writes dy = scale * gradient of the sum and returns (sum of
-    losses, correct rows).
+    """A loss, and how its mean over a batch is taken.
 
-    On a GPU both results are 0-d device arrays, and the call does not synchronize. counts: whether
-    `evaluate` counts correct rows; otherwise there is no accuracy. weights: (classes,) f64; the sum
-    multiplies a row's loss by the weight of its target, and the mean divides that sum by the sum of
-    these weights. taught: like `evaluate`, for training with sample weights or with a teacher,
-    which needs the samples too (see teacher.py). weigh(target): the divisor of the mean for these
-    targets, if it is not their number; for example the number of targets that count. trial(params,
-    x, target) raises UsageError if the loss is not a sum over samples (see external.py). is_packed:
-    whether samples are packed windows (see packed.py).
-    teacher: the flat parameters of the teacher, if there is one.
+    Attributes:
+        evaluate: (dy, y, target, scale) writes dy = scale * the gradient of the summed loss, and
+            returns (summed loss, correct rows). On a GPU both results are 0-d device arrays, and
+            the call does not synchronize.
+        counts: whether `evaluate` counts correct rows; otherwise there is no accuracy.
+        weights: class weights, (classes,) f64. The sum multiplies a row's loss by the weight of its
+            target, and the mean divides that sum by the sum of these weights.
+        taught: (dy, y, x, target, scale) replaces `evaluate` in training with sample weights or
+            with a teacher, which needs the samples x too (see teacher.py).
+        weigh: target -> the divisor of the mean, if it is not the number of targets.
+        trial: (params, x, target) raises UsageError if the loss is not a sum over samples (see
+            external.py).
+        is_packed: whether samples are packed windows (see packed.py).
+        teacher: the flat parameters of the teacher, if there is one.
     """
 
     name: str
@@ -55,11 +57,9 @@ class Loss(NamedTuple):
 
         Unlike `evaluate`, this includes a teacher's term.
         """
-        return (
-            self.evaluate(dy, y, target, scale)
-            if self.taught is None
-            else self.taught(dy, y, x, target, scale)
-        )
+        if self.taught is None:
+            return self.evaluate(dy, y, target, scale)
+        return self.taught(dy, y, x, target, scale)
 
 
 @mark_16_bits
@@ -85,12 +85,8 @@ def softmax_cross_entropy(weights: Sequence[float] | Array | None = None) -> Los
     if weights is None:
         return Loss("softmax_cross_entropy", unweighted)
     class_weights = np.array(weights, np.float64)
-    if (
-        class_weights.ndim != 1
-        or not np.isfinite(class_weights).all()
-        or not (class_weights >= 0).all()
-        or not class_weights.any()
-    ):
+    in_range = np.isfinite(class_weights).all() and (class_weights >= 0).all()
+    if class_weights.ndim != 1 or not in_range or not class_weights.any():
         raise UsageError(
             f"weights of shape {class_weights.shape} are not class weights; "
             "expected one finite number of at least 0 for each class, not all of them 0"
@@ -111,31 +107,35 @@ def softmax_cross_entropy(weights: Sequence[float] | Array | None = None) -> Los
 
 
 def with_sample_weights(loss: Loss) -> Loss:
-    """Return softmax_cross_entropy or mean_squared_error with a weight for each training sample:
-    see `beside_weights`.
+    """Return softmax_cross_entropy or mean_squared_error with a weight for each training sample.
+
+    The targets then come from `beside_weights`.
 
     The weights have the mean 1 over the training samples, so a batch's sum is still divided by its
     number of samples.
     """
 
-    def evaluate(dy: Array, y: Array, x: Array, both: Array, scale: float) -> tuple[float, int]:
+    def evaluate(
+        dy: Array, y: Array, x: Array, with_weights: Array, scale: float
+    ) -> tuple[float, int]:
         xp = namespace(y)
         is_regression = loss.name == "mean_squared_error"
-        if both.ndim < 2 or (is_regression and both.shape == y.shape):
+        if with_weights.ndim < 2 or (is_regression and with_weights.shape == y.shape):
             # targets without weights, as in a rehearsal
-            return loss.evaluate(dy, y, both, scale)
-        target = (
-            xp.ascontiguousarray(both[:, :-1]) if is_regression else both[:, 0].astype(np.int64)
-        )
-        weights = both[:, -1]
+            return loss.evaluate(dy, y, with_weights, scale)
+        if is_regression:
+            target = xp.ascontiguousarray(with_weights[:, :-1])
+        else:
+            target = with_weights[:, 0].astype(np.int64)
+        weights = with_weights[:, -1]
         _, correct = loss.evaluate(dy, y, target, scale)
         dy *= weights[:, None].astype(dy.dtype)
         if is_regression:
-            by_row = ((y - target) ** 2).mean(1)
+            row_losses = ((y - target) ** 2).mean(1)
         else:
             shifted = y.astype(np.float64) - y.max(1, keepdims=True)
-            by_row = xp.log(xp.exp(shifted).sum(1)) - shifted[xp.arange(len(y)), target]
-        return (weights * by_row).sum(), correct
+            row_losses = xp.log(xp.exp(shifted).sum(1)) - shifted[xp.arange(len(y)), target]
+        return (weights * row_losses).sum(), correct
 
     return loss._replace(taught=evaluate)
 
@@ -143,7 +143,8 @@ def with_sample_weights(loss: Loss) -> Loss:
 def beside_weights(target: Array, weights: Array) -> Array:
     """Return the targets of a batch with each sample's weight in a last column, (b, k + 1) f64."""
     xp = namespace(target)
-    return xp.concatenate([target[:, None] if target.ndim == 1 else target, weights[:, None]], 1)
+    columns = target[:, None] if target.ndim == 1 else target
+    return xp.concatenate([columns, weights[:, None]], 1)
 
 
 def weights_of(loss: Loss, target: Array) -> list[float]:
@@ -166,14 +167,13 @@ def mean_squared_error() -> Loss:
 
 
 def token_cross_entropy(split: Split = WHOLE, tokens: int = 256) -> Loss:
-    """softmax_cross_entropy if each rank has the columns of some classes: y (rows, tokens /
-    split.parts), target (b, context).
+    """Vocabulary-parallel softmax cross-entropy: each rank has the logits of some tokens.
 
-    Ranks combine the rows' maxima and sums, 3 numbers a row, and all ranks get the whole sum of
-    losses.
+    y is (rows, tokens / split.parts), and target is (b, context). Ranks combine the rows' maxima
+    and sums, 3 numbers a row, and all of them get the full sum of the losses.
     Source: Shoeybi et al., arXiv:1909.08053.
     """
-    first = split.share(tokens).start
+    first_token = split.share(tokens).start
 
     @mark_16_bits
     @converting
@@ -188,13 +188,14 @@ def token_cross_entropy(split: Split = WHOLE, tokens: int = 256) -> Loss:
         labels = target.reshape(-1)
         require_indices("token_cross_entropy", "token", labels, tokens)
         xp = namespace(y)
-        top = split.max_into(ops.row_max_into(xp.empty(len(y), accumulation_dtype(y.dtype)), y))
-        both = xp.empty((2, len(y)))
-        sums = both[0]
-        picked = both[1]
-        ops.exponentials_into(dy, sums, picked, y, top, labels, first)
-        split.sum_into(both)
-        ops.cross_entropy_backward_into(dy, sums, labels, first, scale)
+        row_max = xp.empty(len(y), accumulation_dtype(y.dtype))
+        row_max = split.max_into(ops.row_max_into(row_max, y))
+        totals = xp.empty((2, len(y)))  # one array, so that one all-reduce sums both rows
+        sums = totals[0]
+        picked = totals[1]
+        ops.exponentials_into(dy, sums, picked, y, row_max, labels, first_token)
+        split.sum_into(totals)
+        ops.cross_entropy_backward_into(dy, sums, labels, first_token, scale)
         return ops.cross_entropy_totals(sums, picked)
 
     return Loss("token_cross_entropy", evaluate)

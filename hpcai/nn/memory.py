@@ -1,5 +1,4 @@
-"""A pool for activations and their gradients, which reuses a freed block while it is still in the
-CPU's caches.
+"""A pool for activations and their gradients, which reuses blocks while they are in the CPU cache.
 
 A block is free as soon as nothing refers to its array. The next array of that size gets the most
 recently freed block. So a backward pass writes to memory that its previous layers just used, not to
@@ -16,6 +15,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.core.integers import round_up
 from hpcai.core.xp import Array, bfloat16
 
 SMALL = 1 << 14
@@ -27,17 +27,17 @@ HUGE_SIZES = range(1 << 18, 1 << 22)
 numpy asks for huge pages for larger blocks itself.
 """
 
-SLAB, HUGE_PAGE = 1 << 25, 1 << 21
+SLAB = 1 << 25
 """Bytes. A slab takes memory only as far as its blocks are used."""
 
+HUGE_PAGE = 1 << 21
+
 GAP = 17 * 64
-"""Bytes between blocks, so that equal offsets in blocks of equal sizes fall into different sets of
-the caches.
-"""
+"""Bytes between blocks, so that equal offsets in them fall into different cache sets."""
 
 
 class _PoolBlock(NamedTuple):
-    """Memory, the address of its first used byte, and the list of free blocks to which it returns."""
+    """Memory, the address of its first used byte, and the free list to which it returns."""
 
     memory: Array
     address: int
@@ -51,9 +51,7 @@ _STAND_INS = {bfloat16: np.dtype(np.uint16)}
 
 
 class _Lease:
-    """Holds a block while arrays on it exist, and returns the block to the pool when the last array
-    is freed.
-    """
+    """Holds a block while arrays on it exist, and then returns it to the pool."""
 
     __slots__ = ("__array_interface__", "block")
 
@@ -88,25 +86,25 @@ def empty(shape: tuple[int, ...], dtype: Any, xp: Any = np) -> Array:
     nbytes = prod(shape) * dtype.itemsize
     if nbytes < SMALL:
         return np.empty(shape, dtype)
+    # The size classes are the powers of two and three quarters of each.
     size = 1 << (nbytes - 1).bit_length()
     if nbytes <= size - size // 4:
         size -= size // 4
     free_list = _free.setdefault(size, [])
-    lease = _Lease(
-        free_list.pop() if free_list else _new(size, free_list), shape, _STAND_INS.get(dtype, dtype)
-    )
+    block = free_list.pop() if free_list else _new_block(size, free_list)
+    lease = _Lease(block, shape, _STAND_INS.get(dtype, dtype))
     return np.asarray(lease).view(dtype) if dtype in _STAND_INS else np.asarray(lease)
 
 
 class _Slabs:
-    """Cuts blocks from slabs of huge pages, which spare the processor most look-ups of pages."""
+    """Cuts blocks from slabs of huge pages, which avoid most TLB misses."""
 
     def __init__(self) -> None:
         self.rest: Array = np.empty(0, np.uint8)
         self.lock = threading.Lock()
 
     def take(self, size: int) -> Array:
-        """Return `size` bytes at a cache line.
+        """Return `size` bytes, aligned to a cache line.
 
         Raises: OSError if the system has no memory or no huge pages.
         """
@@ -124,11 +122,11 @@ class _Slabs:
 _slabs = _Slabs()
 
 
-def _new(size: int, free_list: list[_PoolBlock]) -> _PoolBlock:
+def _new_block(size: int, free_list: list[_PoolBlock]) -> _PoolBlock:
     """Return a new block, aligned to a cache line (64 bytes)."""
     if size in HUGE_SIZES and hasattr(mmap, "MADV_HUGEPAGE"):
         with contextlib.suppress(OSError):
             block = _slabs.take(size)
             return _PoolBlock(block, block.ctypes.data, free_list)
     memory = np.empty(size + 64, np.uint8)
-    return _PoolBlock(memory, -(-memory.ctypes.data // 64) * 64, free_list)
+    return _PoolBlock(memory, round_up(memory.ctypes.data, 64), free_list)

@@ -26,23 +26,18 @@ PRECISIONS = (np.dtype(np.float32), np.dtype(np.float64))
 """The dtypes in which layers compute."""
 
 MAX_COLOUR_CHANNELS = 4
-"""An image whose first dim is at most this long, and whose last dim is longer, probably has its
-channels first.
-"""
+"""An image is probably channels-first if only its first dim, not its last, is at most this long."""
 
 
 class GradientViews(Protocol):
-    """The destination of a backward pass: for each layer its gradients by name, as in the result of
-    `per_layer`.
-    """
+    """Where a backward pass writes: each layer's gradients by name, as `per_layer` returns them."""
 
     def __getitem__(self, i: int, /) -> Params:
         """Return the arrays for layer i's gradients."""
 
 
 class Model(NamedTuple):
-    """Layers applied in order, a loss on top, and the position of each parameter in the flat
-    buffer.
+    """Layers applied in order, a loss, and the layout of the parameters in a flat buffer.
 
     numbers: for each parameter in the layout's order, its index in the whole model; this decides
     initial values.
@@ -76,12 +71,12 @@ def sequential(
             )
     if any(layer.build for layer in parts):
         parts = seeded(shapes.inferred(parts, inputs), 0)
-    parts = _distinct(parts)
+    parts = _with_unique_names(parts)
     slots = {slot: p.shape for slot, p in _owned_parameters(parts).items()}
     return Model(name, parts, loss, arena.layout(slots), tuple(range(len(slots))))
 
 
-def _distinct(parts: Sequence[Layer]) -> tuple[Layer, ...]:
+def _with_unique_names(parts: Sequence[Layer]) -> tuple[Layer, ...]:
     """Return the layers, with a number appended to each repeated name."""
     by_name = dict[str, Layer]()
     for layer in parts:
@@ -99,7 +94,7 @@ def _distinct(parts: Sequence[Layer]) -> tuple[Layer, ...]:
         name = layer.name
         while name in by_name:
             name = f"{layer.name}-{number}"
-            number = number + 1
+            number += 1
         by_name[name] = layer if name == layer.name else layer._replace(name=name)
     return tuple(by_name.values())
 
@@ -121,10 +116,11 @@ def parts(model: Model, spans: Sequence[slice]) -> Model:
     initial values.
     """
     numbered = dict(zip(_owned_parameters(model.layers), model.numbers, strict=True))
-    names = {layer.name for span in spans for layer in model.layers[span]}
+    selected = [layer for span in spans for layer in model.layers[span]]
+    names = {layer.name for layer in selected}
     kept = []
     numbers = []
-    for layer in (layer for span in spans for layer in model.layers[span]):
+    for layer in selected:
         owner = layer.shares_parameters_with or layer.name
         if layer.shares_parameters_with not in names:
             numbers += [numbered[f"{owner}.{key}"] for key in layer.parameters]
@@ -134,16 +130,13 @@ def parts(model: Model, spans: Sequence[slice]) -> Model:
 
 
 def borrowed(model: Model, whole: Model) -> str | None:
-    """Return the name of the parameter that `model`, a part of `whole`, shares with another part;
-    None if there is none.
-    """
-    sharing = {layer.name for layer in whole.layers if layer.shares_parameters_with}
-    borrowers = (
-        layer
-        for layer in model.layers
-        if layer.name in sharing and not layer.shares_parameters_with
-    )
-    return next((f"{layer.name}.{key}" for layer in borrowers for key in layer.parameters), None)
+    """Return the name of the tied parameter that `model`, a part of `whole`, copies, if any."""
+    tied = {layer.name for layer in whole.layers if layer.shares_parameters_with}
+    for layer in model.layers:
+        if layer.name in tied and not layer.shares_parameters_with:
+            for key in layer.parameters:
+                return f"{layer.name}.{key}"
+    return None
 
 
 def softmax(inputs: tuple[int, ...], outputs: int, loss: Loss) -> Model:
@@ -163,8 +156,11 @@ def mlp(
     hidden: Sequence[int],
     activation: str = "relu",
 ) -> Model:
-    """Return linear layers of the `hidden` widths, each with an activation ("relu" or "gelu"), and
-    a linear output layer.
+    """Return a multilayer perceptron.
+
+    Args:
+        hidden: the widths of the hidden layers.
+        activation: after each hidden layer, "relu" or "gelu".
     """
     widths = [prod(inputs), *hidden]
     parts = [layers.flatten(inputs)]
@@ -182,11 +178,13 @@ def cnn(
     width: int = 128,
     image_channels: Literal["last", "first"] | None = None,
 ) -> Model:
-    """Return a CNN: for each of `channels` a 3x3 convolution, 2x2 max pooling and ReLU; then a
-    hidden layer of `width` units.
+    """Return a CNN: stages of 3x3 convolution, 2x2 max pooling and ReLU, then one hidden layer.
 
-    inputs: (height, width) or (height, width, channels), or (channels, height, width) if
-    image_channels="first".
+    Args:
+        inputs: (height, width) or (height, width, channels); with image_channels="first",
+            (channels, height, width).
+        channels: the output channels of each stage.
+        width: the units of the hidden layer.
     Raises: UsageError below 2**len(channels) pixels of height or width; if image_channels is None,
         also if channels seem to come first.
     """
@@ -211,14 +209,22 @@ def cnn(
 
 
 def as_images(
-    model: str, inputs: tuple[int, ...], image_channels: Literal["last", "first"] | None, least: int
+    model: str,
+    inputs: tuple[int, ...],
+    image_channels: Literal["last", "first"] | None,
+    min_side: int,
 ) -> tuple[Layer, tuple[int, int, int]]:
     """Return the layer that reads samples as images, and their height, width and channels.
 
-    Raises: UsageError if a side has fewer than `least` pixels; if image_channels is None, also if
-        channels seem to come first.
+    Raises: UsageError if a side has fewer than `min_side` pixels; if image_channels is None, also
+        if channels seem to come first.
     """
-    shape = (*inputs, 1) if len(inputs) == 2 else inputs if len(inputs) == 3 else (0, 0, 0)
+    if len(inputs) == 2:
+        shape = (*inputs, 1)
+    elif len(inputs) == 3:
+        shape = inputs
+    else:
+        shape = (0, 0, 0)  # not an image: refused below as too small
     channels_first = image_channels == "first" and len(inputs) == 3
     if image_channels is None and shape[0] <= MAX_COLOUR_CHANNELS < shape[2]:
         raise UsageError(
@@ -227,14 +233,14 @@ def as_images(
             "high"
         )
     h, w, c = (*shape[1:], shape[0]) if channels_first else shape
-    if min(h, w) < least:
+    if min(h, w) < min_side:
         raise UsageError(
-            f"model {model} needs images of at least {least} pixels a side, but rows of this data "
-            f"have shape {inputs}; use --model mlp"
+            f"model {model} needs images of at least {min_side} pixels a side, but rows of this "
+            f"data have shape {inputs}; use --model mlp"
         )
-    return layers.channels_last("image", (c, h, w)) if channels_first else layers.reshape(
-        "image", (h, w, c)
-    ), (h, w, c)
+    if channels_first:
+        return layers.channels_last("image", (c, h, w)), (h, w, c)
+    return layers.reshape("image", (h, w, c)), (h, w, c)
 
 
 def with_seed(model: Model, seed: int) -> Model:
@@ -247,31 +253,30 @@ def _activation(kind: str, i: int) -> Layer:
 
 
 def initialise(model: Model, seed: int, dtype: Any = np.float32) -> Array:
-    """Return the initial parameters, (layout.size,): a function of the seed and each parameter's
-    number, equal on all ranks.
+    """Return the initial parameters, (layout.size,), which are equal on all ranks.
 
-    A parameter is drawn whole, so that its values do not depend on how ranks split it.
+    They depend only on the seed and each parameter's number. A parameter is drawn in full, so that
+    its values do not depend on how ranks split it.
     """
     flat = np.zeros(model.layout.size, dtype)
     views = arena.views(flat, model.layout)
-    for view, parameter, number in zip(
-        views.values(), _owned_parameters(model.layers).values(), model.numbers, strict=True
-    ):
-        view[...] = _draw(parameter, random.generator(seed, number))
+    specs = _owned_parameters(model.layers)
+    for view, parameter, number in zip(views.values(), specs.values(), model.numbers, strict=True):
+        view[...] = _initial_values(parameter, random.generator(seed, number))
     return flat
 
 
-def _draw(parameter: Parameter, rng: np.random.Generator) -> Array:
-    whole = parameter.whole or parameter.shape
+def _initial_values(parameter: Parameter, rng: np.random.Generator) -> Array:
+    full_shape = parameter.whole or parameter.shape
     if parameter.initial == "given":
         assert parameter.values is not None
         return parameter.values
     if parameter.initial == "constant":
         return np.full(parameter.shape, parameter.scale)
     if parameter.initial == "normal":
-        values = parameter.scale * rng.standard_normal(whole)
+        values = parameter.scale * rng.standard_normal(full_shape)
     else:
-        values = rng.uniform(-parameter.scale, parameter.scale, whole)
+        values = rng.uniform(-parameter.scale, parameter.scale, full_shape)
     return values[parameter.part].reshape(parameter.shape)
 
 
@@ -290,33 +295,30 @@ def pieces(
     """
     by_number = dict(zip(whole.numbers, parameters(whole), strict=True))
     boxes = []
-    for parameter, number, slot in zip(
-        parameters(model).values(), model.numbers, model.layout.slots, strict=True
-    ):
+    specs = parameters(model).values()
+    for parameter, number, slot in zip(specs, model.numbers, model.layout.slots, strict=True):
         shape = parameter.whole or parameter.shape
-        cuts = (*parameter.part, *[ALL] * (len(shape) - len(parameter.part)))
+        uncut_dims = len(shape) - len(parameter.part)
+        cuts = parameter.part + (ALL,) * uncut_dims
         box = [cut.indices(n)[:2] for cut, n in zip(cuts, shape, strict=True)]
         boxes.append((by_number[number], shape, box, slot.start))
     return boxes
 
 
 def per_layer(model: Model, flat: Array) -> list[Params]:
-    """Return for each layer the views of its parameters (or gradients) in `flat`, by their names in
-    the layer.
-    """
+    """Return for each layer the views of its parameters (or gradients) in `flat`, by name."""
     views = arena.views(flat, model.layout)
-    return [
-        {
-            key: views[f"{layer.shares_parameters_with or layer.name}.{key}"]
-            for key in layer.parameters
-        }
-        for layer in model.layers
-    ]
+    result = []
+    for layer in model.layers:
+        owner = layer.shares_parameters_with or layer.name
+        result.append({key: views[f"{owner}.{key}"] for key in layer.parameters})
+    return result
 
 
 def starts(model: Model) -> list[int]:
-    """Return the offset of each layer's parameters in the flat buffer; the buffer's end for a layer
-    that owns none.
+    """Return the offset of each layer's parameters in the flat buffer.
+
+    A layer that owns no parameters gets the end of the buffer.
     """
     offsets = {slot.name: slot.start for slot in model.layout.slots}
     firsts = (f"{layer.name}.{next(iter(layer.parameters), '')}" for layer in model.layers)
@@ -341,16 +343,18 @@ def forward(
     target: Array | None = None,
     spans: Array | None = None,
 ) -> Array:
-    """Return predictions (b, outputs) for a batch x (b, ...), or the output of the layers in `span`
-    for input x.
+    """Return the predictions (b, outputs) for a batch x (b, ...).
 
-    The caches get the arrays that backward needs. moment: in training, the position of the batch;
-    None in evaluation. Samples of f64 or f32 are converted to the precision of the parameters.
-    target: the batch's; packed windows need it.
-    spans: (b, context, 2), what `ops.spans_into` gives for targets on a GPU, if the caller has it;
-    that saves a kernel.
+    Args:
+        caches: get the arrays that backward needs.
+        x: samples of f64 or f32 are converted to the precision of the parameters.
+        span: run only these layers; x is then their input, and the result their output.
+        moment: in training, the position of the batch; None in evaluation.
+        target: the batch's targets, which packed windows need.
+        spans: (b, context, 2), the result of `ops.spans_into` for targets on a GPU. Passing it
+            saves a kernel launch.
     """
-    x = _as_parameters(x, params)
+    x = _cast_like_parameters(x, params)
     packing = _packing(target, spans) if model.loss.is_packed and target is not None else {}
     indices = range(*span.indices(len(model.layers)))
     fused = fusion.fused(model.layers, caches, indices, x)
@@ -362,7 +366,7 @@ def forward(
 
 
 def _packing(target: Array, spans: Array | None) -> Cache:
-    """Return what the layers' caches get to know about packed windows; see packed.py."""
+    """Return the cache entries that describe packed windows to the layers; see packed.py."""
     if namespace(target) is np:
         return {"packing": packing_of(target)}
     if spans is None:
@@ -370,15 +374,17 @@ def _packing(target: Array, spans: Array | None) -> Cache:
     return {"spans": spans.reshape(target.size, 2)}
 
 
-def _as_parameters(x: Array, params: Sequence[Params]) -> Array:
+def _cast_like_parameters(x: Array, params: Sequence[Params]) -> Array:
     """Return samples in the parameters' precision, and make images contiguous."""
     if x.dtype not in PRECISIONS or namespace(x) is not np:
         return x
-    dtype = next(
-        (getattr(array, "dtype", None) for arrays in params for array in arrays.values()), None
-    )
-    dtype = dtype if dtype in PRECISIONS else x.dtype
-    return np.ascontiguousarray(x, dtype) if dtype != x.dtype or x.ndim > 2 else x
+    dtypes = (getattr(array, "dtype", None) for arrays in params for array in arrays.values())
+    dtype = next(dtypes, None)
+    if dtype not in PRECISIONS:
+        dtype = x.dtype
+    if dtype != x.dtype or x.ndim > 2:
+        return np.ascontiguousarray(x, dtype)
+    return x
 
 
 def backward(
@@ -392,36 +398,33 @@ def backward(
     *,
     need_input_grad: bool = False,
     deferred: list[tuple[int, Array]] | None = None,
-    onward: bool = False,
-    later: list[tuple[int, Array]] | None = None,
 ) -> Array:
-    """Write the gradients of all layers' parameters, or those in `span`, into `grads`, from the
-    last layer to the first.
+    """Write the gradients of the parameters into `grads`, from the last layer to the first.
 
-    filled(i) is called when layer i's gradients are written. need_input_grad: also compute and
-    return the input's gradient.
-    deferred: compute no gradients of parameters, but append each layer's index and dy to this list,
-    for `gradients`. Without `deferred`, caches are emptied on the way. onward, later: earlier names
-    of need_input_grad and deferred.
+    Args:
+        filled: is called with a layer's index when its gradients are written.
+        span: run only these layers.
+        need_input_grad: also compute and return the gradient of the input.
+        deferred: compute no gradients of parameters, but append each layer's index and dy to this
+            list, for `gradients`. Without `deferred`, the caches are emptied along the way.
     """
-    need_input_grad = need_input_grad or onward
-    deferred = later if deferred is None else deferred
     indices = range(*span.indices(len(model.layers)))
-    first = (
-        indices.start
-        if need_input_grad
-        else next((i for i in indices if model.layers[i].parameters), indices.start)
-    )
+    first = indices.start
+    if not need_input_grad:  # layers before the first one with parameters need no backward
+        first = next((i for i in indices if model.layers[i].parameters), first)
     if deferred is None:
         model = model._replace(layers=fusion.fused(model.layers, caches, indices, dy))
     for i in reversed(indices[first - indices.start :]):
-        if model.layers[i].gradients is not None and deferred is not None:
-            deferred.append((i, dy))
-        elif model.layers[i].gradients is not None:
-            gradients(model, params, grads, caches, [(i, dy)], filled)
+        layer = model.layers[i]
+        if layer.gradients is not None:
+            if deferred is None:
+                _write_gradients(layer, params, grads, caches[i], i, dy)
+                filled(i)
+            else:
+                deferred.append((i, dy))
         if i > first or need_input_grad:
-            dy = model.layers[i].backward(params[i], caches[i], dy)
-        if deferred is None and model.layers[i].shares_cache_with is None:
+            dy = layer.backward(params[i], caches[i], dy)
+        if deferred is None and layer.shares_cache_with is None:
             caches[i].clear()
     return dy
 
@@ -433,28 +436,32 @@ def gradients(
     caches: list[Cache],
     deferred: Sequence[tuple[int, Array]] = (),
     filled: Callable[[int], None] = lambda layer: None,
-    *,
-    later: Sequence[tuple[int, Array]] = (),
 ) -> None:
-    """Compute the gradients that a backward pass deferred. later: an earlier name of deferred."""
-    for i, dy in deferred or later:
-        compute = model.layers[i].gradients
-        assert compute is not None
-        views = grads[i]
-        written = dict(views)
-        compute(params[i], written, caches[i], dy)
-        for key, view in views.items():
-            if written[key] is not view:  # a user's layer has assigned an array of its own
-                view[...] = written[key]
+    """Compute the gradients that a backward pass deferred."""
+    for i, dy in deferred:
+        _write_gradients(model.layers[i], params, grads, caches[i], i, dy)
         filled(i)
+
+
+def _write_gradients(
+    layer: Layer, params: Sequence[Params], grads: GradientViews, cache: Cache, i: int, dy: Array
+) -> None:
+    """Write the gradients of the parameters of `layer`, whose index is i."""
+    assert layer.gradients is not None
+    views = grads[i]
+    written = dict(views)
+    layer.gradients(params[i], written, cache, dy)
+    for key, view in views.items():
+        if written[key] is not view:  # a user's layer has assigned an array of its own
+            view[...] = written[key]
 
 
 def first_non_finite(
     model: Model, params: Sequence[Params], caches: list[Cache], x: Array
 ) -> str | None:
-    """Name the source of the first NaN or infinity in a forward pass over `x`: the input data, or a
-    layer's parameters or output.
-    Returns: None if all values are finite.
+    """Name the source of the first NaN or infinity in a forward pass over `x`.
+
+    Returns: the input data, or a layer's parameters or output; None if all values are finite.
     """
     with np.errstate(all="ignore"):
         if not np.isfinite(x).all():

@@ -1,5 +1,4 @@
-"""A language model for packed windows (see core/packing.py), which computes each sequence as if it
-were alone.
+"""A language model for packed windows (core/packing.py): each sequence is computed as if alone.
 
 Positions begin anew in each sequence, and attention stays within it. A forward pass without
 targets, as in generation, takes each window as one sequence.
@@ -38,29 +37,31 @@ ATTENTIONS: dict[str, Callable[..., Layer]] = {
     "attention": sequence.attention,
     "grouped_attention": grouped.attention,
 }
-"""For each kind of layer that mixes rows: (name, heads, length) -> the layer for sequences of that
-length.
-"""
+"""The attention layers by kind: (name, heads, length) -> the layer for sequences of that length."""
 
 
 def packed(model: Model, split: Split = WHOLE) -> Model:
     """Return a language model for packed windows, with the same parameters."""
 
-    def converted(layer: Layer) -> Layer:
+    def convert(layer: Layer) -> Layer:
         if layer.kind in ATTENTIONS:
-            return _within_sequences(layer)
+            return _per_sequence_attention(layer)
         if layer.kind == "embedding" and "position" in layer.parameters:
-            return _with_own_positions(layer, split)
-        return _of_counted_rows(layer) if layer.matrix == "token" else layer
+            return _per_sequence_positions(layer, split)
+        if layer.matrix == "token":
+            return _masked_head(layer)
+        return layer
 
-    layers = (
-        supports_16_bits(converted(layer)) if has_16_bit_support(layer) else converted(layer)
-        for layer in model.layers
-    )
-    return model._replace(layers=tuple(layers), loss=_of_counted_targets(model.loss))
+    layers = []
+    for layer in model.layers:
+        converted = convert(layer)
+        if has_16_bit_support(layer):
+            supports_16_bits(converted)
+        layers.append(converted)
+    return model._replace(layers=tuple(layers), loss=_masked_loss(model.loss))
 
 
-def _of_counted_targets(loss: Loss) -> Loss:
+def _masked_loss(loss: Loss) -> Loss:
     """Return the loss whose mean is over the targets that are not negative."""
 
     def evaluate(dy: Array, y: Array, target: Array, scale: float) -> tuple[float, int]:
@@ -77,8 +78,10 @@ def _of_counted_targets(loss: Loss) -> Loss:
     return loss._replace(evaluate=evaluate, weigh=weigh, is_packed=True)
 
 
-def _within_sequences(layer: Layer) -> Layer:
-    def joined(parts: list[Array]) -> Array:
+def _per_sequence_attention(layer: Layer) -> Layer:
+    """Return the attention layer that runs once for each sequence, each with its own cache."""
+
+    def concatenate(parts: list[Array]) -> Array:
         rows = buffer((sum(map(len, parts)), parts[0].shape[1]), parts[0])
         return np.concatenate(parts, out=rows)
 
@@ -91,24 +94,35 @@ def _within_sequences(layer: Layer) -> Layer:
             (rows, make(layer.name, heads, rows.stop - rows.start), {})
             for rows in cache["packing"].sequences
         ]
-        return joined([part.forward(params, own, x[rows]) for rows, part, own in cache["each"]])
+        return concatenate(
+            [part.forward(params, part_cache, x[rows]) for rows, part, part_cache in cache["each"]]
+        )
 
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         if "each" not in cache:
             return layer.backward(params, cache, dy)
-        return joined([part.backward(params, own, dy[rows]) for rows, part, own in cache["each"]])
+        return concatenate(
+            [
+                part.backward(params, part_cache, dy[rows])
+                for rows, part, part_cache in cache["each"]
+            ]
+        )
 
     return layer._replace(forward=forward, backward=backward)
 
 
-def _with_own_positions(layer: Layer, split: Split) -> Layer:
+def _per_sequence_positions(layer: Layer, split: Split) -> Layer:
+    """Return the embedding whose positions start from 0 in each sequence."""
+
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         if "packing" not in cache:
             return layer.forward(params, cache, x)
         position = params["position"]
-        y = layer.forward(params | {"position": np.zeros_like(position[: x.shape[1]])}, cache, x)
-        for rows in cache["packing"].sequences if split.place == 0 else ():
-            y[rows] += position[: rows.stop - rows.start]
+        no_positions = np.zeros_like(position[: x.shape[1]])
+        y = layer.forward(params | {"position": no_positions}, cache, x)
+        if split.place == 0:  # the next layer sums the outputs of the ranks
+            for rows in cache["packing"].sequences:
+                y[rows] += position[: rows.stop - rows.start]
         return y
 
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
@@ -122,10 +136,14 @@ def _with_own_positions(layer: Layer, split: Split) -> Layer:
     return layer._replace(forward=forward, gradients=gradients)
 
 
-def _of_counted_rows(head: Layer) -> Layer:
+def _masked_head(head: Layer) -> Layer:
+    """Return the head that computes logits only for the rows that have a target."""
+
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         cache["shape"] = x.shape
-        return head.forward(params, cache, x[cache["packing"].counted] if "packing" in cache else x)
+        if "packing" in cache:
+            x = x[cache["packing"].counted]
+        return head.forward(params, cache, x)
 
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         if "packing" not in cache:

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai import ops
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, int4, namespace
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import memory, models
@@ -40,8 +41,10 @@ GROUP = 64
 class Form(NamedTuple):
     """How a 2-D parameter is quantized.
 
-    dtype: of its levels. axis: the dim along which elements share a scale. group: how many elements
-    share a scale; 0 for all.
+    Attributes:
+        dtype: of its levels.
+        axis: the dim along which elements share a scale.
+        group: how many elements share a scale; 0 for all.
     """
 
     dtype: np.dtype
@@ -65,7 +68,8 @@ def matrices(model: Model) -> dict[str, Layer]:
             "convolutions"
         )
     for name, layer in by_name.items():
-        if (k := layer.parameters[layer.matrix].shape[int(layer.transposed)]) > MOST:
+        k = layer.parameters[layer.matrix].shape[1 if layer.transposed else 0]
+        if k > MOST:
             raise UsageError(
                 f"{name} has {k:,} inputs, whose sum could overflow int32; expected {MOST:,} at "
                 "most"
@@ -74,21 +78,23 @@ def matrices(model: Model) -> dict[str, Layer]:
 
 
 def form_and_group(name: str) -> tuple[str, int]:
-    """Parse training's --quantize into the format and the number of inputs that share a scale (0:
-    all).
+    """Parse training's --quantize into the format and the inputs that share a scale (0: all).
 
     >>> form_and_group("int4:32"), form_and_group("int8")
     (('int4', 32), ('int8', 0))
     """
     form, _, group = name.partition(":")
-    return form, int(group or GROUP) if form == "int4" else 0
+    if form != "int4":
+        return form, 0
+    return form, int(group or GROUP)
 
 
 def forms(model: Model, form: str, group: int) -> dict[str, Form]:
-    """Return by name how "int8" or "int4" quantizes each parameter: matrices in that format, rows
-    of embeddings always as int8.
+    """Return how each parameter is quantized, by name.
 
-    group: see form_and_group.
+    Args:
+        form: "int8" or "int4", for matrices. The rows of embeddings are always int8.
+        group: see `form_and_group`.
     Raises: UsageError, as `matrices`.
     """
     rows = {
@@ -107,43 +113,40 @@ def rounded(
 ) -> tuple[Array, Array]:
     """Return the levels and scales of a 2-D weight.
 
-    axis: the dim of a matrix's inputs. group: how many inputs share a scale; 0 for all. narrows:
-    clip the largest weights if that reduces the error (see CLIP_FRACTIONS).
+    Args:
+        axis: the dim of a matrix's inputs.
+        group: how many inputs share a scale; 0 for all.
+        narrows: search for the clipping threshold with the least error (see CLIP_FRACTIONS).
     """
-    x = np.asarray(weight, np.float32) if axis == 0 else np.asarray(weight, np.float32).T
-    group = group or max(1, len(x))
-    largest = np.float32(LARGEST[dtype])
-    x = np.concatenate([x, np.zeros((-len(x) % group, x.shape[1]), np.float32)]).reshape(
-        -1, group, x.shape[1]
-    )
-    peak = np.abs(x).max(1, keepdims=True)
-    best = np.ones_like(peak)
-    best_error = np.full_like(peak, np.inf)
-    for fraction in CLIP_FRACTIONS if narrows else CLIP_FRACTIONS[:1]:
-        scale = scale_of(peak * fraction, largest)
-        error = ((x - _levels(x, scale, largest) * scale) ** 2).sum(1, keepdims=True)
-        best = np.where(error < best_error, scale, best)
+    x = np.asarray(weight, np.float32)
+    if axis != 0:
+        x = x.T
+    inputs, outputs = x.shape
+    group = group or max(1, inputs)
+    max_level = np.float32(LARGEST[dtype])
+    padding = np.zeros((-inputs % group, outputs), np.float32)
+    x = np.concatenate([x, padding]).reshape(-1, group, outputs)
+    absmax = np.abs(x).max(1, keepdims=True)
+    best_scale = np.ones_like(absmax)
+    best_error = np.full_like(absmax, np.inf)
+    fractions = CLIP_FRACTIONS if narrows else CLIP_FRACTIONS[:1]
+    for fraction in fractions:
+        scale = scale_of(absmax * fraction, max_level)
+        error = ((x - _levels(x, scale, max_level) * scale) ** 2).sum(1, keepdims=True)
+        best_scale = np.where(error < best_error, scale, best_scale)
         best_error = np.minimum(error, best_error)
-    levels = (
-        _levels(x, best, largest)
-        .reshape(-1, x.shape[2])[: weight.shape[axis]]
-        .astype(np.int8)
-        .astype(dtype)
-    )
-    scales = best[:, 0]
-    return (
-        (levels, scales)
-        if axis == 0
-        else (np.ascontiguousarray(levels.T), np.ascontiguousarray(scales.T))
-    )
+    levels = _levels(x, best_scale, max_level).reshape(-1, outputs)[:inputs]
+    levels = levels.astype(np.int8).astype(dtype)
+    scales = best_scale[:, 0]
+    if axis == 0:
+        return levels, scales
+    return np.ascontiguousarray(levels.T), np.ascontiguousarray(scales.T)
 
 
-def scale_of(top: Array, largest: np.floating) -> Array:
-    """Return the scales that map magnitudes up to `top` to levels up to `largest`; 1 where `top` is
-    0 or the scale underflows.
-    """
-    scale = top / largest
-    return namespace(top).where(scale > 0, scale, np.float32(1))
+def scale_of(absmax: Array, max_level: np.floating) -> Array:
+    """Return the scales that map `absmax` to `max_level`; 1 where that is 0 or underflows."""
+    scale = absmax / max_level
+    return namespace(absmax).where(scale > 0, scale, np.float32(1))
 
 
 def scale_and_zero(low: float, high: float) -> tuple[float, float]:
@@ -157,8 +160,8 @@ def scale_and_zero(low: float, high: float) -> tuple[float, float]:
     return scale, float(np.rint(-low / scale))
 
 
-def _levels(x: Array, scale: Array, largest: np.floating) -> Array:
-    return np.clip(np.rint(x / scale), -largest, largest)
+def _levels(x: Array, scale: Array, max_level: np.floating) -> Array:
+    return np.clip(np.rint(x / scale), -max_level, max_level)
 
 
 def dequantise(levels: Array, scale: Array, group: int = 0) -> Array:
@@ -166,22 +169,19 @@ def dequantise(levels: Array, scale: Array, group: int = 0) -> Array:
     rows = levels.reshape(-1, levels.shape[-1])
     for axis, (size, count) in enumerate(zip(rows.shape, scale.shape, strict=True)):
         if count != size:
-            scale = np.repeat(scale, size if count == 1 else group, axis).take(range(size), axis)
+            repeats = size if count == 1 else group
+            scale = np.repeat(scale, repeats, axis).take(range(size), axis)
     return (rows.astype(np.float32) * scale).reshape(levels.shape)
 
 
 def dequantise_all(arrays: Mapping[str, Array], group: int = 0) -> dict[str, Array]:
     """Return all parameters by name, dequantized to f32, without their scales."""
-    scales = {
-        f"{name}.{key}"
-        for name in arrays
-        for key in ("scale", "inputs")
-        if f"{name}.scale" in arrays
-    }
+    quantized = {name for name in arrays if f"{name}.scale" in arrays}
+    scale_names = {f"{name}.{key}" for name in quantized for key in ("scale", "inputs")}
     return {
-        name: dequantise(x, arrays[f"{name}.scale"], group) if f"{name}.scale" in scales else x
+        name: dequantise(x, arrays[f"{name}.scale"], group) if name in quantized else x
         for name, x in arrays.items()
-        if name not in scales
+        if name not in scale_names
     }
 
 
@@ -192,55 +192,57 @@ def per_layer(
 
     Quantized matrices are functions.
 
-    model: the whole model, or this rank's part of it. arrays: of the whole model.
+    Args:
+        model: the whole model, or this rank's part of it.
+        arrays: of the whole model.
     Raises: CheckpointError if the arrays do not fit the model.
     """
-    names = dict(
-        zip(
-            models.parameters(model),
-            (name for name, *_ in models.pieces(model, whole)),
-            strict=True,
-        )
-    )
+    stored_names = [name for name, *_ in models.pieces(model, whole)]
+    names = dict(zip(models.parameters(model), stored_names, strict=True))
     params: list[Params] = []
     for layer in model.layers:
         owner = layer.shares_parameters_with or layer.name
         params.append(
             {
-                key: _parameter(layer, key, names[f"{owner}.{key}"], arrays, group)
+                key: _load_parameter(layer, key, names[f"{owner}.{key}"], arrays, group)
                 for key in layer.parameters
             }
         )
     return params
 
 
-def _parameter(layer: Layer, key: str, name: str, arrays: Mapping[str, Array], group: int) -> Any:
+def _load_parameter(
+    layer: Layer, key: str, name: str, arrays: Mapping[str, Array], group: int
+) -> Any:
+    """Return a layer's parameter from the stored arrays: an array, or a Multiply function."""
     x, scale, inputs = (arrays.get(entry) for entry in (name, f"{name}.scale", f"{name}.inputs"))
     parameter = layer.parameters[key]
-    fits = x is not None and x.shape == (parameter.whole or parameter.shape)
-    if (
-        x is None
-        or not fits
-        or (x.dtype.kind != "f" if scale is None else not _scales_fit(x, scale, group))
-    ):
+    if x is None or not _fits(parameter, x, scale, group):
         raise CheckpointError(f"the checkpoint has no parameter {name} as its model has it")
-    x, scale = _part(parameter, x, scale, group)
+    x, scale = _local_shard(parameter, x, scale, group)
     if scale is None:
         return x
     levels, scales = (x.T, scale.T) if layer.transposed else (x, scale)
-    if key == layer.matrix and inputs is not None:
-        return multiplying(levels, scales.reshape(-1), inputs)
-    if (
-        key == layer.matrix
-        and x.dtype == int4
-        and group in GROUPS
-        and scales.shape == (-(-len(levels) // group), levels.shape[1])
-    ):
-        return multiplying_int4(levels, scales, group)
+    if key == layer.matrix:
+        if inputs is not None:
+            return int8_matmul(levels, scales.reshape(-1), inputs)
+        if x.dtype == int4 and group in GROUPS:
+            k, n = levels.shape
+            if scales.shape == (ceil_div(k, group), n):
+                return int4_matmul(levels, scales, group)
     return dequantise(x, scale, group)
 
 
-def _part(
+def _fits(parameter: Parameter, x: Array, scale: Array | None, group: int) -> bool:
+    """Return whether a stored array, with its scales if it is quantized, can be this parameter."""
+    if x.shape != (parameter.whole or parameter.shape):
+        return False
+    if scale is None:
+        return x.dtype.kind == "f"
+    return _scales_fit(x, scale, group)
+
+
+def _local_shard(
     parameter: Parameter, x: Array, scale: Array | None, group: int
 ) -> tuple[Array, Array | None]:
     """Return this rank's part of a parameter, with its scales.
@@ -265,33 +267,34 @@ def _part(
 def _scales_fit(levels: Array, scale: Array, group: int) -> bool:
     """Return whether the scales are finite and their shape fits the levels."""
     rows = levels.reshape(-1, levels.shape[-1])
-    fits = levels.dtype in LARGEST and scale.ndim == 2 and np.isfinite(scale).all()
-    return bool(fits) and all(
-        c in (1, n, -(-n // (group or n))) for n, c in zip(rows.shape, scale.shape, strict=True)
+    if levels.dtype not in LARGEST or scale.ndim != 2 or not np.isfinite(scale).all():
+        return False
+    return all(
+        count in (1, size, ceil_div(size, group or size))
+        for size, count in zip(rows.shape, scale.shape, strict=True)
     )
 
 
-def multiplying(levels: Array, scales: Array, inputs: Array) -> Multiply:
-    """Return a function that rounds its input rows to uint8 and multiplies them by an int8 matrix,
-    (k, n).
+def int8_matmul(levels: Array, scales: Array, inputs: Array) -> Multiply:
+    """Return a function that quantizes rows to uint8 and multiplies them by an int8 matrix (k, n).
+
+    inputs: the scale and the zero point of the rows.
     """
     k, n = levels.shape
     packed = ops.pack_levels_into(np.empty(ops.packed_levels(k, n), np.uint8), levels)
     scale = float(inputs[0])
-    zero = int(inputs[1])
+    zero_point = int(inputs[1])
 
     def multiply(x: Array, bias: Array | None) -> Array:
         return ops.level_product_into(
-            buffer((len(x), n), x), np.ascontiguousarray(x), packed, scales, scale, zero, bias
+            buffer((len(x), n), x), np.ascontiguousarray(x), packed, scales, scale, zero_point, bias
         )
 
     return multiply
 
 
-def multiplying_int4(levels: Array, scales: Array, group: int) -> Multiply:
-    """Return a function that multiplies rows by an int4 matrix, (k, n), whose scales are (groups of
-    inputs, n).
-    """
+def int4_matmul(levels: Array, scales: Array, group: int) -> Multiply:
+    """Return a function that multiplies rows by an int4 matrix (k, n) with scales (groups, n)."""
     k, n = levels.shape
     packed = memory.empty(ops.packed_int4(k, n, group), np.uint8)
     ops.pack_int4_into(packed, levels.astype(np.int8), scales, group)

@@ -1,5 +1,4 @@
-"""Quantization-aware training: layers compute with the values that their int8 or int4 levels will
-represent.
+"""Quantization-aware training: layers compute with fake-quantized int8 or int4 values.
 
 The parameters stay unrounded, so that small updates add up. Gradients pass straight through the
 rounding, except that clipped inputs get no gradient.
@@ -31,12 +30,13 @@ RANGE_MOMENTUM = np.float32(0.1)
 
 @dataclass
 class Ranges:
-    """The input ranges of a model's matrices, (matrices, 2): how far each input reaches below and
-    above 0.
+    """The input ranges of a model's matrices: how far each input reaches below and above 0.
 
-    names: of the matrices in checkpoints. known: the running ranges, to which inputs are rounded;
-    equal on all ranks, and 0 before the first step, which does not round inputs. seen: the ranges
-    on this rank in the current step.
+    Attributes:
+        names: of the matrices in checkpoints.
+        known: (matrices, 2), the running ranges, to which inputs are rounded. They are equal on all
+            ranks, and 0 before the first step, which does not round inputs.
+        seen: (matrices, 2), the ranges on this rank in the current step.
     """
 
     names: tuple[str, ...]
@@ -53,20 +53,17 @@ class Ranges:
 
     def follow(self, seen: Array) -> None:
         """Move the running ranges towards the ranges that all ranks together observed in a step."""
-        self.known[...] = np.where(
-            self.known.any(1, keepdims=True),
-            self.known + RANGE_MOMENTUM * (seen - self.known),
-            seen,
-        )
+        is_initialized = self.known.any(1, keepdims=True)
+        moving_average = self.known + RANGE_MOMENTUM * (seen - self.known)
+        self.known[...] = np.where(is_initialized, moving_average, seen)
 
 
 def quantising(model: Model, name: str | None) -> tuple[Model, Ranges | None]:
-    """Return the model with simulated quantization, and its input ranges; None with int4, which
-    rounds no inputs.
+    """Return the model with fake quantization, and its input ranges (None: int4 rounds no inputs).
 
     name: the value of --quantize: "int8", "int4" or "int4:32"; None leaves the model unchanged.
 
-    Raises: UsageError if the model cannot be quantised, or ranks split inputs of a matrix that
+    Raises: UsageError if the model cannot be quantized, or ranks split inputs of a matrix that
         share a scale.
     Cost: two passes over weights and inputs in forward, and one over weights in backward.
     """
@@ -75,27 +72,29 @@ def quantising(model: Model, name: str | None) -> tuple[Model, Ranges | None]:
     form, group = quantised.form_and_group(name)
     forms = quantised.forms(model, form, group)
     names = tuple(quantised.matrices(model))
-    ranges = Ranges(
-        names, np.zeros((len(names), 2), np.float32), np.zeros((len(names), 2), np.float32)
-    )
-    watched = ranges if form == "int8" else None
-    return model._replace(
-        layers=tuple(_quantising(layer, forms, watched) for layer in model.layers)
-    ), watched
+    ranges = None
+    if form == "int8":
+        zeros = np.zeros((len(names), 2), np.float32)
+        ranges = Ranges(names, known=zeros, seen=zeros.copy())
+    layers = tuple(_fake_quantize_layer(layer, forms, ranges) for layer in model.layers)
+    return model._replace(layers=layers), ranges
 
 
-def _quantising(layer: Layer, forms: dict[str, Form], ranges: Ranges | None) -> Layer:
+def _fake_quantize_layer(layer: Layer, forms: dict[str, Form], ranges: Ranges | None) -> Layer:
     owner = layer.shares_parameters_with or layer.name
     layer_forms = {
         key: forms[f"{owner}.{key}"] for key in layer.parameters if f"{owner}.{key}" in forms
     }
     if not layer_forms:
         return layer
+    i = -1  # the layer's row in `ranges`, if it has one
     if layer.matrix:
-        _require_whole_scales(layer, f"{owner}.{layer.matrix}", layer_forms[layer.matrix])
-    i = ranges.names.index(f"{owner}.{layer.matrix}") if ranges is not None and layer.matrix else -1
+        name = f"{owner}.{layer.matrix}"
+        _require_unsplit_groups(layer, name, layer_forms[layer.matrix])
+        if ranges is not None:
+            i = ranges.names.index(name)
 
-    def rounded(params: Params) -> Params:
+    def fake_quantize(params: Params) -> Params:
         return params | {
             key: rounded_weight(params[key], form) for key, form in layer_forms.items()
         }
@@ -105,53 +104,55 @@ def _quantising(layer: Layer, forms: dict[str, Form], ranges: Ranges | None) -> 
             if cache.get("moment") is not None:
                 ranges.watch(i, x)
             x, cache["inside"] = rounded_inputs(x, *ranges.known[i])
-        return layer.forward(rounded(params), cache, x)
+        return layer.forward(fake_quantize(params), cache, x)
 
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
-        dx = layer.backward(rounded(params), cache, dy)
+        dx = layer.backward(fake_quantize(params), cache, dy)
         inside = cache.get("inside")
         return dx if inside is None else namespace(dx).multiply(dx, inside, out=dx)
 
     return layer._replace(forward=forward, backward=backward)
 
 
-def _require_whole_scales(layer: Layer, name: str, form: Form) -> None:
+def _require_unsplit_groups(layer: Layer, name: str, form: Form) -> None:
+    """Raise UsageError if tensor-parallel ranks split inputs that share a scale."""
     parameter = layer.parameters[layer.matrix]
-    whole = parameter.whole or parameter.shape
-    inputs = prod(whole[-1:] if layer.transposed else whole[:-1])
+    full_shape = parameter.whole or parameter.shape
+    inputs = prod(full_shape[-1:] if layer.transposed else full_shape[:-1])
     local_inputs = parameter.shape[form.axis]
     if local_inputs != inputs and (not form.group or local_inputs % form.group):
         which = f"each {form.group}" if form.group else "all"
+        alternative = "" if form.group else ", or --quantize int4"
         raise UsageError(
             f"--quantize: {which} inputs of {name} share a scale, but tensor-parallel ranks "
-            f"divide {inputs} inputs into parts of {local_inputs}; take dp and "
-            f"pp{'' if form.group else ', or --quantize int4'}"
+            f"divide {inputs} inputs into parts of {local_inputs}; take dp and pp{alternative}"
         )
 
 
 def rounded_weight(weight: Array, form: Form) -> Array:
-    """Return a 2-D weight after rounding: the same values as from `quantised.rounded` without
-    clipping.
-    """
+    """Return a fake-quantized 2-D weight: the values of `quantised.rounded` without clipping."""
     xp = namespace(weight)
-    largest = np.float32(quantised.LARGEST[form.dtype])
-    rounded = buffer(weight.shape, weight, np.float32)
-    x, into = (
-        array.T if form.axis else array
-        for array in (weight.astype(np.float32, copy=False), rounded)
-    )
+    max_level = np.float32(quantised.LARGEST[form.dtype])
+    result = buffer(weight.shape, weight, np.float32)
+    x = weight.astype(np.float32, copy=False)
+    y = result
+    if form.axis:
+        x = x.T
+        y = y.T
     group = form.group or len(x)
-    even = len(x) - len(x) % group
-    for span, group_size in ((slice(0, even), group), (slice(even, None), len(x) - even)):
-        if group_size:
-            # views
-            groups, out = (array[span].reshape(-1, group_size, x.shape[1]) for array in (x, into))
-            scale = quantised.scale_of(
-                xp.maximum(groups.max(1, keepdims=True), -groups.min(1, keepdims=True)), largest
-            )
-            xp.rint(xp.divide(groups, scale, out=out), out=out)
-            xp.multiply(out, scale, out=out)
-    return rounded.astype(weight.dtype, copy=False)
+    remainder = len(x) % group
+    end = len(x) - remainder
+    # First the full groups, then the shorter last one.
+    for span, group_size in ((slice(0, end), group), (slice(end, None), remainder)):
+        if not group_size:
+            continue
+        groups = x[span].reshape(-1, group_size, x.shape[1])
+        out = y[span].reshape(-1, group_size, x.shape[1])  # a view of `result`
+        absmax = xp.maximum(groups.max(1, keepdims=True), -groups.min(1, keepdims=True))
+        scale = quantised.scale_of(absmax, max_level)
+        xp.rint(xp.divide(groups, scale, out=out), out=out)
+        xp.multiply(out, scale, out=out)
+    return result.astype(weight.dtype, copy=False)
 
 
 def rounded_inputs(x: Array, below: Any, above: Any) -> tuple[Array, Array | None]:
@@ -161,11 +162,11 @@ def rounded_inputs(x: Array, below: Any, above: Any) -> tuple[Array, Array | Non
     """
     if not below and not above:
         return x, None
-    scale, zero = quantised.scale_and_zero(-float(below), float(above))
+    scale, zero_point = quantised.scale_and_zero(-float(below), float(above))
     xp = namespace(x)
     step = x.dtype.type(scale)
     levels = xp.divide(x, step, out=buffer(x.shape, x))
     xp.rint(levels, out=levels)
-    clipped = xp.clip(levels, -zero, 255 - zero, out=buffer(x.shape, x))
+    clipped = xp.clip(levels, -zero_point, 255 - zero_point, out=buffer(x.shape, x))
     inside = clipped == levels
     return xp.multiply(clipped, step, out=clipped), inside

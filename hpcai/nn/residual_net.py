@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal
 
+from hpcai.core.integers import ceil_div
 from hpcai.errors import UsageError
 from hpcai.nn import images, layers, models, sequence
 from hpcai.nn.layers import Layer
@@ -18,23 +19,28 @@ from hpcai.nn.models import Model
 def residual_block(name: str, outputs: int, stride: int = 1, dropout: float = 0.0) -> Layer:
     """y = x + branch(x).
 
-    The branch has twice group norm, ReLU and a 3x3 convolution to `outputs` channels.
+    The branch is group norm, ReLU and a 3x3 convolution, twice. If the shape changes, a 1x1
+    convolution gives x the new shape. The input channels are inferred.
 
-    The first convolution has the stride. If the shape changes, a 1x1 convolution gives x the new
-    shape. dropout: the rate after the branch. The input channels are inferred.
+    Args:
+        outputs: the output channels.
+        stride: of the first convolution.
+        dropout: the rate after the branch.
     """
     layers.require_sizes(name, outputs=outputs, stride=stride)
-    dropped = [sequence.dropout(f"{name}/dropout", dropout)] if dropout else []
+    after = [sequence.dropout(f"{name}/dropout", dropout)] if dropout else []
     return layers.lazy(
         name,
-        lambda shape: _block(name, layers.image_channels(name, shape), outputs, stride, dropped),
+        lambda shape: _block(name, layers.image_channels(name, shape), outputs, stride, after),
     )
 
 
 def _block(
     name: str, inputs: int, outputs: int, stride: int, after: Sequence[Layer]
 ) -> tuple[Layer, ...]:
-    keeps_shape = inputs == outputs and stride == 1
+    shortcut = []
+    if inputs != outputs or stride != 1:
+        shortcut.append(layers.conv2d(f"{name}/shortcut", inputs, outputs, kernel=1, stride=stride))
     return sequence.residual(
         name,
         images.group_norm(f"{name}/norm1", inputs),
@@ -44,9 +50,7 @@ def _block(
         layers.relu(f"{name}/relu2"),
         layers.conv2d(f"{name}/conv2", outputs, outputs),
         *after,
-        shortcut=()
-        if keeps_shape
-        else (layers.conv2d(f"{name}/shortcut", inputs, outputs, kernel=1, stride=stride),),
+        shortcut=shortcut,
         in_place=True,
     )
 
@@ -60,12 +64,16 @@ def resnet(
     dropout: float = 0.0,
     image_channels: Literal["last", "first"] | None = None,
 ) -> Model:
-    """Return a residual net: a 3x3 convolution and 2x2 max pooling; for each of `channels` a stage
-    of `blocks` residual blocks; then group norm, ReLU, the mean over all pixels and a linear layer.
+    """Return a residual net.
 
-    Each stage after the first begins with stride 2.
+    A 3x3 convolution and 2x2 max pooling come first, then the stages, then group norm, ReLU, global
+    average pooling and a linear layer. Each stage after the first begins with stride 2.
 
-    inputs, image_channels: as for `cnn`. dropout: the rate after each residual branch.
+    Args:
+        inputs, image_channels: as for `cnn`.
+        channels: the output channels of each stage.
+        blocks: the residual blocks in each stage.
+        dropout: the rate after each residual branch.
     Raises: UsageError.
     """
     if not len(channels):
@@ -76,17 +84,16 @@ def resnet(
     h = h // 2
     w = w // 2
     c = channels[0]
-    for i, k in enumerate(k for k in channels for _ in range(blocks)):
+    block_channels = [k for k in channels for _ in range(blocks)]
+    for i, k in enumerate(block_channels):
         name = f"block{i + 1}"
         stride = 2 if i and i % blocks == 0 else 1
-        h = -(-h // stride)
-        w = -(-w // stride)
-        dropped = (
-            [sequence.sample_dropout(f"{name}/dropout", dropout, h * w * k, number=i)]
-            if dropout
-            else []
-        )
-        parts += _block(name, c, k, stride, dropped)
+        h = ceil_div(h, stride)
+        w = ceil_div(w, stride)
+        after = []
+        if dropout:
+            after.append(sequence.sample_dropout(f"{name}/dropout", dropout, h * w * k, number=i))
+        parts += _block(name, c, k, stride, after)
         c = k
     parts += [
         images.group_norm("norm", c),

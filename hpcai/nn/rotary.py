@@ -20,8 +20,11 @@ RopeSettings = Mapping[str, Any]
 
 
 class Rotary(NamedTuple):
-    """The angle by which each pair of a head's elements turns per position, and the factor of
-    cosines and sines.
+    """Rotary position embeddings (RoPE).
+
+    Attributes:
+        frequencies: the angle per position, for each pair of a head's elements.
+        factor: multiplies the cosines and sines.
     """
 
     frequencies: Array
@@ -30,24 +33,24 @@ class Rotary(NamedTuple):
     def at(self, positions: Array, dtype: Any = F32) -> tuple[Array, Array]:
         """Return the cosines and sines of these positions, each (positions, pairs)."""
         angles = (positions.astype(F32)[:, None] * self.frequencies).astype(np.float64)
-        return (np.cos(angles) * self.factor).astype(dtype), (np.sin(angles) * self.factor).astype(
-            dtype
-        )
+        cos = (np.cos(angles) * self.factor).astype(dtype)
+        sin = (np.sin(angles) * self.factor).astype(dtype)
+        return cos, sin
 
 
-def _llama3(plain: Array, settings: RopeSettings) -> Rotary:
+def _llama3(inv_freq: Array, settings: RopeSettings) -> Rotary:
     """Divide low frequencies by the factor, keep high ones, blend in between.
 
     Source: Grattafiori et al., arXiv:2407.21783.
     """
-    turns = settings["original_max_position_embeddings"] / (2 * pi / plain)
+    rotations = settings["original_max_position_embeddings"] / (2 * pi / inv_freq)
     low = settings["low_freq_factor"]
     high = settings["high_freq_factor"]
-    kept = np.clip((turns - low) / ((high - low) or 1e-3), 0, 1)
-    return Rotary((1 - kept) * plain / settings["factor"] + kept * plain)
+    smooth = np.clip((rotations - low) / ((high - low) or 1e-3), 0, 1)
+    return Rotary((1 - smooth) * inv_freq / settings["factor"] + smooth * inv_freq)
 
 
-def _yarn(plain: Array, settings: RopeSettings) -> Rotary:
+def _yarn(inv_freq: Array, settings: RopeSettings) -> Rotary:
     """Blend like `_llama3`, but by a pair's number, and sharpen attention.
 
     Source: Peng et al., arXiv:2309.00071.
@@ -55,29 +58,32 @@ def _yarn(plain: Array, settings: RopeSettings) -> Rotary:
     factor = settings["factor"]
     context = settings["original_max_position_embeddings"]
 
-    def pair_with(turns: float) -> float:
-        return len(plain) * log(context / (2 * pi * turns)) / log(settings["rope_theta"])
+    def correction_dim(rotations: float) -> float:
+        """Return the index of the pair that rotates so many times within the original context."""
+        return len(inv_freq) * log(context / (2 * pi * rotations)) / log(settings["rope_theta"])
 
-    def sharpened(by: float) -> float:
-        return 1 + 0.1 * by * log(max(factor, 1))
+    def magnitude(mscale: float) -> float:
+        return 1 + 0.1 * mscale * log(max(factor, 1))
 
-    low = pair_with(settings.get("beta_fast") or 32)
-    high = pair_with(settings.get("beta_slow") or 1)
+    low = correction_dim(settings.get("beta_fast") or 32)
+    high = correction_dim(settings.get("beta_slow") or 1)
     if settings.get("truncate", True):
         low = floor(low)
         high = ceil(high)
     low = max(low, 0)
-    high = min(high, 2 * len(plain) - 1)
-    scaled = np.clip((np.arange(len(plain), dtype=F32) - low) / ((high - low) or 1e-3), 0, 1)
-    above = settings.get("mscale")
-    below = settings.get("mscale_all_dim")
-    default = sharpened(above) / sharpened(below) if above and below else sharpened(1)
-    return Rotary(
-        plain / factor * scaled + plain * (1 - scaled), settings.get("attention_factor") or default
-    )
+    high = min(high, 2 * len(inv_freq) - 1)
+    ramp = np.clip((np.arange(len(inv_freq), dtype=F32) - low) / ((high - low) or 1e-3), 0, 1)
+    mscale = settings.get("mscale")
+    mscale_all_dim = settings.get("mscale_all_dim")
+    if mscale and mscale_all_dim:
+        default = magnitude(mscale) / magnitude(mscale_all_dim)
+    else:
+        default = magnitude(1)
+    frequencies = inv_freq / factor * ramp + inv_freq * (1 - ramp)
+    return Rotary(frequencies, settings.get("attention_factor") or default)
 
 
-def _longrope(plain: Array, settings: RopeSettings) -> Rotary:
+def _longrope(inv_freq: Array, settings: RopeSettings) -> Rotary:
     """Apply the factors for sequences up to the original context.
 
     Source: Ding et al., arXiv:2402.13753.
@@ -86,16 +92,16 @@ def _longrope(plain: Array, settings: RopeSettings) -> Rotary:
         1 + log(max(settings["factor"], 1)) / log(settings["original_max_position_embeddings"])
     )
     return Rotary(
-        plain / np.array(settings["short_factor"], F32).reshape(plain.shape),
+        inv_freq / np.array(settings["short_factor"], F32).reshape(inv_freq.shape),
         settings.get("attention_factor") or default,
     )
 
 
 SCALINGS: dict[str, Callable[[Array, RopeSettings], Rotary]] = {
-    "default": lambda plain, settings: Rotary(plain),
-    # it changes frequencies only beyond the model's context
-    "dynamic": lambda plain, settings: Rotary(plain),
-    "linear": lambda plain, settings: Rotary(plain / settings["factor"]),
+    "default": lambda inv_freq, settings: Rotary(inv_freq),
+    # "dynamic" changes frequencies only beyond the model's context.
+    "dynamic": lambda inv_freq, settings: Rotary(inv_freq),
+    "linear": lambda inv_freq, settings: Rotary(inv_freq / settings["factor"]),
     "llama3": _llama3,
     "yarn": _yarn,
     "longrope": _longrope,
@@ -120,17 +126,17 @@ def rotary(settings: RopeSettings, head_width: int) -> Rotary:
             f"expected a rope_type of {', '.join(SCALINGS)}, got {settings['rope_type']!r}"
         )
     try:
-        turned = int(head_width * settings["partial_rotary_factor"])
-        if turned % 2 or not 0 < turned <= head_width:
+        rotary_dim = int(head_width * settings["partial_rotary_factor"])
+        if rotary_dim % 2 or not 0 < rotary_dim <= head_width:
             raise ValueError(
-                f"they turn {turned} of the elements in a head of width {head_width}, which must "
-                "form pairs"
+                f"they turn {rotary_dim} of the elements in a head of width {head_width}, which "
+                "must form pairs"
             )
         with np.errstate(all="raise"):
-            powers = float(settings["rope_theta"]) ** (
-                np.arange(0, turned, 2, dtype=F32) / turned
-            ).astype(np.float64)
-            frequencies, factor = SCALINGS[settings["rope_type"]](1 / powers.astype(F32), settings)
+            exponents = (np.arange(0, rotary_dim, 2, dtype=F32) / rotary_dim).astype(np.float64)
+            powers = float(settings["rope_theta"]) ** exponents
+            scaling = SCALINGS[settings["rope_type"]]
+            frequencies, factor = scaling(1 / powers.astype(F32), settings)
         if not (np.isfinite(frequencies).all() and 0 < factor < np.inf):
             raise ValueError("they give angles that are not finite")
     except (KeyError, TypeError, ValueError, ArithmeticError) as error:

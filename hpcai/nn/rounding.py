@@ -1,6 +1,4 @@
-"""Layers whose outputs and gradients are rounded to 16 bits, for mixed precision on a CPU; half.py
-is for GPUs.
-"""
+"""Mixed precision on a CPU: outputs and gradients are rounded to 16 bits. half.py is for GPUs."""
 
 from __future__ import annotations
 
@@ -19,23 +17,23 @@ STORAGE = {"f16": np.dtype(DTYPES["f16"]), "bf16": np.dtype(DTYPES["bf16"])}
 
 
 def rounding(model: Model, dtype: np.dtype) -> Model:
-    """Return the model with the outputs and input gradients of all layers rounded to `dtype`, 16
-    bits.
-    """
-    return model._replace(layers=tuple(_rounding(layer, dtype) for layer in model.layers))
-
-
-def _rounding(layer: Layer, dtype: np.dtype) -> Layer:
-    return layer._replace(
-        forward=_rounded(layer.forward, dtype), backward=_rounded(layer.backward, dtype)
+    """Return the model whose layers round their outputs and input gradients to a 16-bit dtype."""
+    return model._replace(
+        layers=tuple(_layer_with_rounding(layer, dtype) for layer in model.layers)
     )
 
 
-def _rounded(compute: Callable[..., Array], dtype: np.dtype) -> Callable[..., Array]:
+def _layer_with_rounding(layer: Layer, dtype: np.dtype) -> Layer:
+    return layer._replace(
+        forward=_with_rounding(layer.forward, dtype), backward=_with_rounding(layer.backward, dtype)
+    )
+
+
+def _with_rounding(compute: Callable[..., Array], dtype: np.dtype) -> Callable[..., Array]:
     def rounded(params: Any, cache: Any, x: Array) -> Array:
         y = compute(params, cache, x)
-        short = ops.cast_into(buffer(y.shape, y, dtype), y)
+        y_16_bits = ops.cast_into(buffer(y.shape, y, dtype), y)
         # in place: a layer may return its input, which is already rounded
-        return ops.cast_into(y, short)
+        return ops.cast_into(y, y_16_bits)
 
     return rounded

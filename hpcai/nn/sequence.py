@@ -41,16 +41,13 @@ Pass = Callable[[Params, Cache, Array], Array]
 class BatchPosition(NamedTuple):
     """The position of a forward pass in training. Dropout's masks depend on it and on the seed.
 
-    step: the training step, from 0. first: the index of the pass's first sample in the global
-    batch.
+    Attributes:
+        step: the training step, from 0.
+        first: the index of the pass's first sample in the global batch.
     """
 
     step: int
     first: int
-
-
-Moment = BatchPosition
-"""An earlier name of `BatchPosition`."""
 
 
 def embedding(
@@ -58,7 +55,7 @@ def embedding(
     tokens: int,
     width: int,
     context: int,
-    deviation: float = 0.02,
+    std: float = 0.02,
     split: Split = WHOLE,
     positions: int | None = None,
 ) -> Layer:
@@ -68,21 +65,24 @@ def embedding(
 
     Ranks split the vocabulary: a rank looks up its own tokens, the first rank adds positions, and
     `split.scatter` sums.
-    positions: the rows of `position`, if there are more than `context`; 0: the layer adds no
-    positions.
+
+    Args:
+        std: of the initial values.
+        positions: the rows of `position`, if there are more than `context`; 0: the layer adds no
+            positions.
     """
     vocabulary = split.share(tokens)
     shapes = {
         "token": Parameter(
             (vocabulary.stop - vocabulary.start, width),
-            deviation,
+            std,
             "normal",
-            (tokens, width),
-            (vocabulary,),
+            whole=(tokens, width),
+            part=(vocabulary,),
         ),
     }
     if positions != 0:
-        shapes["position"] = Parameter((positions or context, width), deviation, "normal")
+        shapes["position"] = Parameter((positions or context, width), std, "normal")
 
     @converting
     @takes(x=f"i64 b {context} <{tokens}")
@@ -115,10 +115,10 @@ def unembedding(
     tokens: int,
     width: int,
     tied_to: str | None = None,
-    deviation: float = 0.02,
+    std: float = 0.02,
     split: Split = WHOLE,
 ) -> Layer:
-    """y = x token^T: a score for each token. x: (rows, width); y: (rows, tokens / split.parts).
+    """y = x token^T: a logit for each token. x: (rows, width); y: (rows, tokens / split.parts).
 
     tied_to: the name of the embedding whose "token" is used as the matrix; None: the layer has its
     own.
@@ -126,16 +126,16 @@ def unembedding(
     vocabulary = split.share(tokens)
     token = Parameter(
         (vocabulary.stop - vocabulary.start, width),
-        deviation,
+        std,
         "normal",
-        (tokens, width),
-        (vocabulary,),
+        whole=(tokens, width),
+        part=(vocabulary,),
     )
 
     @dims(2)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         cache["x"] = x
-        return multiplied(x, params["token"], token.shape[0], True)
+        return multiplied(x, params["token"], token.shape[0], transposed=True)
 
     @dims(2)
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
@@ -145,9 +145,17 @@ def unembedding(
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         return ops.matmul_into(buffer(cache["x"].shape, dy), dy, params["token"])
 
-    return supports_16_bits(
-        Layer(name, {"token": token}, forward, backward, gradients, None, tied_to, "token", True)
+    layer = Layer(
+        name,
+        {"token": token},
+        forward,
+        backward,
+        gradients,
+        shares_parameters_with=tied_to,
+        matrix="token",
+        transposed=True,
     )
+    return supports_16_bits(layer)
 
 
 def norm(
@@ -162,11 +170,13 @@ def norm(
 
     Ranks that split the rows sum the parameters' gradients.
 
-    epsilon: is added to the variance. offset: is added to the weight.
+    Args:
+        epsilon: is added to the variance.
+        offset: is added to the weight.
     """
-    centred = kind == "layer"
+    centered = kind == "layer"
     shapes = {"weight": Parameter((width,), 1.0 - offset, "constant")}
-    if centred:
+    if centered:
         shapes["bias"] = Parameter((width,), 0.0, "constant")
 
     @dims(2)
@@ -174,7 +184,9 @@ def norm(
         dtype = accumulation_dtype(x.dtype)
         mean = buffer((len(x),), x, dtype)
         inverse = buffer((len(x),), x, dtype)
-        cache["x"], cache["mean"], cache["inverse"] = x, mean, inverse
+        cache["x"] = x
+        cache["mean"] = mean
+        cache["inverse"] = inverse
         return ops.layer_norm_into(
             buffer(x.shape, x),
             mean,
@@ -198,7 +210,7 @@ def norm(
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         dx = buffer(dy.shape, dy)
         return ops.layer_norm_backward_into(
-            dx, dy, cache["x"], cache["mean"], cache["inverse"], params["weight"], centred, offset
+            dx, dy, cache["x"], cache["mean"], cache["inverse"], params["weight"], centered, offset
         )
 
     return supports_16_bits(Layer(name, shapes, forward, backward, gradients))
@@ -217,7 +229,9 @@ def attention(name: str, heads: int, context: int) -> Layer:
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         y = buffer((len(x), x.shape[1] // 3), x)
         norms = buffer((len(x) // context, heads, context), x, accumulation_dtype(x.dtype))
-        cache["x"], cache["y"], cache["norms"] = x, y, norms
+        cache["x"] = x
+        cache["y"] = y
+        cache["norms"] = norms
         return ops.attention_into(y, norms, x, heads, cache.get("spans"))
 
     @dims(2)
@@ -241,8 +255,7 @@ def dropout(
     width: int | None = None,
     split: Split = WHOLE,
 ) -> Layer:
-    """In training, zero each element with probability `rate` and divide the others by 1 - rate;
-    otherwise the identity.
+    """In training, zero each element with probability `rate` and divide the others by 1 - rate.
 
     Write dropout(0.1) or dropout("name", 0.1): `sequential` infers the size, and the run gives its
     seed. A layer of rows that ranks split needs all arguments instead. Only the seed, the step, the
@@ -262,7 +275,7 @@ def dropout(
         raise UsageError(
             f"layer {name!r}: expected all of seed, number, context and width, or none of them"
         )
-    return _dropout(name, rate, cast(int, seed), number, context * width, split.place, 2)
+    return _dropout(name, rate, cast(int, seed), number, context * width, split.place, ndim=2)
 
 
 def sample_dropout(name: str, rate: float, size: int, seed: int = 0, number: int = 0) -> Layer:
@@ -270,20 +283,18 @@ def sample_dropout(name: str, rate: float, size: int, seed: int = 0, number: int
 
     `seeded` replaces its seed and number.
     """
-    layer = _dropout(name, rate, seed, number, size, 0, 0)
+    layer = _dropout(name, rate, seed, number, size, place=0, ndim=0)
     return layer._replace(kind="sample_dropout", settings={"rate": rate, "size": size})
 
 
 def seeded(layers: Sequence[Layer], seed: int) -> tuple[Layer, ...]:
-    """Return a whole model's layers, in which each `sample_dropout` draws its own masks from this
-    seed.
-    """
-    return tuple(
-        sample_dropout(layer.name, **layer.settings, seed=seed, number=i)
-        if layer.kind == "sample_dropout"
-        else layer
-        for i, layer in enumerate(layers)
-    )
+    """Return a whole model's layers, with each `sample_dropout` drawing masks from this seed."""
+    result = []
+    for i, layer in enumerate(layers):
+        if layer.kind == "sample_dropout":
+            layer = sample_dropout(layer.name, **layer.settings, seed=seed, number=i)
+        result.append(layer)
+    return tuple(result)
 
 
 def _dropout(
@@ -297,9 +308,8 @@ def _dropout(
         if moment is None or rate == 0:
             return x
         key = random.sequence(seed, number, moment.step).generate_state(1, np.uint64)[0]
-        return ops.dropout_into(
-            buffer(x.shape, x), x, key, moment.first * size + place * x.size, rate
-        )
+        offset = moment.first * size + place * x.size  # of x in the global batch
+        return ops.dropout_into(buffer(x.shape, x), x, key, offset, rate)
 
     return supports_16_bits(Layer(name, {}, drop, drop))
 
@@ -309,10 +319,11 @@ def residual(
 ) -> tuple[Layer, ...]:
     """y = shortcut(x) + inner(x), as a sequence of layers; without a shortcut y = x + inner(x).
 
-    shortcut: layers that give x the shape of inner(x), such as a 1x1 convolution. in_place: write
-    the sums over their terms, which saves memory. Then the last layer of `inner` must not keep its
-    output, and the first layer of `shortcut`, or else of `inner`, must return an input gradient in
-    memory of its own.
+    Args:
+        shortcut: layers that give x the shape of inner(x), such as a 1x1 convolution.
+        in_place: write the sums over their terms, which saves memory. Then the last layer of
+            `inner` must not keep its output, and the first layer of `shortcut`, or else of `inner`,
+            must return an input gradient in memory of its own.
     """
     shortcut = (shortcut,) if isinstance(shortcut, Layer) else shortcut
 
@@ -325,33 +336,31 @@ def residual(
         if namespace(x) is not np and x.dtype == skipped.dtype:
             x = contiguous(x)
             return ops.add_into(x if in_place else buffer(x.shape, x), x, contiguous(skipped))
-        return (
-            ops.fold_into(x, skipped, "sum")
-            if in_place
-            else namespace(x).add(x, skipped, out=buffer(x.shape, x))
-        )
+        if in_place:
+            return ops.fold_into(x, skipped, "sum")
+        return namespace(x).add(x, skipped, out=buffer(x.shape, x))
 
-    def keep(key: str) -> Pass:
-        def kept(params: Params, cache: Cache, x: Array) -> Array:
+    def save(key: str) -> Pass:
+        def save_input(params: Params, cache: Cache, x: Array) -> Array:
             cache[key] = x
             return x
 
-        return kept
+        return save_input
 
     def swap(key: str) -> Pass:
-        def swapped(params: Params, cache: Cache, x: Array) -> Array:
+        def swap_input(params: Params, cache: Cache, x: Array) -> Array:
             other = cache[key]
             cache[key] = x
             return other
 
-        return swapped
+        return swap_input
 
-    def plus(key: str) -> Pass:
+    def add_saved(key: str) -> Pass:
         return lambda params, cache, x: add(x, cache[key])
 
     # The cache holds the array that the current branch does not see. `switch` ends the shortcut and
     # begins `inner`.
-    fork = Layer(f"{name}/fork", {}, keep("skipped"), plus("dskipped"), kind="fork")
+    fork = Layer(f"{name}/fork", {}, save("skipped"), add_saved("dskipped"), kind="fork")
     switch = Layer(
         f"{name}/switch",
         {},
@@ -363,8 +372,8 @@ def residual(
     join = Layer(
         f"{name}/join",
         {},
-        plus("skipped"),
-        keep("dskipped"),
+        add_saved("skipped"),
+        save("dskipped"),
         shares_cache_with=fork.name,
         kind="join",
     )

@@ -1,7 +1,7 @@
-"""Shape inference: one sample of zeros passes through the layers, and each lazy layer is built for
-the shape that reaches it.
+"""Shape inference: one sample of zeros passes through the layers.
 
-So layers need no rule for their output's shape, and a user's own layers work too.
+Each lazy layer is built for the shape that reaches it. So layers need no rule for their output's
+shape, and a user's own layers work too.
 """
 
 from __future__ import annotations
@@ -20,26 +20,26 @@ from hpcai.ops.signature import described
 
 def inferred(parts: Sequence[Layer], inputs: tuple[int, ...] | None) -> list[Layer]:
     """Return the layers with all sizes, for samples of shape `inputs`. Raises: UsageError."""
-    if not isinstance(inputs, (tuple, list)) or not all(
+    is_shape = isinstance(inputs, (tuple, list)) and all(
         isinstance(n, (int, np.integer)) and n > 0 for n in inputs
-    ):
+    )
+    if inputs is None or not is_shape:
         name = next(layer.name for layer in parts if layer.build)
         raise UsageError(
             f"expected the shape of a sample, from which layer {name!r} gets its sizes, got "
             f"{described(inputs)}; write nn.sequential(..., inputs=data.shape)"
         )
     x = np.zeros((1, *inputs), np.int64 if parts[0].kind == "embedding" else np.float32)
-    waiting = [*reversed(parts)]
+    stack = [*reversed(parts)]
     built = []
     caches = dict[str, Cache]()
-    while waiting:
-        layer = waiting.pop()
+    while stack:
+        layer = stack.pop()
         if layer.build:
-            waiting += reversed(layer.build(x.shape))
+            stack += reversed(layer.build(x.shape))
         else:
-            x = _output(
-                layer, caches.setdefault(layer.shares_cache_with or layer.name, {"moment": None}), x
-            )
+            cache = caches.setdefault(layer.shares_cache_with or layer.name, {"moment": None})
+            x = _output(layer, cache, x)
             built.append(layer)
     return built
 
@@ -51,12 +51,11 @@ def _output(layer: Layer, cache: Cache, x: Array) -> Array:
         with np.errstate(all="ignore"):
             y = forward_with_zeros(layer, cache, x)
     except (TypeError, ValueError, LookupError, MemoryError) as error:
-        advice = (
-            "; put nn.flatten() or nn.global_avg_pool() before it"
-            if layer.kind == "linear" and x.ndim > 2
-            else ""
-        )
-        raise UsageError(f"{problem}: {' '.join(str(error).split())}{advice}") from error
+        reason = " ".join(str(error).split())
+        message = f"{problem}: {reason}"
+        if layer.kind == "linear" and x.ndim > 2:
+            message += "; put nn.flatten() or nn.global_avg_pool() before it"
+        raise UsageError(message) from error
     if not y.size:
         raise UsageError(
             f"{problem}: its output would be empty, {y.shape[1:]}; pool less, or use larger images"

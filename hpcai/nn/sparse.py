@@ -1,6 +1,6 @@
 """Models of sparse samples, whose x is (b, longest row) cells (see ops/reference/sparse.py).
 
-They return two scores, 0 and z, so that softmax cross-entropy gives the logistic loss of z. Their
+They return two logits, 0 and z, so that softmax cross-entropy gives the logistic loss of z. Their
 gradients are dense; the strategy `hogwild` makes its own sparse steps.
 """
 
@@ -24,11 +24,11 @@ def logistic(features: int, outputs: int, loss: Loss) -> Model:
 
     Raises: UsageError for another number of outputs.
     """
-    _require_two("logistic", outputs)
+    _require_two_classes("logistic", outputs)
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         index, values = cache["x"] = unpacked(np.asarray(x, np.int64))
-        return _scores(params["bias"] + (params["weight"][index] * values).sum(1))
+        return _logits(params["bias"] + (params["weight"][index] * values).sum(1))
 
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
         _linear_gradients(grads, cache, dy)
@@ -38,26 +38,29 @@ def logistic(features: int, outputs: int, loss: Loss) -> Model:
         "bias": Parameter((1,), 0.0, "constant"),
     }
     return sequential(
-        "logistic", Layer("linear1", parameters, forward, _no_input, gradients), loss=loss
+        "logistic", Layer("linear1", parameters, forward, _no_input_gradient, gradients), loss=loss
     )
 
 
 def fm(features: int, outputs: int, loss: Loss, factors: int = 8) -> Model:
-    """Return a factorization machine for two classes: z = w x + b + the sum over pairs of features
-    of (v_i v_j) x_i x_j.
+    """Return a factorization machine for two classes.
 
-    factors: the length of a feature's vector v.
+    z = w x + b + the sum over pairs of features of (v_i v_j) x_i x_j.
+
+    Args:
+        factors: the length of a feature's vector v.
     Raises: UsageError for another number of outputs.
     Source: Rendle, ICDM 2010.
     """
-    _require_two("fm", outputs)
+    _require_two_classes("fm", outputs)
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         index, values = cache["x"] = unpacked(np.asarray(x, np.int64))
         parts = params["factors"][index] * values[..., None]
-        cache["parts"], cache["sums"] = parts, parts.sum(1)
+        cache["parts"] = parts
+        cache["sums"] = parts.sum(1)
         pairs = (cache["sums"] ** 2 - (parts**2).sum(1)).sum(1) / 2
-        return _scores(params["bias"] + (params["weight"][index] * values).sum(1) + pairs)
+        return _logits(params["bias"] + (params["weight"][index] * values).sum(1) + pairs)
 
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
         _linear_gradients(grads, cache, dy)
@@ -73,16 +76,18 @@ def fm(features: int, outputs: int, loss: Loss, factors: int = 8) -> Model:
         "bias": Parameter((1,), 0.0, "constant"),
         "factors": Parameter((features, factors), 0.01, "normal"),
     }
-    return sequential("fm", Layer("machine1", parameters, forward, _no_input, gradients), loss=loss)
+    return sequential(
+        "fm", Layer("machine1", parameters, forward, _no_input_gradient, gradients), loss=loss
+    )
 
 
-def _require_two(name: str, outputs: int) -> None:
+def _require_two_classes(name: str, outputs: int) -> None:
     if outputs != 2:
         targets = f"{outputs} classes" if outputs > 1 else "a regression target"
         raise UsageError(f"--model {name} tells two classes apart, but the data have {targets}")
 
 
-def _scores(z: Array) -> Array:
+def _logits(z: Array) -> Array:
     return np.stack([np.zeros_like(z), z], axis=1)
 
 
@@ -94,5 +99,5 @@ def _linear_gradients(grads: Params, cache: Cache, dy: Array) -> None:
     grads["bias"][...] = dy[:, 1].sum()
 
 
-def _no_input(params: Params, cache: Cache, dy: Array) -> Array:
+def _no_input_gradient(params: Params, cache: Cache, dy: Array) -> Array:
     raise AssertionError("samples have no gradient")

@@ -15,10 +15,12 @@ from hpcai.core.xp import Array
 class Split(NamedTuple):
     """This rank has part `place` of `parts`.
 
-    Between tensor-parallel layers each rank has 1/parts of the rows. `gather(name)` returns the
-    layers that collect all rows before a product whose columns are split. `scatter(name)` returns
-    the layers that sum the parts of a product and leave each rank its rows. sum_into(x) and
-    max_into(x) reduce a small array over the parts, in place, and return the array.
+    Between tensor-parallel layers each rank has 1/parts of the rows.
+
+    Attributes:
+        gather: name -> the layers that all-gather the rows before a column-parallel matmul.
+        scatter: name -> the layers that reduce-scatter the partial sums of a row-parallel matmul.
+        sum_into, max_into: all-reduce a small array in place, and return it.
     """
 
     place: int
@@ -33,5 +35,12 @@ class Split(NamedTuple):
         return slice(self.place * n // self.parts, (self.place + 1) * n // self.parts)
 
 
-WHOLE = Split(0, 1, lambda name: (), lambda name: (), lambda x: x, lambda x: x)
+WHOLE = Split(
+    place=0,
+    parts=1,
+    gather=lambda name: (),
+    scatter=lambda name: (),
+    sum_into=lambda x: x,
+    max_into=lambda x: x,
+)
 """The Split of one rank, which has everything."""

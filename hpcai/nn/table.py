@@ -71,6 +71,11 @@ def _fm(inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int, facto
     return sparse.fm(inputs[0], outputs, loss, factors)
 
 
+def _defaults(shape: Any, *excluded: str) -> dict[str, Any]:
+    """Return the defaults of a NamedTuple of sizes, without the fields that are not options."""
+    return {name: value for name, value in shape._field_defaults.items() if name not in excluded}
+
+
 _ON_CPU = {"device": because("cpu", "sparse layers have no GPU kernels")}
 
 MODELS = {
@@ -98,23 +103,14 @@ MODELS = {
     "gpt": Choice(
         "a byte-level language model, for text",
         _gpt,
-        {
-            name: default
-            for name, default in gpt.Shape._field_defaults.items()
-            if name not in ("tokens", "positions")
-        }
-        | {"architecture": None},
+        _defaults(gpt.Shape, "tokens", "positions") | {"architecture": None},
         source="Radford et al. 2019",
         sizes=("layers", "heads", "head_width", "hidden_width"),
     ),
     "llama": Choice(
         "a language model of the Llama type, for text",
         _llama,
-        {
-            name: default
-            for name, default in llama.LlamaShape._field_defaults.items()
-            if name != "tokens"
-        },
+        _defaults(llama.LlamaShape, "tokens"),
         source="Touvron et al., arXiv:2302.13971",
     ),
     "logistic": Choice(
@@ -149,11 +145,11 @@ class ModelSpec(NamedTuple):
 
         options: has the seed, and the model's options as attributes.
         """
-        given = {name: getattr(options, name, None) for name in MODELS[options.model].options}
-        return cls.from_settings(options.model, given, options.seed)
+        values = {name: getattr(options, name, None) for name in MODELS[options.model].options}
+        return cls.from_settings(options.model, values, options.seed)
 
     @classmethod
-    def from_settings(cls, name: str, given: Mapping[str, Any], seed: int = 0) -> ModelSpec:
+    def from_settings(cls, name: str, values: Mapping[str, Any], seed: int = 0) -> ModelSpec:
         """Return a model with the given options.
 
         The row has the defaults of those that are None, or missing in old manifests.
@@ -163,7 +159,7 @@ class ModelSpec(NamedTuple):
         """
         settings = dict(MODELS[name].options)
         for option in settings:
-            value = given.get(option)
+            value = values.get(option)
             if value is not None:
                 settings[option] = tuple(value) if isinstance(value, list) else value
         return cls(name, settings, seed)
@@ -187,8 +183,9 @@ class ModelSpec(NamedTuple):
         return Transformer.from_settings(cast(Family, self.name), self.settings, tokens)
 
     def build(self, inputs: Inputs, classes: int, split: Split = WHOLE, targets: int = 1) -> Model:
-        """Return the model for samples of shape `inputs` and `classes` classes (0: regression of
-        `targets` numbers).
+        """Return the model for samples of shape `inputs`.
+
+        classes: their number; 0 for a regression of `targets` numbers.
 
         Raises: UsageError.
         """

@@ -1,5 +1,4 @@
-"""Distillation: a model learns from the labels and from the probabilities of a larger model, its
-teacher.
+"""Distillation: a model learns from the labels and from the probabilities of a teacher model.
 
 Source: Hinton, Vinyals & Dean, arXiv:1503.02531.
 """
@@ -12,13 +11,16 @@ from hpcai.core.xp import Array, namespace
 from hpcai.nn.losses import Loss
 
 
-def taught(loss: Loss, scores: Callable[[Array], Array], temperature: float, weight: float) -> Loss:
-    """Return the loss of a student: (1 - weight) * loss + weight * T^2 * KL(softmax(t / T),
-    softmax(y / T)) for each row.
+def taught(
+    loss: Loss, teacher_logits: Callable[[Array], Array], temperature: float, weight: float
+) -> Loss:
+    """Return the loss of a student.
+
+    For each row it is (1 - weight) * loss + weight * T^2 * KL(softmax(t / T), softmax(y / T)).
 
     Args:
         loss: of y, (rows, classes), and labels; evaluation uses only this loss.
-        scores: returns the teacher's t, (rows, classes), for the samples x.
+        teacher_logits: returns the teacher's logits t, (rows, classes), for the samples x.
         temperature: T, above 0. A higher T gives more weight to the classes that the teacher finds
             unlikely.
         weight: of the teacher, from 0 to 1.
@@ -26,14 +28,15 @@ def taught(loss: Loss, scores: Callable[[Array], Array], temperature: float, wei
     """
 
     def evaluate(dy: Array, y: Array, x: Array, target: Array, scale: float) -> tuple[float, int]:
-        hard, correct = loss.evaluate(dy, y, target, (1 - weight) * scale)
+        hard_loss, correct = loss.evaluate(dy, y, target, (1 - weight) * scale)
         xp = namespace(y)
         t = y.dtype.type(temperature)
-        log_p, log_q = (_log_softmax(logits / t) for logits in (scores(x), y))
+        log_p = _log_softmax(teacher_logits(x) / t)
+        log_q = _log_softmax(y / t)
         p = xp.exp(log_p)
-        soft = temperature**2 * (p * (log_p - log_q)).sum()
+        soft_loss = temperature**2 * (p * (log_p - log_q)).sum()
         dy += y.dtype.type(weight * scale * temperature) * (xp.exp(log_q) - p)
-        return (1 - weight) * hard + weight * soft, correct
+        return (1 - weight) * hard_loss + weight * soft_loss, correct
 
     return loss._replace(taught=evaluate)
 

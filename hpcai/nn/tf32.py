@@ -1,8 +1,7 @@
-"""TF32 in a model's products on a GPU: tensor cores round f32 factors to 10 bits of mantissa, and
-sum in f32.
+"""TF32 matmuls on a GPU: tensor cores round f32 inputs to 10 bits of mantissa, and sum in f32.
 
-The choice holds only while a layer computes. So codecs, optimizers and the user's program keep
-their f32 products.
+TF32 is enabled only while a layer computes. So codecs, optimizers and the user's program keep their
+f32 matmuls.
 """
 
 from __future__ import annotations
@@ -29,11 +28,11 @@ def _layer_with_tf32(layer: Layer) -> Layer:
 
 
 def _using_tf32(compute: Callable[..., Any]) -> Callable[..., Any]:
-    def computed(*arguments: Any) -> Any:
-        before = USE_TF32.set(True)
+    def wrapper(*arguments: Any) -> Any:
+        token = USE_TF32.set(True)
         try:
             return compute(*arguments)
         finally:
-            USE_TF32.reset(before)
+            USE_TF32.reset(token)
 
-    return computed
+    return wrapper

@@ -1,7 +1,6 @@
-"""A frozen embedding and head in which the rows of a few tokens are trained, as with PEFT's
-`trainable_token_indices`.
+"""A frozen embedding and head with a few trained tokens, like PEFT's `trainable_token_indices`.
 
-The parameter is what training adds to these rows, (tokens, width). It begins as 0, and each
+The parameter is what training adds to their rows, (tokens, width). It begins as 0, and each
 tensor-parallel rank has all of it.
 """
 
@@ -48,9 +47,8 @@ def _embedding(layer: Layer, frozen: Params, tokens: Array, vocabulary: int, spl
         # -1 is in no table, so it gives zeros and gets no gradient
         cache["trained"] = row_of[x.reshape(-1)]
         if split.place == 0:  # the next layer sums the outputs of the ranks
-            ops.fold_into(
-                y, ops.embed_into(buffer(y.shape, y), cache["trained"], params[ROWS]), "sum"
-            )
+            delta = ops.embed_into(buffer(y.shape, y), cache["trained"], params[ROWS])
+            ops.fold_into(y, delta, "sum")
         return y
 
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
@@ -61,35 +59,35 @@ def _embedding(layer: Layer, frozen: Params, tokens: Array, vocabulary: int, spl
 
 def _head(layer: Layer, frozen: Params, tokens: Array, vocabulary: int, split: Split) -> Layer:
     share = split.share(vocabulary)
-    own = np.flatnonzero((share.start <= tokens) & (tokens < share.stop))
-    columns = tokens[own] - share.start
-    own, columns = (to_library(x, namespace(frozen.get("token"))) for x in (own, columns))
+    local = np.flatnonzero((share.start <= tokens) & (tokens < share.stop))
+    columns = tokens[local] - share.start
+    xp = namespace(frozen.get("token"))
+    local = to_library(local, xp)
+    columns = to_library(columns, xp)
 
-    def scored(cache: Cache) -> Array | slice:
-        """Return the positions that get logits: in packed windows on a CPU only those with a
-        target.
-        """
+    def logit_rows(cache: Cache) -> Array | slice:
+        """Return the rows that get logits: in packed windows on a CPU, those with a target."""
         return cache["packing"].counted if "packing" in cache else slice(None)
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         y = layer.forward(frozen, cache, x)
-        cache["scored x"] = x[scored(cache)]
-        y[:, columns] += _times(cache["scored x"], params[ROWS][own].T)
+        cache["scored x"] = x[logit_rows(cache)]
+        y[:, columns] += _matmul(cache["scored x"], params[ROWS][local].T)
         return y
 
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
         grads[ROWS][...] = 0
-        grads[ROWS][own] = _times(dy[:, columns].T, cache["scored x"])
+        grads[ROWS][local] = _matmul(dy[:, columns].T, cache["scored x"])
         split.sum_into(grads[ROWS])
 
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         dx = layer.backward(frozen, cache, dy)
-        dx[scored(cache)] += _times(dy[:, columns], params[ROWS][own])
+        dx[logit_rows(cache)] += _matmul(dy[:, columns], params[ROWS][local])
         return dx
 
     return layer._replace(forward=forward, backward=backward, gradients=gradients)
 
 
-def _times(a: Array, b: Array) -> Array:
+def _matmul(a: Array, b: Array) -> Array:
     """Return a b. On a GPU `@` would ignore --tf32."""
     return a @ b if namespace(a) is np else ops.matmul_into(buffer((len(a), b.shape[1]), a), a, b)

@@ -1,5 +1,4 @@
-"""The description of a transformer: what the builders, the decoder, the importers and the exporters
-know about a gpt or a llama.
+"""The configuration of a gpt or a llama, shared by builders, decoder, importers and exporters.
 
 `Transformer.from_settings` reads the options of hpcai.train, which a manifest stores under the same
 names. The modules in checkpoint/pretrained/ convert from and to the config.json of transformers.
@@ -14,6 +13,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, Literal, NamedTuple
 
+from hpcai.core.integers import round_up
 from hpcai.errors import UsageError
 from hpcai.nn.rotary import RopeSettings, rotary
 
@@ -26,7 +26,7 @@ llama: rotary positions and a gated hidden layer.
 BYTE_TOKENS = 256
 """The vocabulary of a model without a tokenizer."""
 
-PRODUCTS = ("qkv", "out", "up", "down")
+BLOCK_MATRICES = ("qkv", "out", "up", "down")
 """The matrices of a block."""
 
 _EXPECTED = {
@@ -39,24 +39,25 @@ _EXPECTED = {
 
 
 class Architecture(NamedTuple):
-    """The settings in which transformers differ besides their sizes. --architecture gives them as a
-    JSON object.
+    """The settings in which transformers differ besides their sizes; see --architecture.
 
-    positions: the longest sequence in generation (0: the context of training). A gpt has no other
-    setting.
-    epsilon: of the norms.
-    rope: see rotary.py.
-    window: the keys that a query sees (0: all), in all blocks but `full_blocks`, which count from
-    1.
-    window_rope: replaces `rope` in blocks with a window.
-    biases: the products that have one, of qkv, out, up and down.
-    head_norm: queries and keys are normalized.
-    post_norms: each branch ends with a norm.
-    norm_offset: is added to the norms' weights.
-    gelu: the gate is GELU's approximation by tanh, not SiLU.
-    embedding_scale, score_scale: factors of embeddings, and of attention's logits besides 1 /
-    sqrt(head width).
-    score_cap, logit_cap: soft limits of attention's logits and of the output (0: none).
+    Attributes:
+        positions: the longest sequence in generation (0: the context of training). A gpt has no
+            other setting.
+        epsilon: of the norms.
+        rope: see rotary.py.
+        window: the number of keys that a query sees (0: all).
+        full_blocks: the blocks without a window, counted from 1.
+        window_rope: replaces `rope` in blocks with a window.
+        biases: the matrices that have a bias, among qkv, out, up and down.
+        head_norm: whether queries and keys are normalized.
+        post_norms: whether each branch ends with a norm.
+        norm_offset: is added to the norms' weights.
+        gelu: whether the gate is GELU's tanh approximation, not SiLU.
+        embedding_scale: multiplies the embeddings.
+        score_scale: multiplies the attention logits, in addition to 1 / sqrt(head width).
+        score_cap: the soft cap of the attention logits (0: none).
+        logit_cap: the soft cap of the output logits (0: none).
     """
 
     positions: int = 0
@@ -108,9 +109,9 @@ class Architecture(NamedTuple):
 def merged_architecture(stored: str | None, given: str) -> str | None:
     """Return an --architecture with the given settings in place of the stored ones.
 
-    Raises: UsageError.
-
     A run resumes only with the same text, so the stored text is kept unless a setting changes.
+
+    Raises: UsageError.
     """
     settings = json.loads(stored or "{}")
     changed = settings | _parse(given)
@@ -124,14 +125,14 @@ def _parse(text: str | None) -> dict[str, Any]:
     except (ValueError, RecursionError):
         settings = None
     if not isinstance(settings, dict):
+        start = (text or "")[:80]
         raise UsageError(
-            '--architecture: expected a JSON object such as {"window": 64}, got '
-            f"{(text or '')[:80]!r}"
+            f'--architecture: expected a JSON object such as {{"window": 64}}, got {start!r}'
         )
     for name, value in settings.items():
         _check_setting(name, value)
     for name in settings.get("biases", ()):
-        if name not in PRODUCTS:
+        if name not in BLOCK_MATRICES:
             raise UsageError(
                 f"--architecture: expected biases of qkv, out, up and down, got {name!r}"
             )
@@ -154,15 +155,15 @@ def _check_setting(name: str, value: Any) -> None:
 class Transformer:
     """A decoder-only transformer, with all sizes filled in.
 
+    Attributes:
+        kv_heads: the heads of keys and values; a gpt has one for each head.
+        head_width: of each head's queries, keys and values.
+        hidden_width: the units of the MLP in each block.
+        context: the tokens of a window in training and evaluation.
+        tokens: the size of the vocabulary.
+        norm: "layer" or "rms".
+        gelu: of a gpt's MLP, "exact" or "tanh".
     Raises: UsageError for sizes that do not fit together.
-
-    kv_heads: heads of keys and values; a gpt has one for each head.
-    head_width: of each head's queries, keys and values.
-    hidden_width: units of the hidden layer in each block.
-    context: the tokens of a window in training and evaluation.
-    tokens: the size of the vocabulary.
-    norm: "layer" or "rms".
-    gelu: of a gpt's hidden layer, "exact" or "tanh".
     """
 
     family: Family
@@ -190,7 +191,8 @@ class Transformer:
             raise UsageError(
                 f"expected --kv-heads that divide --heads {self.heads}, got {self.kv_heads}"
             )
-        if self.family == "gpt" and self.context > (positions := self.architecture.positions) > 0:
+        positions = self.architecture.positions
+        if self.family == "gpt" and self.context > positions > 0:
             raise UsageError(
                 f"expected a --context of at most {positions}, the model's positions, got "
                 f"{self.context}"
@@ -249,7 +251,7 @@ class Transformer:
 
     @property
     def max_stages(self) -> int:
-        """The most pipeline stages: the embedding, two branches of each block, and the head."""
+        """The maximum of pipeline stages: the embedding, two branches a block, and the head."""
         return 2 * self.layers + 2
 
     def with_context(self, context: int) -> Transformer:
@@ -258,15 +260,13 @@ class Transformer:
         return dataclasses.replace(self, context=context, architecture=architecture)
 
     def tp_sizes(self) -> list[int]:
-        """Return the numbers of tensor-parallel ranks that can share the model, given a suitable
-        context, in rising order.
-        """
+        """Return the possible tensor-parallel sizes, ascending, given a suitable context."""
         if self.family == "llama":
             return [*range(1, self._max_llama_tp + 1)]
-        largest = min(self.heads, self.tokens, self.max_positions)
+        max_tp = min(self.heads, self.tokens, self.max_positions)
         return [
             tp
-            for tp in range(1, largest + 1)
+            for tp in range(1, max_tp + 1)
             if self.heads % tp == 0 and self.hidden_width % tp == 0
         ]
 
@@ -286,11 +286,12 @@ class Transformer:
             raise UsageError(
                 f"expected at most tp={self.tokens}, the size of the vocabulary, got tp={tp}"
             )
-        for flag, size in (
-            ("--heads", self.heads),
-            ("--hidden-width", self.hidden_width),
-            ("--context", self.context),
-        ):
+        sizes = {
+            "--heads": self.heads,
+            "--hidden-width": self.hidden_width,
+            "--context": self.context,
+        }
+        for flag, size in sizes.items():
             if size % tp:
                 raise UsageError(
                     f"{flag} {size} is not divisible by tp={tp}; {_near_divisors(size, tp)}"
@@ -308,7 +309,7 @@ class Transformer:
         if self.context % tp:
             raise UsageError(
                 f"--context {self.context} is not divisible by tp={tp}; take "
-                f"{self.context + -self.context % tp}"
+                f"{round_up(self.context, tp)}"
             )
 
 

@@ -1,6 +1,4 @@
-"""A model's untrained state: arrays that it computes with besides its parameters, such as a PyTorch
-module's buffers.
-"""
+"""A model's untrained state: its arrays besides parameters, such as a PyTorch module's buffers."""
 
 from __future__ import annotations
 
@@ -17,25 +15,24 @@ SETTING = "untrained"
 """The key of a `StateAccess` in a layer's settings."""
 
 SERIALIZED = ":serialized"
-"""Ends the name of a value that is no plain array, such as a sparse tensor. Its array holds bytes.
-"""
+"""The name suffix of a value that is stored as bytes, such as a sparse tensor."""
 
 LOSS = "loss"
-"""Begins the names of the state of a model's loss."""
+"""The name prefix of the state of a model's loss."""
 
-IN_FILES = "untrained."
-"""Begins the names of untrained state in a file of parameters."""
+FILE_PREFIX = "untrained."
+"""The name prefix of untrained state in a file of parameters."""
 
 
 class StateAccess(NamedTuple):
     """The functions by which hpcai reaches state that another library holds.
 
-    names(): of all values, also of those that are not set yet.
-    read(names): returns those of these values that are set. The arrays may share memory with the
-    model. write(arrays): copies these values into the model; their shapes may differ from the
-    present ones.
-    versions(): returns a mark for each value, which changes when the library writes the value.
-    transient(): the names of the values that the library leaves out of a model's own files.
+    Attributes:
+        names: returns the names of all values, also of those that are not set yet.
+        read: names -> those of the values that are set. The arrays may share memory with the model.
+        write: copies arrays into the model; their shapes may differ from the present ones.
+        versions: returns a mark for each value, which changes when the library writes the value.
+        transient: returns the names of the values that the library leaves out of its own files.
     """
 
     names: Callable[[], list[str]]
@@ -45,7 +42,7 @@ class StateAccess(NamedTuple):
     transient: Callable[[], list[str]] = list
 
 
-NO_STATE = StateAccess(list, lambda names: {}, lambda arrays: None, dict)
+NO_STATE = StateAccess(names=list, read=lambda names: {}, write=lambda arrays: None, versions=dict)
 
 
 class ParametersWithState(dict[str, Array]):
@@ -60,13 +57,11 @@ class ParametersWithState(dict[str, Array]):
 
 
 def for_file(parameters: Mapping[str, Array]) -> dict[str, Array]:
-    """Return the parameters, and the untrained state if they bring any along, by their names in a
-    file.
-    """
+    """Return the parameters and their untrained state, if any, by their names in a file."""
     state = parameters.untrained if isinstance(parameters, ParametersWithState) else {}
     return {
         **parameters,
-        **{f"{IN_FILES}{name}": _storable(array) for name, array in state.items()},
+        **{f"{FILE_PREFIX}{name}": _storable(array) for name, array in state.items()},
     }
 
 
@@ -78,15 +73,16 @@ def _storable(array: Array) -> Array:
 
 
 def separate(arrays: Mapping[str, Array]) -> tuple[dict[str, Array], dict[str, Array]]:
-    """Return the trained parameters and the untrained state of `ParametersWithState`, or of the
-    arrays of a file.
-    """
+    """Split `ParametersWithState`, or a file's arrays, into parameters and untrained state."""
     if isinstance(arrays, ParametersWithState):
         return dict(arrays), arrays.untrained
-    trained = {name: array for name, array in arrays.items() if not name.startswith(IN_FILES)}
-    return trained, {
-        name.removeprefix(IN_FILES): array for name, array in arrays.items() if name not in trained
+    trained = {name: array for name, array in arrays.items() if not name.startswith(FILE_PREFIX)}
+    state = {
+        name.removeprefix(FILE_PREFIX): array
+        for name, array in arrays.items()
+        if name not in trained
     }
+    return trained, state
 
 
 def access_of(model: Model) -> StateAccess:
@@ -101,18 +97,18 @@ def fits(name: str, first: Array, second: Array) -> bool:
 
 
 def own_settings(access: StateAccess, stored: Mapping[str, Array]) -> list[str]:
-    """Return the names of the values that a model keeps although the weights that it takes have
-    others.
+    """Return the names of the values that a model keeps instead of loading the stored ones.
 
-    Its program has built them otherwise: a mask for a longer context has another shape, a table for
-    another base is transient.
+    The program has configured them differently: a mask for a longer context has another shape, and
+    a table for another base is transient.
     """
     transient = access.transient()
     kept = []
-    for name, own in access.read(stored).items():
-        if not fits(name, own, stored[name]) or (
-            name in transient and not np.array_equal(own, stored[name])
-        ):
+    for name, current in access.read(stored).items():
+        is_reconfigured = not fits(name, current, stored[name]) or (
+            name in transient and not np.array_equal(current, stored[name])
+        )
+        if is_reconfigured:
             kept.append(name)
     return kept
 

@@ -10,10 +10,9 @@ from hpcai.ops.signature import require_limit, require_not_negative
 
 
 def norm(grads: Array) -> float:
-    """Return the Euclidean norm of a flat gradient, summed in f64; NaN or infinite if an element
-    is.
-    """
-    return sqrt(square) if (square := float(ops.sum_of_squares(grads))) >= 0 else square
+    """Return the L2 norm of a flat gradient, summed in f64; not finite if an element is not."""
+    square = float(ops.sum_of_squares(grads))
+    return sqrt(square) if square >= 0 else square
 
 
 def factor(norm: float, limit: float) -> float:

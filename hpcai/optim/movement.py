@@ -1,5 +1,6 @@
-"""Movement scores for pruning: how far gradients drive each parameter away from 0
-(strategies/wrappers/prunable.py).
+"""Movement scores for pruning: how far gradients drive each parameter away from 0.
+
+strategies/wrappers/prunable.py reads them.
 """
 
 from __future__ import annotations
@@ -15,11 +16,10 @@ MOVEMENT = "movement"
 
 
 def with_movement(inner: Optimizer) -> Optimizer:
-    """Return an optimizer like `inner` whose state also has each parameter's score: the sum over
-    steps of -gradient * parameter.
+    """Return an optimizer like `inner` whose state also has each parameter's movement score.
 
-    The score is large for parameters that grow and negative for parameters that shrink, whatever
-    their magnitude.
+    The score is the sum over steps of -gradient * parameter. It is large for parameters that grow
+    and negative for parameters that shrink, whatever their magnitude.
     Source: Sanh, Wolf & Rush, arXiv:2005.07683.
     """
 
@@ -30,15 +30,10 @@ def with_movement(inner: Optimizer) -> Optimizer:
         moved *= as_operand(scale, moved.dtype)
         with unless_skipped(scale, state[MOVEMENT]):
             state[MOVEMENT] -= moved
-        inner.update(
-            params,
-            grads,
-            {name: array for name, array in state.items() if name != MOVEMENT},
-            step,
-            lr,
-            scale,
-        )
+        inner_state = {name: array for name, array in state.items() if name != MOVEMENT}
+        inner.update(params, grads, inner_state, step, lr, scale)
 
-    return Optimizer(
-        inner.name, lambda params: inner.init(params) | {MOVEMENT: np.zeros_like(params)}, update
-    )
+    def init(params: Array) -> State:
+        return inner.init(params) | {MOVEMENT: np.zeros_like(params)}
+
+    return Optimizer(inner.name, init, update)

@@ -38,8 +38,7 @@ State = dict[str, Array]
 
 
 class Moments(State):
-    """The moments that `init` returns, with the step of their first update, from which bias
-    correction counts.
+    """The moments that `init` returns, and the step from which their bias correction counts.
 
     first_step: 0 or 1; None before the first update. `copy` and `pickle` keep it. A plain dict of
     the same arrays counts from 0, and so does a new state that is filled with saved arrays; a loop
@@ -50,13 +49,14 @@ class Moments(State):
 
 
 class Optimizer(NamedTuple):
-    """init(params) -> state.
+    """An optimizer on flat arrays.
 
-    update(params, grads, state, step, lr, scale) writes params and state in place.
-
-    params, grads and all state arrays are flat, of one dtype (f32 or f64) and one length, and do
-    not overlap. step: from 0, or from 1 if the first update of this state has step 1.
-    scale: the same pass multiplies the gradient by it (clipping).
+    Attributes:
+        init: params -> state.
+        update: (params, grads, state, step, lr, scale) writes params and state in place. params,
+            grads and all state arrays are flat, of one dtype (f32 or f64) and one length, and do
+            not overlap. `step` counts from 0, or from 1 if the first update of this state has
+            step 1. `scale` multiplies the gradient in the same pass (clipping).
     Raises: TypeError or ValueError for other arguments, before anything is written.
     """
 
@@ -72,7 +72,7 @@ def sgd(weight_decay: float = 0.0) -> Optimizer:
     def update(
         params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale
     ) -> None:
-        _arrays("sgd", state, (), step, lr, scale)
+        _checked_state("sgd", state, (), step, lr, scale)
         _caller(ops.sgd_into, scale)(params, grads, lr, scale, weight_decay)
 
     return Optimizer("sgd", lambda params: {}, update)
@@ -89,23 +89,21 @@ def momentum(mu: float = 0.9, weight_decay: float = 0.0) -> Optimizer:
     def update(
         params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale
     ) -> None:
-        (m,) = _arrays("momentum", state, ("momentum",), step, lr, scale)
+        (m,) = _checked_state("momentum", state, ("momentum",), step, lr, scale)
         _caller(ops.momentum_into, scale)(params, grads, m, lr, mu, scale, weight_decay)
 
     return Optimizer("momentum", lambda params: {"momentum": np.zeros_like(params)}, update)
 
 
 def nesterov(mu: float = 0.9, weight_decay: float = 0.0) -> Optimizer:
-    """m = mu m + g; p -= lr (g + mu m): Nesterov's momentum as in Sutskever et al., ICML 2013, in
-    PyTorch's form.
-    """
+    """m = mu m + g; p -= lr (g + mu m) (Sutskever et al., ICML 2013, in PyTorch's form)."""
     require_below_one(nesterov, mu=mu)
     require_not_negative(nesterov, weight_decay=weight_decay)
 
     def update(
         params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale
     ) -> None:
-        (m,) = _arrays("nesterov", state, ("momentum",), step, lr, scale)
+        (m,) = _checked_state("nesterov", state, ("momentum",), step, lr, scale)
         _caller(ops.nesterov_into, scale)(params, grads, m, lr, mu, scale, weight_decay)
 
     return Optimizer("nesterov", lambda params: {"momentum": np.zeros_like(params)}, update)
@@ -129,12 +127,24 @@ def adam(
     def update(
         params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale
     ) -> None:
-        m, v = _arrays(name, state, ("mean", "square"), step, lr, scale)
+        m, v = _checked_state(name, state, ("mean", "square"), step, lr, scale)
         count = _update_count(state, step)
-        fix1 = 1 - beta1**count
-        fix2 = 1 - beta2**count
+        correction1 = 1 - beta1**count
+        correction2 = 1 - beta2**count
         _caller(ops.adam_into, scale)(
-            params, grads, m, v, lr, beta1, beta2, eps, fix1, fix2, scale, weight_decay, decoupled
+            params,
+            grads,
+            m,
+            v,
+            lr,
+            beta1,
+            beta2,
+            eps,
+            correction1,
+            correction2,
+            scale,
+            weight_decay,
+            decoupled,
         )
 
     return Optimizer(name, _moments, update)
@@ -157,11 +167,14 @@ def lamb(
     eps: float = 1e-6,
     weight_decay: float = 0.01,
 ) -> Optimizer:
-    """LAMB (You et al., arXiv:1904.00962): Adam's direction, scaled in each array to the norm of
-    the array's parameters.
+    """LAMB: Adam's direction, scaled in each array to the norm of the array's parameters.
 
-    layout: the positions of the arrays. The trust ratio is |p| / |u|, or 1 if either norm is zero.
-    It is not clamped (the paper's phi is the identity).
+    The trust ratio is |p| / |u|, or 1 if either norm is zero. It is not clamped (the paper's phi is
+    the identity).
+
+    Args:
+        layout: the positions of the arrays.
+    Source: You et al., arXiv:1904.00962.
     """
     _check_adam_values(lamb, beta1, beta2, eps, weight_decay)
 
@@ -185,8 +198,8 @@ def lamb(
         lr: float,
         scale: float,
     ) -> None:
-        fix1 = 1 - beta1**count
-        fix2 = 1 - beta2**count
+        correction1 = 1 - beta1**count
+        correction2 = 1 - beta2**count
         for slot in layout.slots:
             part = slice(slot.start, slot.stop)
             p = params[part]
@@ -195,14 +208,14 @@ def lamb(
             v = square[part]
             u = direction[part]
             p_squares, u_squares = ops.lamb_direction_into.trusted(
-                u, p, g, m, v, beta1, beta2, eps, fix1, fix2, scale, weight_decay
+                u, p, g, m, v, beta1, beta2, eps, correction1, correction2, scale, weight_decay
             )
             ops.lamb_step_into.trusted(p, u, _lamb_rate(lr, p_squares, u_squares, scale))
 
     def update(
         params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale
     ) -> None:
-        m, v, u = _arrays("lamb", state, ("mean", "square", "direction"), step, lr, scale)
+        m, v, u = _checked_state("lamb", state, ("mean", "square", "direction"), step, lr, scale)
         _caller(lamb_into, scale)(
             params, grads, m, v, u, layout.size, _update_count(state, step), lr, scale
         )
@@ -213,24 +226,23 @@ def lamb(
 def muon(
     layout: Layout, matrices: Sequence[Slot], *, mu: float = 0.95, weight_decay: float = 0.01
 ) -> Optimizer:
-    """Muon (Jordan et al. 2024): steps along orthogonalized Nesterov momentum for these matrices,
-    and AdamW for all other arrays.
+    """Muon (Jordan et al. 2024): orthogonalized Nesterov momentum for matrices, else AdamW.
 
-    matrices: slices of the layout with shapes (m, n), usually those between a model's first and
-    last layer. Steps are as long as those of AdamW (Liu et al., arXiv:2502.16982), so that both
-    take one learning rate. `--optimizer muon` does the same on any number of ranks.
+    Steps are as long as those of AdamW (Liu et al., arXiv:2502.16982), so that both take one
+    learning rate. `--optimizer muon` does the same on any number of ranks.
+
+    Args:
+        matrices: slots of the layout with shapes (m, n), usually those between a model's first and
+            last layer.
     Cost: 10 k m n + 5 k^3 multiplications for each matrix, k the smaller of m and n.
     """
     require_below_one(muon, mu=mu)
     require_not_negative(muon, weight_decay=weight_decay)
     matrices = sorted(matrices, key=lambda slot: slot.start)
-    others = adamw(weight_decay=weight_decay)
-    ends = [0, *(end for slot in matrices for end in (slot.start, slot.stop)), layout.size]
-    rest = [
-        slice(start, stop)
-        for start, stop in zip(ends[::2], ends[1::2], strict=True)
-        if start < stop
-    ]
+    fallback = adamw(weight_decay=weight_decay)
+    starts = [0] + [slot.stop for slot in matrices]
+    stops = [slot.start for slot in matrices] + [layout.size]
+    rest = [slice(start, stop) for start, stop in zip(starts, stops, strict=True) if start < stop]
 
     @takes(
         params="T n",
@@ -251,14 +263,8 @@ def muon(
         scale: float,
     ) -> None:
         for part in rest:
-            others.update(
-                params[part],
-                grads[part],
-                {"mean": mean[part], "square": square[part]},
-                step,
-                lr,
-                scale,
-            )
+            state = {"mean": mean[part], "square": square[part]}
+            fallback.update(params[part], grads[part], state, step, lr, scale)
         for slot in matrices:
             p, g, m = (
                 array[slot.start : slot.stop].reshape(slot.shape) for array in (params, grads, mean)
@@ -270,18 +276,9 @@ def muon(
     def update(
         params: Array, grads: Array, state: State, step: int, lr: float, scale: float
     ) -> None:
-        mean, square = _arrays("muon", state, ("mean", "square"), step, lr, scale)
-        call_converting(
-            muon_into,
-            params,
-            grads,
-            mean,
-            square,
-            layout.size,
-            _update_count(state, step) - 1,
-            lr,
-            scale,
-        )
+        mean, square = _checked_state("muon", state, ("mean", "square"), step, lr, scale)
+        step_from_0 = _update_count(state, step) - 1
+        call_converting(muon_into, params, grads, mean, square, layout.size, step_from_0, lr, scale)
 
     return Optimizer("muon", _moments, update)
 
@@ -291,9 +288,9 @@ def _caller(operation: Any, scale: Scale) -> Callable[..., Any]:
 
     A DeviceScale comes from the training loop, whose arrays need no check.
     """
-    return (
-        operation.trusted if isinstance(scale, DeviceScale) else partial(call_converting, operation)
-    )
+    if isinstance(scale, DeviceScale):
+        return operation.trusted
+    return partial(call_converting, operation)
 
 
 def _lamb_rate(lr: float, p_squares: Any, u_squares: Any, scale: Scale) -> Scale:
@@ -303,7 +300,8 @@ def _lamb_rate(lr: float, p_squares: Any, u_squares: Any, scale: Scale) -> Scale
     """
     xp = namespace(p_squares)
     if xp is np:
-        return lr * (sqrt(p_squares / u_squares) if p_squares > 0 and u_squares > 0 else 1.0)
+        trust_ratio = sqrt(p_squares / u_squares) if p_squares > 0 and u_squares > 0 else 1.0
+        return lr * trust_ratio
     rate = lr * xp.where((p_squares > 0) & (u_squares > 0), xp.sqrt(p_squares / u_squares), 1.0)
     if isinstance(scale, DeviceScale):
         rate += 0 * scale.value  # NaN if the step is skipped
@@ -318,7 +316,8 @@ def _update_count(state: State, step: int) -> int:
     """Return the number of updates of this state, including the update at `step`."""
     first = getattr(state, "first_step", 0)
     if first is None:
-        first = 1 if step == 1 and not any(array.any() for array in state.values()) else 0
+        counts_from_1 = step == 1 and not any(array.any() for array in state.values())
+        first = 1 if counts_from_1 else 0
         state.first_step = first  # type: ignore[attr-defined]
     return step + 1 - first if step else 1
 
@@ -331,12 +330,10 @@ def _check_adam_values(
     require_not_negative(maker, weight_decay=weight_decay)
 
 
-def _arrays(
+def _checked_state(
     name: str, state: State, keys: tuple[str, ...], step: int, lr: float, scale: Scale
 ) -> list[Array]:
-    """Check step, lr, scale and the state's keys, and return the state's arrays, which the
-    operation then checks.
-    """
+    """Check step, lr, scale and the state's keys, and return the state's arrays."""
     if not isinstance(step, (int, np.integer)) or step < 0:
         raise ValueError(f"{name}: expected a step counted from 0, got step {step!r}")
     if not (0 <= lr < inf and (isinstance(scale, DeviceScale) or isfinite(scale))):
@@ -344,7 +341,8 @@ def _arrays(
             f"{name}: expected a learning rate of at least 0 and a scale, both finite, got {lr} "
             f"and {scale}"
         )
-    if missing := [key for key in keys if key not in state]:
+    missing = [key for key in keys if key not in state]
+    if missing:
         raise ValueError(
             f"{name}: expected the state that its init returned, with {', '.join(keys)}; "
             f"{missing[0]} is missing"
@@ -359,16 +357,15 @@ def _make_sgd(layout: Layout, **values: float) -> Optimizer:
 
 
 def _make_muon(layout: Layout, **values: float) -> Optimizer:
-    """Return the optimizer of all arrays except hidden matrices, which
-    strategies/wrappers/orthogonalised.py updates.
+    """Return the optimizer of all arrays except the hidden matrices.
+
+    strategies/wrappers/orthogonalised.py updates those.
     """
     return adamw(weight_decay=values["weight_decay"])._replace(name="muon")
 
 
 ELEMENTWISE = ("sgd", "momentum", "nesterov", "adam", "adamw")
-"""The optimizers that update each element on its own, so that parameter servers can split arrays
-anywhere.
-"""
+"""The elementwise optimizers, whose arrays parameter servers can split anywhere."""
 
 OPTIMIZERS = {
     "sgd": Choice("gradient descent", _make_sgd, {"lr": 0.1, "momentum": 0.0, "weight_decay": 0.0}),

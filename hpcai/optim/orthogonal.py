@@ -1,5 +1,4 @@
-"""The arithmetic of Muon (see optimizers.muon), in separate stages, since a matrix may be sharded
-over ranks.
+"""The arithmetic of Muon (optimizers.muon), in separate stages, since ranks may shard a matrix.
 
     momentum    m = mu m + (1 - mu) g
     heading     h = mu m + (1 - mu) g                                     Nesterov's momentum
@@ -16,15 +15,14 @@ from math import sqrt
 
 from hpcai.core.xp import Array, namespace
 
-ITERATIONS, A, B, C = 5, 3.4445, -4.7750, 2.0315
-"""Newton-Schulz iterations X <- A X + (B G + C G^2) X with G = X X^T, which bring singular values
-near 1.
-"""
+ITERATIONS = 5
+"""The number of Newton-Schulz iterations, which bring singular values near 1."""
+
+A, B, C = 3.4445, -4.7750, 2.0315
+"""The coefficients of an iteration: X <- A X + (B G + C G^2) X, with G = X X^T."""
 
 RMS = 0.2
-"""The root mean square of a step's elements, in units of the learning rate: about that of AdamW's
-steps.
-"""
+"""The root mean square of a step in units of the learning rate: about that of AdamW's steps."""
 
 SMALLEST_NORM = 1e-7
 """A matrix of a smaller norm is divided by this instead, so that zeros stay zeros."""
@@ -57,8 +55,6 @@ def orthogonalised(x: Array) -> Array:
 def step_into(
     p: Array, direction: Array, shape: tuple[int, ...], lr: float, weight_decay: float
 ) -> None:
-    """Update the elements p of a matrix of this shape along the same elements of its orthogonalized
-    heading.
-    """
+    """Update p, a part of a matrix of this shape, along the same part of its direction."""
     p *= 1 - lr * weight_decay
     p -= (lr * RMS * sqrt(max(shape))) * direction

@@ -1,5 +1,4 @@
-"""The scale of the gradient in an update: a number, or a `DeviceScale`, with which a GPU also
-decides to skip the step.
+"""The gradient scale of an update: a number, or a `DeviceScale`, which can also skip the step.
 
 The fused passes read a DeviceScale themselves. Updates that consist of array expressions use the
 functions here.

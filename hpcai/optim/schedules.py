@@ -18,10 +18,11 @@ def constant(lr: float, warmup: int = 0) -> Schedule:
 
 
 def cosine(lr: float, steps: int, warmup: int = 0, final: float = 0.0) -> Schedule:
-    """Return half a cosine from `lr` to `final`, after a linear warm-up (Loshchilov & Hutter,
-    arXiv:1608.03983).
+    """Return half a cosine from `lr` to `final`, after a linear warm-up.
 
-    steps: the total, including the warm-up; later steps have `final`.
+    Args:
+        steps: the total, including the warm-up; later steps have `final`.
+    Source: Loshchilov & Hutter, arXiv:1608.03983.
 
     >>> [round(cosine(1.0, steps=4)(s), 3) for s in range(5)]
     [1.0, 0.854, 0.5, 0.146, 0.0]
@@ -30,10 +31,12 @@ def cosine(lr: float, steps: int, warmup: int = 0, final: float = 0.0) -> Schedu
     require_counts(cosine, 1, steps=steps)
     require_counts(cosine, 0, warmup=warmup)
     span = max(1, steps - warmup)
-    return _with_warmup(
-        lambda step: final + (lr - final) * 0.5 * (1 + cos(pi * min(1.0, (step - warmup) / span))),
-        warmup,
-    )
+
+    def decay(step: int) -> float:
+        progress = min(1.0, (step - warmup) / span)
+        return final + (lr - final) * 0.5 * (1 + cos(pi * progress))
+
+    return _with_warmup(decay, warmup)
 
 
 def step(lr: float, every: int, factor: float = 0.1, warmup: int = 0) -> Schedule:
@@ -49,7 +52,9 @@ def _with_warmup(schedule: Schedule, warmup: int) -> Schedule:
     def rate(step: int) -> float:
         if type(step) is not int or step < 0:
             require_counts(rate, 0, step=step)
-        return schedule(step) if step >= warmup else schedule(warmup) * (step + 1) / (warmup + 1)
+        if step >= warmup:
+            return schedule(step)
+        return schedule(warmup) * (step + 1) / (warmup + 1)
 
     rate.__name__ = "a schedule"
     return rate

@@ -26,9 +26,7 @@ class Sizes(NamedTuple):
 
 
 class Mesh(NamedTuple):
-    """Communicators of all ranks (world), and for each axis of the ranks that differ from this rank
-    on that axis only.
-    """
+    """The communicator of all ranks, and for each axis that of this rank's peers along it."""
 
     world: Communicator
     dp: Communicator
@@ -69,36 +67,31 @@ def sizes(text: str, ranks: int) -> Sizes:
     known = prod(counts.values())
     missing = [axis for axis in AXES if axis not in counts]
     if ranks % known or (not missing and known != ranks):
+        needed = counted(known, "rank")
+        if missing:
+            needed = f"a multiple of {needed}"
         raise UsageError(
-            f"--mesh {text} needs {_multiples(known, bool(missing))}, but there {_are(ranks)}; "
-            f"{_suggestion(counts, ranks)}"
+            f"--mesh {text} needs {needed}, but {_there_are(ranks)}; {_suggestion(counts, ranks)}"
         )
     if missing:
         counts[missing[0]] = ranks // known
     return Sizes(**counts)
 
 
-def _multiples(known: int, inferred: bool) -> str:
-    return f"a multiple of {counted(known, 'rank')}" if inferred else counted(known, "rank")
-
-
-def _are(ranks: int) -> str:
-    return f"{'is' if ranks == 1 else 'are'} {ranks}"
+def _there_are(ranks: int) -> str:
+    return "there is 1" if ranks == 1 else f"there are {ranks}"
 
 
 def _suggestion(counts: dict[str, int], ranks: int) -> str:
-    """Suggest a mesh near the given one for `ranks` ranks, or the number of ranks that fits the
-    given mesh.
-    """
+    """Suggest a similar mesh for `ranks` ranks, or the number of ranks that fits this mesh."""
+    needed = prod(counts.values())
     for axis in ("dp", "pp", "tp"):
         rest = prod(count for name, count in counts.items() if name != axis)
         if axis in counts and ranks % rest == 0:
-            near = ",".join(
-                f"{name}={ranks // rest if name == axis else count}"
-                for name, count in counts.items()
-            )
-            return f"--mesh {near} would fit, or mpirun -n {prod(counts.values())}"
-    return f"use mpirun -n {prod(counts.values())}"
+            adjusted = counts | {axis: ranks // rest}
+            text = ",".join(f"{name}={count}" for name, count in adjusted.items())
+            return f"--mesh {text} would fit, or mpirun -n {needed}"
+    return f"use mpirun -n {needed}"
 
 
 def mesh(comm: Communicator, axes: Sizes) -> Mesh:
@@ -108,29 +101,28 @@ def mesh(comm: Communicator, axes: Sizes) -> Mesh:
     """
     if prod(axes) != comm.size:
         raise UsageError(
-            f"a mesh of {axes} has {counted(prod(axes), 'rank')}, but there {_are(comm.size)}"
+            f"a mesh of {axes} has {counted(prod(axes), 'rank')}, but {_there_are(comm.size)}"
         )
-    at, tp_rank = divmod(comm.rank, axes.tp)
-    pp_rank, dp_rank = divmod(at, axes.dp)
-    colors = {"dp": pp_rank * axes.tp + tp_rank, "tp": at, "pp": dp_rank * axes.tp + tp_rank}
+    tp_group, tp_rank = divmod(comm.rank, axes.tp)
+    pp_rank, dp_rank = divmod(tp_group, axes.dp)
+    colors = {"dp": pp_rank * axes.tp + tp_rank, "tp": tp_group, "pp": dp_rank * axes.tp + tp_rank}
     groups = []
     for axis in AXES:
         size = getattr(axes, axis)
-        group = (
-            comm
-            if size == comm.size
-            else comm.split(colors[axis])
-            if size > 1
-            else comm.group([comm.rank])
-        )
+        group: Communicator | None
+        if size == comm.size:
+            group = comm
+        elif size > 1:
+            group = comm.split(colors[axis])
+        else:
+            group = comm.group([comm.rank])
         assert group is not None
         groups.append(group)
     return Mesh(comm, *groups)
 
 
 def replica_mesh(mesh: Mesh) -> Mesh:
-    """Return the mesh of the ranks that hold this rank's replica of the model: as `mesh`, with
-    dp=1.
+    """Return the mesh, with dp=1, of the ranks that hold this rank's replica of the model.
 
     Collective.
     """

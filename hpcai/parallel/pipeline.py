@@ -24,7 +24,8 @@ from hpcai.nn.models import Model
 from hpcai.nn.sequence import BatchPosition
 from hpcai.parallel.schedules import Action, Plan, TimedAction
 
-ACTIVATIONS, GRADIENTS = 0, 1
+ACTIVATIONS = 0
+GRADIENTS = 1
 """Message lanes: activations go to the next stage, gradients to the previous one."""
 
 
@@ -47,8 +48,11 @@ class GradientSink(Protocol):
 class MicroBatch(NamedTuple):
     """A micro-batch.
 
-    x: samples. target: None to predict without a loss. first: the number of its first sample in
-    the global batch. spans: see `models.forward`.
+    Attributes:
+        x: the samples.
+        target: None to predict without a loss.
+        first: the index of its first sample in the global batch.
+        spans: see `models.forward`.
     """
 
     x: Array
@@ -58,22 +62,26 @@ class MicroBatch(NamedTuple):
 
 
 class Stages(NamedTuple):
-    """This rank's part of the model. spans: for each chunk, the layers of its stage."""
+    """This rank's part of the model.
+
+    Attributes:
+        spans: for each chunk, the layers of its stage.
+        entering: for each chunk, the shape of a sample that enters the stage, (rows, *rest); unused
+            in the first stage, which reads data.
+        leaving: for each chunk, the shape of a sample that leaves the stage.
+        recompute: the spans of layers whose activations backward computes again (activation
+            checkpointing); None: all activations are kept.
+    """
 
     model: Model
     spans: tuple[slice, ...]
     entering: tuple[tuple[int, ...], ...]
-    """For each chunk, the shape of a sample that enters the stage, (rows, *rest); unused in the
-    first stage, which reads data.
-    """
     leaving: tuple[tuple[int, ...], ...]
-    """For each chunk, the shape of a sample that leaves the stage."""
     recompute: tuple[slice, ...] | None = None
-    """Spans of layers whose activations backward computes again; None: all activations are kept."""
 
 
 class _Slot:
-    """The data kept for one micro-batch in one stage from its forward to the end of its backward."""
+    """What one stage keeps of one micro-batch, from its forward to the end of its backward."""
 
     def __init__(self, model: Model):
         self.caches = models.caches(model)
@@ -103,26 +111,26 @@ class Pipeline:
         filled: Callable[[int], None] = lambda layer: None,
         seen: Callable[[Array, Array | None], None] = lambda y, target: None,
     ) -> tuple[float, int]:
-        """Run the plan.
+        """Run the plan. Collective.
 
-        Return the sum of losses and the number of correct predictions, 0 except on the last stage's
-        rank.
-
-        plan: for len(micros) micro-batches. grads: the destination of gradients; None if the plan
-        has forwards only. step: of training; None: evaluation. filled(i): called when layer i has
-        its gradients of all micro-batches. seen(y, target): called in evaluation on the last
-        stage's rank with the predictions for a micro-batch. On a device the sums may be arrays of
-        no dimension. Collective.
+        Args:
+            plan: for len(micros) micro-batches.
+            grads: the destination of gradients; None if the plan has forwards only.
+            step: the training step; None in evaluation.
+            filled: is called with a layer's index when it has its gradients of all micro-batches.
+            seen: is called in evaluation, on the last stage's rank, with the predictions and the
+                targets of each micro-batch.
+        Returns: the sum of losses and the number of correct predictions; 0 except on the last
+            stage's rank. On a GPU they may be 0-d arrays.
         """
         return _Pass(self, plan, micros, params, grads, scale, step, filled, seen).run()
 
     def deferred(
         self, micros: Sequence[MicroBatch], params: Sequence[Params], scale: float, step: int
     ) -> list[tuple[list[Cache], list[tuple[int, Array]]]]:
-        """Run all forward passes, then all backward passes, without the parameters' gradients; one
-        stage a rank.
+        """Run all forward passes, then all backward passes, without the parameters' gradients.
 
-        Collective.
+        Each rank has one stage. Collective.
 
         Returns: for each micro-batch the layers' caches, and the index and the output's gradient of
             each layer with parameters.
@@ -130,14 +138,14 @@ class Pipeline:
         actions = tuple(Action(kind, micro) for kind in "FI" for micro in range(len(micros)))
         run = _Pass(
             self,
-            (actions,) * self.comm.size,
-            micros,
-            params,
-            _NoGradients(),
-            scale,
-            step,
-            None,
-            lambda y, target: None,
+            plan=(actions,) * self.comm.size,
+            micros=micros,
+            params=params,
+            grads=_NoGradients(),
+            scale=scale,
+            step=step,
+            filled=None,
+            seen=lambda y, target: None,
         )
         run.run()
         self.timeline = []
@@ -164,7 +172,7 @@ class _Pass:
         self.grads = grads
         self.scale = scale
         self.step = step
-        self.report = filled
+        self.on_layer_done = filled
         self.seen = seen
         self.stages = pipeline.stages
         self.comm = pipeline.comm
@@ -175,14 +183,19 @@ class _Pass:
         self.sent: list[tuple[Any, Array]] = []
         self.loss = 0.0
         self.correct = 0
-        self.left = [len(micros)] * len(self.model.layers)
+        self.micros_left = [len(micros)] * len(self.model.layers)
         self.inbox = {lane: _Inbox(self, lane) for lane in (ACTIVATIONS, GRADIENTS)}
 
     def run(self) -> tuple[float, int]:
         """Run every action of this rank."""
         if self.grads is not None:
             self.grads.begin()
-        handlers = {"F": self.forward, "B": self.backward, "I": self.backward, "W": self.weights}
+        handlers = {
+            "F": self.forward,
+            "B": self.backward,
+            "I": self.backward,
+            "W": self.weight_gradients,
+        }
         timeline = []
         for action in self.plan[self.comm.rank]:
             begin = handlers[action.kind](action)
@@ -201,15 +214,20 @@ class _Pass:
         micro = self.micros[action.micro]
         stage = self.stage(action)
         span = self.stages.spans[action.chunk]
-        slot = self.slots[action.micro, action.chunk] = _Slot(self.model)
+        slot = _Slot(self.model)
+        self.slots[action.micro, action.chunk] = slot
         x = micro.x if stage == 0 else self.inbox[ACTIVATIONS].take(stage, action.micro)
         begin = perf_counter()
         moment = None if self.step is None else BatchPosition(self.step, micro.first)
-        y = self._through(slot, span, x, moment, micro)
-        if stage == self.count - 1 and self.step is None:
+        y = self._forward_stage(slot, span, x, moment, micro)
+        is_last_stage = stage == self.count - 1
+        if is_last_stage and self.step is None:
             self.seen(widened(y), micro.target)
-        if stage == self.count - 1 and micro.target is not None:
-            dy = self.dy[action.micro] = buffer(y.shape, y)
+        if not is_last_stage:
+            self._send(y, stage + 1, ACTIVATIONS)
+        elif micro.target is not None:
+            dy = buffer(y.shape, y)
+            self.dy[action.micro] = dy
             if self.step is None:
                 loss, correct = self.model.loss.evaluate(dy, y, micro.target, self.scale)
             else:
@@ -218,8 +236,6 @@ class _Pass:
                 )
             self.loss += loss
             self.correct += correct
-        elif stage < self.count - 1:
-            self._send(y, stage + 1, ACTIVATIONS)
         if self.grads is None:
             self.release(action)
         return begin
@@ -229,20 +245,22 @@ class _Pass:
         stage = self.stage(action)
         span = self.stages.spans[action.chunk]
         slot = self.slots[action.micro, action.chunk]
-        dy = (
-            self.dy.pop(action.micro)
-            if stage == self.count - 1
-            else self.inbox[GRADIENTS].take(stage, action.micro)
-        )
+        if stage == self.count - 1:
+            dy = self.dy.pop(action.micro)
+        else:
+            dy = self.inbox[GRADIENTS].take(stage, action.micro)
         begin = perf_counter()
-        dx = self._back(slot, span, dy, self.micros[action.micro], stage > 0, action.kind == "I")
+        micro = self.micros[action.micro]
+        dx = self._backward_stage(
+            slot, span, dy, micro, need_input_grad=stage > 0, defer_weights=action.kind == "I"
+        )
         if stage > 0:
             self._send(dx, stage - 1, GRADIENTS)
         if action.kind == "B":
             self.release(action)
         return begin
 
-    def weights(self, action: Action) -> float:
+    def weight_gradients(self, action: Action) -> float:
         """Run W. Return its start time."""
         begin = perf_counter()
         slot = self.slots[action.micro, action.chunk]
@@ -253,13 +271,11 @@ class _Pass:
         return begin
 
     def filled(self, i: int) -> None:
-        """Note that layer i's gradients of one micro-batch are written; report the layer after the
-        last micro-batch.
-        """
+        """Count one micro-batch's gradients of layer i; report the layer after the last one."""
         self.grads.filled(i)
-        self.left[i] -= 1
-        if self.left[i] == 0:
-            self.report(i)
+        self.micros_left[i] -= 1
+        if self.micros_left[i] == 0:
+            self.on_layer_done(i)
 
     def release(self, action: Action) -> None:
         """Free the data of a micro-batch in a stage, after its last action there."""
@@ -275,16 +291,18 @@ class _Pass:
         self.sent = [(pending, x) for pending, x in self.sent if not pending.done()]
         if y.size:
             y = namespace(y).ascontiguousarray(y)
-            self.sent.append((message.send_bare(self.comm, y, stage % self.comm.size, lane), y))
+            request = message.send_bare(self.comm, y, stage % self.comm.size, lane)
+            self.sent.append((request, y))  # y must live until the send completes
 
-    def _through(
+    def _forward_stage(
         self, slot: _Slot, span: slice, x: Array, moment: BatchPosition | None, micro: MicroBatch
     ) -> Array:
         if self.stages.recompute is None or self.grads is None:
             return models.forward(
                 self.model, self.params, slot.caches, x, span, moment, micro.target, micro.spans
             )
-        for group in _inside(self.stages.recompute, span):
+        # Activation checkpointing: keep only each group's input.
+        for group in _groups_within(self.stages.recompute, span):
             slot.inputs.append(x)
             x = models.forward(
                 self.model, self.params, slot.caches, x, group, moment, micro.target, micro.spans
@@ -293,18 +311,18 @@ class _Pass:
                 cache.clear()
         return x
 
-    def _back(
+    def _backward_stage(
         self,
         slot: _Slot,
         span: slice,
         dy: Array,
         micro: MicroBatch,
         need_input_grad: bool,
-        split: bool,
+        defer_weights: bool,
     ) -> Array:
         grads: Any = self.grads
         if self.stages.recompute is None:
-            deferred = slot.deferred if split else None
+            deferred = slot.deferred if defer_weights else None
             return models.backward(
                 self.model,
                 self.params,
@@ -317,8 +335,8 @@ class _Pass:
                 deferred=deferred,
             )
         moment = None if self.step is None else BatchPosition(self.step, micro.first)
-        for group in reversed(_inside(self.stages.recompute, span)):
-            further = need_input_grad or group.start > span.start
+        for group in reversed(_groups_within(self.stages.recompute, span)):
+            need_group_input_grad = need_input_grad or group.start > span.start
             models.forward(
                 self.model,
                 self.params,
@@ -337,12 +355,12 @@ class _Pass:
                 dy,
                 self.filled,
                 group,
-                need_input_grad=further,
+                need_input_grad=need_group_input_grad,
             )
         return dy
 
 
-def _inside(groups: Sequence[slice], span: slice) -> list[slice]:
+def _groups_within(groups: Sequence[slice], span: slice) -> list[slice]:
     return [group for group in groups if span.start <= group.start and group.stop <= span.stop]
 
 
@@ -355,7 +373,7 @@ class _Inbox:
         self.rank = run.comm.rank
         self.size = run.comm.size
         self.source = (self.rank - 1 if lane == ACTIVATIONS else self.rank + 1) % self.size
-        self.coming = list(reversed(self._expected())) if self.size > 1 else []
+        self.unposted = list(reversed(self._expected())) if self.size > 1 else []
         self.posted: dict[tuple[int, int], tuple[Array, Any]] = {}
 
     def take(self, stage: int, micro: int) -> Array:
@@ -371,29 +389,25 @@ class _Inbox:
 
     def _post(self) -> None:
         """Start to receive the next message."""
-        if not self.coming:
+        if not self.unposted:
             return
-        stage, micro = self.coming.pop()
+        stage, micro = self.unposted.pop()
         chunk = stage // self.size
-        stages = self.run.stages
-        rows, *rest = stages.entering[chunk] if self.lane == ACTIVATIONS else stages.leaving[chunk]
-        x = memory.empty(
-            (rows * len(self.run.micros[micro].x), *rest),
-            self.run.pipeline.dtype,
-            self.run.pipeline.xp,
-        )
-        self.posted[stage, micro] = (
-            x,
-            message.receive_bare(self.run.comm, x, self.source, self.lane) if x.size else None,
-        )
+        pipeline = self.run.pipeline
+        shapes = self.run.stages.entering if self.lane == ACTIVATIONS else self.run.stages.leaving
+        rows, *rest = shapes[chunk]
+        samples = len(self.run.micros[micro].x)
+        x = memory.empty((rows * samples, *rest), pipeline.dtype, pipeline.xp)
+        request = message.receive_bare(self.run.comm, x, self.source, self.lane) if x.size else None
+        self.posted[stage, micro] = (x, request)
 
     def _expected(self) -> list[tuple[int, int]]:
         """Return (stage here, micro-batch) of all messages, in the order of the sender's plan."""
-        ahead = 1 if self.lane == ACTIVATIONS else -1
+        direction = 1 if self.lane == ACTIVATIONS else -1
         kinds = "F" if self.lane == ACTIVATIONS else "BI"
         sent = [
-            (a.chunk * self.size + self.source + ahead, a.micro)
-            for a in self.run.plan[self.source]
-            if a.kind in kinds
+            (action.chunk * self.size + self.source + direction, action.micro)
+            for action in self.run.plan[self.source]
+            if action.kind in kinds
         ]
         return [(stage, micro) for stage, micro in sent if 0 <= stage < self.run.count]

@@ -25,7 +25,10 @@ from hpcai.errors import UsageError
 class Action(NamedTuple):
     """One action of one rank.
 
-    kind: F, B, I or W; micro: the micro-batch; chunk: which of the rank's stages.
+    Attributes:
+        kind: F, B, I or W.
+        micro: the micro-batch.
+        chunk: which of the rank's stages.
     """
 
     kind: str
@@ -59,9 +62,8 @@ def plan(name: str, ranks: int, micros: int, chunks: int = 1) -> Plan:
             f"--pipeline-schedule interleaved needs --micro-batches divisible by pp={ranks}, got "
             f"{micros}; take {near} or {near + ranks}"
         )
-    return {"gpipe": gpipe, "1f1b": one_f_one_b, "interleaved": interleaved, "zb-h1": zb_h1}[name](
-        ranks, micros, chunks
-    )
+    builders = {"gpipe": gpipe, "1f1b": one_f_one_b, "interleaved": interleaved, "zb-h1": zb_h1}
+    return builders[name](ranks, micros, chunks)
 
 
 def gpipe(ranks: int, micros: int, chunks: int = 1) -> Plan:
@@ -71,9 +73,8 @@ def gpipe(ranks: int, micros: int, chunks: int = 1) -> Plan:
 
     Source: Huang et al., arXiv:1811.06965.
     """
-    return tuple(
-        tuple(Action(kind, m) for kind in "FB" for m in range(micros)) for _ in range(ranks)
-    )
+    actions = tuple(Action(kind, micro) for kind in "FB" for micro in range(micros))
+    return (actions,) * ranks
 
 
 def one_f_one_b(ranks: int, micros: int, chunks: int = 1) -> Plan:
@@ -92,17 +93,15 @@ def interleaved(ranks: int, micros: int, chunks: int) -> Plan:
     The bubble is 1/chunks of 1F1B's, and there are `chunks` times as many messages.
     Source: Narayanan et al., arXiv:2104.04473.
     """
-    return tuple(_alternating(rank, ranks, micros, chunks) for rank in range(ranks))
+    return tuple(_interleaved_actions(rank, ranks, micros, chunks) for rank in range(ranks))
 
 
-def _alternating(rank: int, ranks: int, micros: int, chunks: int) -> tuple[Action, ...]:
-    """Return as many forwards as can run before the first backward is ready, then a forward and a
-    backward in turn.
-    """
+def _interleaved_actions(rank: int, ranks: int, micros: int, chunks: int) -> tuple[Action, ...]:
+    """Return one rank's actions: warm-up forwards, the 1F1B steady state, cool-down backwards."""
     total = micros * chunks
     if chunks == 1:
         turns = [(m, 0) for m in range(micros)]
-        ahead = ranks - rank - 1
+        warmup = ranks - rank - 1
     else:
         turns = [
             (group + m, chunk)
@@ -110,12 +109,12 @@ def _alternating(rank: int, ranks: int, micros: int, chunks: int) -> tuple[Actio
             for chunk in range(chunks)
             for m in range(ranks)
         ]
-        ahead = 2 * (ranks - rank - 1) + (chunks - 1) * ranks
-    ahead = min(total, ahead)
+        warmup = 2 * (ranks - rank - 1) + (chunks - 1) * ranks
+    warmup = min(total, warmup)
     forwards = [Action("F", micro, chunk) for micro, chunk in turns]
     backwards = [Action("B", micro, chunks - 1 - chunk) for micro, chunk in turns]
-    steady = [action for pair in zip(forwards[ahead:], backwards, strict=False) for action in pair]
-    return (*forwards[:ahead], *steady, *backwards[total - ahead :])
+    steady = [action for pair in zip(forwards[warmup:], backwards, strict=False) for action in pair]
+    return (*forwards[:warmup], *steady, *backwards[total - warmup :])
 
 
 def zb_h1(ranks: int, micros: int, chunks: int = 1) -> Plan:
@@ -127,25 +126,26 @@ def zb_h1(ranks: int, micros: int, chunks: int = 1) -> Plan:
     of the micro-batch r before that one, and a forward.
     Source: Qi et al., arXiv:2401.10241.
     """
-    return tuple(_deferring(rank, ranks, micros) for rank in range(ranks))
+    return tuple(_zb_h1_actions(rank, ranks, micros) for rank in range(ranks))
 
 
-def _deferring(rank: int, ranks: int, micros: int) -> tuple[Action, ...]:
-    ahead = min(micros, ranks - rank)
-    order = [Action("F", micro) for micro in range(ahead)]
+def _zb_h1_actions(rank: int, ranks: int, micros: int) -> tuple[Action, ...]:
+    warmup = min(micros, ranks - rank)
+    order = [Action("F", micro) for micro in range(warmup)]
     for micro in range(micros):
         order.append(Action("I", micro))
-        order += [Action("W", micro - rank)] * (micro >= rank)
-        order += [Action("F", micro + ahead)] * (micro + ahead < micros)
-    return (*order, *(Action("W", micro) for micro in range(max(0, micros - rank), micros)))
+        if micro >= rank:
+            order.append(Action("W", micro - rank))
+        if micro + warmup < micros:
+            order.append(Action("F", micro + warmup))
+    order += [Action("W", micro) for micro in range(max(0, micros - rank), micros)]
+    return tuple(order)
 
 
 def forwards(ranks: int, micros: int, chunks: int = 1) -> Plan:
     """Return a plan of forwards only, for evaluation, with any number of micro-batches."""
-    return tuple(
-        tuple(Action("F", m, chunk) for m in range(micros) for chunk in range(chunks))
-        for _ in range(ranks)
-    )
+    actions = tuple(Action("F", micro, chunk) for micro in range(micros) for chunk in range(chunks))
+    return (actions,) * ranks
 
 
 class TimedAction(NamedTuple):
@@ -161,39 +161,38 @@ def simulate(
 ) -> list[list[TimedAction]]:
     """Simulate a plan.
 
-    seconds: of F, I and W in one stage (B takes I + W); message_s: of a message between ranks.
-
+    Args:
+        seconds: of F, I and W in one stage; B takes I + W.
+        message_s: of a message between ranks.
     Returns: for each rank its actions with their times.
     Raises: RuntimeError if the plan has a deadlock.
     """
     ranks = len(schedule)
-    cost = {"B": seconds["I"] + seconds["W"], **{kind: seconds[kind] for kind in "FIW"}}
+    cost = {kind: seconds[kind] for kind in "FIW"}
+    cost["B"] = cost["I"] + cost["W"]
     stages = ranks * (1 + max(action.chunk for order in schedule for action in order))
     done: dict[tuple[str, int, int], float] = {}
-    at, clock, timelines = [0] * ranks, [0.0] * ranks, [[] for _ in range(ranks)]  # type: ignore[var-annotated]
-    while any(at[rank] < len(schedule[rank]) for rank in range(ranks)):
-        moved = False
+    position = [0] * ranks
+    clock = [0.0] * ranks
+    timelines: list[list[TimedAction]] = [[] for _ in range(ranks)]
+    while any(position[rank] < len(schedule[rank]) for rank in range(ranks)):
+        progressed = False
         for rank in range(ranks):
-            while at[rank] < len(schedule[rank]):
-                action = schedule[rank][at[rank]]
-                ready = _ready(action, rank, ranks, stages, done, message_s)
+            while position[rank] < len(schedule[rank]):
+                action = schedule[rank][position[rank]]
+                ready = _ready_time(action, rank, ranks, stages, done, message_s)
                 if ready is None:
                     break
                 start = max(clock[rank], ready)
                 clock[rank] = start + cost[action.kind]
                 timelines[rank].append(TimedAction(action, start, clock[rank]))
-                done[
-                    "F" if action.kind == "F" else "W" if action.kind == "W" else "I",
-                    _stage(action, rank, ranks),
-                    action.micro,
-                ] = clock[rank]
-                at[rank] += 1
-                moved = True
-        if not moved:
-            raise RuntimeError(
-                "the plan has a deadlock at "
-                f"{[order[i] for order, i in zip(schedule, at, strict=True)]}"
-            )
+                kind = "I" if action.kind == "B" else action.kind  # both give the input's gradient
+                done[kind, _stage(action, rank, ranks), action.micro] = clock[rank]
+                position[rank] += 1
+                progressed = True
+        if not progressed:
+            blocked = [order[i] for order, i in zip(schedule, position, strict=True)]
+            raise RuntimeError(f"the plan has a deadlock at {blocked}")
     return timelines
 
 
@@ -201,7 +200,7 @@ def _stage(action: Action, rank: int, ranks: int) -> int:
     return action.chunk * ranks + rank
 
 
-def _ready(
+def _ready_time(
     action: Action,
     rank: int,
     ranks: int,
@@ -209,14 +208,16 @@ def _ready(
     done: dict[tuple[str, int, int], float],
     message_s: float,
 ) -> float | None:
-    """Return the time when the inputs of an action are ready; None if that time is not known yet."""
+    """Return the time when the inputs of an action are ready; None if it is not known yet."""
     stage = _stage(action, rank, ranks)
     micro = action.micro
     if action.kind == "W":
         return done.get(("I", stage, micro))
     if action.kind == "F":
-        before = done.get(("F", stage - 1, micro)) if stage else 0.0
-        return before + message_s * (stage > 0) if before is not None else None
+        if stage == 0:
+            return 0.0
+        before = done.get(("F", stage - 1, micro))
+        return before + message_s if before is not None else None
     if stage == stages - 1:
         return done.get(("F", stage, micro))
     after = done.get(("I", stage + 1, micro))
@@ -224,12 +225,10 @@ def _ready(
 
 
 def bubble(timelines: list[list[TimedAction]]) -> float:
-    """Return the fraction of all ranks' time, from the first start to the last end, in which ranks
-    are idle.
-    """
-    begin = min(works[0].start for works in timelines)
-    end = max(works[-1].end for works in timelines)
-    busy = sum(work.end - work.start for works in timelines for work in works)
+    """Return the fraction of their time that ranks idle, from the first start to the last end."""
+    begin = min(timeline[0].start for timeline in timelines)
+    end = max(timeline[-1].end for timeline in timelines)
+    busy = sum(timed.end - timed.start for timeline in timelines for timed in timeline)
     return 1 - busy / (len(timelines) * (end - begin))
 
 
@@ -245,9 +244,8 @@ def bubble_in_theory(
     or 0 if W is longer.
     """
     f, i, w = (chunks * seconds[kind] for kind in "FIW")
-    idle = (
-        (ranks - 1)
-        * (max(0.0, f + i - w) if name == "zb-h1" else f + i + w)
-        / (chunks if name == "interleaved" else 1)
-    )
+    idle_per_stage = max(0.0, f + i - w) if name == "zb-h1" else f + i + w
+    idle = (ranks - 1) * idle_per_stage
+    if name == "interleaved":
+        idle /= chunks
     return idle / (idle + micros * (f + i + w))

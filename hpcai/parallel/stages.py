@@ -1,6 +1,4 @@
-"""The cut of a model into pipeline stages, between groups of layers, and its division among the
-ranks of a pipeline.
-"""
+"""Cuts a model into pipeline stages, between groups of layers, and assigns them to ranks."""
 
 from __future__ import annotations
 
@@ -18,6 +16,7 @@ from hpcai.core.text import counted
 from hpcai.core.xp import Array, namespace
 from hpcai.errors import UsageError
 from hpcai.nn import models
+from hpcai.nn.layers import Layer
 from hpcai.nn.models import Model
 from hpcai.ops.gpu import device
 from hpcai.parallel.mesh import Mesh
@@ -27,8 +26,11 @@ REPEATS = 3
 
 
 class LayerGroup(NamedTuple):
-    """Layers that stay together, their measured seconds of forward and backward, and the shapes of
-    a sample that enters and leaves.
+    """Layers that stay in one stage.
+
+    Attributes:
+        seconds: the measured time of forward and backward.
+        entering, leaving: the shapes of one sample's input and output.
     """
 
     span: slice
@@ -40,56 +42,64 @@ class LayerGroup(NamedTuple):
 def groups(model: Model) -> list[slice]:
     """Return the spans of layers that no stage divides.
 
-    A span keeps together: a residual branch and its sum; layers whose names begin alike, up to "/";
-    a layer without parameters and the layer before (at the start, the layer after).
+    A span keeps together:
+    - a residual branch and its sum;
+    - layers whose names are equal up to the first "/";
+    - a layer without parameters and the layer before it (at the start, the layer after it).
     """
     starts: list[int] = []
     i = 0
     layers = model.layers
     while i < len(layers):
-        end = next(
-            (
-                j
-                for j in reversed(range(i, len(layers)))
-                if layers[j].shares_cache_with == layers[i].name
-            ),
-            None,
-        )
-        begins = layers[i].name.split("/")[0]
-        joins = bool(starts) and (
-            begins == layers[i - 1].name.split("/")[0] or not layers[i].parameters
-        )
-        if end is not None or not joins:
+        end = _residual_end(layers, i)
+        if end is not None:
             starts.append(i)
-        i = i + 1 if end is None else end + 1
+            i = end + 1
+            continue
+        joins_previous = i > 0 and (
+            _prefix(layers[i]) == _prefix(layers[i - 1]) or not layers[i].parameters
+        )
+        if not joins_previous:
+            starts.append(i)
+        i += 1
     if len(starts) > 1 and not any(layer.parameters for layer in layers[: starts[1]]):
         del starts[1]
-    return [slice(a, b) for a, b in zip(starts, [*starts[1:], len(layers)], strict=True)]
+    return [slice(a, b) for a, b in itertools.pairwise([*starts, len(layers)])]
+
+
+def _residual_end(layers: Sequence[Layer], i: int) -> int | None:
+    """Return the index of the last layer that shares layer i's cache, if there is one."""
+    for j in reversed(range(i, len(layers))):
+        if layers[j].shares_cache_with == layers[i].name:
+            return j
+    return None
+
+
+def _prefix(layer: Layer) -> str:
+    return layer.name.partition("/")[0]
 
 
 def measure(model: Model, x: Array, dtype: np.dtype) -> list[LayerGroup]:
-    """Time each group of layers on a micro-batch x of samples, without optimizer and loss; equal
-    groups only once.
+    """Time each group of layers on a micro-batch x, without optimizer and loss.
 
-    If ranks split layers, these ranks must call together.
+    Equal groups are timed only once. If ranks split layers, these ranks must call together.
     """
     samples = len(x)
     timings = {}
     measured = []
     for span in groups(model):
-        names = " ".join(re.sub(r"\d+", "", layer.name) for layer in model.layers[span])
-        shapes = [p.shape for layer in model.layers[span] for p in layer.parameters.values()]
-        key = (names, str(shapes), str([layer.settings for layer in model.layers[span]]), x.shape)
+        layers = model.layers[span]
+        names = " ".join(re.sub(r"\d+", "", layer.name) for layer in layers)
+        shapes = [p.shape for layer in layers for p in layer.parameters.values()]
+        settings = [layer.settings for layer in layers]
+        key = (names, str(shapes), str(settings), x.shape)
         if key not in timings:
-            timings[key] = _time(
-                models.parts(model, [span]), x, dtype, need_input_grad=span.start > 0
-            )
+            part = models.parts(model, [span])
+            timings[key] = _time(part, x, dtype, need_input_grad=span.start > 0)
         seconds, shape = timings[key]
-        measured.append(
-            LayerGroup(
-                span, seconds, _sample_shape(x.shape, samples), _sample_shape(shape, samples)
-            )
-        )
+        entering = _sample_shape(x.shape, samples)
+        leaving = _sample_shape(shape, samples)
+        measured.append(LayerGroup(span, seconds, entering, leaving))
         x = namespace(x).zeros(shape, dtype)
     return measured
 
@@ -101,18 +111,18 @@ def by_weights(model: Model, context: int, tp: int) -> list[LayerGroup]:
     """
     tokens, width = model.layers[0].parameters["token"].shape
     spans = groups(model)
-    shapes = [(context,), *[(context // tp, width)] * (len(spans) - 1), (context, tokens)]
-    costs = [
-        sum(
+    result = []
+    for i, span in enumerate(spans):
+        cost = sum(
             prod(layer.parameters[layer.matrix].shape)
             for layer in model.layers[span]
             if layer.matrix
         )
-        for span in spans
-    ]
-    return [
-        LayerGroup(*fields) for fields in zip(spans, costs, shapes[:-1], shapes[1:], strict=True)
-    ]
+        hidden = (context // tp, width)
+        entering = (context,) if i == 0 else hidden
+        leaving = (context, tokens) if i == len(spans) - 1 else hidden
+        result.append(LayerGroup(span, cost, entering, leaving))
+    return result
 
 
 def _sample_shape(shape: tuple[int, ...], samples: int) -> tuple[int, ...]:
@@ -122,7 +132,7 @@ def _sample_shape(shape: tuple[int, ...], samples: int) -> tuple[int, ...]:
 def _time(
     part: Model, x: Array, dtype: np.dtype, need_input_grad: bool
 ) -> tuple[float, tuple[int, ...]]:
-    """Return the seconds of the fastest of some passes, and the shape of the output."""
+    """Return the seconds of the fastest of REPEATS passes, and the shape of the output."""
     flat = namespace(x).full(part.layout.size, 0.01, dtype)
     caches = models.caches(part)
     params = models.per_layer(part, flat)
@@ -140,8 +150,7 @@ def _time(
 
 
 def balanced_cut(costs: Sequence[float], count: int) -> list[slice]:
-    """Return `count` non-empty slices of the groups, such that the most expensive slice is as cheap
-    as possible.
+    """Return `count` non-empty slices of the groups that minimize the largest cost of a slice.
 
     Raises: UsageError if there are fewer than `count` groups.
 
@@ -154,54 +163,53 @@ def balanced_cut(costs: Sequence[float], count: int) -> list[slice]:
             f"the model has {counted(n, 'group')} of layers, too few for {count} pipeline stages; "
             f"choose pp * --pipeline-chunks <= {n}"
         )
-    upto = [0.0, *itertools.accumulate(costs)]
+    # Dynamic programming: best[k][end] is the least possible largest cost of k slices that cover
+    # the first `end` groups, and cuts[k - 1][end] is where the last of these slices begins.
+    cumulative = [0.0, *itertools.accumulate(costs)]
     best = [[0.0] + [float("inf")] * n]
     cuts: list[list[int]] = []
     for _ in range(count):
         row = [float("inf")] * (n + 1)
-        at = [0] * (n + 1)
+        begins = [0] * (n + 1)
         for end in range(1, n + 1):
             for begin in range(end):
-                worst = max(best[-1][begin], upto[end] - upto[begin])
+                worst = max(best[-1][begin], cumulative[end] - cumulative[begin])
                 if worst < row[end]:
-                    row[end], at[end] = worst, begin
+                    row[end] = worst
+                    begins[end] = begin
         best.append(row)
-        cuts.append(at)
+        cuts.append(begins)
     spans = []
     end = n
-    for at in reversed(cuts):
-        spans.append(slice(at[end], end))
-        end = at[end]
+    for begins in reversed(cuts):
+        spans.append(slice(begins[end], end))
+        end = begins[end]
     return spans[::-1]
 
 
 class TiedParameter(NamedTuple):
-    """A slice of the parameters that another pipeline stage has too, and a communicator of the two
-    ranks.
-    """
+    """A slice of the parameters that two pipeline stages share, and the two ranks' communicator."""
 
     comm: Communicator
     where: slice
 
 
 def tied_parameter(model: Model, whole: Model, mesh: Mesh) -> TiedParameter | None:
-    """Return the tied parameter on the first and the last stage if both hold the embedding;
-    otherwise None.
+    """Return the parameter that the first and the last stage share; None on other ranks.
 
     Collective.
     """
-    owner = next(
-        (layer.shares_parameters_with for layer in whole.layers if layer.shares_parameters_with),
-        None,
-    )
+    owners = (layer.shares_parameters_with for layer in whole.layers)
+    owner = next(filter(None, owners), None)
     if owner is None or mesh.pp.size == 1:
         return None
-    comm = mesh.pp.split(0 if mesh.pp.rank in (0, mesh.pp.size - 1) else None)
+    is_first_or_last = mesh.pp.rank in (0, mesh.pp.size - 1)
+    comm = mesh.pp.split(0 if is_first_or_last else None)
     if comm is None:
         return None
-    name = models.borrowed(model, whole) or next(
-        name for name in models.parameters(model) if name.startswith(f"{owner}.")
-    )
+    name = models.borrowed(model, whole)
+    if name is None:
+        name = next(name for name in models.parameters(model) if name.startswith(f"{owner}."))
     slot = next(slot for slot in model.layout.slots if slot.name == name)
     return TiedParameter(comm, slice(slot.start, slot.stop))
 
@@ -223,28 +231,29 @@ def divide(
 
     Collective.
 
-    x: zeros of the shape of a micro-batch. Stages follow `cut`, else the seconds that each group of
-    layers takes on rank 0.
-    timed: False cuts a language model `by_weights`.
+    Args:
+        x: zeros in the shape of a micro-batch.
+        cut: the stages to use. By default they balance the times that rank 0 measures.
+        timed: False balances a language model `by_weights` instead.
     Raises: UsageError if the model has too few groups of layers.
     """
     ranks = mesh.pp.size
     if ranks == 1:
-        return Stages(whole, (slice(0, len(whole.layers)),), ((),), ((),)), None
+        all_layers = slice(0, len(whole.layers))
+        return Stages(whole, spans=(all_layers,), entering=((),), leaving=((),)), None
     groups = measure(whole, x, dtype) if timed else by_weights(whole, x.shape[1], mesh.tp.size)
     seconds = mesh.world.broadcast_object([group.seconds for group in groups])
-    spans = (
-        [slice(*span) for span in cut]
-        if cut and cut[-1][1] == len(groups)
-        else balanced_cut(seconds, ranks * chunks)
-    )
-    own = [groups[span] for span in spans[mesh.pp.rank :: ranks]]
-    layers = [slice(stage[0].span.start, stage[-1].span.stop) for stage in own]
+    if cut and cut[-1][1] == len(groups):
+        spans = [slice(*span) for span in cut]
+    else:
+        spans = balanced_cut(seconds, ranks * chunks)
+    local_stages = [groups[span] for span in spans[mesh.pp.rank :: ranks]]
+    layers = [slice(stage[0].span.start, stage[-1].span.stop) for stage in local_stages]
     ends = [0, *itertools.accumulate(span.stop - span.start for span in layers)]
     stages = Stages(
-        models.parts(whole, layers),
-        tuple(slice(a, b) for a, b in itertools.pairwise(ends)),
-        tuple(stage[0].entering for stage in own),
-        tuple(stage[-1].leaving for stage in own),
+        model=models.parts(whole, layers),
+        spans=tuple(slice(a, b) for a, b in itertools.pairwise(ends)),
+        entering=tuple(stage[0].entering for stage in local_stages),
+        leaving=tuple(stage[-1].leaving for stage in local_stages),
     )
     return stages, [[span.start, span.stop] for span in spans]

@@ -1,9 +1,9 @@
 """Tensor and sequence parallelism: how the ranks of one axis split layers.
 
-Ranks split the columns of a block's first product and the rows of its second, so a rank needs no
-data of other ranks in between. Outside of the products, in norms and sums too, ranks split the rows
+A block's first matmul is column-parallel and its second is row-parallel, so a rank needs no data of
+other ranks in between. Outside of the matmuls, in norms and sums too, ranks split the rows
 (tokens), so that no two ranks compute or keep the same row. One allgather before the block and one
-reduce-scatter after it carry the bytes of an all-reduce.
+reduce-scatter after it send as many bytes as an all-reduce.
 Source: Shoeybi et al., arXiv:1909.08053; Korthikanti et al., arXiv:2205.05198.
 """
 
@@ -22,32 +22,39 @@ def split(comm: Communicator) -> Split:
     if comm.size == 1:
         return WHOLE
     rows = _Rows(comm)
+
+    def gather(name: str) -> tuple[Layer, ...]:
+        layer = Layer(name, {}, forward=rows.all_gather, backward=rows.reduce_scatter)
+        return (supports_16_bits(layer),)
+
+    def scatter(name: str) -> tuple[Layer, ...]:
+        layer = Layer(name, {}, forward=rows.reduce_scatter, backward=rows.all_gather)
+        return (supports_16_bits(layer),)
+
     return Split(
-        comm.rank,
-        comm.size,
-        gather=lambda name: (supports_16_bits(Layer(name, {}, rows.all, rows.own)),),
-        scatter=lambda name: (supports_16_bits(Layer(name, {}, rows.own, rows.all)),),
+        place=comm.rank,
+        parts=comm.size,
+        gather=gather,
+        scatter=scatter,
         sum_into=lambda x: comm.allreduce(x, "sum"),
         max_into=lambda x: comm.allreduce(x, "max"),
     )
 
 
 class _Rows:
-    """Two operations, each the gradient of the other: `all` gathers the ranks' rows, `own` sums all
-    rows and splits them.
-    """
+    """All-gather and reduce-scatter of rows; each is the gradient of the other."""
 
     def __init__(self, comm: Communicator):
         self.comm = comm
         self._shared: Array = np.empty(0)
 
-    def all(self, params: Params, cache: Cache, x: Array) -> Array:
+    def all_gather(self, params: Params, cache: Cache, x: Array) -> Array:
         """Gather x, (rows / P, width) of this rank. Return (rows, width) of all ranks."""
         y = buffer((self.comm.size * len(x), *x.shape[1:]), x)
         y[self.comm.rank * len(x) : (self.comm.rank + 1) * len(x)] = x
         return self.comm.allgather(y)
 
-    def own(self, params: Params, cache: Cache, x: Array) -> Array:
+    def reduce_scatter(self, params: Params, cache: Cache, x: Array) -> Array:
         """Sum x, (rows, width), over ranks.
 
         Return this rank's (rows / P, width) of the sum; x is not changed.

@@ -1,14 +1,13 @@
-"""The placement of parameters, gradients and optimizer state among data-parallel ranks: replicated,
-or in shards.
+"""ZeRO: shards of optimizer state, gradients and parameters among data-parallel ranks.
 
-    stage 0  every rank has everything                                            bytes a rank, N elements, P ranks, f32, Adam
-    stage 1  optimizer state in shards: reduce-scatter, update, all-gather        4N + 4N + 8N/P
-    stage 2  gradients too: a unit is reduced as soon as backward has left it     4N + 4N/P + 8N/P + a unit
-    stage 3  parameters too: a unit is gathered when forward or backward needs it 4N/P + 4N/P + 8N/P
-    + two units
+    stage  what is sharded                                                bytes a rank
+    0      nothing                                                        16N
+    1      optimizer state: reduce-scatter, update, all-gather            8N + 8N/P
+    2      gradients too: a unit is reduced when backward leaves it       4N + 12N/P + a unit
+    3      parameters too: a unit is gathered when a layer needs it       16N/P + two units
 
-A *unit* is a slice of the flat layout that one collective carries; a rank's shard is its chunk of
-every unit.
+The bytes are for N elements, P ranks, f32 and Adam. A *unit* is a slice of the flat layout that one
+collective sends; a rank's shard is its chunk of every unit.
 Source: Rajbhandari et al., arXiv:1910.02054.
 Cost: stages 1 and 2 send the bytes of an all-reduce; stage 3 sends 1.5 times as many.
 """
@@ -44,12 +43,8 @@ def pieces(units: Sequence[slice], comm: Communicator, rank: int | None = None) 
     for unit in units:
         chunk = comm.chunk(unit.stop - unit.start, rank)
         size = chunk.stop - chunk.start
-        owned.append(
-            Piece(
-                slice(unit.start + chunk.start, unit.start + chunk.stop),
-                slice(offset, offset + size),
-            )
-        )
+        flat = slice(unit.start + chunk.start, unit.start + chunk.stop)
+        owned.append(Piece(flat, shard=slice(offset, offset + size)))
         offset += size
     return owned
 
@@ -73,17 +68,18 @@ def gather(
 def memory_in_theory(
     n: int, ranks: int, stage: int, itemsize: int, states: int, unit_bytes: int = 0
 ) -> float:
-    """Return the bytes that a rank keeps of a model: n elements, `states` arrays of optimizer
-    state, units of `unit_bytes`.
+    """Return the bytes that a rank keeps of a model of n elements.
+
+    states: the number of arrays of optimizer state.
 
     >>> [memory_in_theory(1000, 4, stage, 4, 2) for stage in range(4)]
     [16000.0, 10000.0, 7000.0, 4000.0]
     """
-    parts = [n / ranks if stage >= least else n for least in (3, 2)]
-    return (
-        float(itemsize) * (sum(parts) + states * (n / ranks if stage else n))
-        + max(0, stage - 1) * unit_bytes
-    )
+    params = n / ranks if stage >= 3 else n
+    grads = n / ranks if stage >= 2 else n
+    state = n / ranks if stage >= 1 else n
+    unit_buffers = max(0, stage - 1)
+    return float(itemsize) * (params + grads + states * state) + unit_buffers * unit_bytes
 
 
 class WholeGradients:
@@ -102,7 +98,7 @@ class WholeGradients:
         ]
         self.written: set[str] = set()
         self._scratch = flat[:0]
-        self._adding: list[tuple[Array, Array]] = []
+        self._to_accumulate: list[tuple[Array, Array]] = []
 
     def begin(self) -> None:
         """Start a step: the next write of each gradient assigns it."""
@@ -111,27 +107,27 @@ class WholeGradients:
     def __getitem__(self, i: int) -> Params:
         """Return the arrays into which layer i's gradients are written."""
         names = self._names[i]
-        again = [key for key in names if names[key] in self.written]
+        repeated = [key for key in names if names[key] in self.written]
         self.written.update(names.values())
-        if not again:
+        if not repeated:
             return self.views[i]
-        into = dict(self.views[i])
-        at = 0
-        needed = sum(into[key].size for key in again)
+        targets = dict(self.views[i])
+        offset = 0
+        needed = sum(targets[key].size for key in repeated)
         if self._scratch.size < needed:
             self._scratch = namespace(self.flat).empty(needed, self.flat.dtype)
-        for key in again:
+        for key in repeated:
             view = self.views[i][key]
-            into[key] = self._scratch[at : at + view.size].reshape(view.shape)
-            self._adding.append((view, into[key]))
-            at += view.size
-        return into
+            targets[key] = self._scratch[offset : offset + view.size].reshape(view.shape)
+            self._to_accumulate.append((view, targets[key]))
+            offset += view.size
+        return targets
 
     def filled(self, i: int) -> None:
-        """Note that layer i's gradients are written, and add those that were written before too."""
-        for view, more in self._adding:
-            np.add(view, more, out=view)
-        self._adding.clear()
+        """Note that layer i's gradients are written; accumulate those that went to scratch."""
+        for view, addend in self._to_accumulate:
+            np.add(view, addend, out=view)
+        self._to_accumulate.clear()
 
     def finish(self) -> None:
         """Do nothing: the gradients are complete."""
@@ -152,9 +148,12 @@ class ShardedGradients:
         sent: np.dtype,
         xp: Any = np,
     ):
-        """dtype: of arithmetic.
+        """Allocate the shard, and the buffers for one unit.
 
-        sent: the dtype in which units are sent. xp: the library of the arrays.
+        Args:
+            dtype: of arithmetic.
+            sent: the dtype in which units are sent.
+            xp: the library of the arrays.
         """
         self.model = model
         self.units = units
@@ -162,7 +161,7 @@ class ShardedGradients:
         self.owned = pieces(units, comm)
         self.flat = xp.zeros(self.owned[-1].shard.stop if self.owned else 0, dtype)
         self.sent, self.working = _buffers(units, comm, dtype, sent, xp)
-        self.views, self.unit_of = _in_units(model, units, self.working)
+        self.views, self.unit_of = _unit_views(model, units, self.working)
         self._current = -1
         self._visited = set[str]()
 
@@ -176,10 +175,9 @@ class ShardedGradients:
         Collective if it begins another unit.
         """
         unit = self.unit_of[i]
-        names = {
-            f"{self.model.layers[i].shares_parameters_with or self.model.layers[i].name}.{key}"
-            for key in self.views[i]
-        }
+        layer = self.model.layers[i]
+        owner = layer.shares_parameters_with or layer.name
+        names = {f"{owner}.{key}" for key in self.views[i]}
         if unit != self._current or names & self._visited:
             self.finish()
             self._current = unit
@@ -198,8 +196,8 @@ class ShardedGradients:
             if self.sent is not self.working:
                 ops.cast_into(sent, self.working[: sent.size])
             chunk = self.comm.reduce_scatter(sent)
-            own = self.flat[self.owned[self._current].shard]
-            np.add(own, chunk.astype(own.dtype, copy=False), out=own)
+            shard = self.flat[self.owned[self._current].shard]
+            np.add(shard, chunk.astype(shard.dtype, copy=False), out=shard)
         self._current = -1
         self._visited = set()
 
@@ -213,18 +211,20 @@ class GatheredParameters(Sequence[Params]):
     def __init__(
         self, model: Model, units: Sequence[slice], comm: Communicator, flat: Array, sent: np.dtype
     ):
-        """flat: initial values, in the dtype of arithmetic.
+        """Keep this rank's shard, and allocate the buffers for one unit.
 
-        sent: the dtype in which parameters are kept and sent.
+        Args:
+            flat: the initial values, in the dtype of arithmetic.
+            sent: the dtype in which parameters are kept and sent.
         """
         self.units = units
         self.comm = comm
         self.owned = pieces(units, comm)
         self.shard = scatter(flat, self.owned).astype(sent, copy=False)
         xp = namespace(flat)
-        # GPUs compute with `sent`
-        self.sent, self.working = _buffers(units, comm, flat.dtype if xp is np else sent, sent, xp)
-        self.views, self.unit_of = _in_units(model, units, self.working)
+        compute_dtype = flat.dtype if xp is np else sent  # GPUs compute in 16 bits
+        self.sent, self.working = _buffers(units, comm, compute_dtype, sent, xp)
+        self.views, self.unit_of = _unit_views(model, units, self.working)
         self._current = -1
 
     def forget(self) -> None:
@@ -243,13 +243,12 @@ class GatheredParameters(Sequence[Params]):
         if unit not in (-1, self._current):
             where = self.units[unit]
             piece = self.owned[unit]
-            whole = self.sent[: where.stop - where.start]
-            whole[piece.flat.start - where.start : piece.flat.stop - where.start] = self.shard[
-                piece.shard
-            ]
-            self.comm.allgather(whole)
+            gathered = self.sent[: where.stop - where.start]
+            local = slice(piece.flat.start - where.start, piece.flat.stop - where.start)
+            gathered[local] = self.shard[piece.shard]
+            self.comm.allgather(gathered)
             if self.sent is not self.working:
-                ops.cast_into(self.working[: whole.size], whole)
+                ops.cast_into(self.working[: gathered.size], gathered)
             self._current = unit
         return self.views[i]
 
@@ -257,8 +256,9 @@ class GatheredParameters(Sequence[Params]):
 def _buffers(
     units: Sequence[slice], comm: Communicator, dtype: np.dtype, sent: np.dtype, xp: Any
 ) -> tuple[Array, Array]:
-    """Return memory for the longest unit, for sending and for arithmetic; the same array twice if
-    the dtypes are equal.
+    """Return buffers for the longest unit, for sending and for arithmetic.
+
+    They are the same array if the dtypes are equal.
     """
     size = max((unit.stop - unit.start for unit in units), default=0)
     sending = comm.symmetric_empty(size, sent, xp)
@@ -276,50 +276,46 @@ def units(model: Model, itemsize: int, unit_bytes: int) -> list[slice]:
     return arena.buckets(model.layout, itemsize, unit_bytes, whole=owners.__getitem__)
 
 
-def _in_units(
+def _unit_views(
     model: Model, units: Sequence[slice], working: Array
 ) -> tuple[list[Params], list[int]]:
-    """Return for each layer the views of its arrays in a buffer for one unit, and the index of its
-    unit (-1: no parameters).
-    """
+    """Return each layer's views in the buffer `working`, and its unit (-1: no parameters)."""
     by_name = {slot.name: slot for slot in model.layout.slots}
     views: list[Params] = []
     unit_of = []
     for layer in model.layers:
-        slots = {
-            key: by_name[f"{layer.shares_parameters_with or layer.name}.{key}"]
-            for key in layer.parameters
-        }
-        inside = next(
-            (
-                u
-                for u, unit in enumerate(units)
-                for s in slots.values()
-                if unit.start <= s.start < unit.stop
-            ),
-            -1,
-        )
-        begin = units[inside].start
+        owner = layer.shares_parameters_with or layer.name
+        slots = {key: by_name[f"{owner}.{key}"] for key in layer.parameters}
+        unit = _unit_containing(units, list(slots.values()))
+        begin = units[unit].start
         views.append(
             {
-                k: working[s.start - begin : s.stop - begin].reshape(s.shape)
-                for k, s in slots.items()
+                key: working[slot.start - begin : slot.stop - begin].reshape(slot.shape)
+                for key, slot in slots.items()
             }
         )
-        unit_of.append(inside)
+        unit_of.append(unit)
     return views, unit_of
+
+
+def _unit_containing(units: Sequence[slice], slots: Sequence[arena.Slot]) -> int:
+    """Return the index of the unit that holds a layer's slots; -1 if there are none."""
+    for i, unit in enumerate(units):
+        if any(unit.start <= slot.start < unit.stop for slot in slots):
+            return i
+    return -1
 
 
 MESSAGE_BYTES = 1 << 30
 
 
 class Backup:
-    """A copy of the left neighbor's shard of optimizer state, so that the shard survives the loss
-    of that rank.
+    """A copy of the left neighbor's shard of optimizer state, which survives that rank's failure.
 
     In each step the neighbor sends its gradients, not its state. This rank makes the same update,
-    with the same numbers in the same order, so that both copies have the same bits. Cost per step:
-    a message of a shard's gradients, and a shard's update.
+    with the same numbers in the same order, so that both copies have the same bits.
+
+    Cost: in each step, a message of a shard's gradients, and a shard's update.
     Memory: a shard of the gradients and of each array of optimizer state.
     """
 
@@ -341,19 +337,18 @@ class Backup:
         self.state: State = optimizer.init(self.grads)
 
     def exchange(self, grads: Array, owned: Sequence[Piece], whole: bool) -> None:
-        """Send this rank's shard of the gradients to the right neighbor, and receive the left
-        neighbor's.
+        """Send this rank's shard of the gradients to the right neighbor; receive the left one's.
 
         Collective.
 
         whole: whether `grads` is the flat array; otherwise `grads` is the shard.
         """
-        self._pass_on(scatter(grads, owned) if whole else grads, self.grads)
+        self._shift_right(scatter(grads, owned) if whole else grads, self.grads)
 
     def renew(self, state: State) -> None:
         """Receive the left neighbor's optimizer state again, after it was loaded. Collective."""
         for name, array in state.items():
-            self._pass_on(array, self.state[name])
+            self._shift_right(array, self.state[name])
 
     def update(
         self,
@@ -364,8 +359,9 @@ class Backup:
         factor: Scale,
         pieces: Sequence[Piece] | None = None,
     ) -> None:
-        """Make the left neighbor's update, of its state and its part of the flat parameters, which
-        it will send anyway.
+        """Repeat the left neighbor's update, of its state and its part of the flat parameters.
+
+        The neighbor later sends the same parameters anyway.
 
         pieces: those to update; by default all.
         """
@@ -373,7 +369,7 @@ class Backup:
             state = {name: array[piece.shard] for name, array in self.state.items()}
             optimizer.update(params[piece.flat], self.grads[piece.shard], state, step, lr, factor)
 
-    def _pass_on(self, outgoing: Array, incoming: Array) -> None:
+    def _shift_right(self, outgoing: Array, incoming: Array) -> None:
         pending = [self.comm.irecv(part, self.left) for part in _parts(incoming)]
         pending += [self.comm.isend(part, self.right) for part in _parts(outgoing)]
         for request in pending:

@@ -13,7 +13,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from hpcai import released
-from hpcai.torch import availability, encryption  # noqa: F401 (it checks for PyTorch, so it comes first)
+
+# Importing `availability` checks for PyTorch, so it comes first.
+from hpcai.torch import availability, encryption  # noqa: F401
 from hpcai.torch.backends import install
 from hpcai.torch.hooks import Hook as Hook
 from hpcai.torch.hooks import hook as hook

@@ -15,19 +15,18 @@ COMMANDS = ("hpcai.torch", "hpcai.torch.horovod")
 
 
 def _starting_module() -> str:
-    """Return the module that is about to run as the program, while Python imports the packages
-    above it; else an empty text.
-    """
+    """Return the module of `python -m` while Python imports its parent packages; else ""."""
     if sys.argv[:1] != ["-m"]:
         return ""
     return commands.invocation.module if commands.invocation else sys.orig_argv[-len(sys.argv)]
 
 
 def _require_torch() -> None:
-    """Without PyTorch, end the commands of this package, and raise ModuleNotFoundError in programs."""
+    """Without PyTorch, end this package's commands, and raise ModuleNotFoundError in programs."""
     if importlib.util.find_spec("torch") is not None:
         return
-    if (command := _starting_module()) in COMMANDS:
+    command = _starting_module()
+    if command in COMMANDS:
         if launch().rank == 0:
             print(f"{command}: error: {MISSING}", file=sys.stderr, flush=True)
         else:

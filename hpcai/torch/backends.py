@@ -1,5 +1,4 @@
-"""Decides which process groups hpcai carries, besides those for which a program asks by the name
-"hpcai".
+"""Decides which process groups use hpcai although the program asks for another backend.
 
 PyTorch makes every group in one function, which this module wraps. The wrapper passes "hpcai" on,
 and afterwards restores the name that the program gave, since programs and libraries choose their
@@ -58,18 +57,19 @@ class NoGpu(LaunchError, RuntimeError, ValueError):
 class _Replacement:
     """Which backends this process replaces.
 
-    names: the backends that `carrier` replaces. pid: this process; its forked children are no
-    ranks, and replace nothing.
-    announces: whether rank 0 prints what was replaced. printed: the lines so far, each of which is
-    printed once.
-    listeners: functions to call after the program has made its first group. has_group: whether it
-    has made one.
-    has_mpi_order: whether the default group numbers all ranks as MPI does.
+    Attributes:
+        names: the backends that `substitute` replaces.
+        pid: this process; its forked children are not ranks, and replace nothing.
+        announces: whether rank 0 prints what was replaced.
+        has_group: whether the program has made a group.
+        has_mpi_order: whether the default group numbers all ranks as MPI does.
+        printed: the lines printed so far; none is repeated.
+        listeners: functions to call after the program has made its first group.
     """
 
     def __init__(self) -> None:
         self.names: set[str] = set()
-        self.carrier = "hpcai"
+        self.substitute = "hpcai"
         self.pid = os.getpid()
         self.announces = False
         self.has_group = False
@@ -82,10 +82,8 @@ _replacement = _Replacement()
 
 
 def install() -> None:
-    """Wrap PyTorch's making of groups, and offer the backend to libraries that choose one
-    themselves.
-    """
-    distributed_c10d._new_process_group_helper = _replacing(
+    """Wrap PyTorch's group creation, and offer the backend to libraries that choose their own."""
+    distributed_c10d._new_process_group_helper = _with_replaced_backend(
         distributed_c10d._new_process_group_helper
     )
     if not HAS_OWN_MPI:
@@ -104,22 +102,23 @@ def install() -> None:
             _replacement.names.add(UNNAMED)
             # Lightning asks for this entry
             dist.Backend.default_device_backend_map["cpu"] = "hpcai"
-            _keep_accelerate_together(start.world_size())
+            _tell_accelerate_to_use_cpu(start.world_size())
 
 
-def replace_all(carrier: str, nccl_too: bool = False) -> None:
-    """Let this backend, "hpcai" or "gloo", carry all groups for CPU tensors, whichever backend the
-    program asks for.
-    """
-    _replacement.names = {"gloo", "mpi"} if has_gpu() else {"gloo", "mpi", UNNAMED}
-    _replacement.names |= {"nccl"} if nccl_too else set()
-    _replacement.carrier = carrier
+def replace_all(substitute: str, nccl_too: bool = False) -> None:
+    """Use this backend, "hpcai" or "gloo", for all CPU groups, whatever the program asks for."""
+    _replacement.names = {"gloo", "mpi"}
+    if not has_gpu():
+        _replacement.names.add(UNNAMED)
+    if nccl_too:
+        _replacement.names.add("nccl")
+    _replacement.substitute = substitute
     _replacement.announces = True
     start.ignoring_master_addr.add(os.getpid())
-    distributed_c10d._MPI_AVAILABLE = carrier == "hpcai"
+    distributed_c10d._MPI_AVAILABLE = substitute == "hpcai"
     dist.Backend.default_device_backend_map["cpu"] = "gloo"
     if not has_gpu():
-        _keep_accelerate_together(start.all_ranks().size)
+        _tell_accelerate_to_use_cpu(start.all_ranks().size)
 
 
 def after_first_group(listener: Callable[[], object]) -> None:
@@ -128,7 +127,7 @@ def after_first_group(listener: Callable[[], object]) -> None:
 
 
 def has_made_group() -> bool:
-    """Return whether this process has made a process group, even one that it has destroyed since."""
+    """Return whether this process has ever made a process group."""
     return _replacement.has_group
 
 
@@ -152,9 +151,7 @@ def say(text: str) -> None:
 
 
 def _is_mpi_rank() -> bool:
-    """Return whether a launcher of MPI started this process itself, not through torchrun or
-    multiprocessing.
-    """
+    """Return whether an MPI launcher started this process, not torchrun or multiprocessing."""
     launched = launch()
     speaks_mpi = launched.name != "srun" or "PMI_RANK" in os.environ or "PMIX_RANK" in os.environ
     is_child = "TORCHELASTIC_RUN_ID" in os.environ or any(
@@ -165,7 +162,7 @@ def _is_mpi_rank() -> bool:
     return os.environ.get("WORLD_SIZE") in (None, str(launched.size), str(start.world_size()))
 
 
-def _keep_accelerate_together(ranks: int) -> None:
+def _tell_accelerate_to_use_cpu(ranks: int) -> None:
     """Tell accelerate and Trainer to use the CPU.
 
     Otherwise they make no group without a GPU, and each rank trains alone.
@@ -174,57 +171,63 @@ def _keep_accelerate_together(ranks: int) -> None:
         os.environ.setdefault("ACCELERATE_USE_CPU", "true")
 
 
-def _replacing(make_group: Callable[..., Any]) -> Callable[..., Any]:
+def _with_replaced_backend(make_group: Callable[..., Any]) -> Callable[..., Any]:
     """Return PyTorch's function that makes a group and its store, with the backend replaced."""
     signature = inspect.signature(make_group)
 
     @functools.wraps(make_group)
-    def called(*args: Any, **kwargs: Any) -> Any:
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
         arguments = signature.bind(*args, **kwargs).arguments
-        asked = arguments["backend"]
-        carrier = _carrier(str(asked), arguments)
-        if carrier != "hpcai" and arguments["group_size"] != 1 and identity.encrypts():
+        requested = arguments["backend"]
+        substitute = _choose_substitute(str(requested), arguments)
+        if substitute != "hpcai" and arguments["group_size"] != 1 and identity.encrypts():
             advice = f'ask for the backend "hpcai", or run {command(launch().size)}'
-            raise identity.refusal(f'a process group with the backend "{carrier or asked}"', advice)
-        _announce(str(asked), carrier, arguments)
-        if carrier == "hpcai":
+            raise identity.refusal(
+                f'a process group with the backend "{substitute or requested}"', advice
+            )
+        _announce(str(requested), substitute, arguments)
+        if substitute == "hpcai":
             arguments["timeout"] = start.resolved(arguments["timeout"])
-        group, store = make_group(
-            **arguments | {"backend": dist.Backend(carrier) if carrier else asked}
-        )
-        if store is not None:  # else this rank is no member
-            distributed_c10d._world.pg_map[group] = asked, distributed_c10d._world.pg_map[group][1]
+        backend = dist.Backend(substitute) if substitute else requested
+        group, store = make_group(**arguments | {"backend": backend})
+        if store is not None:  # else this rank is not a member
+            pg_map = distributed_c10d._world.pg_map
+            _, group_store = pg_map[group]
+            pg_map[group] = (
+                requested,
+                group_store,
+            )  # get_backend() returns what the program asked for
         _replacement.has_group = True
         while _replacement.listeners:
             _replacement.listeners.pop()()
         return group, store
 
-    return called
+    return wrapper
 
 
-def _carrier(asked: str, arguments: dict[str, Any]) -> str:
-    """Return the backend that carries a group instead of the backend `asked`; empty if PyTorch
-    makes the group as asked.
+def _choose_substitute(requested: str, arguments: dict[str, Any]) -> str:
+    """Return the backend to use instead of `requested`; empty if PyTorch makes the group as asked.
 
     For "mpi" PyTorch passes no store, rank and size; this function puts them into `arguments`.
     Raises: NoGpu.
     """
-    for_cpu = _for_cpu("nccl" if asked == "cuda:nccl" else asked)
-    if for_cpu == "nccl" and "nccl" not in _replacement.names and not has_gpu():
+    cpu_backend = _cpu_backend("nccl" if requested == "cuda:nccl" else requested)
+    if cpu_backend == "nccl" and "nccl" not in _replacement.names and not has_gpu():
+        advice = command(arguments["group_size"], "--cuda-as-cpu ")
         raise NoGpu(
-            f'the program asks for the backend "{asked}", which needs a GPU, and PyTorch finds none. To train on CPUs, run '
-            f"{command(arguments['group_size'], '--cuda-as-cpu ')}"
+            f'the program asks for the backend "{requested}", which needs a GPU, and PyTorch finds '
+            f"none. To train on CPUs, run {advice}"
         )
-    if for_cpu != asked and has_gpu() and "," in asked:
+    if cpu_backend != requested and has_gpu() and "," in requested:
         return ""
-    if for_cpu == "hpcai":
+    if cpu_backend == "hpcai":
         return "hpcai"
-    if for_cpu not in _replacement.names or os.getpid() != _replacement.pid:
+    if cpu_backend not in _replacement.names or os.getpid() != _replacement.pid:
         return ""
     if arguments["group_size"] == -1:
-        store, arguments["group_rank"], arguments["group_size"] = start.rendezvous_by_mpi(
-            "", arguments["timeout"]
-        )
+        store, rank, size = start.rendezvous_by_mpi("", arguments["timeout"])
+        arguments["group_rank"] = rank
+        arguments["group_size"] = size
         arguments["store"] = dist.PrefixStore("default_pg", store)
     world = start.all_ranks()
     rank, size = _position(arguments)
@@ -233,53 +236,50 @@ def _carrier(asked: str, arguments: dict[str, Any]) -> str:
     if not arguments["global_ranks_in_group"]:
         with waits_limited(world, seconds(start.resolved(arguments["timeout"]))):
             _replacement.has_mpi_order = start.has_mpi_order(rank, world)
-    return _replacement.carrier if _replacement.has_mpi_order and rank == world.rank else "gloo"
+    if _replacement.has_mpi_order and rank == world.rank:
+        return _replacement.substitute
+    return "gloo"
 
 
-def _for_cpu(asked: str) -> str:
-    """Return the backend that a name or a list such as "cpu:gloo,cuda:nccl" gives to CPU tensors;
-    empty if it has none.
-    """
-    if ":" not in asked:
-        return asked
-    return next(
-        (pair.removeprefix("cpu:") for pair in asked.split(",") if pair.startswith("cpu:")), ""
-    )
+def _cpu_backend(requested: str) -> str:
+    """Return the CPU backend of a name or of a list such as "cpu:gloo,cuda:nccl"; else ""."""
+    if ":" not in requested:
+        return requested
+    for pair in requested.split(","):
+        if pair.startswith("cpu:"):
+            return pair.removeprefix("cpu:")
+    return ""
 
 
 def _position(arguments: dict[str, Any]) -> tuple[int, int]:
-    """Return this process's rank and the number of ranks in PyTorch's default group, which may be
-    the group that is made.
-    """
+    """Return the rank and size in PyTorch's default group, which may be the one being made."""
     if arguments["global_ranks_in_group"]:
         return dist.get_rank(), dist.get_world_size()
     return arguments["group_rank"], arguments["group_size"]
 
 
-def _announce(asked: str, carrier: str, arguments: dict[str, Any]) -> None:
-    """On rank 0, print what was replaced, or warn that the default group runs over Gloo although
-    the user has not chosen that.
-    """
+def _announce(requested: str, substitute: str, arguments: dict[str, Any]) -> None:
+    """On rank 0, print what was replaced, or warn that the default group falls back to Gloo."""
     rank, size = _position(arguments)
     if rank or arguments["global_ranks_in_group"] or os.getpid() != _replacement.pid:
         return
-    name = "no backend" if asked == UNNAMED else f'"{asked}"'
-    if carrier == _replacement.carrier:
-        if _replacement.announces and asked != carrier:
+    name = "no backend" if requested == UNNAMED else f'"{requested}"'
+    if substitute == _replacement.substitute:
+        if _replacement.announces and requested != substitute:
             say(
-                f"the program asks for {name}; {carrier} carries this process group and all later "
-                "groups for CPU tensors"
+                f"the program asks for {name}; {substitute} is used for this process group and all "
+                "later groups for CPU tensors"
             )
-    elif carrier == "gloo":
+    elif substitute == "gloo":
         ranks = counted(start.all_ranks().size, "rank")
         say(
             f"warning: a process group of {size} runs over Gloo, since MPI has {ranks}: pass rank "
             "and world_size as in MPI"
         )
-    elif size > 1 and not carrier and _for_cpu(asked) in ("gloo", UNNAMED):
-        if has_gpu() and asked != "gloo":
+    elif size > 1 and not substitute and _cpu_backend(requested) in ("gloo", UNNAMED):
+        if has_gpu() and requested != "gloo":
             say(
-                f"warning: with {name} and a GPU, hpcai carries nothing: for CPU tensors use "
+                f"warning: with {name} and a GPU, hpcai is not used: for CPU tensors use "
                 'new_group(backend="hpcai")'
             )
         else:

@@ -1,5 +1,4 @@
-"""Collectives that overlap with computation when ranks span nodes: a background thread runs them in
-the order of submission.
+"""A background thread that runs collectives in order, so that they overlap with computation.
 
 On one node a call finishes before another thread would have started it. Across nodes
 DistributedDataParallel computes the next gradients while the earlier gradients are sent.
@@ -39,7 +38,8 @@ class BackgroundWork(Work):
 
         Raises: the call's error; WaitTimeout after `timeout`.
         """
-        if limit_s := seconds(timeout):
+        limit_s = seconds(timeout)
+        if limit_s:
             wait_at_most(limit_s, self._future.done, "a collective")
         try:
             self._future.wait()
@@ -67,9 +67,7 @@ class BackgroundWork(Work):
 
 
 def should_overlap(comm: Communicator) -> bool:
-    """Return whether to run calls on the background thread: across nodes, if MPI allows concurrent
-    calls from several threads.
-    """
+    """Return whether to use the background thread: across nodes, with MPI_THREAD_MULTIPLE."""
     transport: Any = comm.transport
     return (
         comm.size > 1

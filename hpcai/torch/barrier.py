@@ -34,20 +34,21 @@ def monitored_barrier(
     limit_s = (dist.default_pg_timeout if timeout is None else timeout).total_seconds()
     if not limit_s:
         raise BarrierTimeout(f"Rank {rank} timed out in monitoredBarrier: its time limit is 0")
-    turn = store.add(f"barrier/{rank}", 1)
+    generation = store.add(f"barrier/{rank}", 1)
     if rank == 0:
-        absent = _absent(store, size, turn, limit_s, wait_all_ranks)
-        verdict = (
-            f"{_ranks(absent)} failed to pass monitoredBarrier in {limit_s * 1000:.0f} ms"
-            if absent
-            else ""
-        )
-        store.set(f"barrier/{turn}/verdict", verdict or "fine")
+        late = _late_ranks(store, size, generation, limit_s, wait_all_ranks)
+        verdict = ""
+        if late:
+            verdict = (
+                f"{_format_ranks(late)} failed to pass monitoredBarrier in {limit_s * 1000:.0f} ms"
+            )
+        store.set(f"barrier/{generation}/verdict", verdict or "fine")
         if verdict:
             raise BarrierTimeout(verdict)
     else:
-        store.set(f"barrier/{turn}/{rank}", "here")
-        if (verdict := _verdict(store, turn, limit_s)) != "fine":
+        store.set(f"barrier/{generation}/{rank}", "here")
+        verdict = _await_verdict(store, generation, limit_s)
+        if verdict != "fine":
             reached = (
                 f"Rank {rank} successfully reached monitoredBarrier, but received errors while "
                 "waiting for send/recv from rank 0"
@@ -55,43 +56,44 @@ def monitored_barrier(
             raise BarrierTimeout(f"{reached}: {verdict}")
 
 
-def _verdict(store: Any, turn: int, limit_s: float) -> str:
+def _await_verdict(store: Any, generation: int, limit_s: float) -> str:
     """Return rank 0's verdict: "fine", or the description of the failure."""
-    if not _wait_for(
-        store, f"barrier/{turn}/verdict", time.monotonic() + limit_s + VERDICT_GRACE_S
-    ):
+    key = f"barrier/{generation}/verdict"
+    deadline = time.monotonic() + limit_s + VERDICT_GRACE_S
+    if not _wait_for(store, key, deadline):
         return f"it did not come within {limit_s:g} s"
-    return store.get(f"barrier/{turn}/verdict").decode()
+    return store.get(key).decode()
 
 
-def _absent(store: Any, size: int, turn: int, limit_s: float, wait_all_ranks: bool) -> list[int]:
-    """Return the ranks that did not arrive within the limit; only the first of them unless
-    `wait_all_ranks`.
-    """
-    end = time.monotonic() + limit_s
-    absent = []
+def _late_ranks(
+    store: Any, size: int, generation: int, limit_s: float, wait_all_ranks: bool
+) -> list[int]:
+    """Return the ranks that did not arrive in time; only the first unless `wait_all_ranks`."""
+    deadline = time.monotonic() + limit_s
+    late = []
     for rank in range(1, size):
-        if not _wait_for(store, f"barrier/{turn}/{rank}", end):
-            absent.append(rank)
+        if not _wait_for(store, f"barrier/{generation}/{rank}", deadline):
+            late.append(rank)
             if not wait_all_ranks:
                 break
-    return absent
+    return late
 
 
-def _wait_for(store: Any, key: str, end: float) -> bool:
-    """Return whether the key is set before time.monotonic() reaches `end`.
+def _wait_for(store: Any, key: str, deadline: float) -> bool:
+    """Return whether the key is set before time.monotonic() reaches `deadline`.
 
     Messages move meanwhile, even without a thread.
     """
     try:
-        while progress.in_flight and time.monotonic() < end and not store.check([key]):
+        while progress.in_flight and time.monotonic() < deadline and not store.check([key]):
             progress.poll()
             time.sleep(NAP_S)
-        store.wait([key], timedelta(seconds=max(0.001, end - time.monotonic())))
+        store.wait([key], timedelta(seconds=max(0.001, deadline - time.monotonic())))
     except dist.DistError:
         return False
     return True
 
 
-def _ranks(ranks: list[int]) -> str:
-    return f"Rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}"
+def _format_ranks(ranks: list[int]) -> str:
+    noun = "Ranks" if len(ranks) > 1 else "Rank"
+    return f"{noun} {', '.join(map(str, ranks))}"

@@ -1,6 +1,4 @@
-"""What surrounds each call of the process group: errors of the classes that PyTorch programs catch,
-and profiler events.
-"""
+"""Wraps each call of the process group: exception classes as in PyTorch, and profiler events."""
 
 from __future__ import annotations
 
@@ -59,7 +57,7 @@ def backend_call(
 
     def decorate(method: Any) -> Any:
         @functools.wraps(method)
-        def called(group: Any, *args: Any, **kwargs: Any) -> Any:
+        def wrapper(group: Any, *args: Any, **kwargs: Any) -> Any:
             try:  # not a context manager, which would cost a microsecond
                 if not profiler._is_profiler_enabled:
                     return method(group, *args, **kwargs)
@@ -69,7 +67,7 @@ def backend_call(
             except UsageError as error:
                 raise _as_invalid_call(error) from error.__cause__
 
-        return called
+        return wrapper
 
     return cast(Callable[[Method], Method], decorate)
 
@@ -94,8 +92,8 @@ def _backend_name(group: Any) -> str:
     PyTorch's default is Gloo.
     """
     # Horovod's groups are not listed
-    asked, _ = distributed_c10d._world.pg_map.get(group, ("hpcai", None))
-    return next((name for name in ("hpcai", "mpi", "gloo", "nccl") if name in asked), "gloo")
+    requested, _ = distributed_c10d._world.pg_map.get(group, ("hpcai", None))
+    return next((name for name in ("hpcai", "mpi", "gloo", "nccl") if name in requested), "gloo")
 
 
 def _tensors(nested: Any) -> Iterator[torch.Tensor]:

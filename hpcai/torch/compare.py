@@ -1,6 +1,4 @@
-"""`python -m hpcai.torch --compare gloo`: times Gloo and hpcai on the user's own ranks, in
-alternating blocks.
-"""
+"""`python -m hpcai.torch --compare gloo`: times Gloo and hpcai, in alternating blocks."""
 
 from __future__ import annotations
 
@@ -23,14 +21,21 @@ from hpcai.torch import start
 from hpcai.torch.hooks import hook
 
 SIZES = {"1 KiB": 1 << 10, "64 KiB": 1 << 16, "1 MiB": 1 << 20, "16 MiB": 1 << 24}
-WIDTHS, BATCH = (784, 1024, 1024, 10), 32
-"""The layers of the model whose step is timed, and the samples of a rank."""
 
-ROW_S, BLOCK_S = 5.0, 0.1
-"""The time after which a row begins no more blocks, and the intended time of a block."""
+WIDTHS = (784, 1024, 1024, 10)
+"""The layer widths of the MLP whose step is timed."""
 
-LEAST_BLOCKS = 3
-MOST_CALLS = 1000
+BATCH = 32
+"""The samples of a rank in that step."""
+
+ROW_S = 5.0
+"""After this time a row of the table begins no more blocks."""
+
+BLOCK_S = 0.1
+"""The intended time of a block."""
+
+MIN_BLOCKS = 3
+MAX_CALLS = 1000
 
 Call = Callable[[], Any]
 
@@ -45,27 +50,25 @@ def run(world: Communicator) -> None:
             "--compare expected at least 2 ranks, got 1: start it with mpirun -n 2 or srun"
         )
     start.ignoring_master_addr.add(os.getpid())
-    # the codec would send the all-reduces' zeros in no time
+    # The lossless codec would compress the benchmark's zeros to nothing.
     os.environ.setdefault("HPCAI_LOSSLESS", "0")
     dist.init_process_group("hpcai")
     show = functools.partial(print, flush=True) if world.rank == 0 else lambda text: None
     show(f"{'your nodes':<28}{'gloo':>12}{'hpcai':>12}{'gloo / hpcai':>15}")
     for name, calls in _rows(dist.new_group(backend="gloo")):
-        if not votes.all_true(
-            world, torch.allclose(*(call() for call in calls), rtol=1e-4, atol=1e-6)
-        ):
+        results = [call() for call in calls]
+        if not votes.all_true(world, torch.allclose(*results, rtol=1e-4, atol=1e-6)):
             raise HpcaiError(
                 f"{name}: the results of Gloo and hpcai differ; run python -m hpcai.doctor on "
                 "these ranks"
             )
-        gloo_s, hpcai_s = _alternate(calls)
+        gloo_s, hpcai_s = _time_alternately(calls)
         ratio = statistics.median(
             theirs / ours for theirs, ours in zip(gloo_s, hpcai_s, strict=True)
         )
-        show(
-            f"{name:<28}{1e3 * statistics.median(gloo_s):9.3f} "
-            f"ms{1e3 * statistics.median(hpcai_s):9.3f} ms{ratio:15.2f}"
-        )
+        gloo_ms = 1e3 * statistics.median(gloo_s)
+        hpcai_ms = 1e3 * statistics.median(hpcai_s)
+        show(f"{name:<28}{gloo_ms:9.3f} ms{hpcai_ms:9.3f} ms{ratio:15.2f}")
     show(
         f"The model is an MLP {'-'.join(map(str, WIDTHS))} with {BATCH} samples a rank. More "
         "computation a step lowers the gain."
@@ -102,11 +105,10 @@ def _step(group: Any, views: bool = False) -> Call:
     views: whether gradients are views of the buckets.
     """
     torch.manual_seed(0)
-    layers = [
-        layer
-        for shape in itertools.pairwise(WIDTHS)
-        for layer in (torch.nn.Linear(*shape), torch.nn.ReLU())
-    ][:-1]
+    layers: list[Any] = []
+    for inputs, outputs in itertools.pairwise(WIDTHS):
+        layers += [torch.nn.Linear(inputs, outputs), torch.nn.ReLU()]
+    layers.pop()  # no ReLU after the last layer
     model = DistributedDataParallel(
         torch.nn.Sequential(*layers), process_group=group, gradient_as_bucket_view=views
     )
@@ -126,24 +128,24 @@ def _step(group: Any, views: bool = False) -> Call:
     return step
 
 
-def _alternate(calls: Sequence[Call]) -> list[list[float]]:
+def _time_alternately(calls: Sequence[Call]) -> list[list[float]]:
     """Return for each call its seconds in each block.
 
     All ranks get the same times, so they make the same calls.
     """
     for call in calls:
         call()  # DistributedDataParallel rebuilds its buckets in the second step
-    counts = [max(1, min(MOST_CALLS, round(BLOCK_S / _block(call, 1)))) for call in calls]
+    counts = [max(1, min(MAX_CALLS, round(BLOCK_S / _time_block(call, 1)))) for call in calls]
     times: list[list[float]] = [[] for _ in calls]
     spent_s = 0.0
-    while spent_s < ROW_S or len(times[0]) < LEAST_BLOCKS:
+    while spent_s < ROW_S or len(times[0]) < MIN_BLOCKS:
         for call, count, blocks in zip(calls, counts, times, strict=True):
-            blocks.append(_block(call, count))
+            blocks.append(_time_block(call, count))
             spent_s += count * blocks[-1]
     return times
 
 
-def _block(call: Call, count: int) -> float:
+def _time_block(call: Call, count: int) -> float:
     """Return the seconds of a call on the slowest rank."""
     start.all_ranks().barrier()
     began = time.perf_counter()

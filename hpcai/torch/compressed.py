@@ -1,5 +1,6 @@
-"""Reduces PyTorch gradients with hpcai's reducers, each parameter separately, so that results do
-not depend on the buckets.
+"""Reduces PyTorch gradients with hpcai's reducers.
+
+Each parameter has its own reducer, so that results do not depend on the buckets.
 
 A `state_dict` holds the reducers' states as tensors and numbers in tuples and dictionaries, without
 classes. Where a node has one residual, each rank's state holds only its own chunk of it.
@@ -52,15 +53,18 @@ class ParameterReducers:
         make: ReducerFactory,
         smallest: int,
     ):
-        """enter: returns the communicator for a call.
+        """Start without residuals.
 
-        names: the parameters' names; more may be added later. smallest: parameters with fewer
-        elements are not compressed.
+        Args:
+            enter: returns the communicator for a call.
+            names: the parameters' names; more may be added later.
+            make: creates a parameter's reducer.
+            smallest: parameters with fewer elements are not compressed.
         """
         self._enter = enter
         self._names = names
         self._make = make
-        self._smallest = smallest
+        self._min_elements = smallest
         self._reducers: dict[str, tuple[Reducer, Any]] = {}
         self._loaded: dict[str, list[Any]] = {}
 
@@ -76,7 +80,7 @@ class ParameterReducers:
         _take_over_levels(comm)
         for parameter in parameters:
             end = offset + parameter.numel()
-            if parameter.numel() >= max(1, self._smallest):
+            if parameter.numel() >= max(1, self._min_elements):
                 if begin < offset:
                     comm.allreduce(x[begin:offset], "mean")
                 self._reduce_one(comm, x[offset:end], parameter)
@@ -88,7 +92,7 @@ class ParameterReducers:
     def _reduce_one(self, comm: Communicator, x: Array, parameter: torch.Tensor) -> None:
         name = self._names[parameter]
         if name not in self._reducers:
-            self._reducers[name] = self._begin(comm, name, x, tuple(parameter.shape))
+            self._reducers[name] = self._new_reducer(comm, name, x, tuple(parameter.shape))
         reducer, state = self._reducers[name]
         reduced = reducer.reduce(x, comm, state)
         if reduced.mean is not x:
@@ -96,9 +100,10 @@ class ParameterReducers:
         # A GradScaler skips a step that overflows. A residual that kept the NaN would make it skip
         # all later steps too.
         is_finite = namespace(x).isfinite(x).all()
-        self._reducers[name] = reducer, reduced.state if is_finite else reducer.init(x)
+        state = reduced.state if is_finite else reducer.init(x)
+        self._reducers[name] = reducer, state
 
-    def _begin(
+    def _new_reducer(
         self, comm: Communicator, name: str, x: Array, shape: tuple[int, ...]
     ) -> tuple[Reducer, Any]:
         reducer = self._make(name, shape)
@@ -118,16 +123,18 @@ class ParameterReducers:
             one gradient for each node. The ranks of a node share them, so do not change the tensors
             in place.
         """
-        # here, since a start needs none of hpcai.data
+        # Imported here, so that importing hpcai.torch does not import hpcai.data.
         from hpcai.data.loading.ranks import CommunicatorRanks
 
         comm = self._enter()
         gathered = {}
         for name, (_, state) in sorted(self._reducers.items()):
-            own = to_state_dict(state, trim=has_two_levels(comm.layout))
-            gathered[name] = comm.gather_object(_with_leaves(own, torch.Tensor, torch.Tensor.numpy))
+            local = to_state_dict(state, trim=has_two_levels(comm.layout))
+            gathered[name] = comm.gather_object(
+                _map_leaves(local, torch.Tensor, torch.Tensor.numpy)
+            )
         shared = CommunicatorRanks(comm).share(lambda: gathered)
-        return {**self._loaded, **_with_leaves(shared, np.ndarray, _as_tensor)}
+        return {**self._loaded, **_map_leaves(shared, np.ndarray, _as_tensor)}
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         """Continue with the residuals from `state_dict`.
@@ -136,7 +143,8 @@ class ParameterReducers:
 
         Raises: CheckpointError (residuals of parameters that the model does not have).
         """
-        if unknown := sorted(set(saved) - set(self._names.values())):
+        unknown = sorted(set(saved) - set(self._names.values()))
+        if unknown:
             raise CheckpointError(
                 f"the saved residuals belong to {unknown[0]!r}, which the model does not have"
             )
@@ -144,12 +152,12 @@ class ParameterReducers:
         self._reducers = {}
 
 
-def _with_leaves(tree: Any, kind: type, convert: Callable[[Any], Any]) -> Any:
+def _map_leaves(tree: Any, kind: type, convert: Callable[[Any], Any]) -> Any:
     """Return nested dictionaries, lists and tuples with their values of this kind converted."""
     if isinstance(tree, dict):
-        return {name: _with_leaves(child, kind, convert) for name, child in tree.items()}
+        return {name: _map_leaves(child, kind, convert) for name, child in tree.items()}
     if isinstance(tree, list | tuple):
-        return type(tree)(_with_leaves(child, kind, convert) for child in tree)
+        return type(tree)(_map_leaves(child, kind, convert) for child in tree)
     return convert(tree) if isinstance(tree, kind) else tree
 
 
@@ -175,8 +183,9 @@ def _take_over_levels(comm: Communicator) -> None:
 
 
 def _release_former_chunks(state: Any, comm: Communicator) -> None:
-    """Move an owner's residual of elements that it no longer owns, as on another layout, into its
-    ordinary residual.
+    """Move a chunk owner's residual of elements that it no longer owns into its ordinary residual.
+
+    Ownership changes when a run resumes on another layout.
     """
     if isinstance(state, ErrorFeedbackState) and isinstance(state.inner, ScatterState):
         owned = owner_chunk(comm.layout, state.memory.size, comm.rank)
@@ -192,22 +201,21 @@ def to_state_dict(state: Any, trim: bool = False) -> Any:
     trim: store residuals without the zeros at both ends, which are the chunks of other ranks.
     """
     if hasattr(state, "_asdict"):
-        trims = trim and isinstance(state, ErrorFeedbackState | ScatterState)
-        return {
-            name: _trimmed(child)
-            if trims and name in _RESIDUAL_FIELDS
-            else to_state_dict(child, trim)
-            for name, child in state._asdict().items()
-        }
+        has_residuals = isinstance(state, ErrorFeedbackState | ScatterState)
+        fields = {}
+        for name, child in state._asdict().items():
+            if trim and has_residuals and name in _RESIDUAL_FIELDS:
+                fields[name] = _trimmed(child)
+            else:
+                fields[name] = to_state_dict(child, trim)
+        return fields
     if isinstance(state, tuple):
         return tuple(to_state_dict(child, trim) for child in state)
     return torch.from_numpy(state.copy()) if isinstance(state, np.ndarray) else state
 
 
 def _trimmed(residual: Array) -> dict[str, Any]:
-    """Return a flat array as its size, and the start and the values of the part between the zeros
-    at its ends.
-    """
+    """Return a flat array without the zeros at its ends: its size, and start and values."""
     nonzero = residual.view(np.uint32) != 0
     start = 0
     stop = 0
@@ -239,9 +247,9 @@ def from_state_dicts(initial: Any, saved: Sequence[Any], rank: int, ranks: int) 
     initial: the reducer's initial state, which provides the structure.
     Raises: CheckpointError (the states belong to another compression).
     """
-    return (
-        _fill_state(initial, saved[rank]) if len(saved) == ranks else _merge_states(initial, saved)
-    )
+    if len(saved) == ranks:
+        return _fill_state(initial, saved[rank])
+    return _merge_states(initial, saved)
 
 
 def _fill_state(initial: Any, saved: Any) -> Any:
@@ -251,33 +259,30 @@ def _fill_state(initial: Any, saved: Any) -> Any:
             _fill_state(child, saved_child)
             for child, saved_child in zip(initial, _saved_children(initial, saved), strict=True)
         ]
-        return type(initial)(*children) if hasattr(initial, "_fields") else tuple(children)
-    if (
-        isinstance(initial, np.ndarray)
-        and isinstance(saved, dict)
-        and tuple(saved) == _CHUNK_FIELDS
-    ):
-        return _untrimmed(initial, saved)
-    if (
-        isinstance(initial, np.ndarray)
-        and isinstance(saved, torch.Tensor)
-        and initial.shape == tuple(saved.shape)
-    ):
-        return saved.numpy().astype(initial.dtype)
-    if type(initial) is not type(saved) or isinstance(initial, np.ndarray):
+        return _tuple_like(initial, children)
+    if isinstance(initial, np.ndarray):
+        if isinstance(saved, dict) and tuple(saved) == _CHUNK_FIELDS:
+            return _untrimmed(initial, saved)
+        if isinstance(saved, torch.Tensor) and initial.shape == tuple(saved.shape):
+            return saved.numpy().astype(initial.dtype)
+        raise _mismatch_error()
+    if type(initial) is not type(saved):
         raise _mismatch_error()
     return saved
+
+
+def _tuple_like(like: tuple[Any, ...], children: list[Any]) -> tuple[Any, ...]:
+    """Return the children in a tuple or named tuple of the same type as `like`."""
+    return type(like)(*children) if hasattr(like, "_fields") else tuple(children)
 
 
 def _saved_children(initial: tuple[Any, ...], saved: Any) -> list[Any]:
     """Return the saved children of a state that is a tuple."""
     names = getattr(initial, "_fields", None)
     kind = dict if names else (tuple, list)
-    if (
-        not isinstance(saved, kind)
-        or len(saved) != len(initial)
-        or (names and tuple(saved) != names)
-    ):
+    if not isinstance(saved, kind) or len(saved) != len(initial):
+        raise _mismatch_error()
+    if names and tuple(saved) != names:
         raise _mismatch_error()
     return list(saved.values() if isinstance(saved, dict) else saved)
 
@@ -289,24 +294,24 @@ def _merge_states(initial: Any, saved: Sequence[Any]) -> Any:
         scattered = isinstance(initial.inner, ScatterState) or (
             isinstance(inner[0], dict) and tuple(inner[0]) == ScatterState._fields
         )
-        return ErrorFeedbackState(
-            _mean_residual(initial.memory, saved),
-            initial.inner if scattered else _merge_states(initial.inner, inner),
-        )
+        residual = _mean_residual(initial.memory, saved)
+        if scattered:  # the chunk owners' residuals are in the mean, so they start anew
+            return ErrorFeedbackState(residual, initial.inner)
+        return ErrorFeedbackState(residual, _merge_states(initial.inner, inner))
     if isinstance(initial, tuple):
+        by_rank = [_saved_children(initial, state) for state in saved]
         children = [
             _merge_states(child, saved_children)
-            for child, *saved_children in zip(
-                initial, *(_saved_children(initial, state) for state in saved), strict=True
-            )
+            for child, *saved_children in zip(initial, *by_rank, strict=True)
         ]
-        return type(initial)(*children) if hasattr(initial, "_fields") else tuple(children)
+        return _tuple_like(initial, children)
     return _fill_state(initial, saved[0])
 
 
 def _mean_residual(like: Array, saved: Sequence[dict[str, Any]]) -> Array:
-    """Return the mean of the saved residuals plus the chunk owners' residuals, which are in units
-    of the mean.
+    """Return the mean of the saved residuals, plus those of the chunk owners.
+
+    The owners' residuals are in units of the mean already.
     """
     total = np.zeros_like(like)
     for state in saved:

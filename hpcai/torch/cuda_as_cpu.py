@@ -1,5 +1,4 @@
-"""`--cuda-as-cpu`: runs a DistributedDataParallel program that names CUDA devices, as most do, on a
-node without a GPU.
+"""`--cuda-as-cpu`: runs a DistributedDataParallel program for CUDA on a node without a GPU.
 
 The node pretends to have a GPU for each of its ranks. All memory is the CPU's, but each storage
 remembers the GPU on which the program believes it to be, so a move copies exactly when it would
@@ -53,17 +52,17 @@ MOVES = (
 class _Gpus:
     """The pretended GPUs.
 
-    devices: for each GPU a CPU device, known by its identity. current: the program's current GPU.
+    Attributes:
+        devices: for each GPU a CPU device, recognized by its identity.
+        current: the program's current GPU.
     """
 
     def __init__(self) -> None:
         self.devices: dict[int, torch.device] = collections.defaultdict(lambda: torch.device("cpu"))
         self.current = 0
 
-    def named(self, device: Any) -> int | None:
-        """Return the GPU that an argument names by its number, its name or a torch.device; None for
-        anything else.
-        """
+    def index_of(self, device: Any) -> int | None:
+        """Return the GPU that a number, a string or a torch.device names; else None."""
         if type(device) is int:
             return device
         if not isinstance(device, (str, torch.device)):
@@ -75,7 +74,8 @@ class _Gpus:
 
     def select(self, device: Any) -> None:
         """Make a GPU the current one. None and negative numbers change nothing."""
-        if (gpu := self.named(device)) is not None and gpu >= 0:
+        gpu = self.index_of(device)
+        if gpu is not None and gpu >= 0:
             self.current = gpu
 
     @contextlib.contextmanager
@@ -106,30 +106,26 @@ def _gpu_of(tensor: Any) -> int | None:
     return getattr(_storage(tensor), "pretended_gpu", None)
 
 
-def _flat(arguments: Sequence[Any]) -> Iterator[Any]:
+def _flatten(arguments: Sequence[Any]) -> Iterator[Any]:
+    """Yield the arguments, with lists of tensors unpacked."""
     for argument in arguments:
-        if (
-            isinstance(argument, (list, tuple))
-            and argument
-            and isinstance(argument[0], torch.Tensor)
-        ):
+        is_list = isinstance(argument, (list, tuple))
+        if is_list and argument and isinstance(argument[0], torch.Tensor):
             yield from argument
         else:
             yield argument
 
 
 def _place(outputs: Any, gpu: int, inputs: Sequence[Any] = ()) -> None:
-    """Record that a function's outputs are on this GPU, except those that are its inputs or views
-    of them.
-    """
-    for output in _flat([outputs]):
+    """Record that a function's outputs are on this GPU, except its inputs and their views."""
+    for output in _flatten([outputs]):
         storage = _storage(output)
         if storage is not None and not any(storage is _storage(each) for each in inputs):
             storage.pretended_gpu = gpu
 
 
 class _OnCpu(TorchFunctionMode):
-    """Replaces CUDA devices in the arguments of PyTorch's functions, on the thread that entered it."""
+    """Replaces CUDA devices in the arguments of PyTorch's functions, on the current thread."""
 
     def __torch_function__(
         self,
@@ -144,7 +140,7 @@ class _OnCpu(TorchFunctionMode):
         if func is torch.device:
             return _device(args, kwargs)
         if func is torch._C._nn._parse_to:  # Module.to
-            gpu = _target(args, kwargs)
+            gpu = _target_gpu(args, kwargs)
             device, *rest = _on_cpu(func, args, kwargs)
             return (device if gpu is None else _gpus.devices[gpu], *rest)
         if func is torch.Tensor.pin_memory:
@@ -154,23 +150,25 @@ class _OnCpu(TorchFunctionMode):
 
         outputs = _on_cpu(func, args, kwargs)
         inputs = [
-            each for each in _flat([*args, *kwargs.values()]) if isinstance(each, torch.Tensor)
+            each for each in _flatten([*args, *kwargs.values()]) if isinstance(each, torch.Tensor)
         ]
-        if kwargs.get("device") is not None:
-            gpu = _gpus.named(kwargs["device"])
-        elif (
-            default_device.CURRENT_DEVICE is not None
-            and func in default_device._device_constructors()
-        ):
-            gpu = _gpus.named(default_device.CURRENT_DEVICE)
-        else:
-            gpu = next((gpu for gpu in map(_gpu_of, inputs) if gpu is not None), None)
+        gpu = _output_gpu(func, inputs, kwargs)
         if gpu is None:
             return outputs
         if isinstance(outputs, torch.device):  # Tensor.device
             return _gpus.devices[gpu]
         _place(outputs, gpu, inputs)
         return outputs
+
+
+def _output_gpu(func: Any, inputs: Sequence[torch.Tensor], kwargs: Mapping[str, Any]) -> int | None:
+    """Return the GPU on which a function would put its outputs; None for the CPU."""
+    if kwargs.get("device") is not None:
+        return _gpus.index_of(kwargs["device"])
+    default = default_device.CURRENT_DEVICE
+    if default is not None and func in default_device._device_constructors():
+        return _gpus.index_of(default)
+    return next((gpu for gpu in map(_gpu_of, inputs) if gpu is not None), None)
 
 
 def _is_cuda(device: Any) -> bool:
@@ -198,7 +196,7 @@ def _on_cpu(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
 
 def _device(args: Sequence[Any], kwargs: Mapping[str, Any]) -> torch.device:
     """Return what `torch.device` returns for these arguments."""
-    gpu = _gpus.named(args[0] if args else kwargs.get("type", kwargs.get("device")))
+    gpu = _gpus.index_of(args[0] if args else kwargs.get("type", kwargs.get("device")))
     if gpu is None:
         return torch.device(*args, **kwargs)
     index = args[1] if len(args) > 1 else kwargs.get("index")
@@ -206,17 +204,17 @@ def _device(args: Sequence[Any], kwargs: Mapping[str, Any]) -> torch.device:
 
 
 def _destination(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-    """Return the device or the tensor that the arguments of `to` name; None if they name neither."""
+    """Return the device or the tensor that the arguments of `to` name, if any."""
     destination = kwargs.get("device", args[0] if args else None)
     return destination if isinstance(destination, (int, str, torch.device, torch.Tensor)) else None
 
 
-def _target(args: Sequence[Any], kwargs: Mapping[str, Any]) -> int | None:
+def _target_gpu(args: Sequence[Any], kwargs: Mapping[str, Any]) -> int | None:
     """Return the GPU that the arguments of `to` name; None if they name none."""
     destination = _destination(args, kwargs)
-    return (
-        _gpu_of(destination) if isinstance(destination, torch.Tensor) else _gpus.named(destination)
-    )
+    if isinstance(destination, torch.Tensor):
+        return _gpu_of(destination)
+    return _gpus.index_of(destination)
 
 
 def _move(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
@@ -224,16 +222,18 @@ def _move(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     source, *options = args
     origin = _gpu_of(source)
     if _destination(options, kwargs) is not None:
-        gpu = _target(options, kwargs)
+        gpu = _target_gpu(options, kwargs)
     elif func is torch.Tensor.cuda:
         gpu = _gpus.current
+    elif func is torch.Tensor.cpu:
+        gpu = None
     else:
-        gpu = None if func is torch.Tensor.cpu else origin
+        gpu = origin
     moved = _on_cpu(func, args, kwargs)
     storage = _storage(moved)
     if storage is None:
         return moved
-    # an array may lend its memory
+    # A tensor made from a numpy array may share the array's memory.
     is_alias = storage is _storage(source) or not isinstance(source, torch.Tensor)
     if is_alias and gpu != origin:
         moved = moved.clone()
@@ -254,8 +254,8 @@ def install(count: int) -> None:
     torch.cuda.device.__init__ = lambda self, device: setattr(self, "idx", device)
     torch.cuda.device.__enter__ = _enter_device
     torch.cuda.device.__exit__ = lambda self, *error: _gpus.select(self.prev_idx)
-    _answer_program(torch.cuda, "device_count", lambda: count)
-    accelerator_answers: dict[str, Callable[..., Any]] = {
+    _override_for_program(torch.cuda, "device_count", lambda: count)
+    accelerator_overrides: dict[str, Callable[..., Any]] = {
         "device_count": lambda: count,
         "current_accelerator": lambda check_available=False: _gpus.devices[_gpus.current],
         "current_device_index": lambda: _gpus.current,
@@ -263,13 +263,13 @@ def install(count: int) -> None:
         "device_index": _gpus.selected,
         "synchronize": lambda device=None: None,
     }
-    for name, answer in accelerator_answers.items():
+    for name, override in accelerator_overrides.items():
         if hasattr(torch.accelerator, name):
-            _answer_program(torch.accelerator, name, answer)
-    DistributedDataParallel.__init__ = _without(
+            _override_for_program(torch.accelerator, name, override)
+    DistributedDataParallel.__init__ = _ignoring_arguments(
         DistributedDataParallel.__init__, "device_ids", "output_device"
     )
-    dist.init_process_group = _without(dist.init_process_group, "device_id")
+    dist.init_process_group = _ignoring_arguments(dist.init_process_group, "device_id")
     _load_on_cpu()
 
 
@@ -284,35 +284,38 @@ def _enter_on_new_threads() -> None:
     bootstrap = thread_class._bootstrap_inner
 
     def bootstrap_on_cpu(thread: threading.Thread) -> None:
-        with contextlib.nullcontext() if thread.name.startswith("hpcai") else _OnCpu():
+        mode = contextlib.nullcontext() if thread.name.startswith("hpcai") else _OnCpu()
+        with mode:
             bootstrap(thread)
 
     thread_class._bootstrap_inner = bootstrap_on_cpu
 
 
-def _answer_program(module: Any, name: str, answer: Callable[..., Any]) -> None:
+def _override_for_program(module: Any, name: str, override: Callable[..., Any]) -> None:
     """Replace a function of PyTorch for all callers but FRAMEWORKS."""
     original = getattr(module, name)
 
     @functools.wraps(original, updated=())
-    def called(*args: Any, **kwargs: Any) -> Any:
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
         package = sys._getframe(1).f_globals.get("__name__", "").partition(".")[0]
-        return (original if package in FRAMEWORKS else answer)(*args, **kwargs)
+        function = original if package in FRAMEWORKS else override
+        return function(*args, **kwargs)
 
-    setattr(module, name, called)
+    setattr(module, name, wrapper)
 
 
 def _load_on_cpu() -> None:
     """Let `torch.load` read CUDA tensors, and accept a GPU as `map_location`."""
 
     def restore(storage: Any, location: str) -> Any:
-        if (gpu := _gpus.named(location)) is None:
+        gpu = _gpus.index_of(location)
+        if gpu is None:
             return None
         storage.pretended_gpu = gpu
         return storage
 
     def by_name(map_location: Any) -> Any:
-        gpu = _gpus.named(map_location)
+        gpu = _gpus.index_of(map_location)
         return restore_location(map_location if gpu is None else f"cuda:{gpu}")
 
     restore_location = torch.serialization._get_restore_location
@@ -320,14 +323,14 @@ def _load_on_cpu() -> None:
     torch.serialization.register_package(BEFORE_CUDA_LOADER, lambda storage: None, restore)
 
 
-def _without(function: Callable[..., Any], *names: str) -> Any:
+def _ignoring_arguments(function: Callable[..., Any], *names: str) -> Any:
     """Return the function, changed to pass None for these arguments."""
     signature = inspect.signature(function)
 
     @functools.wraps(function)
-    def called(*args: Any, **kwargs: Any) -> Any:
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
         bound = signature.bind(*args, **kwargs)
         bound.arguments.update(dict.fromkeys(names))
         return function(*bound.args, **bound.kwargs)
 
-    return called
+    return wrapper

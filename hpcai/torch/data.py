@@ -1,7 +1,6 @@
-"""Data for PyTorch loops that gives each sample once an epoch, also over a resume on another number
-of ranks.
+"""Data for PyTorch loops: each sample once an epoch, even after a resume on other ranks.
 
-Both classes work with any backend, also with Gloo under torchrun.
+The number of ranks may change. Both classes work with any backend, also with Gloo under torchrun.
 """
 
 from __future__ import annotations
@@ -78,11 +77,8 @@ class _GroupRanks(LoaderRanks):
         scratch = np.empty(BROADCAST_BYTES, np.uint8)
         for start in range(0, len(content), BROADCAST_BYTES):
             part = content[start : start + BROADCAST_BYTES]
-            dist.broadcast(
-                torch.from_numpy(part if takes_part else scratch[: len(part)]),
-                self._root,
-                self._group,
-            )
+            target = part if takes_part else scratch[: len(part)]
+            dist.broadcast(torch.from_numpy(target), self._root, self._group)
         votes.all_true(self, True)  # the node's copy is complete
 
     def alltoall(self, parts: Mapping[int, bytes]) -> dict[int, Any]:
@@ -147,7 +143,9 @@ class LoaderDataset(torch_data.IterableDataset):
                 "expected num_workers=0, since each worker would repeat the samples; give the "
                 "loader workers=N"
             )
-        return ({name: _tensors(values) for name, values in batch.items()} for batch in self.loader)
+        return (
+            {name: _as_tensors(values) for name, values in batch.items()} for batch in self.loader
+        )
 
     def __getstate__(self) -> Any:
         raise UsageError(
@@ -168,23 +166,27 @@ class LoaderDataset(torch_data.IterableDataset):
         self.loader.from_state(state)
 
 
-def _tensors(values: Any) -> Any:
+def _as_tensors(values: Any) -> Any:
     """Return a column or a cell with tensors for its arrays of numbers, without a copy."""
     if not isinstance(values, np.ndarray) or values.dtype.kind not in "buifcO":
         return values
-    return (
-        [_tensors(cell) for cell in values]
-        if values.dtype == object
-        else torch.from_numpy(np.require(values, requirements=["C", "W"]))
-    )
+    if values.dtype == object:
+        return [_as_tensors(cell) for cell in values]
+    return torch.from_numpy(np.require(values, requirements=["C", "W"]))
 
 
-class _Shares:
-    """The order of a data set with indices, and the position in it.
+class _ResumableBatches:
+    """A resumable batch sampler: the order of a map-style data set, and the position in it.
 
     Iterating yields this rank's indices of each batch.
 
-    multiple: the samples that an epoch has from the position on are a multiple of this.
+    Attributes:
+        batch: the size of a global batch.
+        multiple: the rest of an epoch is cut to a multiple of this many samples.
+        window: the number of samples that are shuffled together; 0 without shuffling.
+        position: the samples of this epoch that all ranks together have consumed.
+        sampler: for programs that call `loader.batch_sampler.sampler.set_epoch`.
+        version: counts the changes of the position from outside a running loop.
     """
 
     def __init__(self, sampled: samplers.SamplerOrder, batch_size: int, drop_last: bool):
@@ -200,56 +202,66 @@ class _Shares:
         self.position = 0
         self.last_batch = 0
         self.sampler: Any = None
-        """For programs that call `loader.batch_sampler.sampler.set_epoch`."""
-        self.moves = 0
-        """How often the position was set from outside a loop."""
+        self.version = 0
 
     def __len__(self) -> int:
         return len(self.totals(0))
 
     def totals(self, position: int) -> Array:
-        """Return the samples of each global batch from a position on.
+        """Return the size of each global batch from a position on.
 
-        A rest below one a rank joins the batch before.
+        A remainder of less than one sample a rank joins the batch before it.
         """
-        full, rest = divmod((self.samples - position) // self.multiple * self.multiple, self.batch)
-        totals = np.full(full + (rest >= self.size or (rest > 0 and not full)), self.batch)
-        totals[-1:] += rest - self.batch * (len(totals) > full)
+        remaining = (self.samples - position) // self.multiple * self.multiple
+        full, rest = divmod(remaining, self.batch)
+        rest_is_batch = rest >= self.size or (rest > 0 and not full)
+        if rest_is_batch:
+            totals = np.full(full + 1, self.batch)
+            totals[-1] = rest
+        else:
+            totals = np.full(full, self.batch)
+            totals[-1:] += rest
         return totals
 
     def __iter__(self) -> Iterator[list[int]]:
         permuted = order.permutation(self.samples, self.seed, self.epoch if self.window else None)
         totals = self.totals(self.position)
-        is_whole = isinstance(self.indices, range) and self.indices == range(self.samples)
+        is_identity = isinstance(self.indices, range) and self.indices == range(self.samples)
         firsts = self.position + np.cumsum(totals) - totals
         for begin in range(0, len(totals), PERMUTED_AT_ONCE):
             part = slice(begin, begin + PERMUTED_AT_ONCE)
-            starts, stops = (
-                firsts[part] + totals[part] * end // self.size for end in (self.rank, self.rank + 1)
-            )
-            for indices in np.split(
-                permuted(order.ranges(starts, stops)), np.cumsum(stops - starts)[:-1]
-            ):
-                # no samples cannot be collated; this one is cut off again
+            starts = firsts[part] + totals[part] * self.rank // self.size
+            stops = firsts[part] + totals[part] * (self.rank + 1) // self.size
+            local = permuted(order.ranges(starts, stops))
+            for indices in np.split(local, np.cumsum(stops - starts)[:-1]):
+                # An empty batch cannot be collated, so it gets a sample that the loader removes.
                 numbers = indices.tolist() or [0]
-                yield numbers if is_whole else [self.indices[number] for number in numbers]
+                yield numbers if is_identity else [self.indices[number] for number in numbers]
+
+    def has_local_samples(self, total: int) -> bool:
+        """Return whether this rank gets any sample of a global batch of this size."""
+        return total * self.rank // self.size < total * (self.rank + 1) // self.size
 
     def set_epoch(self, epoch: int) -> None:
         require(epoch=(epoch, integer(0, order.MAX_EPOCH)))
         if epoch != self.epoch:
-            self.epoch, self.position, self.moves = int(epoch), 0, self.moves + 1
+            self.epoch = int(epoch)
+            self.position = 0
+            self.version += 1
 
     def state(self) -> dict[str, Any]:
-        return {"format": STATE_FORMAT} | {
-            name: getattr(self, name) for name in ("seed", "epoch", "position", "window", "samples")
+        return {
+            "format": STATE_FORMAT,
+            "seed": self.seed,
+            "epoch": self.epoch,
+            "position": self.position,
+            "window": self.window,
+            "samples": self.samples,
         }
 
     def from_state(self, state: Any) -> None:
-        if (
-            not isinstance(state, Mapping)
-            or state.get("format") != STATE_FORMAT
-            or state.keys() != self.state().keys()
-        ):
+        has_format = isinstance(state, Mapping) and state.get("format") == STATE_FORMAT
+        if not has_format or state.keys() != self.state().keys():
             raise UsageError(
                 "expected the state_dict() of hpcai's StatefulDataLoader for such a data set, got "
                 f"{short_repr(state)}"
@@ -264,13 +276,15 @@ class _Shares:
             position=(state["position"], integer(0, self.samples)),
         )
         require(seed=(state["seed"], integer(0, MAX_SEED)))
-        self.seed, self.window, self.moves = int(state["seed"]), state["window"], self.moves + 1
+        self.seed = int(state["seed"])
+        self.window = state["window"]
+        self.version += 1
         self.epoch = int(state["epoch"])
         self.position = int(state["position"])
 
 
 class StatefulDataLoader(torch_data.DataLoader):
-    """Takes the place of torchdata's StatefulDataLoader.
+    """A drop-in replacement for torchdata's StatefulDataLoader.
 
     Its state is the same on all ranks, and loads on any number of ranks.
 
@@ -307,20 +321,15 @@ class StatefulDataLoader(torch_data.DataLoader):
         batch_sampler = options.pop("batch_sampler", None)
         self._stateful: dict[str, Any] = {}
         if isinstance(dataset, LoaderDataset):
-            given = {
-                "batch_size": batch_size not in (None, 1),
-                "shuffle": shuffle,
-                "sampler": sampler,
-                "drop_last": drop_last,
-            }
-            given["num_workers"] = options.get("num_workers")
-            given["batch_sampler"] = batch_sampler
-            if name := next((name for name, value in given.items() if value), None):
-                raise UsageError(
-                    f"expected no {name} with a loader, which has its own; give hpcai.data.loader "
-                    "that argument"
-                )
-            super().__init__(dataset, None, collate_fn=collate_fn or _unchanged, **options)
+            _refuse_with_loader(
+                batch_size=batch_size not in (None, 1),
+                shuffle=shuffle,
+                sampler=sampler,
+                drop_last=drop_last,
+                num_workers=options.get("num_workers"),
+                batch_sampler=batch_sampler,
+            )
+            super().__init__(dataset, None, collate_fn=collate_fn or _identity, **options)
             self._order: Any = dataset.loader
             return
         if isinstance(dataset, torch_data.IterableDataset) or not hasattr(dataset, "__len__"):
@@ -344,20 +353,21 @@ class StatefulDataLoader(torch_data.DataLoader):
             batch_size = batch_sampler.batch_size
             drop_last = batch_sampler.drop_last
         require(batch_size=(batch_size, integer(1, MAX_BATCH)))
-        self._is_divided = isinstance(sampler, torch_data.DistributedSampler)
+        self._is_distributed = isinstance(sampler, torch_data.DistributedSampler)
         if sampler is not None:
             sampled = samplers.order_of(sampler)
         elif shuffle:
             sampled = samplers.shuffled(range(len(dataset)), options.get("generator"))
         else:
             sampled = samplers.SamplerOrder(range(len(dataset)))
-        if shuffle and not sampled.shuffles and not self._is_divided:
+        if shuffle and not sampled.shuffles and not self._is_distributed:
             raise UsageError(
                 f"expected shuffle=True or a sampler, got both; {type(sampler).__name__} does not "
                 "shuffle"
             )
-        self._order = _Shares(sampled, int(batch_size or 1), drop_last)
+        self._order = _ResumableBatches(sampled, int(batch_size or 1), drop_last)
         super().__init__(dataset, batch_sampler=self._order, collate_fn=collate_fn, **options)
+        # DataLoader forbids setting these attributes after its __init__.
         self.__dict__.update(
             batch_size=batch_size,
             drop_last=drop_last,
@@ -372,10 +382,39 @@ class StatefulDataLoader(torch_data.DataLoader):
         self._resumes = False
 
     def __iter__(self) -> Iterator[Any]:  # type: ignore[override, unused-ignore]
-        shares = self._order
-        if not isinstance(shares, _Shares):
+        batches = self._order
+        if not isinstance(batches, _ResumableBatches):
             yield from super().__iter__()
             return
+        self._position_for_new_loop(batches)
+        batches.version += 1
+        version = batches.version
+        totals = batches.totals(batches.position).tolist()
+        if (
+            totals
+            and totals[0] < batches.size
+            and self.collate_fn is not torch_data.default_collate
+        ):
+            raise UsageError(
+                f"expected a sample for each rank to collate, got {totals[0]}; give drop_last=True"
+            )
+        end = batches.position + sum(totals)
+        try:
+            for batch, total in zip(super().__iter__(), totals, strict=True):
+                if batches.version != version:
+                    raise UsageError(
+                        "expected one loop at a time, but another loop or a state has moved the "
+                        "position"
+                    )
+                batches.position += total
+                batches.last_batch = total
+                yield batch if batches.has_local_samples(total) else _empty_batch(batch)
+        finally:
+            if batches.version == version and batches.position == end:
+                batches.set_epoch(batches.epoch + 1)
+
+    def _position_for_new_loop(self, batches: _ResumableBatches) -> None:
+        """Follow the sampler's epoch, and restart an unfinished epoch unless a state was loaded."""
         sampler: Any = self.sampler
         if getattr(sampler, "next_yielded", None) is not None:
             # set by load_state_dict of torchdata's sampler
@@ -385,38 +424,15 @@ class StatefulDataLoader(torch_data.DataLoader):
                     "only on its sampler"
                 )
             sampler.next_yielded = None
-        if (epoch := getattr(sampler, "epoch", 0)) != self._sampler_epoch:
+        epoch = getattr(sampler, "epoch", 0)
+        if epoch != self._sampler_epoch:
             self._sampler_epoch = epoch
-            shares.set_epoch(epoch)
-        if shares.position and not self._resumes:
-            # PyTorch shuffles anew without a sampler
-            shares.epoch, shares.position = shares.epoch + (not self._is_divided), 0
+            batches.set_epoch(epoch)
+        if batches.position and not self._resumes:
+            batches.position = 0
+            if not self._is_distributed:  # without a DistributedSampler, PyTorch shuffles anew
+                batches.epoch += 1
         self._resumes = False
-        shares.moves = shares.moves + 1
-        moves = shares.moves
-        totals = shares.totals(shares.position).tolist()
-        if totals and totals[0] < shares.size and self.collate_fn is not torch_data.default_collate:
-            raise UsageError(
-                f"expected a sample for each rank to collate, got {totals[0]}; give drop_last=True"
-            )
-        end = shares.position + sum(totals)
-        try:
-            for batch, total in zip(super().__iter__(), totals, strict=True):
-                if shares.moves != moves:
-                    raise UsageError(
-                        "expected one loop at a time, but another loop or a state has moved the "
-                        "position"
-                    )
-                shares.position = shares.position + total
-                shares.last_batch = total
-                yield (
-                    batch
-                    if total * shares.rank // shares.size < total * (shares.rank + 1) // shares.size
-                    else _emptied(batch)
-                )
-        finally:
-            if shares.moves == moves and shares.position == end:
-                shares.set_epoch(shares.epoch + 1)
 
     @property
     def epoch(self) -> int:
@@ -425,9 +441,7 @@ class StatefulDataLoader(torch_data.DataLoader):
 
     @property
     def last_batch(self) -> int:
-        """The number of samples in the latest batch of all ranks together, by which to divide a sum
-        over samples.
-        """
+        """The size of the latest global batch, by which to divide a sum over samples."""
         return int(self._order.last_batch)
 
     def set_epoch(self, epoch: int) -> None:
@@ -435,15 +449,17 @@ class StatefulDataLoader(torch_data.DataLoader):
         self._order.set_epoch(epoch)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the position after the latest batch, as a small JSON value, with the states of
-        data set and sampler if any.
+        """Return the position after the latest batch, as a small JSON value.
+
+        It includes the states of the data set and the sampler, if they have any.
 
         Raises: UsageError for a data set with state in workers.
         """
         self._require_reachable_state()
-        return dict(self._order.state()) | {
-            name: copy.deepcopy(part.state_dict()) for name, part in self._stateful.items()
-        }
+        state = dict(self._order.state())
+        for name, part in self._stateful.items():
+            state[name] = copy.deepcopy(part.state_dict())
+        return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue with the sample that was next when the state was taken. All ranks call this.
@@ -474,17 +490,27 @@ class StatefulDataLoader(torch_data.DataLoader):
             )
 
 
-def _unchanged(batch: T) -> T:
+def _refuse_with_loader(**arguments: Any) -> None:
+    """Raise UsageError if any of these arguments of a DataLoader is set."""
+    for name, value in arguments.items():
+        if value:
+            raise UsageError(
+                f"expected no {name} with a loader, which has its own; give hpcai.data.loader "
+                "that argument"
+            )
+
+
+def _identity(batch: T) -> T:
     return batch
 
 
-def _emptied(batch: Any) -> Any:
-    """Return the result of default_collate for one sample without that sample."""
+def _empty_batch(batch: Any) -> Any:
+    """Return an empty batch, from the result of default_collate for one sample."""
     if isinstance(batch, (torch.Tensor, np.ndarray)):
         return batch[:0] if batch.ndim else batch
     if isinstance(batch, Mapping):
-        return {name: _emptied(values) for name, values in batch.items()}
+        return {name: _empty_batch(values) for name, values in batch.items()}
     if not batch or isinstance(batch[0], (str, bytes)):
         return batch[:0]
-    parts = [_emptied(part) for part in batch]
+    parts = [_empty_batch(part) for part in batch]
     return type(batch)(*parts) if hasattr(batch, "_fields") else type(batch)(parts)

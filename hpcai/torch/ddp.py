@@ -1,6 +1,4 @@
-"""Adapts the two places where DistributedDataParallel's C++ code expects a process group that is
-written in C++.
-"""
+"""Adapts the two places where DistributedDataParallel expects a process group written in C++."""
 
 from __future__ import annotations
 
@@ -27,9 +25,7 @@ The reducer keeps only the C++ part of the handle, whose `wait` would never retu
 
 
 def divisor(reducer: Any, ranks: int) -> int:
-    """Return the number by which a model without a communication hook divides the sum of its
-    gradients in this step.
-    """
+    """Return the number by which a model without a hook divides this step's summed gradients."""
     count = _join_counts.get(reducer)
     if count is None or count.divide_by_initial_world_size:
         return ranks
@@ -47,10 +43,8 @@ def adapt(group_class: type) -> None:
 
     @functools.wraps(register_builtin)
     def register(model: Any, comm_hook_type: Any) -> None:
-        if (
-            isinstance(model.process_group, group_class)
-            and comm_hook_type == dist.BuiltinCommHookType.FP16_COMPRESS
-        ):
+        is_hpcai = isinstance(model.process_group, group_class)
+        if is_hpcai and comm_hook_type == dist.BuiltinCommHookType.FP16_COMPRESS:
             # The C++ hook needs a future of a type that Python cannot make. PyTorch's Python hook
             # computes the same.
             from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook

@@ -1,5 +1,4 @@
-"""Refuses PyTorch's own transports in a job that encrypts, whether they or the request for
-encryption come first.
+"""Refuses PyTorch's own transports in a job that encrypts, whichever of the two starts first.
 
 backends.py refuses new process groups. This module refuses RPC, Gloo groups that are constructed
 directly, and whatever is open already. A group of one process sends nothing, and is allowed.
@@ -39,7 +38,8 @@ def install() -> None:
 def _require_none_open() -> None:
     if _has_rpc_peers():
         raise identity.refusal(RPC, RPC_ADVICE)
-    if backend := _open_backend():
+    backend = _open_backend()
+    if backend:
         advice = 'ask for encryption first, then make the group with the backend "hpcai"'
         raise identity.refusal(f'the open process group with the backend "{backend}"', advice)
 
@@ -53,9 +53,7 @@ def _has_rpc_peers() -> bool:
 
 
 def _open_backend() -> str:
-    """Return the backend of a group of several processes that does not use hpcai; empty if there is
-    none.
-    """
+    """Return the backend of an open group of several processes that is not hpcai's; else ""."""
     for group, (backend, _) in distributed_c10d._world.pg_map.items():
         if not isinstance(group, ProcessGroupIdentity) and group.size() > 1:
             return str(backend)

@@ -20,7 +20,12 @@ Beyond it the oldest is freed: MPI allows about 2,000 at a time.
 
 
 class _EndedGroup(NamedTuple):
-    """key: the group's name and ranks. balance: this rank's sends minus its receives."""
+    """A group that has ended on this rank.
+
+    Attributes:
+        key: the group's name and ranks.
+        balance: this rank's sends minus its receives.
+    """
 
     key: tuple[str, tuple[int, ...]]
     transport: Any
@@ -47,7 +52,7 @@ def free_empty(world: Communicator) -> None:
     balances = collections.Counter[Any]()
     for group in _kept:
         balances[group.key] += group.balance
-    unreceived = world.allreduce_object(balances, _added)
+    unreceived = world.allreduce_object(balances, _add_counters)
     while _kept:
         group = _kept.popleft()
         is_encrypted = group.transport.route is not None  # a route's context is never used again
@@ -55,7 +60,7 @@ def free_empty(world: Communicator) -> None:
             group.transport.free()
 
 
-def _added(
+def _add_counters(
     first: collections.Counter[Any], second: collections.Counter[Any]
 ) -> collections.Counter[Any]:
     """Return the sums by key. Counter's + would drop the negative ones."""

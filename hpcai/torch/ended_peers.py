@@ -83,15 +83,19 @@ def _long_waits(watcher: watch.Watch) -> list[stacks.ActiveCall]:
 
 
 def _rank_to_ask(call: stacks.ActiveCall) -> int | None:
-    """Return a message's peer, or in a collective the next member: some waiting member precedes an
-    ended one.
+    """Return the rank whose end would make this call hopeless, if one needs asking.
+
+    That is a message's peer. In a collective it is the next member, since some waiting member
+    precedes an ended one.
     """
     ranks = call.transport.ranks
     if call.peer is not None:
         return ranks[call.peer]
-    is_message = call.text in ("a send", "a receive")
-    if (len(ranks) == 2) if is_message else (call.comm is not job.default()):
-        return ranks[(call.transport.rank + 1) % len(ranks)]
+    next_member = ranks[(call.transport.rank + 1) % len(ranks)]
+    if call.text in ("a send", "a receive"):
+        return next_member if len(ranks) == 2 else None
+    if call.comm is not job.default():
+        return next_member
     return None
 
 

@@ -1,5 +1,6 @@
-"""Ends a rank's program as torchrun would: its threads and exit functions finish, and then a
-failure ends all ranks.
+"""Ends a rank's program as torchrun would.
+
+Its threads and exit functions finish, and then a failure ends all ranks.
 """
 
 from __future__ import annotations
@@ -43,13 +44,14 @@ class ImmediateExit(BaseException):
 class _Ending:
     """The state of this rank's end.
 
-    pid: the rank's process; forked children end as usual. has_raised: whether the program had an
-    uncaught exception.
-    in_worker: whether `os._exit` ends only a spawned function. finished: set after the program's
-    exit functions.
-    release: if other ranks wait for this rank's orders, the function that ends them.
-    mpi_functions: mpi4py's own functions of MPI_LIFECYCLE.
-    exit_functions: those that the program itself has registered, not a library.
+    Attributes:
+        pid: the rank's process; forked children end as usual.
+        has_raised: whether the program had an uncaught exception.
+        in_worker: whether `os._exit` ends only a spawned function.
+        finished: set after the program's exit functions.
+        release: if other ranks wait for this rank's orders, the function that ends them.
+        mpi_functions: mpi4py's own functions of MPI_LIFECYCLE.
+        exit_functions: those that the program itself has registered, not a library.
     """
 
     def __init__(self) -> None:
@@ -71,14 +73,15 @@ def supervised() -> Iterator[None]:
     _ending.pid = os.getpid()
     _take_over_mpi_lifecycle()
     atexit.register(_finish)  # runs after the program's exit functions, and before hpcai's
-    atexit.register = _recording(atexit.register)
-    sys.excepthook = _deferring(sys.excepthook)
-    threading.excepthook = _sparing(threading.excepthook)
+    atexit.register = _recording_register(atexit.register)
+    sys.excepthook = _main_excepthook(sys.excepthook)
+    threading.excepthook = _thread_excepthook(threading.excepthook)
     os._exit = _exit_immediately  # type: ignore[assignment]
     try:
         yield
     except SystemExit as stop:
-        if code := exit_code(stop):
+        code = exit_code(stop)
+        if code:
             _abort_after_program(code)
         raise
     except BaseException as error:  # the program may have replaced sys.excepthook
@@ -160,7 +163,7 @@ def _exit_after_finalize() -> NoReturn:  # type: ignore[misc]
     ctypes.PyDLL(None).exit(0)
 
 
-def _recording(register: Callable[..., Any]) -> Callable[..., Any]:
+def _recording_register(register: Callable[..., Any]) -> Callable[..., Any]:
     """Return `atexit.register`, extended to record the program's own exit functions."""
 
     def record_and_register(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -174,7 +177,7 @@ def _recording(register: Callable[..., Any]) -> Callable[..., Any]:
     return record_and_register
 
 
-def _is_one_of_several() -> bool:
+def _has_other_ranks() -> bool:
     """Return whether this process is a rank whose failure must end other ranks."""
     if os.getpid() != _ending.pid or job.survives_failures():
         return False
@@ -182,9 +185,7 @@ def _is_one_of_several() -> bool:
 
 
 def _take_over_mpi_lifecycle() -> None:
-    """Let the program call MPI.Init and MPI.Finalize without effect: MPI runs before it starts, and
-    until it has ended.
-    """
+    """Make the program's MPI.Init and MPI.Finalize no-ops: MPI runs before and after it."""
     MPI = library.load()
     _ending.mpi_functions = {name: getattr(MPI, name) for name in MPI_LIFECYCLE}
     MPI.Init = lambda: None
@@ -205,9 +206,7 @@ def _finish() -> None:
 
 
 def _abort_after_program(code: int) -> None:
-    """End the job with this code if it still runs OTHER_RANKS_GRACE_S after the program's exit
-    functions.
-    """
+    """Abort the job if it still runs OTHER_RANKS_GRACE_S after the program's exit functions."""
 
     def wait_and_abort() -> None:
         _ending.finished.wait()
@@ -215,17 +214,15 @@ def _abort_after_program(code: int) -> None:
         if not library.load().Is_finalized():
             abort(code, f"rank {job.init().rank} has ended with exit code {code}, so all ranks end")
 
-    if _is_one_of_several():
+    if _has_other_ranks():
         start_timer(0.0, wait_and_abort)
 
 
-def _deferring(end_job: Callable[..., Any]) -> Callable[..., None]:
-    """Return an excepthook that prints the program's exception at once, but ends the job only after
-    the program's cleanup.
-    """
+def _main_excepthook(end_job: Callable[..., Any]) -> Callable[..., None]:
+    """Return an excepthook that prints at once, but ends the job after the program's cleanup."""
 
     def on_error(kind: type[BaseException], error: BaseException, trace: Any) -> None:
-        if isinstance(error, (HpcaiError, KeyboardInterrupt)) or not _is_one_of_several():
+        if isinstance(error, (HpcaiError, KeyboardInterrupt)) or not _has_other_ranks():
             if isinstance(error, HpcaiError) and _ending.release is not None:
                 error.everywhere = False
             _ending.release = None
@@ -234,20 +231,16 @@ def _deferring(end_job: Callable[..., Any]) -> Callable[..., None]:
         rank = job.init().rank
         job._report(kind, error, trace, rank, f"rank {rank}")
         _ending.has_raised = True
-        start_timer(
-            CLEANUP_GRACE_S,
-            abort,
-            1,
-            f"rank {rank} has not ended {CLEANUP_GRACE_S:g} s after its error, so all ranks end",
+        reason = (
+            f"rank {rank} has not ended {CLEANUP_GRACE_S:g} s after its error, so all ranks end"
         )
+        start_timer(CLEANUP_GRACE_S, abort, 1, reason)
 
     return on_error
 
 
-def _sparing(end_job: Callable[..., Any]) -> Callable[..., None]:
-    """Return a thread's excepthook that lets the program's threads, such as a logger's, fail
-    without ending the job.
-    """
+def _thread_excepthook(end_job: Callable[..., Any]) -> Callable[..., None]:
+    """Return a thread excepthook under which only hpcai's own threads end the job by failing."""
 
     def on_error(args: threading.ExceptHookArgs) -> None:
         if args.thread is not None and args.thread.name.startswith("hpcai"):
@@ -261,7 +254,7 @@ def _sparing(end_job: Callable[..., Any]) -> Callable[..., None]:
 def _exit_immediately(status: int) -> None:
     """Replace `os._exit`.
 
-    A launcher takes a rank that exits without MPI_Finalize for failed, and kills the others.
+    A launcher treats a rank that exits without MPI_Finalize as failed, and kills the others.
     """
     is_from_hpcai = sys._getframe(1).f_globals.get("__name__", "").startswith("hpcai.")
     is_main_thread = threading.current_thread() is threading.main_thread()

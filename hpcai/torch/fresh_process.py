@@ -1,5 +1,4 @@
-"""Gives a function on a rank what it would find in a process that multiprocessing has spawned, and
-restores the rank afterwards.
+"""Makes a rank look like a process spawned by multiprocessing, and restores it afterwards.
 
 Such a process inherits the environment, the working directory, `sys.argv` and `sys.path`. It
 imports the program anew, as `__mp_main__`, and has random numbers and settings of its own.
@@ -71,15 +70,11 @@ def _set_environment(variables: Mapping[str, str]) -> None:
 def _program_loggers() -> list[logging.Logger]:
     """Return the root logger, and those that are not named after an imported library."""
     libraries = sys.modules.keys() - {"__main__", "__mp_main__"}
-    named = [
-        each
-        for each in list(logging.root.manager.loggerDict.values())
-        if isinstance(each, logging.Logger)
-    ]
-    return [
-        logging.root,
-        *(logger for logger in named if logger.name.partition(".")[0] not in libraries),
-    ]
+    loggers: list[logging.Logger] = [logging.root]
+    for logger in list(logging.root.manager.loggerDict.values()):
+        if isinstance(logger, logging.Logger) and logger.name.partition(".")[0] not in libraries:
+            loggers.append(logger)
+    return loggers
 
 
 def _get_loggers() -> dict[logging.Logger, tuple[int, list[logging.Handler]]]:
@@ -126,8 +121,9 @@ SETTINGS = (
 class Inheritance(NamedTuple):
     """What a parent passes on.
 
-    variables: the changes that the parent has made to its environment; None for a removed variable.
-    preparation: multiprocessing's own description of the parent.
+    Attributes:
+        variables: the parent's changes of its environment; None for a removed variable.
+        preparation: multiprocessing's own description of the parent.
     """
 
     variables: dict[str, str | None]
@@ -164,20 +160,19 @@ class InitialState:
         modules = self._remove_program_modules(parent)
         settings = [setting.get() for setting in SETTINGS]
         try:
-            _apply(self._settings)
+            _apply_settings(self._settings)
             random.seed()
             np.random.seed()  # noqa: NPY002 (programs use the global generator)
             torch.default_generator.seed()
             variables = self._environment | inheritance.variables
             _set_environment({name: text for name, text in variables.items() if text is not None})
-            with _cleaned_up(functools.partial(_is_program_file, _program_folder(parent))):
-                _import_main(
-                    inheritance.preparation | {"name": f"SpawnProcess-{index + 1}"}, parent, modules
-                )
+            with _process_cleanup(functools.partial(_is_program_file, _program_folder(parent))):
+                preparation = inheritance.preparation | {"name": f"SpawnProcess-{index + 1}"}
+                _import_main(preparation, parent, modules)
                 yield
         finally:
             self._remove_program_modules(parent)
-            _apply(settings)
+            _apply_settings(settings)
             sys.modules.update(modules, __main__=parent, __mp_main__=parent)
 
     def _remove_program_modules(self, main: types.ModuleType) -> dict[str, types.ModuleType]:
@@ -185,11 +180,8 @@ class InitialState:
         folder = _program_folder(main)
         removed = {}
         for name, module in list(sys.modules.items()):
-            if (
-                name in self._modules
-                or name.partition(".")[0] in self._modules
-                or not isinstance(module, types.ModuleType)
-            ):
+            was_loaded = name in self._modules or name.partition(".")[0] in self._modules
+            if was_loaded or not isinstance(module, types.ModuleType):
                 continue
             attributes = object.__getattribute__(module, "__dict__")  # without waking a lazy module
             is_namespace = attributes.get("__file__") is None and "__path__" in attributes
@@ -201,7 +193,7 @@ class InitialState:
         return removed
 
 
-def _apply(settings: list[Any]) -> None:
+def _apply_settings(settings: list[Any]) -> None:
     for setting, state in zip(SETTINGS, settings, strict=True):
         setting.set(state)
 
@@ -209,15 +201,14 @@ def _apply(settings: list[Any]) -> None:
 def _program_folder(main: types.ModuleType) -> str:
     """Return the folder of the script, or the folder that holds the top package of the module."""
     folder = os.path.dirname(os.path.realpath(main.__file__ or ""))
-    for _ in range(main.__spec__.name.count(".") if main.__spec__ else 0):
+    depth = main.__spec__.name.count(".") if main.__spec__ else 0
+    for _ in range(depth):
         folder = os.path.dirname(folder)
     return folder
 
 
 def _is_program_file(folder: str, path: object) -> bool:
-    """Return whether a path is source code in the program's folder, and not of an environment
-    there.
-    """
+    """Return whether a path is source code in the program's folder, outside any environment."""
     if not isinstance(path, str) or not os.path.isabs(path) or path.endswith(".so"):
         return False
     path = os.path.realpath(path)
@@ -229,8 +220,8 @@ def _import_main(
 ) -> None:
     """Import the program as multiprocessing does. If that fails, use the parent's modules.
 
-    It fails if the program registers a name with a library that refuses duplicates, or has no `if
-    __name__ == "__main__"`.
+    It fails if the program registers a name with a library that refuses duplicates, or has no
+    `if __name__ == "__main__"`.
     """
     sys.modules["__main__"] = types.ModuleType("__main__")
     try:
@@ -246,15 +237,15 @@ def _import_main(
 
 
 @contextlib.contextmanager
-def _cleaned_up(is_program_file: Callable[[str], bool]) -> Iterator[None]:
-    """After the body, do what a process does at its end: wait for its threads, call its exit
-    functions, flush queues and files.
+def _process_cleanup(is_program_file: Callable[[str], bool]) -> Iterator[None]:
+    """After the body, clean up as a process does at its end.
 
-    Exit functions of libraries stay with the rank, as the libraries do.
+    Wait for its threads, call its exit functions, and flush its queues and files. Exit functions of
+    libraries stay with the rank, as the libraries do.
     """
     threads = set(threading.enumerate())
-    finalizers = set(_finalizers())
-    parents_files = _files()
+    finalizers = set(_queue_finalizers())
+    parents_files = _open_files()
     register = atexit.register
     exit_functions = []
 
@@ -275,22 +266,21 @@ def _cleaned_up(is_program_file: Callable[[str], bool]) -> Iterator[None]:
                 exit_function()
             except Exception:
                 traceback.print_exc()
-        for finalizer in sorted(
-            set(_finalizers()) - finalizers, key=lambda finalizer: finalizer._key, reverse=True
-        ):
+        new_finalizers = set(_queue_finalizers()) - finalizers
+        for finalizer in sorted(new_finalizers, key=lambda each: each._key, reverse=True):
             finalizer()
-        _write_out([file for key, file in _files().items() if key not in parents_files])
+        _flush_files([file for key, file in _open_files().items() if key not in parents_files])
         flush()
 
 
-def _files() -> dict[int, Any]:
+def _open_files() -> dict[int, Any]:
     """Return all file objects of this process by their IDs, whoever holds them."""
     objects = gc.get_objects()
     file_types = {kind for kind in set(map(type, objects)) if issubclass(kind, io.IOBase)}
     return {id(each): each for each in objects if type(each) in file_types}
 
 
-def _write_out(files: list[Any]) -> None:
+def _flush_files(files: list[Any]) -> None:
     """Write what these files have buffered.
 
     Only compressed files are closed, since a library may go on using its own.
@@ -303,7 +293,7 @@ def _write_out(files: list[Any]) -> None:
                     getattr(file, method)()
 
 
-def _finalizers() -> list[Any]:
+def _queue_finalizers() -> list[Any]:
     """Return multiprocessing's finalizers that flush queues."""
     registry = multiprocessing.util._finalizer_registry  # type: ignore[attr-defined]
     return [

@@ -69,8 +69,9 @@ torch.compile must not trace them.
 
 
 def exclude_from_tracing(method: Any) -> None:
-    """Exclude a method and its callees from tracing, like torch.compiler.disable, which takes
-    seconds to import.
+    """Exclude a method and its callees from tracing.
+
+    torch.compiler.disable does the same, but takes seconds to import.
     """
     frames: Any = eval_frame
     if hasattr(frames, "set_code_exec_strategy"):  # for PyTorch 2.6 see versions.py
@@ -79,14 +80,13 @@ def exclude_from_tracing(method: Any) -> None:
 
 
 class ProcessGroupIdentity(dist.ProcessGroup):
-    """The part of a process group by which PyTorch identifies it: backend, name, description and
-    store.
-    """
+    """The part of a process group that identifies it: backend, name, description and store."""
 
     def __init__(self, rank: int, size: int, store: Any):
         super().__init__(rank, size)
         self._store = store
-        self._name = self._description = ""
+        self._name = ""
+        self._description = ""
 
     def getBackendName(self) -> str:
         """Return the name under which the backend is registered."""
@@ -115,7 +115,9 @@ class ProcessGroupIdentity(dist.ProcessGroup):
     # PyTorch's own groups hold a backend for each device, and PyTorch asks that backend what it can
     # do. This group is both.
 
-    supports_coalescing = supports_splitting = supports_shrinking = False
+    supports_coalescing = False
+    supports_splitting = False
+    supports_shrinking = False
 
     @property
     def _device_types(self) -> list[torch.device]:
@@ -178,8 +180,9 @@ def _pairs(outputs: Sequence[Any], inputs: Sequence[Any]) -> list[tuple[Any, Any
 
 
 class GroupMessages:
-    """The point-to-point messages of one default group, on a communicator of their own, since
-    `world` outlives the group.
+    """The point-to-point messages of one default group.
+
+    They have a communicator of their own, since `world` outlives the group.
     """
 
     def __init__(self, world: Communicator):
@@ -201,19 +204,22 @@ class GroupMessages:
 class ProcessGroupHpcai(ProcessGroupIdentity):
     """The process group of a communicator.
 
-    comm: the communicator, for direct calls. uses_thread: whether a background thread runs
-    reductions while the program computes.
-
     Methods take PyTorch's arguments, as torch.distributed passes them: lists of tensors and an
     options object.
+
+    Attributes:
+        comm: the communicator, for direct calls.
+        uses_thread: whether a background thread runs reductions while the program computes.
     """
 
     def __init__(
         self, comm: Communicator, store: Any, owns: bool, messages: GroupMessages | None = None
     ):
-        """owns: whether the communicator is freed with the group.
+        """Wrap the communicator.
 
-        messages: if they do not use the communicator.
+        Args:
+            owns: whether the communicator is freed with the group.
+            messages: for point-to-point messages, if they do not use the communicator.
         """
         super().__init__(comm.rank, comm.size, store)
         self.comm = comm
@@ -222,7 +228,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         self._mail = messages.mail if messages else PointToPoint(comm.transport, self.enter)
         self.uses_thread = background.should_overlap(comm)
 
-    # In place.
+    # In-place collectives.
 
     @backend_call("allreduce_", "all_reduce")
     def allreduce(self, tensors: Tensors, opts: Any = None) -> Work:
@@ -231,7 +237,9 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         Programs that call the group directly may pass a tensor and a ReduceOp.
         """
         x = only(tensors)
-        op = SUM if opts is None else getattr(opts, "reduceOp", None) or _reduce_op(opts)
+        op = SUM
+        if opts is not None:
+            op = getattr(opts, "reduceOp", None) or _reduce_op(opts)
         if getattr(opts, "asyncOp", True):
             return self.submit(lambda: self._allreduce(x, op), [x])
         self._allreduce(x, op)
@@ -261,9 +269,9 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         if not tensors:
             raise InvalidCall("allreduce_coalesced expected tensors, got an empty list")
         require_dtype(tensors, tensors[0].dtype)
-        joined = flatten(tensors)
-        reductions.reduce(self.enter(), joined, SUM if opts is None else opts.reduceOp)
-        unflatten_into(joined, tensors)
+        flat = flatten(tensors)
+        reductions.reduce(self.enter(), flat, SUM if opts is None else opts.reduceOp)
+        unflatten_into(flat, tensors)
         increment_version(tensors)
         return CompletedWork(list(tensors))
 
@@ -293,7 +301,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
             overwrite(x, total)
         return CompletedWork([x])
 
-    # From all to all.
+    # Collectives with separate inputs and outputs.
 
     @backend_call("_allgather_base_", "all_gather", 1)
     def all_gather_single(self, output: torch.Tensor, x: torch.Tensor, opts: Any = None) -> Work:
@@ -334,7 +342,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         if self._is_root(opts.rootRank):
             self._gather_into_list(outputs[0], only(inputs))
         else:
-            self._gathered(only(inputs))
+            self._gather_rows(only(inputs))
         return CompletedWork([list(by_rank) for by_rank in outputs])
 
     @backend_call("gather_", "gather", 1)
@@ -343,7 +351,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         if self._is_root(opts.rootRank):
             self._gather_into(output, x)
         else:
-            self._gathered(x)
+            self._gather_rows(x)
         return CompletedWork([output])
 
     @backend_call("scatter_", "scatter", 1)
@@ -356,7 +364,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
             require_like(inputs[0], output)
             for row, x in zip(rows, inputs[0], strict=True):
                 row.view(x.shape).copy_(unwrapped(x))
-        self._exchange(rows)
+        self._alltoall_in_place(rows)
         overwrite(output, rows[opts.rootRank])
         return CompletedWork([output])
 
@@ -384,9 +392,9 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
             require_count("tensors to reduce and scatter", len(parts), self.comm.size)
             require_dtype(parts, output.dtype)
             require_like([output], parts[self.comm.rank])
-            joined = torch.cat([contiguous(x).view(-1) for x in parts])
-            reductions.reduce(self.enter(), joined, SUM if opts is None else opts.reduceOp)
-            assign(output, joined.split([x.numel() for x in parts])[self.comm.rank])
+            flat = torch.cat([contiguous(x).view(-1) for x in parts])
+            reductions.reduce(self.enter(), flat, SUM if opts is None else opts.reduceOp)
+            assign(output, flat.split([x.numel() for x in parts])[self.comm.rank])
         return CompletedWork(list(outputs))
 
     @backend_call("alltoall_base_", "all_to_all", 1)
@@ -398,13 +406,13 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         sizes: Sequence[int],
         opts: Any = None,
     ) -> Work:
-        """Send each rank a part of the rows of `x`: equal parts, or the numbers of rows in `sizes`."""
+        """Send each rank some rows of `x`: equal parts, or the numbers of rows in `sizes`."""
         require_dtype([output], x.dtype)
         if output_sizes or sizes:
             parts = self._split_rows(contiguous(x), sizes)
             self._in_place(
                 output,
-                lambda buffer: self._exchange_parts(self._split_rows(buffer, output_sizes), parts),
+                lambda buffer: self._alltoallv(self._split_rows(buffer, output_sizes), parts),
             )
             return CompletedWork([output])
         require_like([output], x)
@@ -417,7 +425,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
             array(output)[:] = array(x)
         else:
             overwrite(output, unwrapped(x))
-        self._in_place(output, self._exchange)
+        self._in_place(output, self._alltoall_in_place)
         return CompletedWork([output])
 
     @backend_call("alltoall_", "all_to_all", 1)
@@ -426,16 +434,14 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         require_count("tensors to send", len(inputs), self.comm.size)
         require_count("tensors to receive", len(outputs), self.comm.size)
         require_dtype([*outputs, *inputs], inputs[0].dtype)
-        self._exchange_parts(
-            [unwrapped(output) for output in outputs], [contiguous(x) for x in inputs]
-        )
+        self._alltoallv([unwrapped(output) for output in outputs], [contiguous(x) for x in inputs])
         increment_version(outputs)
         return CompletedWork(list(outputs))
 
     @backend_call("send", "send")
-    def send(self, tensors: Tensors, to: int, tag: int = 0) -> Work:
+    def send(self, tensors: Tensors, destination: int, tag: int = 0) -> Work:
         """Start to send a tensor."""
-        return self._mail.send(only(tensors), to, tag)
+        return self._mail.send(only(tensors), destination, tag)
 
     @backend_call("recv_", "recv")
     def recv(self, tensors: Tensors, source: int, tag: int = 0) -> Work:
@@ -468,7 +474,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
 
     @refusals_as_invalid_call()
     def shutdown(self) -> None:
-        """End the group. Collective, except for the group of all ranks, whose communicator stays."""
+        """End the group. Collective, except for the default group, whose communicator stays."""
         self.enter()
         self._mail.cancel_receives()
         if self._owns:
@@ -504,17 +510,18 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
             call(buffer)
             overwrite(x, buffer)
 
-    def _gather(self, joined: torch.Tensor, x: torch.Tensor) -> None:
+    def _gather(self, flat: torch.Tensor, x: torch.Tensor) -> None:
         """Gather into a viewable tensor that has a part for each rank."""
         source = x if is_viewable(x) else contiguous(x)
-        everything = array(joined)
-        own = array(source)
-        if source.data_ptr() != joined.data_ptr() + self.comm.rank * own.nbytes:
-            # fully_shard gathers in place
-            everything[self.comm.rank * own.size : (self.comm.rank + 1) * own.size] = own
-        self.enter().allgather(everything)
+        gathered = array(flat)
+        local = array(source)
+        rank = self.comm.rank
+        is_in_place = source.data_ptr() == flat.data_ptr() + rank * local.nbytes  # fully_shard
+        if not is_in_place:
+            gathered[rank * local.size : (rank + 1) * local.size] = local
+        self.enter().allgather(gathered)
 
-    def _gathered(self, x: torch.Tensor) -> torch.Tensor:
+    def _gather_rows(self, x: torch.Tensor) -> torch.Tensor:
         """Return a row for each rank with the elements of its `x`."""
         rows = empty((self.comm.size, x.numel()), x.dtype)
         self._gather(rows, x)
@@ -529,28 +536,28 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
     def _gather_into_list(self, by_rank: Tensors, x: torch.Tensor) -> None:
         require_count("tensors to gather into", len(by_rank), self.comm.size)
         require_like(by_rank, x)
-        unflatten_into(self._gathered(x).view(-1), by_rank)
+        unflatten_into(self._gather_rows(x).view(-1), by_rank)
         increment_version(by_rank)
 
-    def _exchange(self, x: torch.Tensor) -> None:
+    def _alltoall_in_place(self, x: torch.Tensor) -> None:
         elements = array(x)
         self.enter().alltoall(elements.reshape(self.comm.size, elements.size // self.comm.size))
 
     def _split_rows(self, x: torch.Tensor, sizes: Sequence[int]) -> Tensors:
-        """Return each rank's rows of `x`: as many as `sizes` says, or equally many if it is empty."""
+        """Return each rank's rows of `x`: as many as in `sizes`, or equal parts if it is empty."""
         sizes = list(sizes) or [len(x) // self.comm.size] * self.comm.size
         require_count("split sizes", len(sizes), self.comm.size)
         require_count("rows in the split sizes", sum(sizes), len(x))
         return x.detach().split(sizes)
 
-    def _exchange_parts(self, outputs: Tensors, inputs: Tensors) -> None:
+    def _alltoallv(self, outputs: Tensors, inputs: Tensors) -> None:
         pending: list[Work] = []
         for step in range(self.comm.size):
             source = (self.comm.rank - step) % self.comm.size
-            to = (self.comm.rank + step) % self.comm.size
+            destination = (self.comm.rank + step) % self.comm.size
             pending += [
                 self._mail.receive(outputs[source], source, None),
-                self._mail.send(inputs[to], to, None),
+                self._mail.send(inputs[destination], destination, None),
             ]
         for work in pending:
             work.wait()
@@ -572,6 +579,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
             overwrite(output, part)
         increment_version(output)
 
+    # The names before PyTorch 2.13.
     _allgather_base = all_gather_single
     allgather_into_tensor_coalesced = all_gather_single_coalesced
     _reduce_scatter_base = reduce_scatter_single

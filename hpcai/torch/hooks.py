@@ -1,5 +1,6 @@
-"""A communication hook that reduces DistributedDataParallel's gradients with hpcai's reducers:
-compressed, with error feedback, in memory that the ranks share.
+"""A communication hook that reduces DistributedDataParallel's gradients with hpcai's reducers.
+
+Gradients can be compressed with error feedback, and lie in memory that the ranks share.
 
 DistributedDataParallel cuts gradients into buckets, and rebuilds the buckets after the first step.
 `ParameterReducers` does not depend on the buckets, so that a resumed run continues bit for bit.
@@ -49,22 +50,21 @@ def hook(
     Returns: the hook, whose `state_dict` goes into checkpoints.
     Raises: UsageError (another backend; no such compression; a model that has a hook).
     """
-    if not isinstance(model, DistributedDataParallel) or not isinstance(
-        model.process_group, ProcessGroupHpcai
-    ):
+    is_ddp = isinstance(model, DistributedDataParallel)
+    if not is_ddp or not isinstance(model.process_group, ProcessGroupHpcai):
         raise UsageError(
             'hook expected a DistributedDataParallel over the backend "hpcai"; call '
             'init_process_group("hpcai") first'
         )
     group: ProcessGroupHpcai = model.process_group
-    factory = (
-        compress
-        if callable(compress)
-        else by_name(compress, group.comm.size, seed=seed, feedback=feedback)
-    )
+    if callable(compress):
+        factory = compress
+        smallest = 0  # the function decides what to compress
+    else:
+        factory = by_name(compress, group.comm.size, seed=seed, feedback=feedback)
     names = {parameter: name for name, parameter in model.module.named_parameters()}
-    reducers = ParameterReducers(group.enter, names, factory, 0 if callable(compress) else smallest)
-    new_hook = Hook(group, reducers, compress == "none", model.reducer)
+    reducers = ParameterReducers(group.enter, names, factory, smallest)
+    new_hook = Hook(group, reducers, plain=compress == "none", ddp_reducer=model.reducer)
     try:
         model.register_comm_hook(None, lambda state, bucket: new_hook.reduce(bucket))
     except RuntimeError as error:
@@ -82,26 +82,27 @@ class Hook:
         plain: bool,
         ddp_reducer: Any = None,
     ):
-        """plain: whether compression is off.
+        """Use `hook` to make and register one.
 
-        ddp_reducer: the model's, which knows how many ranks have data under `join`.
+        Args:
+            plain: whether compression is off.
+            ddp_reducer: the model's, which knows how many ranks have data under `join`.
         """
-        # it owns this hook
+        # A weak reference, since the reducer owns this hook.
         self._ddp_reducer = None if ddp_reducer is None else weakref.ref(ddp_reducer)
         self._group = group
         self._compressed = compressed
-        self._plain = plain
+        self._is_uncompressed = plain
         self._buckets = BucketMover()
         self._waiting: list[
             tuple[torch.futures.Future[torch.Tensor], torch.Tensor, list[torch.Tensor]]
         ] = []
 
     def reduce(self, bucket: Any) -> torch.futures.Future[torch.Tensor]:
-        """Replace the gradients in a bucket by their mean over the ranks; DistributedDataParallel
-        calls this method.
+        """Replace the gradients in a bucket by their mean over the ranks.
 
-        Without a background thread, all buckets are reduced after the last one, so that ranks wait
-        for each other only once a step.
+        DistributedDataParallel calls this method. Without a background thread, all buckets are
+        reduced after the last one, so that ranks wait for each other only once a step.
         """
         with (
             refusals_as_invalid_call(),
@@ -145,13 +146,13 @@ class Hook:
     def _average(self, x: torch.Tensor, parameters: list[torch.Tensor]) -> None:
         if x.is_sparse:
             reductions.reduce_sparse(self._group.enter(), x.div_(self._group.comm.size), SUM)
-        elif self._plain or x.dtype not in (torch.float32, torch.float16, torch.bfloat16):
+        elif self._is_uncompressed or x.dtype not in (torch.float32, torch.float16, torch.bfloat16):
             self._group.enter().allreduce(array(x), "mean")
         else:
-            wide = x.float()
-            self._compressed.reduce(array(wide), parameters)
-            if wide is not x:
-                x.copy_(wide)
+            x_f32 = x.float()
+            self._compressed.reduce(array(x_f32), parameters)
+            if x_f32 is not x:
+                x.copy_(x_f32)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the residuals of all ranks, by parameter.

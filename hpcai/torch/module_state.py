@@ -1,6 +1,4 @@
-"""The untrained state of PyTorch modules: frozen parameters, buffers (persistent or not) and extra
-state.
-"""
+"""The untrained state of PyTorch modules: frozen parameters, all buffers, and extra state."""
 
 from __future__ import annotations
 
@@ -27,14 +25,12 @@ class _StateSlot(NamedTuple):
     key: str
 
     def get(self) -> Any:
-        return (
-            self.owner.get_extra_state()
-            if self.key == EXTRA_STATE
-            else getattr(self.owner, self.key)
-        )
+        if self.key == EXTRA_STATE:
+            return self.owner.get_extra_state()
+        return getattr(self.owner, self.key)
 
     def put(self, value: Any) -> None:
-        """Give the slot new memory: the old one may be a view of a batch or of a trained parameter."""
+        """Store a value in new memory: the old may be a view of a batch or of a parameter."""
         if self.key == EXTRA_STATE:
             self.owner.set_extra_state(value)
             return
@@ -78,7 +74,10 @@ def access(roots: Mapping[str, torch.nn.Module]) -> StateAccess:
     def write(arrays: Mapping[str, Array]) -> None:
         present = read(arrays)
         for name, slot in slots().items():
-            if name in arrays and not (name in present and _same_bits(present[name], arrays[name])):
+            if name not in arrays:
+                continue
+            is_unchanged = name in present and _same_bits(present[name], arrays[name])
+            if not is_unchanged:
                 slot.put(_from_array(name, arrays[name]))
 
     def versions() -> dict[str, Hashable]:
@@ -127,7 +126,8 @@ def _is_dense(tensor: torch.Tensor) -> bool:
 def _version(tensor: torch.Tensor | None) -> Hashable:
     if tensor is None:
         return None
-    return id(tensor), tensor.data_ptr(), 0 if tensor.is_inference() else tensor._version
+    writes = 0 if tensor.is_inference() else tensor._version
+    return id(tensor), tensor.data_ptr(), writes
 
 
 def _to_array(name: str, value: Any) -> Array:

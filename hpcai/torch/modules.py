@@ -1,5 +1,6 @@
-"""PyTorch modules as models that hpcai trains: their parameters lie in hpcai's arena, and PyTorch
-computes their gradients.
+"""PyTorch modules as models that hpcai trains.
+
+Their parameters lie in hpcai's arena, and PyTorch computes their gradients.
 """
 
 from __future__ import annotations
@@ -56,15 +57,15 @@ def model(
     Raises: UsageError (a module that keeps statistics of batches).
     """
     _require_no_statistics(module)
-    if (
-        weight is None
-        and isinstance(loss, (torch.nn.CrossEntropyLoss, torch.nn.NLLLoss))
-        and reduction == loss.reduction == "mean"
-    ):
+    known = (torch.nn.CrossEntropyLoss, torch.nn.NLLLoss)
+    if weight is None and isinstance(loss, known) and reduction == loss.reduction == "mean":
         weight = functools.partial(_weight, loss)
-    return lambda data: _external(
-        module, loss or _default_loss(data), reduction, weight, predicts=not data.context
-    )
+
+    def build(data: Any) -> Model:
+        loss_function = loss or _default_loss(data)
+        return _external(module, loss_function, reduction, weight, predicts=not data.context)
+
+    return build
 
 
 def load(module: torch.nn.Module, parameters: Mapping[str, Array]) -> None:
@@ -80,10 +81,9 @@ def load(module: torch.nn.Module, parameters: Mapping[str, Array]) -> None:
     """
     trained, state = untrained.separate(parameters)
     arrays = {name.removeprefix(f"{NAME}."): array for name, array in trained.items()}
-    trainable = _trained(module)
-    if {name: tuple(p.shape) for name, p in trainable.items()} != {
-        name: array.shape for name, array in arrays.items()
-    }:
+    trainable = _trainable(module)
+    expected_shapes = {name: tuple(p.shape) for name, p in trainable.items()}
+    if expected_shapes != {name: array.shape for name, array in arrays.items()}:
         raise UsageError(
             f"these parameters are of another module: {', '.join(arrays)}; this one has "
             f"{', '.join(trainable)}"
@@ -105,14 +105,14 @@ def load(module: torch.nn.Module, parameters: Mapping[str, Array]) -> None:
 def on_flat_arrays(
     module: torch.nn.Module,
 ) -> tuple[arena.Layout, Array, list[str], Any, Any, Callable[[Array], None]]:
-    """Return the fields of an `hpcai.rl.networks.Network`: copies of the module compute, in
-    evaluation mode, on flat arrays.
+    """Return the fields of an `hpcai.rl.networks.Network` for a module.
+
+    Copies of the module compute on flat arrays, in evaluation mode.
     """
-    layout = arena.layout({name: tuple(p.shape) for name, p in _trained(module).items()})
+    trainable = _trainable(module)
+    layout = arena.layout({name: tuple(p.shape) for name, p in trainable.items()})
     initial = np.zeros(layout.size, np.float32)
-    for view, p in zip(
-        arena.views(initial, layout).values(), _trained(module).values(), strict=True
-    ):
+    for view, p in zip(arena.views(initial, layout).values(), trainable.values(), strict=True):
         view[...] = p.detach().cpu().float().numpy()
 
     def bind(
@@ -120,7 +120,7 @@ def on_flat_arrays(
     ) -> tuple[Callable[[Array], Array], Callable[[Array], None]]:
         clone = copy.deepcopy(module).cpu().float().eval()
         outputs = list[torch.Tensor]()
-        tensors = list(_trained(clone).values())
+        tensors = list(_trainable(clone).values())
         for p, view in zip(tensors, arena.views(flat, layout).values(), strict=True):
             p.data = torch.from_numpy(view)
         grads = [] if flat_grads is None else list(arena.views(flat_grads, layout).values())
@@ -144,14 +144,8 @@ def on_flat_arrays(
     def store(flat: Array) -> None:
         load(module, {f"{NAME}.{name}": view for name, view in arena.views(flat, layout).items()})
 
-    return (
-        layout,
-        initial,
-        [type(part).__name__ for part in module.modules()],
-        bind,
-        _one_thread,
-        store,
-    )
+    layer_types = [type(part).__name__ for part in module.modules()]
+    return layout, initial, layer_types, bind, _one_thread, store
 
 
 @contextlib.contextmanager
@@ -200,23 +194,22 @@ def _external(
     def loss_and_gradients(
         parameters: Mapping[str, Array], x: Array, target: Array
     ) -> tuple[float, dict[str, Array]]:
-        with _holding(module, parameters) as trained:
+        with _with_parameters(module, parameters) as trained:
             batch_loss = loss(outputs(x, True), torch.from_numpy(target))
             gradients = torch.autograd.grad(
                 batch_loss, list(trained.values()), allow_unused=True, materialize_grads=True
             )
-        return batch_loss.item(), {
-            name: gradient.numpy() for name, gradient in zip(trained, gradients, strict=True)
-        }
+        arrays = {name: gradient.numpy() for name, gradient in zip(trained, gradients, strict=True)}
+        return batch_loss.item(), arrays
 
     @torch.no_grad()
     def loss_only(parameters: Mapping[str, Array], x: Array, target: Array) -> float:
-        with _holding(module, parameters):
+        with _with_parameters(module, parameters):
             return loss(outputs(x, False), torch.from_numpy(target)).item()
 
     @torch.no_grad()
     def predict(parameters: Mapping[str, Array], x: Array) -> Array:
-        with _holding(module, parameters):
+        with _with_parameters(module, parameters):
             return outputs(x, False).detach().reshape(len(x), -1).numpy()
 
     def weigh(target: Array) -> Any:
@@ -224,49 +217,52 @@ def _external(
         return weight(torch.from_numpy(target))
 
     def trial(parameters: Mapping[str, Array], x: Array, target: Array) -> None:
-        """Check the loss without the module, whose outputs may be random or depend on the batch, as
-        after BatchNorm.
+        """Check that the loss is a sum over samples, on fixed outputs of the module.
+
+        The module itself is left out: its outputs may be random or depend on the batch, as after
+        BatchNorm.
         """
-        with torch.no_grad(), _holding(module, parameters):
+        with torch.no_grad(), _with_parameters(module, parameters):
             y = outputs(x, False).detach()
 
-        def of_outputs(
+        def loss_of_outputs(
             offsets: Mapping[str, Array], x: Array, target: Array
         ) -> tuple[float, dict[str, Array]]:
             added = torch.from_numpy(offsets["added"]).requires_grad_()
             batch_loss = loss(torch.from_numpy(x) + added, torch.from_numpy(target))
             return batch_loss.item(), {"added": torch.autograd.grad(batch_loss, added)[0].numpy()}
 
-        functions = Functions(of_outputs, None, None, reduction, weigh if weight else targets_in)
-        with _holding(module, parameters):
-            require_sum(
-                functions,
-                {"added": np.zeros((1, *y.shape[1:]), y.numpy().dtype)},
-                y.numpy(),
-                target,
-            )
+        functions = Functions(
+            loss_of_outputs, None, None, reduction, weigh if weight else targets_in
+        )
+        offsets = {"added": np.zeros((1, *y.shape[1:]), y.numpy().dtype)}
+        with _with_parameters(module, parameters):
+            require_sum(functions, offsets, y.numpy(), target)
 
-    initial = {name: p.detach().float().numpy() for name, p in _trained(module).items()}
-    optional: dict[str, Any] = {"predict": predict} if predicts else {}
-    optional |= {"weight": weigh} if weight else {}
+    initial = {name: p.detach().float().numpy() for name, p in _trainable(module).items()}
     wrapped = external(
-        initial, loss_and_gradients, loss=loss_only, reduction=reduction, name=NAME, **optional
+        initial,
+        loss_and_gradients,
+        loss=loss_only,
+        predict=predict if predicts else None,
+        reduction=reduction,
+        weight=weigh if weight else None,
+        name=NAME,
     )
-    is_weighted = weight is not None and (
-        getattr(weight, "func", None) is not _weight or getattr(loss, "weight", None) is not None
-    )
+    # The default `_weight` of a loss without class weights only counts targets.
+    is_default_weight = getattr(weight, "func", None) is _weight
+    only_counts = is_default_weight and getattr(loss, "weight", None) is None
+    is_weighted = weight is not None and not only_counts
     clipping = per_sample.clipping_of(module, loss, "weighted" if is_weighted else reduction)
     settings = {EXTERNAL: clipping, untrained.SETTING: _state_access(module, loss)}
     wrapped = wrapped._replace(layers=(wrapped.layers[0]._replace(settings=settings),))
-    return (
-        wrapped
-        if reduction == "batch"
-        else wrapped._replace(loss=wrapped.loss._replace(trial=trial))
-    )
+    if reduction == "batch":
+        return wrapped
+    return wrapped._replace(loss=wrapped.loss._replace(trial=trial))
 
 
 @contextlib.contextmanager
-def _holding(
+def _with_parameters(
     module: torch.nn.Module, arrays: Mapping[str, Array]
 ) -> Iterator[dict[str, torch.nn.Parameter]]:
     """Within this context the module's parameters of these names have the memory of these arrays.
@@ -301,20 +297,24 @@ def _state_access(module: torch.nn.Module, loss: Loss) -> untrained.StateAccess:
     return module_state.access({NAME: module})
 
 
-def _trained(module: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
+def _trainable(module: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
     return {name: p for name, p in module.named_parameters() if p.requires_grad}
 
 
 def _default_loss(data: Any) -> Loss:
     """Return the default loss for the data."""
-    if data.classes or data.context:
-        return lambda y, target: functional.cross_entropy(
-            _scores(y, data.classes).flatten(0, -2), target.flatten()
-        )
-    return lambda y, target: functional.mse_loss(y.reshape(target.shape), target.to(y.dtype))
+
+    def cross_entropy(y: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
+        logits = _checked_logits(y, data.classes)
+        return functional.cross_entropy(logits.flatten(0, -2), target.flatten())
+
+    def mean_squared_error(y: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
+        return functional.mse_loss(y.reshape(target.shape), target.to(y.dtype))
+
+    return cross_entropy if data.classes or data.context else mean_squared_error
 
 
-def _scores(y: torch.Tensor, classes: int) -> torch.Tensor:
+def _checked_logits(y: torch.Tensor, classes: int) -> torch.Tensor:
     """Return a module's outputs if there is one for each class. Raises: UsageError."""
     if y.ndim < 2 or y.shape[-1] < classes:
         raise UsageError(

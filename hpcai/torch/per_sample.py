@@ -40,16 +40,15 @@ These use weights again, outside their layers.
 
 
 class _StaleParameter(UsageError):
-    """The module or the loss uses a parameter's own tensor, for which training has substituted
-    another.
-    """
+    """The module or the loss uses a parameter's original tensor, which training has replaced."""
 
 
 class _Use(NamedTuple):
     """A linear layer's or an embedding's use of a parameter.
 
-    zeros: like the output of one sample. padding: the embedding's row that does not learn, or -1;
-    None for a linear layer.
+    Attributes:
+        zeros: in the shape of one sample's output.
+        padding: the embedding's row that does not learn, or -1; None for a linear layer.
     """
 
     name: str
@@ -58,10 +57,10 @@ class _Use(NamedTuple):
 
 
 class _Recorder(TorchFunctionMode):
-    """Records the inputs of the linear layers and embeddings that have these weights, and adds an
-    offset to each output.
+    """Records the inputs of the linear layers and embeddings that have these weights.
 
-    The gradient of an offset is the gradient of that output. The weights get no gradient.
+    It adds an offset of zeros to each output, whose gradient is then the gradient of that output.
+    The weights get no gradient.
     """
 
     def __init__(self, weights: Tensors, offsets: list[torch.Tensor] | None):
@@ -78,35 +77,33 @@ class _Recorder(TorchFunctionMode):
         if getattr(func, "__name__", "") in _DERIVATIVES:
             self.saw_derivative = True
         if func is functional.embedding:
-            settings = _EMBEDDING.bind(*args, **kwargs).arguments
-            if settings.get("max_norm") is not None or settings.get("scale_grad_by_freq"):
-                raise UsageError(
-                    "an embedding has max_norm or scale_grad_by_freq, which depend on the batch"
-                )
-            padding = (
-                -1
-                if settings.get("padding_idx") is None
-                else settings["padding_idx"] % len(settings["weight"])
-            )
-        if (
-            func not in (functional.linear, functional.embedding)
-            or len(args) < 2
-            or id(args[1]) not in self.names
-        ):
+            padding = _padding_row(args, kwargs)
+        is_layer = func in (functional.linear, functional.embedding) and len(args) >= 2
+        if not is_layer or id(args[1]) not in self.names:
             return func(*args, **kwargs)
-        y = func(args[0], args[1].detach(), *args[2:], **kwargs)
+        x, weight, *rest = args
+        y = func(x, weight.detach(), *rest, **kwargs)
         if not torch.is_grad_enabled():
             return y
-        self.uses.append(
-            _Use(self.names[id(args[1])], torch.zeros(y.shape, dtype=y.dtype), padding)
+        use = _Use(self.names[id(weight)], torch.zeros(y.shape, dtype=y.dtype), padding)
+        self.uses.append(use)
+        self.inputs.append(x.detach().clone())  # the module may overwrite x, as in h += layer(h)
+        if self.offsets is None:
+            return y + use.zeros.requires_grad_()
+        return y + self.offsets[len(self.inputs) - 1]
+
+
+def _padding_row(args: Any, kwargs: Any) -> int:
+    """Return the padding row of a call of `functional.embedding`, or -1. Raises: UsageError."""
+    settings = _EMBEDDING.bind(*args, **kwargs).arguments
+    if settings.get("max_norm") is not None or settings.get("scale_grad_by_freq"):
+        raise UsageError(
+            "an embedding has max_norm or scale_grad_by_freq, which depend on the batch"
         )
-        # the module may overwrite it, as in h += layer(h)
-        self.inputs.append(args[0].detach().clone())
-        return y + (
-            self.uses[-1].zeros.requires_grad_()
-            if self.offsets is None
-            else self.offsets[len(self.inputs) - 1]
-        )
+    if settings.get("padding_idx") is None:
+        return -1
+    row: int = settings["padding_idx"] % len(settings["weight"])
+    return row
 
 
 class _Clipper:
@@ -119,15 +116,16 @@ class _Clipper:
         self.uses: list[_Use] | None = None
 
     def require(self, params: Mapping[str, Array], x: Array, target: Array) -> None:
-        """Raise UsageError, which names the layer, unless the gradients of this sample can be
-        clipped.
-        """
+        """Raise UsageError, which names the layer, unless this sample's gradient can be clipped."""
+        self._check_structure()
+        self._check_trial_run(params, x, target)
+
+    def _check_structure(self) -> None:
         if self.reduction not in ("mean", "sum"):
-            got = (
-                "weights of classes or targets"
-                if self.reduction == "weighted"
-                else f"reduction={self.reduction!r}"
-            )
+            if self.reduction == "weighted":
+                got = "weights of classes or targets"
+            else:
+                got = f"reduction={self.reduction!r}"
             raise UsageError(
                 f"--private: expected a loss of each sample on its own, got a loss with {got}"
             )
@@ -142,6 +140,9 @@ class _Clipper:
                 raise UsageError(
                     f"--private: {name} has a hook on its gradient, which would not run; remove it"
                 )
+
+    def _check_trial_run(self, params: Mapping[str, Array], x: Array, target: Array) -> None:
+        """Clip one sample; hooks track the running layer, so that an error can name it."""
         running = ["the loss"]
         hooks = []
         for name, child in self.module.named_modules():
@@ -152,15 +153,8 @@ class _Clipper:
             hooks.append(child.register_forward_hook(lambda *_: running.__delitem__(-1)))
         buffers = {name: buffer.clone() for name, buffer in self.module.named_buffers()}
         try:
-            self.sum_into(
-                {name: np.empty_like(p) for name, p in params.items()},
-                params,
-                x,
-                target,
-                1.0,
-                1.0,
-                0,
-            )
+            grads = {name: np.empty_like(p) for name, p in params.items()}
+            self.sum_into(grads, params, x, target, limit=1.0, scale=1.0, secret=0)
         except _StaleParameter:
             raise
         except Exception as error:  # any error of the user's code
@@ -197,31 +191,27 @@ class _Clipper:
         with torch.random.fork_rng(devices=[]), sdpa_kernel(SDPBackend.MATH):
             torch.default_generator.manual_seed(secret % 2**64)
             if self.uses is None:
-                self.uses = self._find_uses(
-                    tensors, *(torch.from_numpy(np.zeros_like(array[0])) for array in (x, target))
-                )
+                zero_x = torch.from_numpy(np.zeros_like(x[0]))
+                zero_target = torch.from_numpy(np.zeros_like(target[0]))
+                self.uses = self._find_uses(tensors, zero_x, zero_target)
             recorded = {use.name for use in self.uses}
-            size = max(
-                1,
-                MAX_BYTES
-                // max(
-                    1, sum(array.nbytes for name, array in params.items() if name not in recorded)
-                ),
-            )
+            sample_bytes = sum(p.nbytes for name, p in params.items() if name not in recorded)
+            size = max(1, MAX_BYTES // max(1, sample_bytes))
             for begin in range(0, len(x), size):
                 part = slice(begin, begin + size)
                 gradients = self._gradients(
                     tensors, self.uses, torch.from_numpy(x[part]), torch.from_numpy(target[part])
                 )
-                squares = sum(
-                    (clipping.squared_norms(terms) for terms in gradients.values()),
-                    np.zeros(len(x[part])),
-                )
+                squares = np.zeros(len(x[part]))
+                for terms in gradients.values():
+                    squares = squares + clipping.squared_norms(terms)
                 weights = clipping.factors(squares, limit) * scale
                 for name, out in grads.items():
-                    clipped = np.empty_like(out) if begin else out
-                    clipping.sum_into(clipped, gradients[name], weights)
-                    if begin:
+                    if begin == 0:
+                        clipping.sum_into(out, gradients[name], weights)
+                    else:
+                        clipped = np.empty_like(out)
+                        clipping.sum_into(clipped, gradients[name], weights)
                         out += clipped
 
     def _trained(self) -> dict[str, torch.nn.Parameter]:
@@ -290,17 +280,15 @@ class _Clipper:
             return total, recorder.inputs
 
         others = {name: tensor for name, tensor in tensors.items() if name not in recorded}
-        by_sample = vmap(
-            grad(loss, (0, 1), has_aux=True), (None, None, 0, 0), randomness="different"
-        )
+        gradient_of_sample = grad(loss, argnums=(0, 1), has_aux=True)
+        by_sample = vmap(gradient_of_sample, in_dims=(None, None, 0, 0), randomness="different")
         # frozen tensors and the loss's own parameters need no graph; `grad` ignores this setting
         with torch.no_grad():
             (explicit, dys), inputs = by_sample(others, [use.zeros for use in uses], x, target)
         gradients: dict[str, Any] = {name: gradient.numpy() for name, gradient in explicit.items()}
         for use, layer_input, dy in zip(uses, inputs, dys, strict=True):
-            gradients.setdefault(use.name, []).append(
-                _term(use, layer_input.contiguous().numpy(), dy.contiguous().numpy())
-            )
+            term = _term(use, layer_input.contiguous().numpy(), dy.contiguous().numpy())
+            gradients.setdefault(use.name, []).append(term)
         return gradients
 
 
@@ -312,16 +300,14 @@ def _is_equal(buffer: torch.Tensor, before: torch.Tensor) -> bool:
 
 
 def _term(use: _Use, x: Array, dy: Array) -> OuterProducts:
-    """Return the factors of a use's gradient, from the inputs and the outputs' gradients of all
-    samples.
-    """
+    """Return the factors of a use's gradient, from all samples' inputs and output gradients."""
     dy = dy.reshape(len(dy), -1, dy.shape[-1])
     if use.padding is None:
         return OuterProducts(dy, x.reshape(len(x), -1, x.shape[-1]))
     tokens = x.reshape(len(x), -1).astype(np.int64)
-    return OuterProducts(
-        tokens, dy if use.padding < 0 else np.where((tokens == use.padding)[:, :, None], 0, dy)
-    )
+    if use.padding >= 0:
+        dy = np.where((tokens == use.padding)[:, :, None], 0, dy)
+    return OuterProducts(tokens, dy)
 
 
 def clipping_of(

@@ -63,9 +63,7 @@ class UserProgram(NamedTuple):
     arguments: Sequence[str]
 
     def check(self) -> None:
-        """Raise UsageError if there is no such program, or if it is a launcher or has one local
-        rank for all ranks.
-        """
+        """Raise UsageError unless this is a readable training program that all ranks can run."""
         if LAUNCHERS.fullmatch(self.name if self.is_module else os.path.basename(self.name)):
             raise UsageError(
                 f"expected a training program, got the launcher {self.name}: mpirun starts the "
@@ -81,37 +79,33 @@ class UserProgram(NamedTuple):
                 f"expected a training program, got {self.name}: this command starts Python "
                 "itself, so omit it"
             )
-        if (
-            not self.is_module
-            and not os.path.isfile(self.name)
-            and not os.path.isfile(os.path.join(self.name, "__main__.py"))
-        ):
+        if not self.is_module:
+            self._check_file()
+        for word in self.arguments:
+            if re.fullmatch(r"--local[-_]rank(=.*)?", word):
+                raise UsageError(
+                    f"{word} would be equal on all ranks: omit it, and put --pass-local-rank "
+                    "before the program"
+                )
+
+    def _check_file(self) -> None:
+        main_in_folder = os.path.join(self.name, "__main__.py")
+        if not os.path.isfile(self.name) and not os.path.isfile(main_in_folder):
             raise UsageError(
                 f"expected a Python file, got {short_repr(self.name)}, which is no file; for a "
                 "module use -m"
             )
-        if not self.is_module and not os.access(self.name, os.R_OK):
+        if not os.access(self.name, os.R_OK):
             raise UsageError(
                 f"expected a Python file, got {short_repr(self.name)}, which you may not read"
             )
-        if option := next(
-            (word for word in self.arguments if re.fullmatch(r"--local[-_]rank(=.*)?", word)), None
-        ):
-            raise UsageError(
-                f"{option} would be equal on all ranks: omit it, and put --pass-local-rank before "
-                "the program"
-            )
 
     def local_rank_option(self) -> str:
-        """Return the script's option for the local rank if the script does not read LOCAL_RANK;
-        else an empty text.
-        """
-        source = (
-            ""
-            if self.is_module or os.path.isdir(self.name)
-            else Path(self.name).read_text(errors="replace")
-        )
-        source = re.sub(r"(?m)^\s*#.*$", "", source)
+        """Return the script's option for the local rank, unless it reads LOCAL_RANK; else ""."""
+        if self.is_module or os.path.isdir(self.name):
+            return ""
+        source = Path(self.name).read_text(errors="replace")
+        source = re.sub(r"(?m)^\s*#.*$", "", source)  # without comment lines
         found = LOCAL_RANK_OPTION.search(source)
         return found[1] if found and "LOCAL_RANK" not in source else ""
 
@@ -120,7 +114,7 @@ class UserProgram(NamedTuple):
         main = types.ModuleType("__main__")
         vars(main).update(__builtins__=builtins, __annotations__={})
         _replaced_mains.append(sys.modules["__main__"])
-        # for good: threads and exit functions may pickle its classes
+        # Never restored: threads and exit functions may pickle the program's classes.
         sys.modules.update(__main__=main, __mp_main__=main)
         sys.argv = [self.name, *self.arguments]
         try:
@@ -140,7 +134,7 @@ class UserProgram(NamedTuple):
 
 
 def _run_path(path: str, main: types.ModuleType) -> None:
-    """Run a script, a compiled script, or a folder or archive with a __main__.py, in this module."""
+    """Run a script, a compiled script, or a folder or archive with a __main__.py, in `main`."""
     is_archive = pkgutil.get_importer(path) is not None
     if not sys.flags.safe_path and os.getcwd() in sys.path:
         sys.path.remove(os.getcwd())  # `python -m` or `hpcai` has put it there
@@ -174,10 +168,9 @@ def set_variables(world: Communicator) -> None:
     local_size = len(layout.nodes[node])
     address = start.own_address(world)
     address, port = world.on_root(lambda: (address, _free_port(address)))
+    rank_values = (world.rank, world.size, local_rank, local_size)
     variables = {
-        **dict(
-            zip(start.RANK_VARIABLES, (world.rank, world.size, local_rank, local_size), strict=True)
-        ),
+        **dict(zip(start.RANK_VARIABLES, rank_values, strict=True)),
         "GROUP_RANK": node,
         "GROUP_WORLD_SIZE": len(layout.nodes),
         "ROLE_RANK": world.rank,
@@ -213,9 +206,7 @@ def print_lines_at_once() -> None:
 
 
 def pass_local_rank_to_parsers(option: str) -> None:
-    """Give the option, with the rank on the node, to each parser of argparse that has it, also to a
-    subcommand's.
-    """
+    """Pass the local rank by this option to each argparse parser or subparser that has it."""
     parse = argparse.ArgumentParser.parse_known_args
 
     @functools.wraps(parse)
@@ -223,13 +214,13 @@ def pass_local_rank_to_parsers(option: str) -> None:
         parser: argparse.ArgumentParser, args: Any = None, namespace: Any = None
     ) -> Any:
         if option in parser._option_string_actions:
-            args = [
-                f"{option}={os.environ['LOCAL_RANK']}",
-                *(sys.argv[1:] if args is None else args),
-            ]
+            if args is None:
+                args = sys.argv[1:]
+            args = [f"{option}={os.environ['LOCAL_RANK']}", *args]
         return parse(parser, args, namespace)
 
-    argparse.ArgumentParser.parse_known_args = parse_known_args  # type: ignore[method-assign,assignment]
+    parser_class: Any = argparse.ArgumentParser
+    parser_class.parse_known_args = parse_known_args
 
 
 def warn_if_ranks_train_alone(world: Communicator) -> None:
@@ -247,10 +238,11 @@ def warn_if_ranks_train_alone(world: Communicator) -> None:
 
 
 def hook_every_model(compress: str, symmetric: bool) -> Callable[[], bool]:
-    """Register hpcai's communication hook on every DistributedDataParallel that the program makes
-    from now on.
+    """Register hpcai's communication hook on every DistributedDataParallel made from now on.
 
-    symmetric: whether gradients become views of the buckets.
+    Args:
+        compress: as for `hook`.
+        symmetric: whether gradients become views of the buckets.
     Returns: a function that tells whether any model got the hook.
     """
     construct = DistributedDataParallel.__init__
@@ -260,7 +252,7 @@ def hook_every_model(compress: str, symmetric: bool) -> Callable[[], bool]:
     count = 0
 
     @functools.wraps(construct)
-    def constructed(model: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
+    def init_with_hook(model: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
         nonlocal count
         bound = signature.bind(model, *args, **kwargs)
         if symmetric:
@@ -272,7 +264,7 @@ def hook_every_model(compress: str, symmetric: bool) -> Callable[[], bool]:
             count += 1
 
     @functools.wraps(register)
-    def registered(model: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
+    def register_unless_hooked(model: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
         if model in hooked:
             error = UsageError(
                 "the program registers its own communication hook: omit --compress and --symmetric"
@@ -281,6 +273,6 @@ def hook_every_model(compress: str, symmetric: bool) -> Callable[[], bool]:
             raise error
         register(model, *args, **kwargs)
 
-    DistributedDataParallel.__init__ = constructed
-    DistributedDataParallel.register_comm_hook = registered
+    DistributedDataParallel.__init__ = init_with_hook
+    DistributedDataParallel.register_comm_hook = register_unless_hooked
     return lambda: count > 0

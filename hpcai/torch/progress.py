@@ -1,5 +1,4 @@
-"""Moves point-to-point messages while the program computes, or waits for something else than MPI,
-such as a store.
+"""Progresses point-to-point messages while the program computes or waits outside of MPI.
 
 MPI moves a long message only within its calls, whereas Gloo has a thread for that. So a thread
 polls the messages in flight. It also ends those whose handles the program has dropped.
@@ -59,7 +58,7 @@ def poll() -> None:
 
 @functools.cache
 def _start_thread(MPI: Any) -> bool:
-    """Start the thread, once. Return False if the program has started MPI for one thread at a time."""
+    """Start the thread, once. Return False if MPI lacks MPI_THREAD_MULTIPLE."""
     if MPI.Query_thread() < MPI.THREAD_MULTIPLE:
         return False
     ending = threading.Event()

@@ -25,9 +25,7 @@ KERNEL_OPS = {
     hash(ReduceOp(op)): name
     for op, name in ((OP.SUM, "sum"), (OP.AVG, "mean"), (OP.MIN, "min"), (OP.MAX, "max"))
 }
-"""The kernels' names of operations, by the operation's hash, which is faster to look up than the
-operation itself.
-"""
+"""The kernels' names of operations, by hash, which is faster to look up than a ReduceOp."""
 
 TORCH_OPS: dict[Any, Callable[..., torch.Tensor]] = {
     OP.SUM: torch.add,
@@ -48,7 +46,8 @@ def reduce(comm: Communicator, x: torch.Tensor, op: Any) -> None:
 
     Raises: UsageError for an operation that the dtype does not support.
     """
-    if name := kernel_op(x, op):
+    name = kernel_op(x, op)
+    if name:
         if comm.size > 1:
             comm.allreduce(array(x), name)
     elif op.op == OP.PREMUL_SUM:
@@ -59,15 +58,13 @@ def reduce(comm: Communicator, x: torch.Tensor, op: Any) -> None:
     elif x.is_complex() and op.op in (OP.SUM, OP.AVG):
         reduce(comm, torch.view_as_real(x), op)
     else:
-        _check(x.dtype, op.op)
+        _check_supported(x.dtype, op.op)
         for part in x.detach().view(-1).split(PIECE):
-            _fold(comm, part, op.op)
+            _reduce_by_allgather(comm, part, op.op)
 
 
 def reduce_sparse(comm: Communicator, x: torch.Tensor, op: Any) -> None:
-    """Sum sparse tensors, whose indices differ between ranks: gather all of them, and add them in
-    rank order.
-    """
+    """Sum sparse tensors: gather all, since their indices differ, and add them in rank order."""
     if kernel_op(x, op) != "sum":
         raise UsageError(
             f"sparse tensors of floats and integers can be summed; got {op.op.name} of {x.dtype}"
@@ -80,11 +77,11 @@ def reduce_sparse(comm: Communicator, x: torch.Tensor, op: Any) -> None:
 
 
 def kernel_op(x: torch.Tensor, op: Any) -> str:
-    """Return the kernels' name of this operation; empty if they do not support it for this dtype."""
+    """Return the kernels' name of this operation; empty if they lack it for this dtype."""
     return KERNEL_OPS.get(hash(op), "") if x.dtype in KERNEL_DTYPES else ""
 
 
-def _fold(comm: Communicator, x: torch.Tensor, op: Any) -> None:
+def _reduce_by_allgather(comm: Communicator, x: torch.Tensor, op: Any) -> None:
     rows = empty((comm.size, x.numel()), x.dtype)
     rows[comm.rank] = x
     comm.allgather(array(rows))
@@ -93,7 +90,9 @@ def _fold(comm: Communicator, x: torch.Tensor, op: Any) -> None:
     total = rows[0]
     for row in rows[1:]:
         total = TORCH_OPS[op](total, row)
-    overwrite(x, torch.div(total, comm.size, rounding_mode="trunc") if op == OP.AVG else total)
+    if op == OP.AVG:
+        total = torch.div(total, comm.size, rounding_mode="trunc")
+    overwrite(x, total)
 
 
 def _check_floating(dtype: torch.dtype) -> None:
@@ -101,7 +100,7 @@ def _check_floating(dtype: torch.dtype) -> None:
         raise UsageError(f"there is no reduction PREMUL_SUM of {dtype}")
 
 
-def _check(dtype: torch.dtype, op: Any) -> None:
+def _check_supported(dtype: torch.dtype, op: Any) -> None:
     lacks_bits = op in BITWISE_OPS and (dtype.is_floating_point or dtype.is_complex)
     lacks_order = op in (OP.MIN, OP.MAX) and dtype.is_complex
     if op not in TORCH_OPS or lacks_bits or lacks_order:

@@ -1,6 +1,4 @@
-"""The orders of PyTorch's and torchdata's samplers, in the terms in which hpcai can resume them on
-any number of ranks.
-"""
+"""The orders of PyTorch's and torchdata's samplers, which hpcai resumes on any number of ranks."""
 
 from __future__ import annotations
 
@@ -38,9 +36,8 @@ class SamplerOrder(NamedTuple):
 
 def shuffled(indices: Sequence[int], generator: torch.Generator | None) -> SamplerOrder:
     """Return a random order, with a seed from this generator or from PyTorch's global one."""
-    return SamplerOrder(
-        indices, True, int(torch.empty((), dtype=torch.int64).random_(generator=generator))
-    )
+    seed = int(torch.empty((), dtype=torch.int64).random_(generator=generator))
+    return SamplerOrder(indices, shuffles=True, seed=seed)
 
 
 def order_of(sampler: Any) -> SamplerOrder:
@@ -51,12 +48,12 @@ def order_of(sampler: Any) -> SamplerOrder:
         size = sampler.num_replicas
         multiple = size if sampler.drop_last else 1
         return SamplerOrder(
-            range(len(sampler.dataset)),
-            bool(sampler.shuffle),
-            int(sampler.seed),
-            sampler.rank,
-            size,
-            multiple,
+            indices=range(len(sampler.dataset)),
+            shuffles=bool(sampler.shuffle),
+            seed=int(sampler.seed),
+            rank=sampler.rank,
+            size=size,
+            multiple=multiple,
         )
     if _iterates_as(sampler, "SequentialSampler"):
         return SamplerOrder(range(len(sampler.data_source)))
@@ -97,8 +94,9 @@ def has_own_state(value: Any) -> bool:
 
 
 def _iterates_as(sampler: Any, *names: str) -> bool:
-    """Return whether the sampler's `__iter__` is that of one of these classes of PyTorch or
-    torchdata.
+    """Return whether the sampler has the `__iter__` of one of these PyTorch or torchdata classes.
+
+    A subclass that overrides it has an order of its own.
     """
     owner = next((cls for cls in type(sampler).__mro__ if "__iter__" in vars(cls)), object)
     return owner.__name__ in names and owner.__module__.startswith((torch_data.__name__, TORCHDATA))

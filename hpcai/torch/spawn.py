@@ -1,5 +1,4 @@
-"""torch.multiprocessing.spawn and start_processes on the ranks: processes that a rank started could
-not use MPI.
+"""Runs torch.multiprocessing.spawn on the ranks, since a rank's children could not use MPI.
 
 All ranks run the program up to its first spawn. From there on the first rank is the only parent. It
 sends each spawned function with its arguments to the other ranks, which never return to the
@@ -48,8 +47,11 @@ A rank cannot be killed alone, so then the job ends.
 class ParentOrder(NamedTuple):
     """A parent's message to its other ranks.
 
-    kind: "call" a function; "note" that the parent has started real processes; "resume" the
-    program; "end".
+    kind is one of:
+        "call": call a spawned function.
+        "note": the parent has started real processes.
+        "resume": go on with the program.
+        "end": exit.
     """
 
     kind: Literal["call", "note", "resume", "end"]
@@ -106,9 +108,12 @@ def install(world: Communicator) -> None:
 class _Spawner:
     """Spawns on one rank.
 
-    team: the parent and the ranks that wait for its orders; None while all ranks run the program.
-    in_worker: whether a spawned function runs. missed: for each spawn that the parent has made
-    while this rank waited, whether the ranks have run it.
+    Attributes:
+        team: the parent and the ranks that wait for its orders; None while all ranks run the
+            program.
+        in_worker: whether a spawned function runs.
+        missed: for each spawn that the parent has made while this rank waited, whether the ranks
+            have run it.
     """
 
     def __init__(self, world: Communicator, start_processes: Callable[..., Any]):
@@ -157,15 +162,13 @@ class _Spawner:
         if suits_ranks and nprocs == self.team.size:
             return self._call_on_ranks(self.team, fn, args)
         self._permit_real_processes(self.team, nprocs)
-        _exchange(self.team, ParentOrder("note"))
+        _broadcast_order(self.team, ParentOrder("note"))
         if nprocs == self.team.size:
             fn = functools.partial(_call_as_rank, fn, self.world.rank)
         return self.start_processes(fn, args, nprocs, join, daemon, method)
 
     def resume(self) -> None:
-        """Let the waiting ranks go on with the program, since the parent itself makes a process
-        group with them.
-        """
+        """Let the waiting ranks resume the program: the parent makes a process group with them."""
         if not self.in_worker:
             self._release("resume")
 
@@ -176,12 +179,11 @@ class _Spawner:
     def _release(self, kind: Literal["resume", "end"]) -> None:
         if self.team is not None and self.team.rank == 0:
             ending.set_release(None)
-            _exchange(self.team, ParentOrder(kind))
+            _broadcast_order(self.team, ParentOrder(kind))
             self.team = None
 
     def _team_for(self, nprocs: int, suits_ranks: bool) -> Communicator | None:
-        """Return the ranks that stand for this many processes; None if the processes seem to be
-        helpers.
+        """Return the ranks that stand for this many processes; None if these seem to be helpers.
 
         Raises: UsageError.
         """
@@ -191,10 +193,8 @@ class _Spawner:
         if not suits_ranks:
             return None
         if nprocs == 0:
-            advice = (
-                "If it counts GPUs, start with "
-                f"{backends.command(self.world.size, '--cuda-as-cpu ')}"
-            )
+            command = backends.command(self.world.size, "--cuda-as-cpu ")
+            advice = f"If it counts GPUs, start with {command}"
         else:
             advice = f"The ranks replace these processes: start with {backends.command(nprocs)}"
         error = UsageError(
@@ -217,9 +217,11 @@ class _Spawner:
                 "expected processes that ranks on several nodes can replace, got forked or "
                 f"unjoined ones: {advice}"
             )
+        processes = counted(team.size, "process", "processes")
         backends.say(
-            f"warning: rank {self.world.rank} starts the program's processes, and they use Gloo. The ranks replace only "
-            f'{counted(team.size, "process", "processes")} with join=True and the start method "spawn" or "forkserver"'
+            f"warning: rank {self.world.rank} starts the program's processes, and they use Gloo. "
+            f"The ranks replace only {processes} with join=True and the start method "
+            '"spawn" or "forkserver"'
         )
 
     def _call_on_ranks(
@@ -236,22 +238,23 @@ class _Spawner:
             )
         dumps = spawn_arguments.shared if self._is_on_one_node(team) else spawn_arguments.copied
         pickled = dumps((fn, args))
-        order = _exchange(team, ParentOrder("call", self.initial.inheritance()))
+        order = _broadcast_order(team, ParentOrder("call", self.initial.inheritance()))
         if self._is_on_one_node(team):
             for rank in range(1, team.size):  # a file descriptor in a pickle can be fetched once
                 _send(team, dumps((fn, args)), rank)
         else:
             _broadcast(team, pickled)
-        if failure := self._work(team, order, pickled):
+        failure = self._run_worker(team, order, pickled)
+        if failure:
             raise failure.exception()
 
     def _follow(self, team: Communicator) -> None:
-        """Carry out the parent's orders.
+        """Execute the parent's orders.
 
         Return only to resume the program, and never raise into it.
         """
         try:
-            self._obey(team)
+            self._execute_orders(team)
         except Exception as error:
             ending.abort(
                 1,
@@ -263,20 +266,23 @@ class _Spawner:
             time.sleep(ending.CLEANUP_GRACE_S)
             ending.abort(1, f"rank {self.world.rank} was stopped by {error!r}, so all ranks end")
 
-    def _obey(self, team: Communicator) -> None:
-        while (order := _exchange(team, None)).kind != "resume":
+    def _execute_orders(self, team: Communicator) -> None:
+        while True:
+            order = _broadcast_order(team, None)
+            if order.kind == "resume":
+                break
             if order.kind == "end":
                 ending.skip_rest_of_program()
             if order.kind == "call":
-                self._work(
-                    team,
-                    order,
-                    _receive(team) if self._is_on_one_node(team) else _broadcast(team, b""),
-                )
+                pickled = _receive(team) if self._is_on_one_node(team) else _broadcast(team, b"")
+                self._run_worker(team, order, pickled)
+                del pickled  # it may hold large tensors
             self.missed.append(order.kind == "call")
         self.team = None
 
-    def _work(self, team: Communicator, order: ParentOrder, pickled: bytes) -> WorkerFailure | None:
+    def _run_worker(
+        self, team: Communicator, order: ParentOrder, pickled: bytes
+    ) -> WorkerFailure | None:
         """Call the spawned function, wait for all workers, and return the first failure.
 
         Collective.
@@ -288,10 +294,10 @@ class _Spawner:
             with self.initial.spawned(order.inheritance, team.rank), ending.in_worker():
                 self._call(team, pickled)
         except (SystemExit, ending.ImmediateExit, Exception) as error:
-            failure = _failure(error, team.rank)
+            failure = _failure_from(error, team.rank)
         finally:
             self.in_worker = False
-        return _join(self.world, failure)
+        return _join_workers(self.world, failure)
 
     def _call(self, team: Communicator, pickled: bytes) -> None:
         fn, args = pickle.loads(pickled)
@@ -306,12 +312,9 @@ class _Spawner:
 
 
 def _call_as_rank(fn: Callable[..., Any], first_rank: int, index: int, *args: Any) -> None:
-    """In a real process: call the function with the variables of the rank that it replaces, not
-    with its parent's.
-    """
-    os.environ.update(
-        RANK=str(first_rank + index), ROLE_RANK=str(first_rank + index), LOCAL_RANK=str(index)
-    )
+    """In a real process: call the function with the variables of the rank that it replaces."""
+    rank = str(first_rank + index)
+    os.environ.update(RANK=rank, ROLE_RANK=rank, LOCAL_RANK=str(index))
     fn(index, *args)
 
 
@@ -322,7 +325,7 @@ def _is_importing_main() -> bool:
     )
 
 
-def _exchange(team: Communicator, order: ParentOrder | None) -> ParentOrder:
+def _broadcast_order(team: Communicator, order: ParentOrder | None) -> ParentOrder:
     """Return the parent's order, however long the parent takes. Collective."""
     with waits_limited(entered(team), ENDLESS_S):
         sent = team.broadcast_object(order)
@@ -344,13 +347,18 @@ def _receive(team: Communicator) -> bytes:
 def _broadcast(team: Communicator, pickled: bytes) -> bytes:
     """Return the parent's pickle, which may be too long for broadcast_object. Collective."""
     size = team.broadcast_object(len(pickled))
-    return team.broadcast(np.frombuffer(bytearray(pickled or size), np.uint8)).tobytes()
+    buffer = bytearray(pickled) if pickled else bytearray(size)
+    return team.broadcast(np.frombuffer(buffer, np.uint8)).tobytes()
 
 
-def _failure(error: BaseException, worker: int) -> WorkerFailure | None:
+def _failure_from(error: BaseException, worker: int) -> WorkerFailure | None:
     """Describe the exception that has ended a worker; None for an exit with code 0."""
     failure = WorkerFailure(
-        isinstance(error, (RankMismatch, StallError)), time.time(), worker, os.getpid(), 1
+        is_consequence=isinstance(error, (RankMismatch, StallError)),
+        when=time.time(),
+        worker=worker,
+        pid=os.getpid(),
+        code=1,
     )
     if isinstance(error, ending.ImmediateExit):
         code = error.code
@@ -363,7 +371,7 @@ def _failure(error: BaseException, worker: int) -> WorkerFailure | None:
     return failure._replace(code=code) if code else None
 
 
-def _join(world: Communicator, failure: WorkerFailure | None) -> WorkerFailure | None:
+def _join_workers(world: Communicator, failure: WorkerFailure | None) -> WorkerFailure | None:
     """Wait until all workers have ended, end their process group, and return the first failure.
 
     Collective.
@@ -374,8 +382,10 @@ def _join(world: Communicator, failure: WorkerFailure | None) -> WorkerFailure |
                 f"{str(failure.exception()).strip()}\n"
                 "The other workers do not end, so all ranks end"
             )
-            grace_s = WORKERS_GRACE_S * (1 + failure.is_consequence)
-            stack.callback(ending.start_timer(grace_s, ending.abort, failure.code, reason).cancel)
+            # Wait longer after a consequence, so that the original failure is reported.
+            grace_s = 2 * WORKERS_GRACE_S if failure.is_consequence else WORKERS_GRACE_S
+            timer = ending.start_timer(grace_s, ending.abort, failure.code, reason)
+            stack.callback(timer.cancel)
         with contextlib.suppress(HpcaiError):  # of the worker's calls in the background
             entered(world)
         stack.enter_context(waits_limited(world, ENDLESS_S))

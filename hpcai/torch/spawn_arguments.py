@@ -40,12 +40,8 @@ def shared(call: Any) -> bytes:
 
 class _CopyingPickler(pickle.Pickler):
     def reducer_override(self, part: Any) -> Any:
-        if (
-            isinstance(part, torch.Tensor)
-            and not part.is_sparse
-            and part.is_shared()
-            and not part.is_cuda
-        ):
+        is_dense = isinstance(part, torch.Tensor) and not part.is_sparse
+        if is_dense and part.is_shared() and not part.is_cuda:
             raise _refusal("a tensor in shared memory")
         if any(kind.__module__.startswith("multiprocessing.") for kind in type(part).__mro__):
             raise _refusal(f"a {type(part).__name__} of multiprocessing")
@@ -71,9 +67,7 @@ def _refusal(what: str) -> UsageError:
 
 
 def tensors(arguments: Any) -> list[torch.Tensor]:
-    """Return the tensors that are arguments, or are in the lists, dictionaries and modules among
-    them.
-    """
+    """Return the tensors among the arguments, also within lists, dictionaries and modules."""
     if isinstance(arguments, torch.Tensor):
         return [arguments]
     if isinstance(arguments, torch.nn.Module):

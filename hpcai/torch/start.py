@@ -1,5 +1,4 @@
-"""Registers the backend with PyTorch, and starts process groups from MPI: ranks, the store, and
-checks of the launcher.
+"""Registers the backend with PyTorch, and starts process groups from MPI: ranks and the store.
 
 It also tunes malloc for PyTorch's steps.
 """
@@ -63,37 +62,39 @@ before_meeting: list[Callable[[], object]] = []
 
 
 def register() -> None:
-    """Register the backend, let `env://` use MPI unless MASTER_ADDR is set, and set RANK_VARIABLES
-    under a launcher.
+    """Register the backend, and let `env://` use MPI unless MASTER_ADDR is set.
+
+    Under a launcher, also set RANK_VARIABLES.
     """
     dist.Backend.register_backend("hpcai", _create, extended_api=True, devices=["cpu"])
     _rendezvous_handlers["env"] = _rendezvous
-    dist.monitored_barrier = distributed_c10d.monitored_barrier = _monitored_barrier(
-        dist.monitored_barrier
-    )
+    barrier = _monitored_barrier(dist.monitored_barrier)
+    dist.monitored_barrier = barrier
+    distributed_c10d.monitored_barrier = barrier
     if launch().name and "RANK" not in os.environ and "MASTER_ADDR" not in os.environ:
         launched = job.position()
-        values = launched.rank, launched.size, launched.local_rank, launched.local_size
-        os.environ.update(
-            {name: str(number) for name, number in zip(RANK_VARIABLES, values, strict=True)}
-        )
+        _set_rank_variables(launched.rank, launched.size, launched.local_rank, launched.local_size)
         _exported.append((launched.local_rank, launched.local_size))
-        job.after_first_given.append(_follow_part)
-        _follow_part()
+        job.after_first_given.append(_correct_variables_of_part)
+        _correct_variables_of_part()
 
 
-def _follow_part() -> None:
-    """Correct RANK_VARIABLES at once if the program's ranks are a part of the job: libraries read
-    them before they make a group.
+def _set_rank_variables(rank: int, size: int, local_rank: int, local_size: int) -> None:
+    values = (rank, size, local_rank, local_size)
+    os.environ.update(zip(RANK_VARIABLES, map(str, values), strict=True))
+
+
+def _correct_variables_of_part() -> None:
+    """Correct RANK_VARIABLES at once if the program's ranks are only a part of the job.
+
+    Libraries read these variables before they make a group.
     """
     if _exported and job.is_part():
         all_ranks()
 
 
 def world_size() -> int:
-    """Return the number of ranks that MPI gives this program, without starting MPI for a job of one
-    program.
-    """
+    """Return the number of this program's ranks; in a job of one program, without starting MPI."""
     return job.default().size if job.is_part() else job.position().size
 
 
@@ -106,19 +107,14 @@ def all_ranks() -> Communicator:
     if _exported and job.is_part():
         _exported.clear()
         node = world.split_by_node()
-        values = world.rank, world.size, node.rank, node.size
-        os.environ.update(
-            {name: str(number) for name, number in zip(RANK_VARIABLES, values, strict=True)}
-        )
+        _set_rank_variables(world.rank, world.size, node.rank, node.size)
     elif _exported:
         _correct_local_variables()
     return world
 
 
 def _correct_local_variables() -> None:
-    """Replace the launcher's estimate of the local rank and size by MPI's numbers, once, if these
-    differ.
-    """
+    """Replace the launcher's estimate of the local rank and size by MPI's, if they differ."""
     launched = launch()
     local = launched.local_rank, launched.local_size
     if _exported != [local]:
@@ -129,36 +125,29 @@ def _correct_local_variables() -> None:
 
 
 def resolved(timeout: timedelta) -> timedelta:
-    """Return a group's timeout: the program's; if it gave none, hpcai's if the user has set it;
-    else PyTorch's 30 minutes.
-    """
+    """Return a group's timeout: the program's, else the user's for hpcai, else PyTorch's."""
     is_set = timeouts.policy.limit_s or environment.value_of("TIMEOUT_S")
     # PyTorch passes its constant itself if the program gave no timeout. An equal timeout from the
     # program is another object.
-    return (
-        timedelta(seconds=timeouts.timeout_s())
-        if timeout is dist.default_pg_timeout and is_set
-        else timeout
-    )
+    if timeout is dist.default_pg_timeout and is_set:
+        return timedelta(seconds=timeouts.timeout_s())
+    return timeout
 
 
 def _monitored_barrier(original: Callable[..., None]) -> Callable[..., None]:
-    """Return torch.distributed.monitored_barrier, which accepts only Gloo, extended to groups of
-    this backend.
-    """
+    """Extend torch.distributed.monitored_barrier, which accepts only Gloo, to this backend."""
 
     @functools.wraps(original)
-    def called(group: Any = None, timeout: Any = None, wait_all_ranks: bool = False) -> None:
+    def wrapper(group: Any = None, timeout: Any = None, wait_all_ranks: bool = False) -> None:
         process_group = distributed_c10d._get_default_group() if group is None else group
         if isinstance(process_group, ProcessGroupHpcai):
-            process_group.monitored_barrier(
-                timedelta(seconds=timeout) if isinstance(timeout, float) else timeout,
-                wait_all_ranks,
-            )
+            if isinstance(timeout, float):
+                timeout = timedelta(seconds=timeout)
+            process_group.monitored_barrier(timeout, wait_all_ranks)
         else:
             original(group, timeout, wait_all_ranks)
 
-    return called
+    return wrapper
 
 
 @refusals_as_invalid_call()
@@ -197,9 +186,7 @@ def _default_group(world: Communicator, store: Any) -> ProcessGroupHpcai:
 
 
 def _require_same_rank(rank: int, size: int, world: Communicator) -> None:
-    """Raise LaunchError if the rank or size from another launcher, or from the program, differs
-    from MPI's.
-    """
+    """Raise LaunchError if the rank or size that PyTorch was given differs from MPI's."""
     if (rank, size) == (world.rank, world.size):
         return
     if world.size == 1:
@@ -215,10 +202,8 @@ def _require_same_rank(rank: int, size: int, world: Communicator) -> None:
     )
 
 
-def _asked_position(arguments: Mapping[str, str], world: Communicator) -> tuple[int, int]:
-    """Return the rank and size that `init_process_group` was given, or else RANK and WORLD_SIZE, or
-    else MPI's.
-    """
+def _requested_position(arguments: Mapping[str, str], world: Communicator) -> tuple[int, int]:
+    """Return the rank and size from `init_process_group`, else RANK and WORLD_SIZE, else MPI."""
     rank = arguments.get("rank", os.environ.get("RANK", world.rank))
     size = arguments.get("world_size", os.environ.get("WORLD_SIZE", world.size))
     return int(rank), int(size)
@@ -235,7 +220,8 @@ def has_mpi_order(rank: int, world: Communicator) -> bool:
     """
     if votes.all_true(world, rank == world.rank):
         return True
-    if not world.on_root(functools.partial(_is_permutation, world.gather_object(rank) or [])):
+    ranks = world.gather_object(rank) or []
+    if not world.on_root(functools.partial(_is_permutation, ranks)):
         _require_same_rank(rank, world.size, world)
     return False
 
@@ -261,17 +247,20 @@ def _rendezvous(
             # Also for other backends, so that an error on one rank ends the others, which would
             # wait.
             world = all_ranks()
-            rank, size = _asked_position({}, world)
+            rank, size = _requested_position({}, world)
             if size >= world.size:
                 _require_same_rank(rank, size, world)
         yield from _env_rendezvous_handler(url, timeout, **kwargs)
-    elif (
-        "MASTER_ADDR" in os.environ
-        and _asked_position(_url_arguments(url), all_ranks())[1] < all_ranks().size
-    ):
-        yield from _env_rendezvous_handler(url, timeout, **kwargs)  # a team of some ranks
+    elif "MASTER_ADDR" in os.environ and _is_for_some_ranks(url):
+        yield from _env_rendezvous_handler(url, timeout, **kwargs)
     else:
         yield rendezvous_by_mpi(url, timeout)
+
+
+def _is_for_some_ranks(url: str) -> bool:
+    """Return whether the requested group is smaller than MPI's."""
+    _, size = _requested_position(_url_arguments(url), all_ranks())
+    return size < all_ranks().size
 
 
 @functools.cache
@@ -301,9 +290,9 @@ def rendezvous_by_mpi(url: str, timeout: timedelta) -> tuple[Any, int, int]:
     Raises: LaunchError if the URL or the variables contradict MPI.
     """
     world = all_ranks()
-    rank, size = _asked_position(_url_arguments(url), world)
+    rank, size = _requested_position(_url_arguments(url), world)
     if size != world.size or os.getpid() not in ignoring_master_addr:
-        # the command gives another order of ranks to Gloo
+        # Under `python -m hpcai.torch`, a group with another order of ranks falls back to Gloo.
         _require_same_rank(rank, size, world)
     for callback in before_meeting:
         callback()
@@ -312,13 +301,15 @@ def rendezvous_by_mpi(url: str, timeout: timedelta) -> tuple[Any, int, int]:
 
 
 def own_address(world: Communicator) -> str:
-    """Return the address at which the other ranks reach this rank: loopback if all ranks are on one
-    host.
+    """Return the address at which other ranks reach this one; loopback if all are on one host.
 
     Collective.
     """
     hosts = votes.distinct(world, host.boot_id())
-    return "127.0.0.1" if len(hosts) == 1 else (host.ipv4_addresses() or [socket.gethostname()])[0]
+    if len(hosts) == 1:
+        return "127.0.0.1"
+    addresses = host.ipv4_addresses()
+    return addresses[0] if addresses else socket.gethostname()
 
 
 def _allow_connections(ranks: int) -> None:
@@ -340,7 +331,7 @@ def _allow_connections(ranks: int) -> None:
 
 
 def _store(world: Communicator, timeout: timedelta) -> Any:
-    """Return a store that rank 0 serves. If all ranks are on one host, it listens only on loopback."""
+    """Return a store that rank 0 serves; only on loopback if all ranks are on one host."""
     world.on_root(lambda: _allow_connections(world.size))
     address = own_address(world)
     endpoint = ("", 0)
@@ -350,23 +341,30 @@ def _store(world: Communicator, timeout: timedelta) -> Any:
         endpoint = listener.getsockname()[:2]
         server = dist.TCPStore(
             *endpoint,
-            world.size,
-            True,
-            timeout,
-            False,
+            world_size=world.size,
+            is_master=True,
+            timeout=timeout,
+            wait_for_workers=False,
             master_listen_fd=listener.detach(),
             use_libuv=False,
         )
     address, port = world.broadcast_object(endpoint)
     store = server or dist.TCPStore(
-        address, port, world.size, False, timeout, False, use_libuv=False
+        address,
+        port,
+        world_size=world.size,
+        is_master=False,
+        timeout=timeout,
+        wait_for_workers=False,
+        use_libuv=False,
     )
     # otherwise rank 0 might finish and close its store before the other ranks have connected
     world.barrier()
     return store
 
 
-TRIM_THRESHOLD, MMAP_THRESHOLD = -1, -3
+TRIM_THRESHOLD = -1
+MMAP_THRESHOLD = -3
 """Numbers of mallopt's options, from malloc.h."""
 
 TRIM_THRESHOLD_BYTES = 1 << 30
@@ -383,8 +381,7 @@ MALLOC_VARIABLES = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_T
 
 
 def keep_freed_memory() -> None:
-    """Make glibc's malloc keep freed memory for the next step, unless one of MALLOC_VARIABLES is
-    set.
+    """Make glibc's malloc keep freed memory for the next step, unless MALLOC_VARIABLES tune it.
 
     Other C libraries are left unchanged.
 

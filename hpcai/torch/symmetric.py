@@ -1,6 +1,4 @@
-"""Tensors and gradient buckets in symmetric memory, which the ranks of a node share, so that
-collectives copy nothing.
-"""
+"""Tensors and gradient buckets in symmetric memory, on which collectives copy nothing."""
 
 from __future__ import annotations
 
@@ -14,20 +12,19 @@ from hpcai.torch.group import ProcessGroupHpcai
 from hpcai.torch.tensors import array
 
 CAN_MOVE = hasattr(torch.UntypedStorage, "_swap_data_ptr_")
-"""Whether PyTorch can swap a storage's memory. In older versions buckets stay in ordinary memory.
-"""
+"""Whether PyTorch can swap a storage's memory. Otherwise buckets stay in ordinary memory."""
 
 
 class BucketMover:
-    """Moves buckets into symmetric memory in the second step, since DistributedDataParallel
-    rebuilds them after the first.
+    """Moves buckets into symmetric memory.
 
+    That happens in the second step, since DistributedDataParallel rebuilds them after the first.
     Views of a bucket move with it: they share its storage, whose memory is swapped.
     """
 
     def __init__(self) -> None:
         self._steps = 0
-        self._full = False
+        self._out_of_memory = False
 
     def move(self, group: ProcessGroupHpcai, x: torch.Tensor, is_last: bool) -> None:
         """Move the memory of a bucket.
@@ -35,18 +32,19 @@ class BucketMover:
         Collective in the second step, even on a rank without data, which contributes zeros.
         """
         step = self._steps
-        self._steps = self._steps + is_last
+        if is_last:
+            self._steps += 1
         if x.is_sparse or not CAN_MOVE:
             return
         storage = x.untyped_storage()
         if storage.nbytes() != x.numel() * x.element_size():  # in another version of PyTorch
             return
-        if step != 1 or self._full or not group.comm.shares_memory:
+        if step != 1 or self._out_of_memory or not group.comm.shares_memory:
             return
         comm = group.enter()
         shared = torch.from_numpy(comm.symmetric_empty(storage.nbytes(), "u1"))
-        self._full = comm.addresses(array(shared)) is None  # the same on all ranks
-        if not self._full:
+        self._out_of_memory = comm.addresses(array(shared)) is None  # the same on all ranks
+        if not self._out_of_memory:
             shared.copy_(torch.from_numpy(array(x).view("u1")))
             storage._swap_data_ptr_(shared.untyped_storage())
 
@@ -54,10 +52,9 @@ class BucketMover:
 def symmetric_empty(
     *shape: int, dtype: torch.dtype = torch.float32, group: ProcessGroupHpcai | None = None
 ) -> torch.Tensor:
-    """Return an uninitialized tensor in memory that the ranks share, so that its group's
-    collectives copy nothing.
+    """Return an uninitialized tensor in memory that the ranks of a node share.
 
-    Collective.
+    Its group's collectives then copy nothing. Collective.
 
     Args:
         shape: its lengths.

@@ -34,8 +34,9 @@ DTYPES = {
 _PLAIN_DISPATCH = torch.Tensor.__torch_dispatch__
 
 untracked = torch._C._AutoDispatchBelowADInplaceOrView
-"""A context whose writes autograd does not see, like those through an address: no version changes,
-and inference tensors and leaves that require gradients can be written.
+"""A context whose writes autograd does not see, like those through an address.
+
+No version changes, and inference tensors and leaves that require gradients can be written.
 """
 
 
@@ -46,21 +47,19 @@ def array(x: torch.Tensor) -> Array:
     """
     dtype = DTYPES.get(x.dtype)
     if dtype is None:
-        return _at(x.data_ptr(), x.numel() * x.element_size(), DTYPES[torch.uint8])
-    return _at(x.data_ptr(), x.numel(), dtype)
+        return _array_at(x.data_ptr(), x.numel() * x.element_size(), DTYPES[torch.uint8])
+    return _array_at(x.data_ptr(), x.numel(), dtype)
 
 
 @functools.lru_cache(maxsize=4096)
-def _at(address: int, count: int, dtype: np.dtype) -> Array:
+def _array_at(address: int, count: int, dtype: np.dtype) -> Array:
     """Return the array at this address.
 
     It is cached, since training reduces the same gradients in every step.
     """
-    return (
-        np.asarray(_RawBytes(address, count * dtype.itemsize)).view(dtype)
-        if count
-        else np.empty(0, dtype)
-    )
+    if not count:
+        return np.empty(0, dtype)
+    return np.asarray(_RawBytes(address, count * dtype.itemsize)).view(dtype)
 
 
 class _RawBytes:
@@ -76,9 +75,7 @@ class _RawBytes:
 
 
 def _is_wrapper(x: torch.Tensor) -> bool:
-    """Return whether `x` is of a subclass that implements PyTorch's operators itself, and so may
-    have no memory of its own.
-    """
+    """Return whether `x` is of a subclass with __torch_dispatch__, which may have no memory."""
     return type(x).__torch_dispatch__ is not _PLAIN_DISPATCH
 
 
@@ -108,9 +105,7 @@ def unwrapped(x: torch.Tensor) -> torch.Tensor:
 
 
 def contiguous(x: torch.Tensor) -> torch.Tensor:
-    """Return a tensor with the elements of `x` that `array` can view: `x` itself, detached, if
-    possible; otherwise a copy.
-    """
+    """Return `x`, detached, if `array` can view it; otherwise a copy."""
     x = unwrapped(x)
     return x if is_viewable(x) else copy_of(x)
 
@@ -121,9 +116,7 @@ def copy_of(x: torch.Tensor) -> torch.Tensor:
 
 
 def empty(shape: Sequence[int], dtype: torch.dtype) -> torch.Tensor:
-    """Return an uninitialized plain tensor in the host's memory, whatever the program's default
-    device is.
-    """
+    """Return an uninitialized CPU tensor, whatever the program's default device is."""
     return torch.empty(shape, dtype=dtype, device="cpu")
 
 
@@ -142,9 +135,7 @@ def assign(x: torch.Tensor, values: torch.Tensor) -> None:
 
 
 def is_viewable(x: torch.Tensor) -> bool:
-    """Return whether `array(x)` has the same elements as `x`, so that a collective can work on it
-    in place.
-    """
+    """Return whether `array(x)` has the elements of `x`, so that a collective can work in place."""
     is_plain = type(x) is torch.Tensor or not _is_wrapper(x)
     return is_plain and x.is_cpu and x.is_contiguous() and not x.is_conj() and not x.is_neg()
 
@@ -156,19 +147,15 @@ def overlap(x: torch.Tensor, y: torch.Tensor) -> bool:
 
 def flatten(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """Return the concatenated elements of several tensors of one dtype."""
-    return (
-        torch.cat([contiguous(x).reshape(-1) for x in tensors])
-        if len(tensors) > 1
-        else contiguous(tensors[0]).reshape(-1)
-    )
+    if len(tensors) > 1:
+        return torch.cat([contiguous(x).reshape(-1) for x in tensors])
+    return contiguous(tensors[0]).reshape(-1)
 
 
 def unflatten_into(joined: torch.Tensor, tensors: Sequence[torch.Tensor]) -> None:
     """Copy the elements of `joined` into these tensors in turn, unseen by autograd."""
-    parts = [
-        part.view(x.shape)
-        for part, x in zip(joined.split([x.numel() for x in tensors]), tensors, strict=True)
-    ]
+    flat_parts = joined.split([x.numel() for x in tensors])
+    parts = [part.view(x.shape) for part, x in zip(flat_parts, tensors, strict=True)]
     targets = [unwrapped(x) for x in tensors]
     with untracked():
         for part, target in zip(parts, targets, strict=True):
@@ -179,7 +166,7 @@ def require_cpu(x: torch.Tensor) -> None:
     """Raise InvalidCall for a tensor that is not in the host's memory."""
     if not x.is_cpu:
         raise InvalidCall(
-            f'the backend "hpcai" carries tensors in the host\'s memory, got one on {x.device}: '
+            f'the backend "hpcai" takes tensors in the host\'s memory, got one on {x.device}: '
             'use a group of its own for them, as by torch.distributed.new_group(backend="nccl"), '
             "or pass x.cpu(). A backend for each device in one group, as in "
             '"cpu:hpcai,cuda:nccl", does not work with process groups written in Python'
@@ -193,9 +180,7 @@ def require_count(subject: str, count: int, expected: int) -> None:
 
 
 def require_dtype(tensors: Sequence[torch.Tensor], dtype: torch.dtype) -> None:
-    """Raise InvalidCall if a tensor has another dtype: a copy would cast it, and a message would
-    reinterpret it.
-    """
+    """Raise InvalidCall for another dtype, which a copy would cast and a message reinterpret."""
     for x in tensors:
         if x.dtype != dtype:
             raise InvalidCall(
@@ -224,8 +209,8 @@ def only(tensors: Sequence[torch.Tensor] | torch.Tensor) -> torch.Tensor:
 
     Raises: InvalidCall for several, as for several GPUs.
     """
+    # PyTorch itself passes a list, so the faster check for that comes first.
     if type(tensors) is not list and isinstance(tensors, torch.Tensor):
-        # PyTorch itself passes a list
         return tensors
     if len(tensors) != 1:
         raise InvalidCall(

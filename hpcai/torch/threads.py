@@ -1,6 +1,4 @@
-"""The number of PyTorch's threads on each rank, from the cores to which the launcher has bound the
-ranks of each node.
-"""
+"""Chooses the number of PyTorch's threads on each rank, from the launcher's binding to cores."""
 
 from __future__ import annotations
 
@@ -24,10 +22,12 @@ from hpcai.core.text import counted
 class RankCores(NamedTuple):
     """Where a rank runs.
 
-    node: equal for the ranks of a node. cpus: the logical processors that the rank may use. cores:
-    their physical cores.
-    node_cpus: the logical processors that the node gives to the job. asked: the threads that the
-    user asks for, or 0.
+    Attributes:
+        node: equal for the ranks of a node.
+        cpus: the logical processors that the rank may use.
+        cores: the number of their physical cores.
+        node_cpus: the number of logical processors that the node gives to the job.
+        asked: the number of threads that the user asks for, or 0.
     """
 
     node: int
@@ -38,7 +38,7 @@ class RankCores(NamedTuple):
 
 
 class ThreadPlan(NamedTuple):
-    """The threads of each rank, the line that says them, and warnings."""
+    """The threads of each rank, a line that describes them, and warnings."""
 
     threads: list[int]
     summary: str
@@ -53,7 +53,8 @@ def apply(world: Communicator, node: int, asked: int) -> ThreadPlan:
     asked: the number of threads; 0 takes OMP_NUM_THREADS, or else the rank's share of the cores.
     """
     variable = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0].strip()
-    asked = asked or (int(variable) if variable.isdecimal() else 0)
+    if not asked and variable.isdecimal():
+        asked = int(variable)
     cpus = _own_cpus()
     ranks = world.gather_object(RankCores(node, cpus, _physical_cores(cpus), _node_cpus(), asked))
     planned = world.on_root(lambda: plan(ranks or ()))
@@ -70,59 +71,59 @@ def plan(ranks: Sequence[RankCores]) -> ThreadPlan:
     nodes = collections.defaultdict(list)
     for rank in ranks:
         nodes[rank.node].append(rank)
-    shares = {
-        rank: share for neighbors in nodes.values() for rank, share in _shares(neighbors).items()
-    }
+    shares: dict[RankCores, Fraction] = {}
+    for neighbors in nodes.values():
+        shares |= _shares(neighbors)
     threads = {
         rank: rank.asked or max(1, int(share * rank.cores / len(rank.cpus)))
         for rank, share in shares.items()
     }
     warnings = []
-    if crowded := next((rank for rank in ranks if threads[rank] > shares[rank]), None):
+    crowded = next((rank for rank in ranks if threads[rank] > shares[rank]), None)
+    if crowded:
         neighbors = nodes[crowded.node]
+        node_threads = sum(threads[rank] for rank in neighbors)
         warnings.append(
             "ranks share cores, which slows every step: a node runs "
-            f"{counted(len(neighbors), 'rank')} with "
-            f"{counted(sum(threads[rank] for rank in neighbors), 'thread')} on "
-            f"{counted(_usable(neighbors), 'processor')}. Use fewer ranks or threads, or bind "
+            f"{counted(len(neighbors), 'rank')} with {counted(node_threads, 'thread')} on "
+            f"{counted(_usable_cpus(neighbors), 'processor')}. Use fewer ranks or threads, or bind "
             "each rank to cores of its own"
         )
-    if narrow := next(
-        (
-            node
-            for node in nodes.values()
-            if 2 * _usable(node) <= node[0].node_cpus and not node[0].asked
-        ),
-        None,
-    ):
+    underused = next(filter(_is_underused, nodes.values()), None)
+    if underused:
         warnings.append(
-            f"the launcher binds a node's ranks to {_usable(narrow)} of its {narrow[0].node_cpus} "
-            "processors. To use all, pass --bind-to none to mpirun, or --cpus-per-task to srun"
+            f"the launcher binds a node's ranks to {_usable_cpus(underused)} of its "
+            f"{underused[0].node_cpus} processors. To use all, pass --bind-to none to mpirun, or "
+            "--cpus-per-task to srun"
         )
-    least = min(threads.values())
-    most = max(threads.values())
-    each = counted(most, "thread") if least == most else f"{least} to {most} threads"
+    min_threads = min(threads.values())
+    max_threads = max(threads.values())
+    each = counted(max_threads, "thread")
+    if min_threads != max_threads:
+        each = f"{min_threads} to {max_threads} threads"
     summary = f"{counted(len(ranks), 'rank')} on {counted(len(nodes), 'node')}, {each} a rank"
     return ThreadPlan([threads[rank] for rank in ranks], summary, warnings)
 
 
+def _is_underused(neighbors: Sequence[RankCores]) -> bool:
+    """Return whether a node's ranks may use at most half of its processors, by default."""
+    first = neighbors[0]
+    return 2 * _usable_cpus(neighbors) <= first.node_cpus and not first.asked
+
+
 def _shares(neighbors: Sequence[RankCores]) -> dict[RankCores, Fraction]:
-    """Return the logical processors that each rank of a node has for itself, also within a quota of
-    processor time.
-    """
+    """Return each rank's share of a node's logical processors, within any CPU quota."""
     users = collections.Counter(cpu for rank in neighbors for cpu in rank.cpus)
-    quota = Fraction(_usable(neighbors), len(users))
+    quota = Fraction(_usable_cpus(neighbors), len(users))
     return {
         rank: quota * sum(Fraction(1, users[cpu]) for cpu in rank.cpus) for rank in set(neighbors)
     }
 
 
-def _usable(neighbors: Sequence[RankCores]) -> int:
+def _usable_cpus(neighbors: Sequence[RankCores]) -> int:
     """Return the logical processors that the ranks of a node can use together."""
-    return min(
-        len(frozenset[int]().union(*(rank.cpus for rank in neighbors))),
-        neighbors[0].node_cpus,
-    )
+    cpus = frozenset[int]().union(*(rank.cpus for rank in neighbors))
+    return min(len(cpus), neighbors[0].node_cpus)
 
 
 def _node_cpus() -> int:
@@ -159,12 +160,10 @@ def _physical_cores(cpus: frozenset[int]) -> int:
 
     Two threads on one core compute no faster than one.
     """
+    paths = [
+        Path(f"/sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list") for cpu in cpus
+    ]
     try:
-        return len(
-            {
-                Path(f"/sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list").read_text()
-                for cpu in cpus
-            }
-        )
+        return len({path.read_text() for path in paths})
     except OSError:
         return len(cpus)

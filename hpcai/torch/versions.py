@@ -20,7 +20,8 @@ from hpcai.comm.communicator import Communicator
 from hpcai.core import log
 from hpcai.errors import LaunchError
 
-OLDEST, NEWEST = (2, 6), (2, 14)
+OLDEST = (2, 6)
+NEWEST = (2, 14)
 """The oldest and the newest version that are tested."""
 
 CALLED_BY_TORCH_2_6 = (
@@ -41,15 +42,17 @@ def check(world: Communicator) -> None:
 
     Raises: LaunchError if the ranks' releases differ.
     """
-    own = str(torch.__version__).partition("+")[0]  # builds for CPUs and GPUs may be mixed
-    if problem := sameness.difference(world, {"the version of PyTorch": own}):
+    release = str(torch.__version__).partition("+")[0]  # builds for CPUs and GPUs may be mixed
+    problem = sameness.difference(world, {"the version of PyTorch": release})
+    if problem:
         error = LaunchError(
             f"{problem}; activate the same environment on all nodes, or start Python by its full "
             "path"
         )
         error.everywhere = True
         raise error
-    if world.rank == 0 and (warning := untested(own)):
+    warning = untested(release)
+    if warning and world.rank == 0:
         _warn_once(warning)
 
 
@@ -59,8 +62,9 @@ def _warn_once(warning: str) -> None:
 
 
 def untested(version: str) -> str:
-    """Return the warning for a version outside the tested range; else an empty text."""
-    if OLDEST <= tuple(map(int, re.findall(r"[0-9]+", version)[:2])) <= NEWEST:
+    """Return the warning for a version outside the tested range; else ""."""
+    major_minor = tuple(int(number) for number in re.findall(r"[0-9]+", version)[:2])
+    if OLDEST <= major_minor <= NEWEST:
         return ""
     oldest, newest = (f"{major}.{minor}" for major, minor in (OLDEST, NEWEST))
     return (
@@ -79,14 +83,14 @@ def adapt(group_class: type) -> None:
 def _for_torch_2_6(method: Callable[..., Work]) -> Callable[..., Work]:
     """Return the method, hidden from torch.compile, with a handle that C++ can keep.
 
-    PyTorch 2.6 drops the Python object of a handle and then waits for ever. So callers other than
+    PyTorch 2.6 drops the Python object of a handle and then waits forever. So callers other than
     torch.distributed's functions get a handle that is made in C++, whose `is_completed` is always
     False.
     """
     frames: Any = eval_frame
 
     @functools.wraps(method)
-    def called(*args: Any, **kwargs: Any) -> Work:
+    def wrapper(*args: Any, **kwargs: Any) -> Work:
         tracer = frames.set_eval_frame(None)
         try:
             work = method(*args, **kwargs)
@@ -96,5 +100,5 @@ def _for_torch_2_6(method: Callable[..., Work]) -> Callable[..., Work]:
         finally:
             frames.set_eval_frame(tracer)
 
-    frames.skip_code(called.__code__)  # type: ignore[attr-defined]
-    return called
+    frames.skip_code(wrapper.__code__)  # type: ignore[attr-defined]
+    return wrapper

@@ -31,17 +31,15 @@ class WaitTimeout(StallError):
 
 
 def seconds(timeout: timedelta | None) -> float | None:
-    """Return a call's timeout in seconds, or None if it has none, for which PyTorch passes 0 or -1
-    ms.
-    """
+    """Return a timeout in seconds; None for no timeout, for which PyTorch passes 0 or -1 ms."""
     return timeout.total_seconds() if timeout is not None and timeout > timedelta(0) else None
 
 
 def wait_at_most(limit_s: float, is_done: Callable[[], bool], subject: str) -> None:
     """Poll until a call is done. Raises: WaitTimeout."""
-    end = time.monotonic() + limit_s
+    deadline = time.monotonic() + limit_s
     while not is_done():
-        if time.monotonic() > end:
+        if time.monotonic() > deadline:
             raise WaitTimeout(f"Timed out waiting {limit_s * 1000:.0f}ms for {subject} to complete")
         time.sleep(NAP_S)
 
@@ -94,9 +92,11 @@ class MessageWork(CompletedWork):
     def __init__(
         self, request: tagged.Tagged, x: torch.Tensor, buffer: torch.Tensor, copies_back: bool
     ):
-        """buffer: the memory that MPI has.
+        """Track a message for the tensor `x`.
 
-        copies_back: whether it is copied to `x` when the message is complete.
+        Args:
+            buffer: the memory that MPI reads or writes.
+            copies_back: whether it is copied to `x` when the message is complete.
         """
         super().__init__([x])
         self._request = request
@@ -132,7 +132,8 @@ class MessageWork(CompletedWork):
         Raises: the message's error; WaitTimeout after `timeout`; without it, StallError after the
             group's.
         """
-        if limit_s := seconds(timeout):
+        limit_s = seconds(timeout)
+        if limit_s:
             wait_at_most(limit_s, self.is_completed, "a message")
         with self._polling:
             if not self._ended:
@@ -250,8 +251,9 @@ class PointToPoint:
         return tagged.max_tag(self.transport) // 2
 
     def _mpi_tag(self, tag: int | None) -> int:
-        """Return MPI's tag for one of PyTorch's, which has more: the higher ones share the upper
-        half of MPI's.
+        """Return the MPI tag for a PyTorch tag.
+
+        PyTorch has more tags than MPI, so the higher ones share the upper half of MPI's.
 
         Raises: InvalidCall for a negative tag, and for one that shares its number with another that
             this rank has used.
@@ -263,7 +265,8 @@ class PointToPoint:
         if tag < self._direct_tags:
             return tag
         number = self._direct_tags + tag % self._direct_tags
-        if (earlier := self._high_tags.setdefault(number, tag)) != tag:
+        earlier = self._high_tags.setdefault(number, tag)
+        if earlier != tag:
             raise InvalidCall(
                 f"this MPI cannot tell the tags {earlier} and {tag} apart: use tags below "
                 f"{self._direct_tags}"

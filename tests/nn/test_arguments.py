@@ -32,8 +32,8 @@ LAYERS = {
         layers.product("p", Parameter((3, WIDTH), 1.0), Parameter((3,), 1.0), transposed=True),
         f(ROWS, WIDTH),
     ),
-    "product_gelu": (
-        layers.product_gelu("p", Parameter((WIDTH, 3), 1.0), Parameter((3,), 1.0)),
+    "matmul_gelu": (
+        layers.matmul_gelu("p", Parameter((WIDTH, 3), 1.0), Parameter((3,), 1.0)),
         f(ROWS, WIDTH),
     ),
     "relu": (layers.relu(), f(ROWS, WIDTH)),
@@ -154,7 +154,7 @@ def test_backward(name):
         right = {
             "unembedding": {("dy", "not contiguous")},
             "conv2d": {("dy", "not contiguous")},
-            "product_gelu": {("weight", "overlaps dy")},
+            "matmul_gelu": {("weight", "overlaps dy")},
         }.get(name, set())
         skip = (
             A_PART
@@ -163,7 +163,7 @@ def test_backward(name):
         )
         # which numpy copies
         tried = {
-            key: value for key, value in grads.items() if (name, key) != ("product_gelu", "bias")
+            key: value for key, value in grads.items() if (name, key) != ("matmul_gelu", "bias")
         }
         assert_checked(
             gradients,
@@ -180,7 +180,7 @@ def strided(name, *arrays):
     names = {
         "linear": ("x", "weight", "dy"),
         "product": ("x", "weight", "dy"),
-        "product_gelu": ("x", "weight"),
+        "matmul_gelu": ("x", "weight"),
         "unembedding": ("x", "token", "dy"),
         "conv2d": ("weight", "dy"),
     }

@@ -8,7 +8,7 @@ import inspect
 import re
 import sys
 import typing
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from pkgutil import resolve_name as resolve
 
@@ -33,13 +33,17 @@ def listed(folder: Path) -> Iterator[str]:
                 yield from (f"{path}.{member}" for member in named or public)
 
 
-def signature(function: object) -> inspect.Signature:
-    """Return the signature as an old program sees it: with the old names of renamed arguments."""
+def signature(function: object, used: Collection[str] = ()) -> inspect.Signature:
+    """Return the signature as an old program sees it: with the old names of renamed arguments.
+
+    used: the names in that program. A release after a renaming had the new name already.
+    """
     methods = [getattr(function, name) for name in ("__init__", "__new__")]
     old_names = {
         new: old
         for candidate in (function, *methods)
         for old, new in getattr(candidate, "old_keywords", {}).items()
+        if new not in used
     }
     present = inspect.signature(function)
     parameters = [
@@ -49,13 +53,13 @@ def signature(function: object) -> inspect.Signature:
     return present.replace(parameters=parameters)
 
 
-def arguments(function: object) -> list[str]:
+def arguments(function: object, used: Collection[str] = ()) -> list[str]:
     """Return the names of the arguments: first those by position, then "*" and the others.
 
     Optional ones end in "=".
     """
     try:
-        parameters = signature(function).parameters.values()
+        parameters = signature(function, used).parameters.values()
     except (TypeError, ValueError):  # an attribute, or a class of an exception
         return []
     by_position = []
@@ -77,12 +81,12 @@ def tuple_length(kind: object) -> int | None:
     return len(parts) if typing.get_origin(kind) is tuple and Ellipsis not in parts else None
 
 
-def describe(path: str) -> str:
+def describe(path: str, used: Collection[str] = ()) -> str:
     """Return a line with the name, the arguments, and after "->" the length of the tuple that a
     call returns.
     """
     member = resolve(path)
-    words = [path, *arguments(member)]
+    words = [path, *arguments(member, used)]
     if length := tuple_length(result_type(member)):
         words += ["->", str(length)]
     return " ".join(words)

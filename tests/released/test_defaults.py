@@ -22,8 +22,9 @@ def test_defaults_of_released_functions_stay(line):
     except ModuleNotFoundError:  # a method
         module, _, owner = module.rpartition(".")
         one = getattr(getattr(importlib.import_module(module), owner), attribute)
-    taken = reference.signature(one).parameters
-    for argument, value in (each.split("=") for each in wanted):
+    defaults = dict(each.split("=") for each in wanted)
+    taken = reference.signature(one, defaults).parameters
+    for argument, value in defaults.items():
         default = taken[argument].default
         assert (type(default), default) == (
             type(ast.literal_eval(value)),

@@ -63,13 +63,13 @@ def test_every_name_is_there_and_takes_the_same_arguments():
             by_name = arguments[at + 1 :]
         if not callable(one) or (isinstance(one, type) and issubclass(one, Exception)):
             continue
-        taken = reference.signature(one)
+        taken = reference.signature(one, arguments)
         try:
             taken.bind(*[None] * (len(by_place) + ("." in name)), **dict.fromkeys(by_name))
         except TypeError as error:
             wrong.append(f"{module}.{name}: {error}")
         lacking = {*by_place, *by_name} - taken.parameters.keys()
-        if lacking and (name, lacking) != ("Layer", {"twin", "shares"}):
+        if lacking:
             wrong.append(f"{module}.{name} has no {lacking}")
     assert not wrong
 

@@ -29,8 +29,9 @@ def parsed(line):
 def breaks(released):
     """Yield what a program for this line of a release would stumble over today."""
     path, old_by_position, old_by_name, old_length = parsed(released)
-    _, by_position, by_name, length = parsed(reference.describe(path))
     old = [*old_by_position, *old_by_name]
+    used = [name.rstrip("=") for name in old]
+    _, by_position, by_name, length = parsed(reference.describe(path, used))
     new = [*by_position, *by_name]
     places = [name.rstrip("=") for name in by_position[: len(old_by_position)]]
     if places != [name.rstrip("=") for name in old_by_position]:

@@ -57,7 +57,7 @@ def test_a_program_for_torchrun_runs_as_over_gloo(tmp_path):
     assert [names[:5] for names in seen["variables"]] == [list("02020"), list("12120")]
     assert seen["variables"][0][5:] == seen["variables"][1][5:] != ["127.0.0.1", "1"]
     assert err.count("hpcai.torch: 2 ranks on 1 node, 1 thread a rank\n") == 1
-    assert err.count('asks for "gloo"; hpcai carries') == 1
+    assert err.count('asks for "gloo"; hpcai is used') == 1
     assert "a logger's thread fails" in err
 
     # On two pretended nodes, as a module, with compression; the checkpoint of 2 ranks loads on 3.

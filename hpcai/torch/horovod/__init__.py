@@ -71,9 +71,7 @@ from hpcai.torch.horovod.states import broadcast_optimizer_state as broadcast_op
 from hpcai.torch.horovod.states import broadcast_parameters as broadcast_parameters
 
 mpi_ops = functions = sync_batch_norm = sys.modules[__name__]
-"""Horovod's submodules, which programs also use: `hvd.mpi_ops.Sum`, `from
-hpcai.torch.horovod.mpi_ops import Sum`.
-"""
+"""Horovod's submodules, which programs use too, as in `hvd.mpi_ops.Sum`."""
 sys.modules |= {
     f"{__name__}.{name}": mpi_ops for name in ("mpi_ops", "functions", "sync_batch_norm")
 }
@@ -99,6 +97,10 @@ def _not_built() -> bool:
     return False
 
 
-gloo_built = gloo_enabled = nccl_built = ddl_built = ccl_built = cuda_built = rocm_built = (
-    _not_built
-)
+gloo_built = _not_built
+gloo_enabled = _not_built
+nccl_built = _not_built
+ddl_built = _not_built
+ccl_built = _not_built
+cuda_built = _not_built
+rocm_built = _not_built

@@ -18,8 +18,13 @@ from hpcai.torch.horovod.negotiation import HorovodArgumentError, Negotiation, P
 from hpcai.torch.horovod.process_sets import ProcessSet, global_process_set
 from hpcai.torch.tensors import require_cpu
 
-Average, Sum, Min, Max, Product, Adasum = "Average", "Sum", "Min", "Max", "Product", "Adasum"
-"""Operations."""
+# The reduce operations, by Horovod's names.
+Average = "Average"
+Sum = "Sum"
+Min = "Min"
+Max = "Max"
+Product = "Product"
+Adasum = "Adasum"
 
 Tensors = Sequence[torch.Tensor]
 
@@ -46,8 +51,9 @@ def poll(handle: Handle) -> bool:
 
 
 def join(device: int = -1) -> int:
-    """Signal that this rank has no more data: it contributes zeros to the other ranks' sums until
-    all ranks have joined.
+    """Signal that this rank has no more data.
+
+    It then contributes zeros to the other ranks' sums until all ranks have joined.
 
     Returns: the rank that joined last.
     """
@@ -69,18 +75,16 @@ def _request(
 ) -> Handle:
     for x in tensors:
         require_cpu(x)
-    return Handle(
-        process_set.negotiation,
-        process_set.negotiation.request(COLLECTIVES[kind], how, tensors, name),
-        finish,
-    )
+    negotiation = process_set.negotiation
+    call = negotiation.request(COLLECTIVES[kind], how, tensors, name)
+    return Handle(negotiation, call, finish)
 
 
 def _first(outputs: Tensors) -> torch.Tensor:
     return outputs[0]
 
 
-def _rows(x: torch.Tensor, kind: str) -> torch.Tensor:
+def _require_rows(x: torch.Tensor, kind: str) -> torch.Tensor:
     """Return the detached tensor. Raises: HorovodArgumentError for a scalar, which has no rows."""
     if not x.dim():
         raise HorovodArgumentError(f"{kind} joins rows, and a number has none: pass x.reshape(1)")
@@ -98,12 +102,13 @@ def reduction(
         raise HorovodArgumentError(
             "op and average are both given: leave out average, which is an earlier name"
         )
-    chosen = (Average if average is not False else Sum) if op is None else op
-    if chosen not in (*REDUCE_OPS, Adasum):
-        raise HorovodArgumentError(
-            f"op is {chosen!r}; expected hvd.{', hvd.'.join((*REDUCE_OPS, Adasum))}"
-        )
-    return Reduction(chosen, float(before), float(after))
+    if op is None:
+        op = Sum if average is False else Average
+    known = (*REDUCE_OPS, Adasum)
+    if op not in known:
+        names = ", ".join(f"hvd.{name}" for name in known)
+        raise HorovodArgumentError(f"op is {op!r}; expected {names}")
+    return Reduction(op, float(before), float(after))
 
 
 def grouped_allreduce_async_(
@@ -169,9 +174,8 @@ def grouped_allgather_async(
     tensors: Tensors, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> Handle:
     """Start `allgather_async` for several tensors, as one call."""
-    return _request(
-        "allgather", None, [_rows(x, "allgather") for x in tensors], name, process_set, list
-    )
+    inputs = [_require_rows(x, "allgather") for x in tensors]
+    return _request("allgather", None, inputs, name, process_set, list)
 
 
 def broadcast_async_(
@@ -200,13 +204,15 @@ def rows_for_each(tensor: torch.Tensor, splits: Any, process_set: ProcessSet) ->
     Raises: HorovodArgumentError (splits that do not fit).
     """
     size = process_set.size()
-    count = len(_rows(tensor, "alltoall"))
+    count = len(_require_rows(tensor, "alltoall"))
     if splits is None and count % size:
         raise HorovodArgumentError(
             f"alltoall of {counted(count, 'row')} needs splits, as they do not divide by the "
             f"number of ranks, {size}"
         )
-    rows = torch.as_tensor([count // size] * size if splits is None else splits, device="cpu")
+    if splits is None:
+        splits = [count // size] * size
+    rows = torch.as_tensor(splits, device="cpu")
     if rows.is_floating_point() or rows.shape != (size,) or rows.sum() != count or (rows < 0).any():
         raise HorovodArgumentError(
             f"alltoall: splits are {rows.tolist()}; expected a number for each rank ({size}), "
@@ -226,9 +232,8 @@ def alltoall_async(
     The result is the received rows, and with `splits` also their number from each rank.
     """
     rows = rows_for_each(tensor, splits, process_set)
-    return _request(
-        "alltoall", None, [tensor, rows], name, process_set, _first if splits is None else tuple
-    )
+    finish = _first if splits is None else tuple
+    return _request("alltoall", None, [tensor, rows], name, process_set, finish)
 
 
 def grouped_reducescatter_async(
@@ -243,9 +248,8 @@ def grouped_reducescatter_async(
     how = reduction(op, None, prescale_factor, postscale_factor)
     if op == Adasum:
         raise HorovodArgumentError("op=hvd.Adasum is for allreduce")
-    return _request(
-        "reducescatter", how, [_rows(x, "reducescatter") for x in tensors], name, process_set, list
-    )
+    inputs = [_require_rows(x, "reducescatter") for x in tensors]
+    return _request("reducescatter", how, inputs, name, process_set, list)
 
 
 def reducescatter_async(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> Handle:

@@ -49,8 +49,10 @@ class Reduction(NamedTuple):
 class HorovodCollective(NamedTuple):
     """A collective.
 
-    `run(group, how, tensors)` returns an output for each tensor. ragged: whether first dimensions
-    may differ.
+    Attributes:
+        run: (group, how, tensors) returns an output for each tensor. `how` holds the arguments
+            that are equal on all ranks: a Reduction, a root rank, or None.
+        ragged: whether first dimensions may differ between ranks.
     """
 
     name: str
@@ -63,14 +65,14 @@ class HorovodCollective(NamedTuple):
         return COLLECTIVES[name]
 
     def takes_zeros(self, how: Any) -> bool:
-        """Return whether the collective can run after a rank has joined: zeros do not change a sum."""
+        """Return whether it can run after a rank has joined: zeros do not change a sum."""
         return self.name == "allreduce" and how.op in ("Sum", "Average")
 
 
 def allreduce(group: ProcessGroupHpcai, how: Reduction, tensors: Tensors) -> Tensors:
     """Reduce tensors in place; short tensors are fused."""
     _scale(tensors, how.before)
-    for batch in _batches(tensors):
+    for batch in _fusion_batches(tensors):
         if how.op == "Adasum":  # Adasum is computed for each tensor separately
             for x in batch:
                 adasum(group.enter(), x)
@@ -80,9 +82,9 @@ def allreduce(group: ProcessGroupHpcai, how: Reduction, tensors: Tensors) -> Ten
         elif len(batch) == 1 and is_viewable(batch[0]):
             reductions.reduce(group.enter(), batch[0].detach(), ReduceOp(REDUCE_OPS[how.op]))
         else:
-            joined = flatten(batch)
-            reductions.reduce(group.enter(), joined, ReduceOp(REDUCE_OPS[how.op]))
-            unflatten_into(joined, batch)
+            flat = flatten(batch)
+            reductions.reduce(group.enter(), flat, ReduceOp(REDUCE_OPS[how.op]))
+            unflatten_into(flat, batch)
     _scale(tensors, how.after)
     return tensors
 
@@ -105,11 +107,11 @@ def allgather(group: ProcessGroupHpcai, how: None, tensors: Tensors) -> Tensors:
 
 def broadcast(group: ProcessGroupHpcai, root: int, tensors: Tensors) -> Tensors:
     """Copy the root's tensors to all ranks; short tensors are fused."""
-    for batch in _batches(tensors):
-        joined = batch[0].detach() if len(batch) == 1 and is_viewable(batch[0]) else flatten(batch)
-        group.enter().broadcast(array(joined), root)
-        if group.comm.rank != root and joined.data_ptr() != batch[0].data_ptr():
-            unflatten_into(joined, batch)
+    for batch in _fusion_batches(tensors):
+        flat = batch[0].detach() if len(batch) == 1 and is_viewable(batch[0]) else flatten(batch)
+        group.enter().broadcast(array(flat), root)
+        if group.comm.rank != root and flat.data_ptr() != batch[0].data_ptr():
+            unflatten_into(flat, batch)
     return tensors
 
 
@@ -123,9 +125,9 @@ def alltoall(group: ProcessGroupHpcai, how: None, tensors: Tensors) -> Tensors:
         received_rows = torch.empty_like(rows)
         group.all_to_all_single(received_rows, rows, [], [])
         output = x.new_empty((int(received_rows.sum()), *x.shape[1:]))
-        group.alltoall(
-            list(output.split(received_rows.tolist())), list(x.detach().split(rows.tolist()))
-        )
+        received = list(output.split(received_rows.tolist()))
+        sent = list(x.detach().split(rows.tolist()))
+        group.alltoall(received, sent)
         outputs += [output, received_rows]
     return outputs
 
@@ -141,11 +143,10 @@ def reducescatter(group: ProcessGroupHpcai, how: Reduction, tensors: Tensors) ->
     for x in tensors:
         rows_per_rank, remainder = divmod(len(x), size)
         if remainder or how.after != 1 or how.before != 1:
-            whole = copy_of(x)
-            allreduce(group, how, [whole])
-            outputs.append(
-                whole.split([rows_per_rank + (r < remainder) for r in range(size)])[rank].clone()
-            )
+            total = copy_of(x)
+            allreduce(group, how, [total])
+            splits = [rows_per_rank + 1] * remainder + [rows_per_rank] * (size - remainder)
+            outputs.append(total.split(splits)[rank].clone())
         else:
             options = ReduceScatterOptions()
             options.reduceOp = ReduceOp(REDUCE_OPS[how.op])
@@ -177,25 +178,27 @@ def _scale(tensors: Tensors, factor: float) -> None:
         return
     with torch.no_grad():
         for x in tensors:
-            # f32 would round integers
-            scaled = (x if x.is_floating_point() or x.is_complex() else x.double()) * factor
+            is_float = x.is_floating_point() or x.is_complex()
+            scaled = x * factor if is_float else x.double() * factor  # f32 would round integers
             if x.is_sparse:
                 x.copy_(scaled)  # it would not see what is written into x.detach()
             else:
                 overwrite(x, scaled)
 
 
-def _batches(tensors: Tensors) -> Iterator[list[torch.Tensor]]:
+def _fusion_batches(tensors: Tensors) -> Iterator[list[torch.Tensor]]:
     """Yield batches of neighboring short tensors of one dtype, and each other tensor separately.
 
     The same on all ranks.
     """
-    for (_, separate), neighbours in itertools.groupby(
-        tensors, key=lambda x: (x.dtype, x.is_sparse or x.numel() >= LONG_MESSAGE_ELEMENTS)
-    ):
+
+    def fusion_key(x: torch.Tensor) -> tuple[torch.dtype, bool]:
+        return x.dtype, x.is_sparse or x.numel() >= LONG_MESSAGE_ELEMENTS
+
+    for (_, separate), neighbors in itertools.groupby(tensors, fusion_key):
         batch: list[torch.Tensor] = []
         count = 0
-        for x in neighbours:
+        for x in neighbors:
             if batch and (separate or count + x.numel() > FUSION_ELEMENTS):
                 yield batch
                 batch = []
@@ -206,13 +209,13 @@ def _batches(tensors: Tensors) -> Iterator[list[torch.Tensor]]:
 
 
 def adasum(comm: Communicator, x: torch.Tensor) -> None:
-    """Replace `x` by the Adasum of all ranks' tensors, which sums orthogonal gradients and averages
-    parallel gradients.
+    """Replace `x` by the Adasum of all ranks' tensors.
 
+    Adasum sums orthogonal gradients and averages parallel ones.
     Two vectors a and b become (1 - a.b / 2a.a) a + (1 - a.b / 2b.b) b; more vectors are combined in
     a tree of pairs.
-    Cost: memory for the tensors of all ranks.
 
+    Cost: memory for the tensors of all ranks.
     Source: Maleki et al., "Scaling distributed training with adaptive summation", MLSys 2021,
         arXiv:2006.02924.
     """
@@ -221,9 +224,10 @@ def adasum(comm: Communicator, x: torch.Tensor) -> None:
     comm.allgather(array(rows))
     vectors = list(rows)
     while len(vectors) > 1:
-        vectors = [
-            _adasum_pair(a, b) for a, b in zip(vectors[::2], vectors[1::2], strict=False)
-        ] + vectors[len(vectors) & ~1 :]
+        combined = [_adasum_pair(a, b) for a, b in zip(vectors[::2], vectors[1::2], strict=False)]
+        if len(vectors) % 2:
+            combined.append(vectors[-1])
+        vectors = combined
     overwrite(x, vectors[0])
 
 

@@ -1,6 +1,4 @@
-"""Horovod's compressors: classes that convert a tensor before and after the sum, so that fewer bits
-are sent.
-"""
+"""Horovod's compressors, which convert a tensor before and after the sum to send fewer bits."""
 
 from __future__ import annotations
 

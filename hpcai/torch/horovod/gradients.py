@@ -29,12 +29,12 @@ class _CustomGradient(torch.autograd.Function):
         backward: Callable[..., Tensors],
         *tensors: torch.Tensor,
     ) -> Any:
-        ctx.back = backward
+        ctx.backward_function = backward
         return tuple(forward([x.detach() for x in tensors]))
 
     @staticmethod
     def backward(ctx: Any, *gradients: torch.Tensor) -> Any:
-        return None, None, *ctx.back(list(gradients))
+        return None, None, *ctx.backward_function(list(gradients))
 
 
 def _with_gradient(
@@ -53,9 +53,7 @@ def _with_gradient(
 
 
 def _require_linear(op: str | None) -> None:
-    """Raise HorovodArgumentError for operations whose gradient is not the same reduction of the
-    gradients.
-    """
+    """Raise HorovodArgumentError for a nonlinear operation, which has no gradient here."""
     if op in (Min, Max, Product):
         raise HorovodArgumentError(
             f"op=hvd.{op} has no gradient here; reduce x.detach(), or take hvd.Sum or hvd.Average"
@@ -119,20 +117,18 @@ def grouped_allgather(
 ) -> list[torch.Tensor]:
     """Return `allgather` of several tensors, as one call."""
 
+    def forward(xs: Tensors) -> Tensors:
+        return synchronize(calls.grouped_allgather_async(xs, name, process_set))
+
     def backward(gradients: Tensors) -> Tensors:
-        own_lengths = torch.tensor([[len(x) for x in tensors]])
-        lengths = synchronize(calls.allgather_async(own_lengths, None, process_set)).T.tolist()
+        local_lengths = torch.tensor([[len(x) for x in tensors]])
+        lengths = synchronize(calls.allgather_async(local_lengths, None, process_set)).T.tolist()
         means = grouped_allreduce(gradients, process_set=process_set)
         return [
             mean.split(rows)[process_set.rank()] for mean, rows in zip(means, lengths, strict=True)
         ]
 
-    gathered = _with_gradient(
-        lambda xs: synchronize(calls.grouped_allgather_async(xs, name, process_set)),
-        backward,
-        *tensors,
-    )
-    return list(gathered)
+    return list(_with_gradient(forward, backward, *tensors))
 
 
 def broadcast(
@@ -148,7 +144,8 @@ def broadcast(
 
     def backward(gradients: Tensors) -> Tensors:
         mean = allreduce(gradients[0], process_set=process_set)
-        return [mean * (process_set.rank() == process_set.number(root_rank))]
+        is_root = process_set.rank() == process_set.number(root_rank)
+        return [mean * (1 if is_root else 0)]
 
     return _with_gradient(forward, backward, tensor)[0]
 
@@ -172,11 +169,9 @@ def alltoall(
         return [output]
 
     def backward(gradients: Tensors) -> Tensors:
-        return [
-            synchronize(calls.alltoall_async(gradients[0], received_splits[0], None, process_set))[
-                0
-            ]
-        ]
+        handle = calls.alltoall_async(gradients[0], received_splits[0], None, process_set)
+        gradient, _ = synchronize(handle)
+        return [gradient]
 
     output = _with_gradient(forward, backward, tensor)[0]
     return output if splits is None else (output, received_splits[0])
@@ -199,10 +194,10 @@ def grouped_reducescatter(
 
     def backward(gradients: Tensors) -> Tensors:
         _require_linear(op)
-        factor = (process_set.size() if op == Sum else 1) * prescale_factor * postscale_factor
-        return synchronize(
-            calls.grouped_allgather_async([x * factor for x in gradients], None, process_set)
-        )
+        ranks = process_set.size() if op == Sum else 1
+        factor = ranks * prescale_factor * postscale_factor
+        scaled = [x * factor for x in gradients]
+        return synchronize(calls.grouped_allgather_async(scaled, None, process_set))
 
     pairs = [compression.compress(x) for x in tensors]
     outputs = _with_gradient(forward, backward, *(x for x, _ in pairs))

@@ -1,5 +1,4 @@
-"""Decides which collectives run, and in which order: those that all ranks have requested by name,
-in whatever order.
+"""Decides which collectives run, and in which order: those that all ranks have requested by name.
 
 There is no background thread. Calls wait in a table until a rank needs a result. That rank then
 meets the other ranks, which arrive as soon as they need a result too. They compare their tables and
@@ -26,10 +25,10 @@ from hpcai.torch.group import ProcessGroupHpcai
 from hpcai.torch.horovod import timeline
 from hpcai.torch.horovod.collectives import HorovodCollective
 
-WAITS, POLLS, JOINED = "waits", "looks", "joined"
-"""Why a rank meets the others: it waits for a result, polls for a result, or has no more calls of
-its own.
-"""
+# Why a rank meets the others.
+WAITS = "waits"  # for a result
+POLLS = "looks"  # for a result, without waiting
+JOINED = "joined"  # it has no more calls of its own
 
 
 class HorovodArgumentError(UsageError, ValueError):
@@ -44,11 +43,14 @@ class HorovodInternalError(RankMismatch, RuntimeError):
 
 
 class PendingCall:
-    """A collective that this rank has requested, and its outcome: `results`, with a tensor for each
-    of `tensors`, or `error`.
+    """A collective that this rank has requested, and its outcome.
 
-    how: the arguments that are the same on all ranks, such as the operation. form: the signature
-    that ranks compare.
+    Attributes:
+        how: the arguments that are the same on all ranks, such as the operation.
+        form: the signature that ranks compare: the kind's name, `how`, and for each tensor its
+            dtype, shape and number of sparse dims.
+        results: once the call has run, a tensor for each of `tensors`.
+        error: the error, if the call has failed.
     """
 
     def __init__(
@@ -58,19 +60,23 @@ class PendingCall:
         self.kind = kind
         self.how = how
         self.tensors = tensors
-        self.asked_ns = time.time_ns()
-        self.form = (
-            kind.name,
-            how,
-            tuple((x.dtype, tuple(x.shape[kind.ragged :]), _sparse(x)) for x in tensors),
+        self.requested_ns = time.time_ns()
+        first_dim = 1 if kind.ragged else 0
+        tensor_forms = tuple(
+            (x.dtype, tuple(x.shape[first_dim:]), _sparse_dims(x)) for x in tensors
         )
+        self.form = (kind.name, how, tensor_forms)
         self.results: Sequence[torch.Tensor] | None = None
         self.error: HpcaiError | None = None
 
 
 class RankStatus(NamedTuple):
-    """A rank's message in a meeting: why it came, the call that it waits for, and the signatures of
-    its pending calls by name.
+    """A rank's message in a meeting.
+
+    Attributes:
+        why: WAITS, POLLS or JOINED.
+        awaited: the name of the call that it needs.
+        forms: the signatures of its pending calls, by name.
     """
 
     why: str
@@ -78,7 +84,7 @@ class RankStatus(NamedTuple):
     forms: dict[str, Any]
 
 
-def _sparse(x: torch.Tensor) -> int:
+def _sparse_dims(x: torch.Tensor) -> int:
     """Return the number of sparse dimensions of a tensor; 0 if it is dense."""
     return x.sparse_dim() if x.is_sparse else 0
 
@@ -86,9 +92,8 @@ def _sparse(x: torch.Tensor) -> int:
 @functools.lru_cache(maxsize=1 << 14)
 def _digest(name: str, form: Any) -> int:
     """Return a hash of a call, which is equal on all ranks that request the same call."""
-    return int.from_bytes(
-        hashlib.blake2b(repr((name, form)).encode(), digest_size=8).digest(), "little"
-    )
+    digest = hashlib.blake2b(repr((name, form)).encode(), digest_size=8).digest()
+    return int.from_bytes(digest, "little")
 
 
 class Negotiation:
@@ -124,7 +129,8 @@ class Negotiation:
                 f"{kind.name}: a call named {name!r} has not ended; give another name, or "
                 "synchronize it first"
             )
-        call = self._calls[name] = PendingCall(name, kind, how, tensors)
+        call = PendingCall(name, kind, how, tensors)
+        self._calls[name] = call
         return call
 
     def wait(self, call: PendingCall) -> Sequence[torch.Tensor]:
@@ -166,11 +172,10 @@ class Negotiation:
         comm = self.group.enter()
         self.awaited = awaited
         try:
-            digest = (
-                0
-                if why == JOINED
-                else sum(_digest(*entry) for entry in self._pending_forms().items()) % (1 << 64)
-            )
+            # Usually all tables are equal, which one hash shows without sending them.
+            digest = 0
+            if why != JOINED:
+                digest = sum(_digest(*entry) for entry in self._pending_forms().items()) % (1 << 64)
             rows = np.zeros((comm.size, 2), np.uint64)
             rows[comm.rank] = digest, time.time_ns()
             comm.allgather(rows)
@@ -179,18 +184,18 @@ class Negotiation:
             if digests[0] and (digests == digests[0]).all():
                 self._run([self._calls.pop(name) for name in sorted(self._calls)])
                 return -1
-            return self._compare(
-                comm.allgather_object(RankStatus(why, awaited, self._pending_forms()))
-            )
+            statuses = comm.allgather_object(RankStatus(why, awaited, self._pending_forms()))
+            return self._run_common(statuses)
         except (StallError, RankFailed) as error:
             raise type(error)(f"in need of {awaited!r}: {error}") from error
 
     def _pending_forms(self) -> dict[str, Any]:
         return {name: call.form for name, call in self._calls.items()}
 
-    def _compare(self, statuses: list[RankStatus]) -> int:
-        """Run the calls that all ranks have requested, except ranks that have joined, in the order
-        of the first active rank.
+    def _run_common(self, statuses: list[RankStatus]) -> int:
+        """Run the calls that all active ranks have requested, in the first active rank's order.
+
+        A rank is active until it joins. Return the last rank to join, or -1 until all have.
         """
         active = [rank for rank, status in enumerate(statuses) if status.why != JOINED]
         if not active:
@@ -200,17 +205,17 @@ class Negotiation:
             self._unnamed.clear()
             return last
         self._active = active
+        first_forms = statuses[active[0]].forms
         ready = [
-            name
-            for name in statuses[active[0]].forms
-            if all(name in statuses[rank].forms for rank in active)
+            name for name in first_forms if all(name in statuses[rank].forms for rank in active)
         ]
         if not ready and all(statuses[rank].why == WAITS for rank in active):
             raise self._mark_shared(HorovodInternalError(_describe_deadlock(statuses, active)))
         run = []
         for name in ready:
-            call = self._calls.pop(name, None) or _zero_call(name, statuses[active[0]].forms[name])
-            if (problem := _mismatch(name, statuses)) is None:
+            call = self._calls.pop(name, None) or _zero_call(name, first_forms[name])
+            problem = _mismatch(name, statuses)
+            if problem is None:
                 run.append(call)
             else:
                 call.error = self._mark_shared(problem)
@@ -218,9 +223,7 @@ class Negotiation:
         return -1
 
     def _mark_shared(self, error: HorovodInternalError) -> HorovodInternalError:
-        """Return an error that the whole group raises, marked with whether the group is the whole
-        job and may end together.
-        """
+        """Mark an error of the whole group as raised everywhere, if the group is the whole job."""
         error.everywhere = job.has_all(self.group.comm)
         return error
 
@@ -230,27 +233,31 @@ class Negotiation:
             batch = list(group)
             begun_ns = time.time_ns()
             try:
-                outputs = batch[0].kind.run(
-                    self.group, batch[0].how, [x for call in batch for x in call.tensors]
-                )
+                tensors = [x for call in batch for x in call.tensors]
+                outputs = batch[0].kind.run(self.group, batch[0].how, tensors)
             except UsageError as error:  # all ranks raise it, since their calls are equal
                 for call in batch:
                     call.error = error
                 continue
             for call in batch:
-                call.results, outputs = outputs[: len(call.tensors)], outputs[len(call.tensors) :]
+                call.results = outputs[: len(call.tensors)]
+                outputs = outputs[len(call.tensors) :]
                 describe = functools.partial(_describe, call.form)
                 timeline.record_call(
-                    call.name, call.kind.name, describe, call.asked_ns, begun_ns, self._arrival_ns
+                    call.name,
+                    call.kind.name,
+                    describe,
+                    call.requested_ns,
+                    begun_ns,
+                    self._arrival_ns,
                 )
 
 
 def _zero_call(name: str, form: Any) -> PendingCall:
     """Return the call that a rank makes after it has joined: with zeros."""
-    kind, how, tensors = form
-    return PendingCall(
-        name, HorovodCollective.named(kind), how, [_zeros(*form) for form in tensors]
-    )
+    kind, how, tensor_forms = form
+    zeros = [_zeros(*tensor_form) for tensor_form in tensor_forms]
+    return PendingCall(name, HorovodCollective.named(kind), how, zeros)
 
 
 def _zeros(dtype: torch.dtype, shape: tuple[int, ...], sparse: int) -> torch.Tensor:
@@ -263,9 +270,7 @@ def _zeros(dtype: torch.dtype, shape: tuple[int, ...], sparse: int) -> torch.Ten
 
 
 def _mismatch(name: str, statuses: list[RankStatus]) -> HorovodInternalError | None:
-    """Return the error of a call that differs between ranks, or that cannot run without a rank that
-    has joined; else None.
-    """
+    """Return the error of a call that differs between ranks or needs a joined rank; else None."""
     sides: dict[Any, list[int]] = {}
     for rank, status in enumerate(statuses):
         if name in status.forms:
@@ -278,7 +283,8 @@ def _mismatch(name: str, statuses: list[RankStatus]) -> HorovodInternalError | N
         )
         return HorovodInternalError(f"ranks ask for different things by the name {name!r}. {shown}")
     form, ranks = next(iter(sides.items()))
-    if len(ranks) < len(statuses) and not HorovodCollective.named(form[0]).takes_zeros(form[1]):
+    kind, how, _ = form
+    if len(ranks) < len(statuses) and not HorovodCollective.named(kind).takes_zeros(how):
         joined = checks.name_ranks([rank for rank in range(len(statuses)) if rank not in ranks])
         return HorovodInternalError(
             f"{name!r} is {_describe(form)}, which needs all ranks, but {joined} joined: only "
@@ -288,31 +294,29 @@ def _mismatch(name: str, statuses: list[RankStatus]) -> HorovodInternalError | N
 
 
 def _differing_tensors(sides: list[Any]) -> list[int]:
-    """Return the indices of the tensors that differ; all indices if the sides have different
-    numbers of tensors, or equal tensors.
-    """
+    """Return the indices of the tensors that differ; all if their numbers differ, or none does."""
     differing = [i for i, forms in enumerate(zip(*sides, strict=False)) if len(set(forms)) > 1]
-    return (
-        differing
-        if differing and len({len(side) for side in sides}) == 1
-        else list(range(max(map(len, sides))))
-    )
+    lengths = {len(side) for side in sides}
+    if differing and len(lengths) == 1:
+        return differing
+    return list(range(max(lengths)))
 
 
 def _describe(form: Any, indices: Sequence[int] = ()) -> str:
-    """Describe a call's signature with the tensors at these indices; by default with the first
-    tensors.
-    """
+    """Describe a call's signature, with the tensors at these indices or else the first ones."""
     kind, how, tensors = form
     picked = [tensors[i] for i in indices or range(len(tensors)) if i < len(tensors)]
-    shown = ", ".join(
-        f"{'sparse ' if sparse else ''}{str(dtype).removeprefix('torch.')}{list(shape)}"
-        for dtype, shape, sparse in picked[: checks.MAX_NAMED_RANKS]
-    )
-    return (
-        f"{kind}{f' {how}' if how is not None else ''} of "
-        f"{shown or 'nothing'}{' ...' * (len(picked) > checks.MAX_NAMED_RANKS)}"
-    )
+    shown = ", ".join(_describe_tensor(*each) for each in picked[: checks.MAX_NAMED_RANKS])
+    shown = shown or "nothing"
+    if len(picked) > checks.MAX_NAMED_RANKS:
+        shown += " ..."
+    call = kind if how is None else f"{kind} {how}"
+    return f"{call} of {shown}"
+
+
+def _describe_tensor(dtype: torch.dtype, shape: tuple[int, ...], sparse: int) -> str:
+    text = str(dtype).removeprefix("torch.") + str(list(shape))
+    return f"sparse {text}" if sparse else text
 
 
 def _describe_deadlock(statuses: list[RankStatus], active: list[int]) -> str:

@@ -10,9 +10,7 @@ from hpcai.torch.horovod.gradients import allreduce
 
 
 class SyncBatchNorm(_BatchNorm):
-    """Like torch.nn.BatchNorm1d, 2d and 3d, but training uses the mean and variance of all ranks'
-    samples.
-    """
+    """Like torch.nn.BatchNorm1d, 2d and 3d, but training uses the statistics of all ranks."""
 
     def _check_input_dim(self, x: torch.Tensor) -> None:
         if x.dim() < 2:
@@ -26,18 +24,21 @@ class SyncBatchNorm(_BatchNorm):
         if not (self.training or self.running_mean is None):
             return super().forward(x)
         axes = [0, *range(2, x.dim())]
-        shape = [1, -1, *[1] * (x.dim() - 2)]
-        sums = allreduce(torch.cat([x.sum(axes), x.new_tensor([x.numel() / x.shape[1]])]), op=Sum)
+        shape = [1, -1] + [1] * (x.dim() - 2)
+        # One all-reduce gives each channel's sum, and in the last element their number of terms.
+        local_count = x.new_tensor([x.numel() / x.shape[1]])
+        sums = allreduce(torch.cat([x.sum(axes), local_count]), op=Sum)
         count = sums[-1].detach()
-        mean = sums[:-1] / sums[-1].detach()
-        centred = x - mean.view(shape)
-        variance = allreduce((centred**2).sum(axes), op=Sum) / count
+        mean = sums[:-1] / count
+        centered = x - mean.view(shape)
+        variance = allreduce((centered**2).sum(axes), op=Sum) / count
         if self.training and self.running_mean is not None:
-            self._update_running_statistics(
-                mean.detach(), variance.detach() * count / (count - 1).clamp(min=1)
-            )
-        y = centred * torch.rsqrt(variance + self.eps).view(shape)
-        return y * self.weight.view(shape) + self.bias.view(shape) if self.affine else y
+            unbiased_variance = variance.detach() * count / (count - 1).clamp(min=1)
+            self._update_running_statistics(mean.detach(), unbiased_variance)
+        y = centered * torch.rsqrt(variance + self.eps).view(shape)
+        if not self.affine:
+            return y
+        return y * self.weight.view(shape) + self.bias.view(shape)
 
     def _update_running_statistics(self, mean: torch.Tensor, variance: torch.Tensor) -> None:
         """Move the running statistics towards this batch's statistics."""

@@ -12,7 +12,7 @@ import torch
 
 from hpcai.core.text import counted
 from hpcai.torch.compressed import ParameterReducers, by_name
-from hpcai.torch.horovod.calls import Adasum, Average, allreduce_, grouped_allreduce_, reduction
+from hpcai.torch.horovod.calls import Adasum, Average, grouped_allreduce_, reduction
 from hpcai.torch.horovod.collectives import COLLECTIVES, Reduction
 from hpcai.torch.horovod.compression import Compression
 from hpcai.torch.horovod.negotiation import HorovodArgumentError
@@ -73,12 +73,9 @@ def DistributedOptimizer(  # Horovod's name
     factors = 1 / gradient_predivide_factor, gradient_predivide_factor
     names = _names(optimizer, named_parameters)
     optimizer._opt_called = True  # otherwise its schedulers would warn that it never steps
-    return _wrapped(
-        optimizer,
-        OptimizerGradients(
-            names, compression, reduction(op, None, *factors), sparse_as_dense, process_set
-        ),
-    )
+    how = reduction(op, None, *factors)
+    gradients = OptimizerGradients(names, compression, how, sparse_as_dense, process_set)
+    return _wrapped(optimizer, gradients)
 
 
 def _wrapped(optimizer: torch.optim.Optimizer, gradients: OptimizerGradients) -> Any:
@@ -89,9 +86,8 @@ def _wrapped(optimizer: torch.optim.Optimizer, gradients: OptimizerGradients) ->
     base = _DistributedAdasum if gradients.how.op == Adasum else _Distributed
     kind: Any = type(type(optimizer).__name__, (base, type(optimizer)), {})
     wrapped = kind.__new__(kind)
-    wrapped.__dict__.update(
-        {key: attribute for key, attribute in vars(optimizer).items() if key != "step"}
-    )  # which schedulers wrap
+    wrapped.__dict__.update(vars(optimizer))
+    wrapped.__dict__.pop("step", None)  # a scheduler's wrapper of the plain optimizer's step
     wrapped._gradients = gradients
     return wrapped
 
@@ -101,12 +97,11 @@ class _Distributed:
 
     param_groups: Groups
     _gradients: OptimizerGradients
-    _skips = _reduced = False
+    _skips = False  # within `skip_synchronize`
+    _reduced = False  # whether `synchronize` has run since the last step
 
     def __reduce__(self) -> Any:
-        """Pickle the plain optimizer and how its gradients are reduced, since pickle cannot find
-        the generated class by name.
-        """
+        """Pickle the plain optimizer and its reduction: pickle cannot find the generated class."""
         kind: Any = type(self).__bases__[1]
         plain = kind.__new__(kind)
         plain.__dict__.update(vars(self))
@@ -135,7 +130,7 @@ class _Distributed:
         With a closure, reduce the gradients and the loss that the closure computes.
         """
 
-        def reduced() -> Any:
+        def reducing_closure() -> Any:
             assert closure is not None
             loss = closure()
             self._gradients.reduce(self.param_groups)
@@ -150,21 +145,20 @@ class _Distributed:
         if closure is None and not self._skips:
             self._gradients.reduce(self.param_groups)
         self._reduced = False
-        return super().step(closure if closure is None or self._skips else reduced)  # type: ignore[misc]
+        if closure is not None and not self._skips:
+            return super().step(reducing_closure)  # type: ignore[misc]
+        return super().step(closure)  # type: ignore[misc]
 
-    step.hooked = True  # type: ignore[attr-defined]  # PyTorch's step calls the hooks; do not call them twice
+    # The base class's step calls the optimizer's hooks, so PyTorch must not wrap this one too.
+    step.hooked = True  # type: ignore[attr-defined]
 
     def set_backward_passes_per_step(self, passes: int) -> None:
         """Do nothing: any number of gradients may be summed before a step."""
 
     @property
     def residuals(self) -> ParameterReducers | None:
-        """The residuals of an hpcai codec, with `state_dict` and `load_state_dict` for checkpoints;
-        None without a codec.
-        """
+        """The residuals of an hpcai codec, with `state_dict` and `load_state_dict`; else None."""
         return self._gradients.compressed
-
-    memories = residuals  # the released name
 
 
 class _DistributedAdasum(_Distributed):
@@ -211,7 +205,7 @@ class OptimizerGradients:
         dense: bool,
         ranks: ProcessSet,
     ):
-        """names: the names of the current parameters; an optimizer may get more parameters later."""
+        """names: of the current parameters; an optimizer may get more parameters later."""
         self.how = how
         self._names = names
         self._compression = compression
@@ -223,9 +217,7 @@ class OptimizerGradients:
 
     @functools.cached_property
     def compressed(self) -> ParameterReducers | None:
-        """The parameters' reducers with their residuals; None unless `compression` names an hpcai
-        codec.
-        """
+        """The parameters' reducers and residuals; None unless `compression` names a codec."""
         if not isinstance(self._compression, str):
             return None
         factory = by_name(self._compression, self._ranks.size())
@@ -234,9 +226,7 @@ class OptimizerGradients:
         )
 
     def __getstate__(self) -> dict[str, Any]:
-        """Return the attributes without the residuals, which differ between ranks and have their
-        own `state_dict`.
-        """
+        """Leave out the residuals, which differ between ranks and have their own `state_dict`."""
         return {key: attribute for key, attribute in vars(self).items() if key != "compressed"}
 
     def reduce(self, groups: Groups) -> None:
@@ -264,24 +254,29 @@ class OptimizerGradients:
             self._compress(self.compressed, parameters)
 
     def reduced_loss(self, loss: Any) -> Any:
-        """Reduce a closure's loss too; otherwise optimizers that compare losses would make
-        different numbers of passes.
+        """Reduce a closure's loss too.
+
+        Otherwise optimizers that compare losses would make different numbers of passes.
         """
         if not isinstance(loss, (torch.Tensor, float)) or not self._ranks.included():
             return loss
-        total = allreduce_(
-            torch.as_tensor(loss).detach().clone(), None, "loss", *self.how, self._ranks
-        )
+        (total,) = self._allreduce([torch.as_tensor(loss).detach().clone()], "loss")
         return total if isinstance(loss, torch.Tensor) else total.item()
+
+    def _allreduce(self, tensors: list[torch.Tensor], name: str) -> list[torch.Tensor]:
+        return grouped_allreduce_(
+            tensors,
+            name=name,
+            op=self.how.op,
+            prescale_factor=self.how.before,
+            postscale_factor=self.how.after,
+            process_set=self._ranks,
+        )
 
     def _reduce_together(self, parameters: list[torch.Tensor]) -> None:
         pairs = [self._compression.compress(p.grad) for p in parameters]
-        how = (
-            None,
-            f"gradients of {', '.join(self._names[p] for p in parameters)}"[:MAX_NAME_LENGTH],
-            *self.how,
-        )
-        sums = grouped_allreduce_([x for x, _ in pairs], *how, self._ranks)
+        name = "gradients of " + ", ".join(self._names[p] for p in parameters)
+        sums = self._allreduce([x for x, _ in pairs], name[:MAX_NAME_LENGTH])
         for p, x, (_, ctx) in zip(parameters, sums, pairs, strict=True):
             gradient = self._compression.decompress(x, ctx)
             if gradient is not p.grad:
@@ -292,9 +287,9 @@ class OptimizerGradients:
         negotiation = self._ranks.negotiation
         gradients = [p.grad for p in parameters]
         negotiation.wait(negotiation.request(COLLECTIVES["barrier"], self._compression, gradients))
-        joined = flatten([x.float() for x in gradients])
-        compressed.reduce(array(joined), parameters)
-        unflatten_into(joined, gradients)
+        flat = flatten([x.float() for x in gradients])
+        compressed.reduce(array(flat), parameters)
+        unflatten_into(flat, gradients)
 
 
 def _names(
@@ -313,7 +308,8 @@ def _names(
     if len({name for name, _ in pairs}) < len(pairs):
         raise HorovodArgumentError("named_parameters has a name twice")
     names = {p: name for name, p in pairs}
-    if lacking := sum(p not in names for p in parameters):
+    lacking = sum(p not in names for p in parameters)
+    if lacking:
         raise HorovodArgumentError(
             f"named_parameters lacks {counted(lacking, 'parameter')} of the optimizer"
         )

@@ -1,6 +1,4 @@
-"""Horovod's `init`, the queries of rank and size, and process sets: subsets of ranks with their own
-collectives.
-"""
+"""Horovod's `init`, rank and size, and process sets: groups of ranks for collectives."""
 
 from __future__ import annotations
 
@@ -27,7 +25,9 @@ class ProcessSet:
     """
 
     def __init__(self, ranks: Any = None):
-        """ranks: numbers, by default all ranks; or an mpi4py communicator, which may differ between
+        """Describe a set; `add_process_set` adds it.
+
+        ranks: numbers, by default all ranks; or an mpi4py communicator, which may differ between
         ranks, as after `Split`.
         """
         is_comm = hasattr(ranks, "allgather")
@@ -40,19 +40,19 @@ class ProcessSet:
         return f"ProcessSet(process_set_id={self.process_set_id}, ranks={self.ranks})"
 
     def __reduce__(self) -> Any:
-        """Pickle and copy by reference, as inside an optimizer: the copy is the set that was added
-        with these ranks.
-        """
-        return "global_process_set" if self is global_process_set else (_of, (self.ranks,))
+        """Pickle and copy by reference: the copy is the set that was added with these ranks."""
+        if self is global_process_set:
+            return "global_process_set"
+        return _of, (self.ranks,)
 
     def included(self) -> bool:
         """Return whether this rank belongs to the set."""
-        self._require()
+        self._require_added()
         return self._negotiation is not None
 
     def size(self) -> int:
         """Return the number of ranks in the set."""
-        self._require()
+        self._require_added()
         return len(self.ranks or ())
 
     def rank(self) -> int:
@@ -68,7 +68,7 @@ class ProcessSet:
 
         Raises: NotInitialized; HorovodArgumentError (this rank is not in the set).
         """
-        self._require()
+        self._require_added()
         if self._negotiation is None:
             raise HorovodArgumentError(
                 f"rank {rank()} does not belong to {self}: only its ranks make its calls"
@@ -80,7 +80,7 @@ class ProcessSet:
 
         Raises: HorovodArgumentError.
         """
-        self._require()
+        self._require_added()
         if world_rank not in (self.ranks or ()):
             raise HorovodArgumentError(
                 f"root_rank is {world_rank!r}; expected one of the ranks {self.ranks}"
@@ -88,7 +88,8 @@ class ProcessSet:
         return (self.ranks or []).index(world_rank)
 
     def _begin(self, world: Communicator, number: int) -> None:
-        self.ranks = list(range(world.size)) if self.ranks is None else self.ranks
+        if self.ranks is None:
+            self.ranks = list(range(world.size))
         if not self.ranks or not all(0 <= member < world.size for member in self.ranks):
             raise HorovodArgumentError(
                 f"a process set expected ranks from 0 to {world.size - 1}, got {self.ranks}"
@@ -99,15 +100,15 @@ class ProcessSet:
             stalls.watch(self._negotiation)
 
     def _end(self) -> None:
-        self.process_set_id = self._negotiation = None
+        self.process_set_id = None
+        self._negotiation = None
 
-    def _require(self) -> None:
-        if self.process_set_id is None:
-            raise NotInitialized(
-                "call hvd.init() first"
-                if self is global_process_set
-                else f"{self} is not added: add_process_set"
-            )
+    def _require_added(self) -> None:
+        if self.process_set_id is not None:
+            return
+        if self is global_process_set:
+            raise NotInitialized("call hvd.init() first")
+        raise NotInitialized(f"{self} is not added: add_process_set")
 
 
 global_process_set = ProcessSet()
@@ -129,33 +130,34 @@ def init(comm: Any = None, process_sets: Sequence[ProcessSet] | str | None = Non
         timeline cannot be written).
     """
     if not is_initialized():
-        world = _chosen(comm)
-        world.on_root(_timeline_of_environment)
+        world = _select_world(comm)
+        world.on_root(_start_timeline_from_environment)
         global_process_set.ranks = None
         global_process_set._begin(world, 0)
         _sets[0] = global_process_set
-    for process_set in () if isinstance(process_sets, str) else process_sets or ():
-        add_process_set(process_set)
+    if process_sets and not isinstance(process_sets, str):
+        for process_set in process_sets:
+            add_process_set(process_set)
 
 
-def _chosen(comm: Any) -> Communicator:
+def _select_world(comm: Any) -> Communicator:
     """Return the communicator of the ranks that `comm` selects."""
     if hasattr(comm, "Get_size") and (comm.Get_size() < job.position().size or job.is_part()):
         # other ranks may never call hpcai
         return job.default(comm)
     world = job.default()
-    ranks = (
-        comm.allgather(world.rank)
-        if hasattr(comm, "allgather")
-        else list(comm or range(world.size))
-    )
+    if hasattr(comm, "allgather"):
+        ranks = comm.allgather(world.rank)
+    else:
+        ranks = list(comm or range(world.size))
     return world if ranks == list(range(world.size)) else world.group(ranks)
 
 
-def _timeline_of_environment() -> None:
+def _start_timeline_from_environment() -> None:
     path = os.environ.get("HOROVOD_TIMELINE")
     if path and path != "DYNAMIC":
-        timeline.begin(path, os.environ.get("HOROVOD_TIMELINE_MARK_CYCLES", "0") not in ("", "0"))
+        marks_cycles = os.environ.get("HOROVOD_TIMELINE_MARK_CYCLES", "0") not in ("", "0")
+        timeline.begin(path, marks_cycles)
 
 
 def start_timeline(file_path: str, mark_cycles: bool = False) -> None:
@@ -201,7 +203,8 @@ def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
     if added.mpi_comm is not None:
         return _add_communicators(added, world)
     number = max(_sets) + 1
-    if problem := sameness.difference(world, {"the ranks of add_process_set": added.ranks}):
+    problem = sameness.difference(world, {"the ranks of add_process_set": added.ranks})
+    if problem:
         raise HorovodArgumentError(problem)
     if any(existing.ranks == added.ranks for existing in _sets.values()):
         raise HorovodArgumentError(
@@ -213,41 +216,40 @@ def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
     return added
 
 
-def _add_communicators(own: ProcessSet, world: Communicator) -> ProcessSet:
-    """Add a set for each different communicator of the ranks, and make `own` the set of this rank's
-    communicator.
+def _add_communicators(local: ProcessSet, world: Communicator) -> ProcessSet:
+    """Add a set for each distinct communicator of the ranks; `local` becomes this rank's set.
 
     A rank with MPI.COMM_NULL gets the first of these sets, to which it does not belong.
     Raises: HorovodArgumentError.
     """
-    own_ranks = sorted(own.mpi_comm.allgather(world.rank)) if own.mpi_comm else []
-    all_ranks = sorted(filter(None, votes.distinct(world, tuple(own_ranks))))
+    local_ranks = sorted(local.mpi_comm.allgather(world.rank)) if local.mpi_comm else []
+    all_ranks = sorted(filter(None, votes.distinct(world, tuple(local_ranks))))
     if not all_ranks:
         raise HorovodArgumentError(
             "a process set expected a communicator on at least one rank, got MPI.COMM_NULL on all"
         )
-    own.ranks = own_ranks or list(all_ranks[0])
+    local.ranks = local_ranks or list(all_ranks[0])
     for ranks in map(list, all_ranks):
         existing = next(
             (process_set for process_set in _sets.values() if process_set.ranks == ranks), None
         )
         if existing is None:
             number = max(_sets) + 1
-            added = own if ranks == own.ranks else ProcessSet(ranks)
+            added = local if ranks == local.ranks else ProcessSet(ranks)
             added._begin(world, number)
             _sets[number] = added
-        elif ranks == own.ranks:  # as for MPI.COMM_WORLD
-            own.process_set_id = existing.process_set_id
-            own._negotiation = existing._negotiation
-    return own
+        elif ranks == local.ranks:  # as for MPI.COMM_WORLD
+            local.process_set_id = existing.process_set_id
+            local._negotiation = existing._negotiation
+    return local
 
 
 def _of(ranks: list[int] | None) -> ProcessSet:
-    """Return the set with these ranks, or a new set that is not added. Pickles name this function."""
-    return next(
-        (existing for number, existing in _sets.items() if number and existing.ranks == ranks),
-        ProcessSet(ranks),
-    )
+    """Return the set with these ranks, or a new one that is not added. Pickles name `_of`."""
+    for number, existing in _sets.items():
+        if number and existing.ranks == ranks:
+            return existing
+    return ProcessSet(ranks)
 
 
 def remove_process_set(process_set: ProcessSet) -> bool:
@@ -304,5 +306,5 @@ def _world() -> Communicator:
 
 def _cross_ranks() -> list[int]:
     """Return the ranks that have the same `local_rank` as this rank."""
-    own = local_rank()
-    return [ranks[own] for ranks in _world().layout.nodes if len(ranks) > own]
+    local = local_rank()
+    return [ranks[local] for ranks in _world().layout.nodes if len(ranks) > local]

@@ -1,5 +1,6 @@
-"""Horovod's stall check: it warns of tensors that some ranks have not requested, as set by
-HOROVOD_STALL_* variables.
+"""Horovod's stall check, which warns of tensors that some ranks have not requested.
+
+The variables HOROVOD_STALL_* configure it.
 """
 
 from __future__ import annotations
@@ -15,15 +16,15 @@ from hpcai.core import log
 from hpcai.errors import UsageError
 from hpcai.torch.horovod.negotiation import Negotiation
 
-CHECK_S, SHUTDOWN_S = 60.0, 0.0
+CHECK_S = 60.0
+SHUTDOWN_S = 0.0
 """Defaults of HOROVOD_STALL_CHECK_TIME_SECONDS and HOROVOD_STALL_SHUTDOWN_TIME_SECONDS."""
 
 _watched: weakref.WeakSet[Negotiation] = weakref.WeakSet()
 
 
 def watch(negotiation: Negotiation) -> None:
-    """Warn when ranks wait longer than the check time, and end the job after the shutdown time, if
-    any.
+    """Warn when ranks wait longer than the check time; end the job after any shutdown time.
 
     Raises: UsageError.
     """
@@ -31,11 +32,8 @@ def watch(negotiation: Negotiation) -> None:
     end_s = _seconds("SHUTDOWN_TIME_SECONDS", SHUTDOWN_S)
     if end_s:
         negotiation.group.comm.limit_waits(end_s)
-    if (
-        negotiation.group.comm.size == 1
-        or not warn_s
-        or os.environ.get("HOROVOD_STALL_CHECK_DISABLE", "0") not in ("", "0")
-    ):
+    is_disabled = os.environ.get("HOROVOD_STALL_CHECK_DISABLE", "0") not in ("", "0")
+    if negotiation.group.comm.size == 1 or not warn_s or is_disabled:
         return
     _watched.add(negotiation)
     _start_thread(warn_s)
@@ -79,11 +77,9 @@ def _warn(negotiation: Negotiation, waited_s: float) -> None:
     missing = comm.missing()
     if missing and comm.rank != min(set(range(comm.size)) - set(missing)):
         return
-    absent = (
-        checks.name_ranks([comm.transport.ranks[rank] for rank in missing])
-        if missing
-        else "another rank"
-    )
+    absent = "another rank"
+    if missing:
+        absent = checks.name_ranks([comm.transport.ranks[rank] for rank in missing])
     log.notice(
         f"{negotiation.awaited!r} has waited for {waited_s:.0f} s: {absent} did not ask for it, "
         "and came to no other call"

@@ -33,7 +33,8 @@ def broadcast_parameters(
             f"{type(params).__name__}"
         )
     tensors = [(name, x) for name, x in pairs if isinstance(x, torch.Tensor)]
-    for handle in [broadcast_async_(x, root_rank, name, process_set) for name, x in tensors]:
+    handles = [broadcast_async_(x, root_rank, name, process_set) for name, x in tensors]
+    for handle in handles:
         synchronize(handle)
 
 
@@ -43,9 +44,7 @@ def broadcast_optimizer_state(
     model: Any = None,
     process_set: ProcessSet = global_process_set,
 ) -> None:
-    """Copy the state and options of the root rank's optimizer to all ranks, even to optimizers that
-    have no state yet.
-    """
+    """Copy the root rank's optimizer state and options to all ranks, even if they have none yet."""
     state = broadcast_object(optimizer.state_dict(), root_rank, process_set=process_set)
     if process_set.rank() != process_set.number(root_rank):
         optimizer.load_state_dict(state)
@@ -63,7 +62,8 @@ def broadcast_object(
     """
     is_root = process_set.rank() == process_set.number(root_rank)
     raw = _pickled(obj) if is_root else torch.empty(0, dtype=torch.uint8)
-    length = broadcast_(torch.tensor([len(raw)]), root_rank, name and f"{name}.length", process_set)
+    length_name = name and f"{name}.length"
+    length = broadcast_(torch.tensor([len(raw)]), root_rank, length_name, process_set)
     buffer = raw if is_root else torch.empty(int(length), dtype=torch.uint8)
     broadcast_(buffer, root_rank, name, process_set)
     return obj if is_root else pickle.loads(buffer.numpy())
@@ -84,9 +84,8 @@ def allgather_object(
     Raises: HorovodArgumentError (the object cannot be pickled).
     """
     raw = _pickled(obj)
-    lengths = synchronize(
-        allgather_async(torch.tensor([len(raw)]), name and f"{name}.length", process_set)
-    )
+    length_name = name and f"{name}.length"
+    lengths = synchronize(allgather_async(torch.tensor([len(raw)]), length_name, process_set))
     joined = synchronize(allgather_async(raw, name, process_set))
     return [pickle.loads(part.numpy()) for part in joined.split(lengths.tolist())]
 

@@ -1,5 +1,4 @@
-"""Horovod's timeline: for each name how long ranks waited for one another and how long the call
-took, as a trace for Chrome.
+"""Horovod's timeline: a Chrome trace of how long ranks waited for each call, and how long it took.
 
 Rank 0 writes it, line by line, so that even a killed program leaves a trace. chrome://tracing and
 ui.perfetto.dev show it.
@@ -26,7 +25,7 @@ class Trace:
         Raises: UsageError (the file cannot be written).
         """
         try:
-            self._file = open(path, "w", buffering=1)  # noqa: SIM115  # open as long as the trace goes on
+            self._file = open(path, "w", buffering=1)  # noqa: SIM115  # open until `close`
         except OSError as error:
             raise UsageError(f"the timeline cannot be written: {error}") from None
         self.marks_meetings = marks_meetings
@@ -44,13 +43,14 @@ class Trace:
         return self._rows[name]
 
     def put(self, row: int, phase: str, at_ns: int, **fields: Any) -> None:
-        """Write an event. "B" begins a span that the row's next "E" ends; "X" is a named instant;
-        "i" marks all rows.
+        """Write an event.
+
+        phase: "B" begins a span that the row's next "E" ends; "X" is a named instant; "i" marks all
+        rows.
         """
         at_us = max(0, at_ns - self._began_ns) / 1000
-        self._file.write(
-            f",\n{json.dumps({'ph': phase, 'pid': row, 'tid': 0, 'ts': at_us, **fields})}"
-        )
+        event = {"ph": phase, "pid": row, "tid": 0, "ts": at_us, **fields}
+        self._file.write(f",\n{json.dumps(event)}")
 
     def flush(self) -> None:
         """Write all events so far."""
@@ -112,13 +112,17 @@ def record_call(
     begun_ns: int,
     arrival_ns: Iterable[int],
 ) -> None:
-    """Record a call that has just finished: when this rank requested it, when each rank arrived,
-    and when the call began.
+    """Record a call that has just finished.
+
+    Args:
+        asked_ns: when this rank requested it.
+        begun_ns: when it began to run.
+        arrival_ns: when each rank arrived.
     """
     for trace in _traces:
         row = trace.row(name)
         trace.put(row, "B", asked_ns, name=f"NEGOTIATE_{kind.upper()}")
-        # clocks of hosts differ
+        # The clocks of hosts differ, so clamp the arrivals to this rank's span.
         within = [min(max(asked_ns, int(at_ns)), begun_ns) for at_ns in arrival_ns]
         for rank, at_ns in sorted(enumerate(within), key=lambda arrival: arrival[1]):
             trace.put(row, "X", at_ns, name=str(rank), dur=0)

@@ -1,5 +1,4 @@
-"""Horovod's elastic training: when ranks fail, the training function continues on the surviving
-ranks.
+"""Horovod's elastic training: when ranks fail, the training function continues on the survivors.
 
 This needs Open MPI's `mpirun --with-ft ulfm`. Elsewhere the function runs too, but a failed rank
 ends the job.
@@ -83,7 +82,7 @@ def _failure_ends_job(world: Communicator) -> bool:
 
 
 def _run_with_recovery(state: TorchState, train: Callable[[], Any]) -> Any:
-    # their frames keep arrays alive into which messages may still arrive
+    # The errors are kept: their frames keep arrays alive into which messages may still arrive.
     failures: list[RankFailed] = []
     job.init().transport.connect_all()
     while True:

@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 
+from hpcai.core.integers import ceil_div
 from hpcai.torch.horovod import process_sets
 from hpcai.torch.horovod.states import allgather_object
 
@@ -21,9 +22,7 @@ class ElasticSampler(torch.utils.data.Sampler[int]):
     """
 
     def __init__(self, dataset: Sized, shuffle: bool = True, seed: int = 0):
-        """shuffle, seed: determine the order, which differs between epochs and is equal on all
-        ranks.
-        """
+        """shuffle, seed: decide the order, which differs by epoch and is equal on all ranks."""
         self.dataset = dataset
         self.shuffle = shuffle
         self.seed = seed
@@ -37,16 +36,17 @@ class ElasticSampler(torch.utils.data.Sampler[int]):
 
     def reset(self) -> None:
         """Divide the remaining samples among the current ranks."""
-        self.rank, self.num_replicas = process_sets.rank(), process_sets.size()
+        self.rank = process_sets.rank()
+        self.num_replicas = process_sets.size()
         self.remaining_indices = [
             i for i in range(len(self.dataset)) if i not in self.processed_indices
         ]
-        self.num_samples = -(-len(self.remaining_indices) // self.num_replicas)
+        self.num_samples = ceil_div(len(self.remaining_indices), self.num_replicas)
         self.total_size = self.num_samples * self.num_replicas
         order = list(self.remaining_indices)
         if self.shuffle:
-            source = torch.Generator().manual_seed(self.seed + self.epoch)
-            order = [order[i] for i in torch.randperm(len(order), generator=source).tolist()]
+            rng = torch.Generator().manual_seed(self.seed + self.epoch)
+            order = [order[i] for i in torch.randperm(len(order), generator=rng).tolist()]
         self.indices = [
             order[i % len(order)] for i in range(self.rank, self.total_size, self.num_replicas)
         ]

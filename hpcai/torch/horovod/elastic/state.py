@@ -1,6 +1,4 @@
-"""The state of an elastic training: modules, optimizers and other objects, copied in memory at each
-commit.
-"""
+"""The state of elastic training: modules, optimizers and other objects, copied at each commit."""
 
 from __future__ import annotations
 
@@ -30,9 +28,7 @@ class TorchState:
         self._committed = self._copy_parts()
 
     def register_reset_callbacks(self, callbacks: Iterable[Callable[[], Any]]) -> None:
-        """Register functions to call after the number of ranks has changed, for example to set the
-        learning rate.
-        """
+        """Register functions to call when the number of ranks changes."""
         self._reset_callbacks += callbacks
 
     def on_reset(self) -> None:
@@ -53,8 +49,9 @@ class TorchState:
     def save(self) -> None:
         """Do the same as `commit`."""
         for name in self._names:
-            if isinstance(sampler := getattr(self, name), ElasticSampler):
-                sampler.gather()
+            part = getattr(self, name)
+            if isinstance(part, ElasticSampler):
+                part.gather()
         self._committed = self._copy_parts()
 
     def restore(self) -> None:
@@ -65,7 +62,8 @@ class TorchState:
         """Take all parts from rank 0, and commit them. Collective."""
         parts = self._copy_parts()
         for name in self._names:
-            if isinstance(part := getattr(self, name), torch.nn.Module):
+            part = getattr(self, name)
+            if isinstance(part, torch.nn.Module):
                 broadcast_parameters(part.state_dict(), 0)
                 del parts[name]
         self._load(broadcast_object(parts))
@@ -81,7 +79,8 @@ class TorchState:
 
     def _load(self, parts: dict[str, Any]) -> None:
         for name, part in parts.items():
-            if _has_state_dict(current := getattr(self, name)):
+            current = getattr(self, name)
+            if _has_state_dict(current):
                 current.load_state_dict(part)
             else:
                 setattr(self, name, part)
