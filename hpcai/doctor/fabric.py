@@ -40,10 +40,11 @@ WITHOUT_FABRIC = {
 class MpiOnHost(NamedTuple):
     """What a rank sees of its MPI library.
 
-    removal: the command that removes the library if it is a package of the Python environment; else
-    empty.
-    tcp_variables: the variables that limit it to TCP.
-    has_device_open: whether the process has opened an adapter.
+    Attributes:
+        removal: the command that uninstalls the library, if it is a package of the Python
+            environment; else empty.
+        tcp_variables: the variables that limit it to TCP.
+        has_device_open: whether the process has opened an adapter.
     """
 
     removal: str
@@ -60,10 +61,8 @@ def findings(comm: Communicator) -> Iterator[Finding]:
     if fabrics:
         verdict = judge(fabrics, inspect(), len(comm.layout.nodes))
     elif is_first and some_host_has_one:
-        verdict = (
-            "no active adapter, unlike other hosts: exclude the host, and tell the site",
-            False,
-        )
+        text = "no active adapter, unlike other hosts: exclude the host, and tell the site"
+        verdict = text, False
     elif is_first:
         verdict = "no active adapter of InfiniBand, Slingshot, Omni-Path, EFA or RoCE", True
     yield from by_hosts(comm, "fabric", verdict)
@@ -75,15 +74,14 @@ def judge(fabrics: list[host.FabricAdapter], mpi: MpiOnHost, nodes: int) -> Verd
     A job on one node needs none, so it only gets the advice.
     """
     kind = fabrics[0].kind
-    fabric = f"{kind} ({', '.join(adapter.device for adapter in fabrics if adapter.kind == kind)})"
+    devices = ", ".join(adapter.device for adapter in fabrics if adapter.kind == kind)
+    fabric = f"{kind} ({devices})"
     build = mismatch.site_mpi_command()
     problems = []
     if mpi.removal:
-        effect = (
-            "may use it without the site's drivers and settings"
-            if mpi.has_device_open
-            else "does not use it"
-        )
+        effect = "does not use it"
+        if mpi.has_device_open:
+            effect = "may use it without the site's drivers and settings"
         problems.append(
             f"MPI is a package of this Python environment, and {effect}: `module load` the site's "
             f"MPI, run `{mpi.removal}; {build}`, and start with the site's launcher"
@@ -101,27 +99,24 @@ def judge(fabrics: list[host.FabricAdapter], mpi: MpiOnHost, nodes: int) -> Verd
         )
     if problems:
         return f"{fabric} is active, but {'; and '.join(problems)}", nodes == 1
-    return (
-        f"{fabric}, "
-        f"{'which MPI has opened' if mpi.has_device_open else 'which one node does not need'}",
-        True,
-    )
+    if mpi.has_device_open:
+        return f"{fabric}, which MPI has opened", True
+    return f"{fabric}, which one node does not need", True
 
 
 def inspect() -> MpiOnHost:
     """Return what this process sees of the MPI library that it runs."""
     mapped = host.mapped_files()
+    libraries = {Path(path) for path in mapped if Path(path).name.startswith("libmpi")}
     return MpiOnHost(
-        removal=removal({Path(path) for path in mapped if Path(path).name.startswith("libmpi")}),
+        removal=removal(libraries),
         tcp_variables=tcp_variables(os.environ),
         has_device_open=any(path.startswith(DEVICE_FILES) for path in (*mapped, *_open_files())),
     )
 
 
 def removal(libraries: set[Path]) -> str:
-    """Return the command that removes the package of this Python environment which holds one of the
-    libraries; else empty.
-    """
+    """Return the command that uninstalls the package with one of the libraries, if there is one."""
     from importlib import metadata  # only one rank of a node pays for its files
 
     prefix = Path(sys.prefix).resolve()
@@ -149,22 +144,20 @@ def tcp_variables(variables: Mapping[str, str]) -> list[str]:
         for name in (*PROVIDER_VARIABLES, "UCX_TLS")
         if _lists_only_sockets(variables.get(name, ""))
     ]
-    if variables.get("OMPI_MCA_pml") == "ob1" and _lists_only_sockets(
-        variables.get("OMPI_MCA_btl", "")
-    ):
-        names += ["OMPI_MCA_pml", "OMPI_MCA_btl"]  # Open MPI's other layers for messages ignore btl
+    uses_btl = variables.get("OMPI_MCA_pml") == "ob1"  # Open MPI's other layers ignore btl
+    if uses_btl and _lists_only_sockets(variables.get("OMPI_MCA_btl", "")):
+        names += ["OMPI_MCA_pml", "OMPI_MCA_btl"]
     return names
 
 
 def _lists_only_sockets(value: str) -> bool:
-    """value: transports with commas or semicolons.
+    """Return whether a list of transports leaves only sockets between nodes.
 
-    A list that begins with ^ excludes them, and gives False.
+    A list that begins with ^ excludes its transports, and gives False.
     """
     transports = set(re.split(r"[,;] *", value.lower()))
-    return transports <= WITHOUT_FABRIC and not transports.isdisjoint(
-        ("tcp", "sockets", "udp", "net")
-    )
+    has_sockets = not transports.isdisjoint(("tcp", "sockets", "udp", "net"))
+    return has_sockets and transports <= WITHOUT_FABRIC
 
 
 def _open_files() -> Iterable[str]:

@@ -1,5 +1,4 @@
-"""How a site has set up the ranks of each node: their cores, /dev/shm, descriptors, and the file
-system of their imports.
+"""How a site has set up each node: core binding, /dev/shm, descriptors, and the time of imports.
 
 Each check is a function from facts to a verdict. One rank of each node gathers the facts.
 """
@@ -32,16 +31,12 @@ hpcai's own shared memory normally lies elsewhere.
 """
 
 OWN_DESCRIPTORS = 128
-"""An allowance for a rank's files, and for the descriptors of MPI that do not depend on the job's
-size.
-"""
+"""An allowance for a rank's files, and for those of MPI that do not grow with the job."""
 
 SLOW_IMPORTS_S = 10.0
 
 MANY_RANKS = 512
-"""From so many ranks on, imports from a shared file system get advice even if they were fast this
-time.
-"""
+"""From this many ranks on, imports from a shared file system get advice even if they were fast."""
 
 NETWORK_MOUNTS = (
     "lustre",
@@ -70,7 +65,9 @@ STAGING = (
 class NodeCores(NamedTuple):
     """The processors of a node.
 
-    cpus: the logical processors that the job may use. threads: those of one core.
+    Attributes:
+        cpus: the logical processors that the job may use.
+        threads: the logical processors of one core.
     """
 
     cpus: int
@@ -79,11 +76,7 @@ class NodeCores(NamedTuple):
 
 
 def findings(comm: Communicator) -> Iterator[Finding]:
-    """Yield (name, description, ok) for the fabric and for each check of this module, equal on all
-    ranks.
-
-    Collective.
-    """
+    """Yield (name, description, ok) for the fabric and each check here. Collective."""
     node = comm.split_by_node()
     nodes = len(comm.layout.nodes)
     yield from fabric.findings(comm)
@@ -93,61 +86,55 @@ def findings(comm: Communicator) -> Iterator[Finding]:
         cores = NodeCores(
             host.node_cores(), topology.threads_per_core(), len(topology.numa_nodes())
         )
-        checks["binding"] = binding(
-            masks, cores, nodes, binding_command(comm.transport.describe(), cores, node.size)
-        )
-        checks[SHARED_MEMORY] = shared_memory_size(*_shared_bytes(), node.size)
-        checks["descriptors"] = descriptors(
-            *resource.getrlimit(resource.RLIMIT_NOFILE), comm.layout.largest, nodes
-        )
+        command = binding_command(comm.transport.describe(), cores, node.size)
+        checks["binding"] = binding(masks, cores, nodes, command)
+        free_bytes, memory_bytes = _shared_bytes()
+        checks[SHARED_MEMORY] = shared_memory_size(free_bytes, memory_bytes, node.size)
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        checks["descriptors"] = descriptors(soft, hard, comm.layout.largest, nodes)
     for name, verdict in checks.items():
         yield from by_hosts(comm, name, verdict)
-    slowest = comm.allreduce_object(
-        (job.loading_s() or 0.0, socket.gethostname(), file_system(Path(sys.prefix))), max
-    )
-    yield "imports", *imports(*slowest, comm.size)
+    own_imports = (job.loading_s() or 0.0, socket.gethostname(), file_system(Path(sys.prefix)))
+    seconds, slowest_host, kind = comm.allreduce_object(own_imports, max)
+    yield "imports", *imports(seconds, slowest_host, kind, comm.size)
 
 
 def binding(masks: Sequence[frozenset[int]], cores: NodeCores, nodes: int, command: str) -> Verdict:
     """Describe how the ranks of a node are bound.
 
-    masks: each rank's logical processors. command: one that binds them well.
+    Args:
+        masks: each rank's logical processors.
+        command: a launcher's command that would bind them well.
     """
     ranks = len(masks)
     used = len(frozenset[int]().union(*masks))
     advice = f"start with `{command}`"
     overlap = sum(map(len, masks)) > used
     if overlap and ranks > cores.cpus:
-        return (
-            f"{counted(ranks, 'rank')} share {counted(cores.cpus, 'processor')}: start fewer "
-            "ranks on a node",
-            True,
-        )
+        crowd = f"{counted(ranks, 'rank')} share {counted(cores.cpus, 'processor')}"
+        return f"{crowd}: start fewer ranks on a node", True
     for mask in sorted(set(masks), key=lambda mask: (len(mask), sorted(mask))):
-        if (inside := sum(other <= mask for other in masks)) > len(mask):
-            crowd = (
-                f"{counted(inside, 'rank')} are bound to the same {counted(len(mask), 'processor')}"
-            )
+        ranks_inside = sum(other <= mask for other in masks)
+        if ranks_inside > len(mask):
+            processors = counted(len(mask), "processor")
+            crowd = f"{counted(ranks_inside, 'rank')} are bound to the same {processors}"
             return f"{crowd} of {cores.cpus}: {advice}", False
     if overlap:
+        # A rank that moves to another NUMA node leaves its memory behind.
         if min(map(len, masks)) >= cores.cpus:
-            # on several NUMA nodes they leave their memory behind
             return f"ranks are not bound to cores: {advice}", nodes == 1 or cores.numa_nodes <= 1
-        return f"the cores of ranks overlap: {advice}", nodes == 1 or len(set(masks)) <= max(
-            1, cores.numa_nodes
-        )
+        one_mask_per_numa_node = len(set(masks)) <= max(1, cores.numa_nodes)
+        return f"the cores of ranks overlap: {advice}", nodes == 1 or one_mask_per_numa_node
     if 2 * used <= cores.cpus // cores.threads:
         return f"ranks are bound to {used} of {cores.cpus} processors; to use all, {advice}", True
     return "each rank has cores of its own", True
 
 
 def binding_command(library: str, cores: NodeCores, ranks: int) -> str:
-    """Return the options of this job's launcher that give each of a node's ranks an equal share of
-    the cores.
-    """
-    row = launcher.row_of(launcher.launch().name) or (
-        launcher.OPEN_MPI if "Open MPI" in library else launcher.HYDRA
-    )
+    """Return the launcher's options that give each rank of a node an equal share of the cores."""
+    row = launcher.row_of(launcher.launch().name)
+    if row is None:
+        row = launcher.OPEN_MPI if "Open MPI" in library else launcher.HYDRA
     if row is launcher.HYDRA and "Intel" in library:
         return "mpiexec -genv I_MPI_PIN 1 -genv I_MPI_PIN_DOMAIN auto"
     cpus = max(1, cores.cpus // ranks)
@@ -180,8 +167,7 @@ def _shared_bytes() -> tuple[int, int]:
 
 
 def descriptors(soft: int, hard: int, ranks: int, nodes: int) -> Verdict:
-    """Describe the limit on a rank's open files, in a job of so many nodes with up to so many
-    ranks.
+    """Describe whether a rank may open enough files, with `ranks` on each of `nodes`.
 
     MPI may have two descriptors for each rank of the node and, over TCP, for each node; a stall
     report adds its connections.
@@ -192,7 +178,8 @@ def descriptors(soft: int, hard: int, ranks: int, nodes: int) -> Verdict:
     text = f"a rank may open {counted(soft, 'file')}, and needs up to about {needed:,}"
     if hard != resource.RLIM_INFINITY and hard < needed:
         return f"{text}; the hard limit is {hard:,}: ask the site to raise `nofile`", False
-    command = f"ulimit -n {4 * needed if hard == resource.RLIM_INFINITY else min(hard, 4 * needed)}"
+    suggested = 4 * needed if hard == resource.RLIM_INFINITY else min(hard, 4 * needed)
+    command = f"ulimit -n {suggested}"
     if launcher.launch().name == launcher.SRUN.name:
         return f"{text}: run `{command}`, and start with `srun --propagate=NOFILE`", False
     return f"{text}: have the launcher start `sh -c '{command}; exec python ...'`", False
@@ -203,11 +190,9 @@ def imports(seconds: float, slowest_host: str, kind: str, ranks: int) -> Verdict
 
     kind: the file system of its Python environment.
     """
-    took = (
-        f"took {seconds:.1f} s on the slowest rank ({slowest_host})"
-        if seconds
-        else "were not timed"
-    )
+    took = "were not timed"
+    if seconds:
+        took = f"took {seconds:.1f} s on the slowest rank ({slowest_host})"
     text = f"{took}, from {kind or 'an unknown file system'}"
     if kind.startswith(NETWORK_MOUNTS) and (seconds >= SLOW_IMPORTS_S or ranks >= MANY_RANKS):
         return f"{text}; {STAGING}", seconds < SLOW_IMPORTS_S

@@ -1,5 +1,4 @@
-"""Starts a job of 2 ranks from within a running job, on one or two of its nodes, so that its crash
-ends nothing else.
+"""Start a job of 2 ranks from within a running job, so that its crash ends nothing else.
 
 The launcher is the running job's. The row of PALS follows its documentation, and was never run.
 """
@@ -17,15 +16,8 @@ from hpcai.comm.launch import launcher
 
 LAUNCHER_PREFIXES = (
     *("PMI", "MPI_LOCAL", "HYDI_", "SLURM_", "SRUN_", "PALS_", "FLUX_", "PRTE_LAUNCHED"),
-    *(
-        "OMPI_COMM_",
-        "OMPI_UNIVERSE_",
-        "OMPI_FIRST_",
-        "OMPI_APP_",
-        "OMPI_NUM_",
-        "OMPI_MCA_orte_",
-        "OMPI_MCA_ess",
-    ),
+    *("OMPI_COMM_", "OMPI_UNIVERSE_", "OMPI_FIRST_", "OMPI_APP_", "OMPI_NUM_"),
+    *("OMPI_MCA_orte_", "OMPI_MCA_ess"),
 )
 """Prefixes of the variables that describe the running job and this rank.
 
@@ -78,10 +70,12 @@ def node_name(launched_by: str, variables: Mapping[str, str]) -> str:
 def command(
     launched_by: str, hosts: Sequence[str], variables: Mapping[str, str]
 ) -> list[str] | None:
-    """Return the launcher and its options for 2 ranks on one or two hosts; None if no launcher is
-    known to do that.
+    """Return the launcher's command for 2 ranks; None if no launcher is known to start them.
 
-    launched_by: the name of the running job's launcher. variables: this rank's environment.
+    Args:
+        launched_by: the name of the running job's launcher.
+        hosts: one or two hosts.
+        variables: this rank's environment.
     """
     names = ",".join(hosts)
     if launched_by == launcher.SRUN.name:
@@ -92,25 +86,11 @@ def command(
             f"--immediate={STEP_WAIT_S}",
             "--kill-on-bad-exit=1",
         ]
-        return [
-            "srun",
-            *_plugin(variables),
-            *sharing,
-            f"--nodes={len(hosts)}",
-            "--ntasks=2",
-            f"--nodelist={names}",
-        ]
+        placement = [f"--nodes={len(hosts)}", "--ntasks=2", f"--nodelist={names}"]
+        return ["srun", *_plugin(variables), *sharing, *placement]
     if launched_by == launcher.PALS.name:
-        return [
-            "mpiexec",
-            "-n",
-            "2",
-            "--ppn",
-            str(2 // len(hosts)),
-            "--hosts",
-            names,
-            "--no-transfer",
-        ]
+        per_host = str(2 // len(hosts))
+        return ["mpiexec", "-n", "2", "--ppn", per_host, "--hosts", names, "--no-transfer"]
     sibling = Path(sys.executable).with_name("mpirun")
     mpirun = str(sibling) if sibling.exists() else shutil.which("mpirun")
     if mpirun is None:
@@ -120,24 +100,11 @@ def command(
     if launched_by == launcher.HYDRA.name:
         return [mpirun, "-n", "2", "-ppn", "1", "-hosts", names]
     if launched_by == launcher.OPEN_MPI.name:
-        forwarded = [
-            word
-            for name in sorted(variables)
-            if name.startswith(FORWARDED_PREFIXES)
-            for word in ("-x", name)
-        ]
-        return [
-            mpirun,
-            "-n",
-            "2",
-            "--host",
-            names,
-            "--map-by",
-            "node",
-            "--bind-to",
-            "none",
-            *forwarded,
-        ]
+        words = [mpirun, "-n", "2", "--host", names, "--map-by", "node", "--bind-to", "none"]
+        for name in sorted(variables):
+            if name.startswith(FORWARDED_PREFIXES):
+                words += ["-x", name]
+        return words
     return None
 
 

@@ -1,6 +1,4 @@
-"""`python -m hpcai.doctor --tune`: times the algorithms of collectives on this machine, and caches
-the result.
-"""
+"""`hpcai doctor --tune`: time the algorithms of collectives here, and cache the result."""
 
 from __future__ import annotations
 
@@ -25,28 +23,25 @@ LONG_BYTES = 1 << 20
 """An array of so many bytes is long: the ranks have then chosen how such arrays travel."""
 
 MAX_RING_RANKS = 256
-"""With more ranks, and several on a node, the ring through all ranks is not tried: it has 2 P
-steps, and "auto" avoids it.
-"""
+"""With more ranks, and several on a node, the ring through all of them is too slow to try."""
 
-TURN_S, LONGEST_S = 0.4, 1.0
-"""Time for one algorithm at one size, and the time of a call after which no larger sizes are tried.
-"""
+TURN_S = 0.4
+"""The time for one algorithm at one size."""
 
-STAGED_SIZES, STAGED_TURNS = tuple(1 << k for k in range(14, 26)), 15
-"""Bytes of the ordinary arrays on which both paths within a node are timed (16 KiB to 32 MiB), and
-the turns of each path.
-"""
+LONGEST_S = 1.0
+"""After a call that takes this long, no larger sizes are tried."""
+
+STAGED_SIZES = tuple(1 << k for k in range(14, 26))
+"""Bytes of the ordinary arrays that time both paths within a node: 16 KiB to 32 MiB."""
+
+STAGED_TURNS = 15
+"""How often each path is timed."""
 
 
 def tune(comm: Communicator, largest: int) -> int:
-    """Measure the algorithms, fit the constants of the cost model, print them and write them to the
-    cache.
+    """Time the algorithms, fit the cost model's constants, and print and cache them. Collective.
 
-    Collective.
-
-    Returns the number of failures: 1 if the cache cannot be written, else 0, also if there is
-    nothing to tune.
+    Returns: the number of failures: 1 if the cache cannot be written, else 0.
     """
     if comm.size > 1 and comm.reaches:
         return tune_node(comm, largest)
@@ -62,10 +57,11 @@ def tune(comm: Communicator, largest: int) -> int:
     names = runnable(comm)
     measured = [(name, nbytes, seconds) for nbytes, name, seconds in measure(comm, names, largest)]
     overhead_s = checking_s(comm)
-    as_chosen = [
-        (name, n, seconds if name == "mpi" else max(seconds - overhead_s, seconds / 20))
-        for name, n, seconds in measured
-    ]
+    as_chosen = []  # the times under "auto", which skips the checks of a named algorithm
+    for name, nbytes, seconds in measured:
+        if name != "mpi":
+            seconds = max(seconds - overhead_s, seconds / 20)
+        as_chosen.append((name, nbytes, seconds))
     constants = cost_model.fit(as_chosen, shape)
     if comm.rank == 0:
         show(measured, names, shape, constants)
@@ -78,15 +74,10 @@ def tune(comm: Communicator, largest: int) -> int:
 
 
 def checking_s(comm: Communicator) -> float:
-    """Return the seconds that Python's checks add to a call that names its algorithm. "auto" skips
-    them.
-
-    Collective.
-    """
+    """Return the seconds that checks add to a call that names its algorithm. Collective."""
     calls = [_reduction(comm, np.zeros(0, np.float32), name) for name in ("ring", "auto")]
-    named_s, auto_s = np.median(
-        [[seconds_of(comm, call, 20) for call in calls] for _ in range(5)], axis=0
-    )
+    timings = [[seconds_of(comm, call, 20) for call in calls] for _ in range(5)]
+    named_s, auto_s = np.median(timings, axis=0)
     return max(0.0, float(named_s - auto_s))
 
 
@@ -100,27 +91,24 @@ def tune_node(comm: Communicator, largest: int) -> int:
         kind: [staging_times(comm, kind, nbytes) for nbytes in sizes]
         for kind in staging.Limits._fields
     }
-    limits = staging.Limits(
-        *[staging.best_limit(sizes, *zip(*pairs, strict=True)) for pairs in times.values()]
-    )
+    crossovers = []
+    for pairs in times.values():
+        staged_s, attached_s = zip(*pairs, strict=True)
+        crossovers.append(staging.best_limit(sizes, staged_s, attached_s))
+    limits = staging.Limits(*crossovers)
     if comm.rank == 0:
         print("\nmicroseconds through segments / by cross-memory attach\n")
         print(f"| bytes | {' | '.join(times)} |\n|{'---|' * (len(times) + 1)}")
         for i, nbytes in enumerate(sizes):
-            cells = [
-                f"{1e6 * staged:,.1f} / {1e6 * reached:,.1f}"
-                for staged, reached in (pairs[i] for pairs in times.values())
-            ]
+            row = [pairs[i] for pairs in times.values()]
+            cells = [f"{1e6 * staged:,.1f} / {1e6 * attached:,.1f}" for staged, attached in row]
             print(f"| {format_size(nbytes)} | {' | '.join(cells)} |")
         print(f"\nthrough segments up to: {format_limits(limits)}")
     return save_to_cache(comm, lambda: staging.save(limits, comm.size), staging.key(comm.size))
 
 
 def staging_times(comm: Communicator, kind: str, nbytes: int) -> tuple[float, float]:
-    """Return the seconds of a collective on an ordinary array, through segments and by cross-memory
-    attach.
-
-    Collective.
+    """Return a collective's seconds through segments, and by cross-memory attach. Collective.
 
     The two paths take turns, and the array is written before each call. Each time is the median of
     the slowest rank's times.
@@ -128,14 +116,16 @@ def staging_times(comm: Communicator, kind: str, nbytes: int) -> tuple[float, fl
     x = np.zeros((comm.size, max(1, nbytes // 4 // comm.size)), np.float32)
     source = np.zeros_like(x)
     call = getattr(comm, kind)
-    times: tuple[list[float], list[float]] = ([], [])
+    calls_per_turn = max(2, min(10, (1 << 21) // nbytes))
+    staged: list[float] = []
+    attached: list[float] = []
     for _ in range(STAGED_TURNS):
-        for limit, samples in zip((1 << 40, 0), times, strict=True):
+        for limit, samples in ((1 << 40, staged), (0, attached)):
             with comm.staged_up_to(limit):
-                for _ in range(max(2, min(10, (1 << 21) // nbytes))):
+                for _ in range(calls_per_turn):
                     x[:] = source
                     samples.append(seconds_of(comm, lambda: call(x), 1))
-    return statistics.median(times[0]), statistics.median(times[1])
+    return statistics.median(staged), statistics.median(attached)
 
 
 def format_limits(limits: staging.Limits) -> str:
@@ -192,11 +182,13 @@ def measure(comm: Communicator, names: list[str], largest: int) -> Iterator[tupl
         x = np.zeros(max(1, nbytes // 4), np.float32)
         calls = {name: _reduction(comm, x, name) for name in names}
         first = {name: seconds_of(comm, call, 1) for name, call in calls.items()}
-        rounds = int(comm.allreduce(np.array([TURN_S / max(first.values())]), "min").clip(3, 30)[0])
+        affordable = np.array([TURN_S / max(first.values())])
+        rounds = int(comm.allreduce(affordable, "min").clip(3, 30)[0])
         times: dict[str, list[float]] = {name: [] for name in names}
         for _ in range(rounds):
             for name, call in calls.items():
-                times[name].append(seconds_of(comm, call, max(1, min(20, int(2e-3 / first[name])))))
+                count = max(1, min(20, int(2e-3 / first[name])))  # about 2 ms of calls
+                times[name].append(seconds_of(comm, call, count))
         for name in names:
             yield nbytes, name, statistics.median(times[name])
         if max(first.values()) > LONGEST_S:
@@ -213,7 +205,8 @@ def seconds_of(comm: Communicator, call: Callable[[], object], count: int) -> fl
     begin = perf_counter()
     for _ in range(count):
         call()
-    return float(comm.allreduce(np.array([(perf_counter() - begin) / count]), "max")[0])
+    mean_s = (perf_counter() - begin) / count
+    return float(comm.allreduce(np.array([mean_s]), "max")[0])
 
 
 def show(
@@ -222,25 +215,21 @@ def show(
     shape: WorldShape,
     constants: cost_model.Constants,
 ) -> None:
-    """Print a table of the measured times, the fitted model's choice, and how much slower it is
-    than the fastest algorithm.
-    """
+    """Print the measured times, the fitted model's choice, and its loss against the fastest."""
     times = {(name, nbytes): seconds for name, nbytes, seconds in measured}
-    print(
-        "\n"
-        f"| bytes | {' | '.join(f'{name}, us' for name in names)} | choice | slower than the best "
-        "by |"
-    )
+    headings = " | ".join(f"{name}, us" for name in names)
+    print(f"\n| bytes | {headings} | choice | slower than the best by |")
     print("|---" * (len(names) + 3) + "|")
     for nbytes in sorted({nbytes for _, nbytes, _ in measured}):
         row = {name: times[name, nbytes] for name in names}
         choice = cost_model.choose(nbytes, shape, constants)
         cells = " | ".join(f"{1e6 * seconds:,.0f}" for seconds in row.values())
-        # the same with one rank on each node
+        # With one rank on each node, the hierarchical algorithm is the ring.
         timed_as = "ring" if choice == "hierarchical" and choice not in row else choice
         slower = "" if choice == SHORT else f"{row[timed_as] / min(row.values()) - 1:.0%}"
         print(f"| {format_size(nbytes)} | {cells} | {choice} | {slower} |")
-    print(f"\n{', '.join(f'{name} {value:.3g}' for name, value in constants._asdict().items())}")
+    fitted = ", ".join(f"{name} {value:.3g}" for name, value in constants._asdict().items())
+    print(f"\n{fitted}")
 
 
 def format_size(nbytes: int) -> str:

@@ -27,12 +27,12 @@ NAMED_HOSTS = 32
 def by_hosts(
     comm: Communicator, name: str, verdict: Verdict | None, must_agree: bool = False
 ) -> Iterator[Finding]:
-    """Yield a finding for each different verdict, the most common first; equal on all ranks.
+    """Yield a finding for each different verdict, the most common first. Collective.
 
-    Collective.
-
-    verdict: None on ranks that have none, such as all but one rank of a node.
-    must_agree: whether a verdict other than the most common one is a fault.
+    Args:
+        name: the name of the check.
+        verdict: None on ranks that have none, such as all but one rank of a node.
+        must_agree: whether a verdict other than the most common one is a fault.
     """
     own = {} if verdict is None else {verdict: frozenset([socket.gethostname()])}
     yield from lines(name, comm.allreduce_object(own, merged), must_agree)
@@ -47,22 +47,26 @@ def lines(name: str, hosts: HostsByVerdict, must_agree: bool = False) -> Iterato
     """Yield the findings of `by_hosts`. Faults are shown rather than other differences."""
     if not hosts:
         return
-    usual, *others = sorted(
-        hosts, key=lambda verdict: (-len(hosts[verdict]), not verdict[1], verdict)
-    )
-    others.sort(key=lambda verdict: verdict[1])
+
+    def most_common_first(verdict: Verdict) -> tuple[int, bool, Verdict]:
+        _, ok = verdict
+        return -len(hosts[verdict]), not ok, verdict
+
+    usual, *others = sorted(hosts, key=most_common_first)
+    others.sort(key=lambda verdict: verdict[1])  # faults first
     text, ok = usual
-    yield name, f"{text} (on {counted(len(hosts[usual]), 'host')})" if others else text, ok
+    if others:
+        text += f" (on {counted(len(hosts[usual]), 'host')})"
+    yield name, text, ok
+
     for text, ok in others[: MAX_VERDICTS - 1]:
-        yield (
-            "  but",
-            f"on {host_list(hosts[text, ok], NAMED_HOSTS)}: {text}",
-            ok and not must_agree,
-        )
+        where = host_list(hosts[text, ok], NAMED_HOSTS)
+        yield "  but", f"on {where}: {text}", ok and not must_agree
     if hidden := others[MAX_VERDICTS - 1 :]:
         where = host_list((host for verdict in hidden for host in hosts[verdict]), NAMED_HOSTS)
+        all_ok = all(ok for _, ok in hidden)
         yield (
             "  but",
             f"on {where}: {counted(len(hidden), 'other result')}",
-            all(ok for _, ok in hidden) and not must_agree,
+            all_ok and not must_agree,
         )
